@@ -191,79 +191,25 @@ impl SequencerClient {
     /// clock. Fails with [`Error::Compacted`] or [`Error::Future`] if there is none.
     pub async fn revision_at(&self, unix_ms: u64, deadline: Instant) -> Result<Revision, Error> {
         let request = Request::RevisionAt(unix_ms);
-        Ok(self.transport.call(request, deadline).await?.current)
+        Ok(self.call(request, deadline).await?.current)
     }
 
     /// Creates or renews a hold. Fails if its revision is not readable, or with
     /// [`Error::TooManyHolds`].
     pub async fn hold(&self, hold: Hold, deadline: Instant) -> Result<(), Error> {
         let request = Request::Hold(hold);
-        self.transport.call(request, deadline).await.map(drop)
+        self.call(request, deadline).await.map(drop)
     }
 
     /// Removes a hold, which need not exist.
     pub async fn release(&self, id: u64, deadline: Instant) -> Result<(), Error> {
         let request = Request::Release(id);
-        self.transport.call(request, deadline).await.map(drop)
-    }
-
-    /// Advances the compact revision toward `revision`, as far as holds and the minimum retention
-    /// allow. Returns the resulting bounds.
-    pub async fn compact(
-        &self,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<RevisionBounds, Error> {
-        let request = Request::Compact(revision);
-        self.transport.call(request, deadline).await
-    }
-
-    /// Like [`compact`](Self::compact), but keeps the history of the retention time.
-    pub async fn expire(
-        &self,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<RevisionBounds, Error> {
-        self.transport
-            .call(Request::Expire(revision), deadline)
-            .await
-    }
-
-    /// Like [`compact`](Self::compact), but ignores the minimum retention. The part that a hold
-    /// prevents takes effect when the hold ends. Fails with [`Error::Future`].
-    pub async fn compact_now(
-        &self,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<RevisionBounds, Error> {
-        let request = Request::CompactNow(revision);
-        self.transport.call(request, deadline).await
-    }
-
-    /// Makes the current revision exceed `revision`. Fails with [`Error::TargetTooHigh`].
-    pub async fn advance_to(
-        &self,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<RevisionBounds, Error> {
-        let request = Request::AdvanceTo(revision);
-        self.transport.call(request, deadline).await
-    }
-
-    /// Makes the compact revision exceed `revision`, and discards all history to do so. Fails with
-    /// [`Error::TargetTooHigh`].
-    pub async fn discard_history(
-        &self,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<RevisionBounds, Error> {
-        let request = Request::DiscardHistory(revision);
-        self.transport.call(request, deadline).await
+        self.call(request, deadline).await.map(drop)
     }
 
     /// Sends any request, without batching.
     pub async fn call(&self, request: Request, deadline: Instant) -> Result<RevisionBounds, Error> {
-        self.transport.call(request, deadline).await
+        Ok(self.transport.send(&request, deadline).await?.0)
     }
 
     /// Sends a request to the lease service, and retries [`lease::Error::Unavailable`] until
@@ -323,12 +269,6 @@ impl SequencerClient {
             // pending request fails at the same deadline.
             let _ = self.current(deadline).await;
         }
-    }
-
-    /// Makes every revision allocated so far unreadable, regardless of holds. For unsafe recovery.
-    pub async fn invalidate_history(&self, deadline: Instant) -> Result<(), Error> {
-        let request = Request::InvalidateHistory;
-        self.transport.call(request, deadline).await.map(drop)
     }
 
     /// Returns the address of the last store that served a request, unless that was this process.
@@ -441,11 +381,6 @@ struct KnownLeader {
 }
 
 impl Transport {
-    /// Like [`send`](Self::send), for a request that checks no leases.
-    async fn call(&self, request: Request, deadline: Instant) -> Result<RevisionBounds, Error> {
-        Ok(self.send(&request, deadline).await?.0)
-    }
-
     /// Sends `request` to the known leader. If that fails or is slow, searches for the leader in
     /// rounds. Earlier attempts stay open: a slow leader can still respond, and a paused store
     /// delays no other attempt.

@@ -280,20 +280,13 @@ struct Put {
 impl Entry {
     /// Creates a put at the revision of `record`.
     pub fn put(key: Bytes, record: Record) -> Self {
-        let Record {
-            value,
-            revision,
-            create_revision,
-            version,
-            expires_ms,
-            lease,
-        } = record;
+        let revision = record.revision;
         let put = Some(Put {
-            value,
-            create_revision,
-            version,
-            expires_ms,
-            lease,
+            value: record.value,
+            create_revision: record.create_revision,
+            version: record.version,
+            expires_ms: record.expires_ms,
+            lease: record.lease,
         });
         Self { key, revision, put }
     }

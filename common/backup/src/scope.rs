@@ -6,6 +6,7 @@ use bytes::Bytes;
 use holdfast_common::text::escape;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_KEY_BYTES;
+use holdfast_common::types::span_set::SpanSet;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
@@ -71,33 +72,13 @@ impl Scope {
 
     /// Returns the keys as ascending spans that neither overlap nor adjoin.
     pub fn spans(&self) -> Vec<Span> {
-        let mut bounds = vec![Bytes::new()];
-        for prefix in self.include.iter().chain(&self.exclude) {
-            bounds.extend([prefix.clone(), Span::prefix(prefix.clone()).end().clone()]);
+        let mut included = SpanSet::from_iter(self.include.iter().cloned().map(Span::prefix));
+        if included.is_empty() {
+            included.insert(Span::everything());
         }
-        for span in &self.exclude_spans {
-            bounds.extend([span.start().clone(), span.end().clone()]);
-        }
-        bounds.sort();
-        bounds.dedup();
-
-        // The scope begins or ends only at a bound. Keep the bounds at which it does.
-        bounds.dedup_by_key(|bound| self.contains(bound));
-        let ends = bounds.iter().skip(1).cloned().chain([Bytes::new()]);
-        let parts = bounds
-            .iter()
-            .zip(ends)
-            .filter(|(start, _)| self.contains(start));
-        parts
-            .filter_map(|(start, end)| Span::new(start.clone(), end).ok())
-            .collect()
-    }
-
-    fn contains(&self, key: &[u8]) -> bool {
-        let has_any = |prefixes: &[Bytes]| prefixes.iter().any(|prefix| key.starts_with(prefix));
-        (self.include.is_empty() || has_any(&self.include))
-            && !has_any(&self.exclude)
-            && !self.exclude_spans.iter().any(|span| span.contains(key))
+        let prefixes = self.exclude.iter().cloned().map(Span::prefix);
+        let excluded = SpanSet::from_iter(prefixes.chain(self.exclude_spans.clone()));
+        Vec::from_iter(included.iter().flat_map(|span| excluded.missing_from(span)))
     }
 }
 
@@ -128,6 +109,13 @@ impl fmt::Display for Scope {
 mod tests {
     use super::*;
 
+    fn contains(scope: &Scope, key: &[u8]) -> bool {
+        let has_any = |prefixes: &[Bytes]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+        (scope.include.is_empty() || has_any(&scope.include))
+            && !has_any(&scope.exclude)
+            && !scope.exclude_spans.iter().any(|span| span.contains(key))
+    }
+
     #[test]
     fn spans_have_exactly_the_selected_keys() {
         let prefixes: [&[u8]; 5] = [b"a", b"ab", b"a\xff", b"b", b"\xff"];
@@ -148,7 +136,11 @@ mod tests {
             assert!(spans.is_sorted_by(|left, right| left.end() < right.start()));
             for key in prefixes.iter().chain(&others) {
                 let count = spans.iter().filter(|span| span.contains(key)).count();
-                assert_eq!(count, usize::from(scope.contains(key)), "{scope}: {key:?}");
+                assert_eq!(
+                    count,
+                    usize::from(contains(&scope, key)),
+                    "{scope}: {key:?}"
+                );
             }
         }
     }

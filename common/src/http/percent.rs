@@ -41,12 +41,8 @@ pub fn decode(raw: &[u8], plus: PlusSign) -> Result<Cow<'_, [u8]>, InvalidEscape
 }
 
 fn hex_digit(character: Option<&u8>) -> Result<u8, InvalidEscape> {
-    match character {
-        Some(digit @ b'0'..=b'9') => Ok(digit - b'0'),
-        Some(digit @ b'a'..=b'f') => Ok(digit - b'a' + 10),
-        Some(digit @ b'A'..=b'F') => Ok(digit - b'A' + 10),
-        _ => Err(InvalidEscape),
-    }
+    let digit = character.and_then(|&byte| char::from(byte).to_digit(16));
+    digit.map(|digit| digit as u8).ok_or(InvalidEscape)
 }
 
 #[cfg(test)]

@@ -299,10 +299,7 @@ impl PlacementClient {
             | PlacementError::Unavailable(_) => self.on_failure(member, rejection.to_string()),
             PlacementError::StateLost(_) => {
                 // Another member may still know the store.
-                self.0
-                    .selector
-                    .lock()
-                    .on_failure(member, &self.0.members.read());
+                self.on_failure(member, rejection.to_string());
                 PlacementRetryAction::Fatal(Error::Rejected(rejection))
             }
             PlacementError::WrongCluster { .. }

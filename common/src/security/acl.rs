@@ -56,11 +56,7 @@ pub fn hash_token(token: &str) -> [u8; 32] {
 /// but the log does not reveal the key.
 pub fn key_tag(key: &[u8]) -> String {
     let digest = Sha256::digest(key);
-    digest
-        .iter()
-        .take(8)
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    format!("{digest:x}")[..16].to_owned()
 }
 
 /// Reason for rejecting a request in authentication or authorization.

@@ -183,7 +183,7 @@ impl SeriesKey {
 
 /// Returns the `role` label.
 pub fn role_label(role: Role) -> metrics::Label {
-    metrics::Label::new("role", format!("{role:?}").to_lowercase())
+    metrics::Label::new("role", <&str>::from(role))
 }
 
 /// A handle to one series, or to all series that share the values of their first labels.

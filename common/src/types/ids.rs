@@ -3,7 +3,7 @@
 //! "not known yet".
 
 use std::fmt;
-use std::hash::{BuildHasher, Hasher};
+use std::hash::{BuildHasherDefault, Hasher};
 
 use serde::{Deserialize, Serialize};
 
@@ -104,20 +104,11 @@ impl ClusterId {
 
 /// A fast hash for ID-keyed maps on the per-message path. Clients cannot choose IDs, so it need not
 /// resist collision attacks.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct IdHash;
+pub type IdHash = BuildHasherDefault<IdHasher>;
 
 /// The hasher built by [`IdHash`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IdHasher(u64);
-
-impl BuildHasher for IdHash {
-    type Hasher = IdHasher;
-
-    fn build_hasher(&self) -> IdHasher {
-        IdHasher::default()
-    }
-}
 
 impl Hasher for IdHasher {
     /// Folded multiply: XORs the two halves of the product, because hash tables use both the

@@ -208,7 +208,7 @@ impl RequestSender {
         self.known_lease_version().store(0, Relaxed);
         let bounds = self
             .sequencer
-            .discard_history(skip_revisions(known, 0), deadline)
+            .call(Request::DiscardHistory(skip_revisions(known, 0)), deadline)
             .await?;
         self.known_revisions.observe(&bounds);
         Ok(bounds)

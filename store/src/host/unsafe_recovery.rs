@@ -10,7 +10,7 @@ use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::recovery::{
     LogEnd, MAX_STATUS_RANGES, RecoverRequest, SurvivingReplica,
 };
-use holdfast_common::proto::sequencer::MAX_GENERATION;
+use holdfast_common::proto::sequencer::{MAX_GENERATION, Request};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
@@ -184,8 +184,9 @@ impl Host {
         let busy = |error: &dyn ToString| StepError::Busy(error.to_string());
         let sequencer = &self.ctx.sequencer;
         sequencer
-            .invalidate_history(deadline)
+            .call(Request::InvalidateHistory, deadline)
             .await
+            .map(drop)
             .map_err(|error| busy(&error))?;
         // Running scans and exports do not ask the sequencer again, so the store must reject them.
         let bounds = sequencer

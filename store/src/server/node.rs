@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::is_permitted;
-use holdfast_common::proto::sequencer::skip_revisions;
+use holdfast_common::proto::sequencer::{Request, skip_revisions};
 use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Server, ServerConfig};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::sequencer_client::SequencerClient;
@@ -380,7 +380,9 @@ async fn discard_history(sequencer: &SequencerClient) {
         let deadline = clock::now() + interval;
         let attempt = async {
             let target = skip_revisions(sequencer.current(deadline).await?.current, 0);
-            sequencer.discard_history(target, deadline).await
+            sequencer
+                .call(Request::DiscardHistory(target), deadline)
+                .await
         };
         match attempt.await {
             Ok(_) => return tracing::warn!("discarded the history because accept_rollback is set"),

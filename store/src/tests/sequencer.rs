@@ -117,22 +117,29 @@ async fn advance_and_explicit_compaction_survive_a_restart() {
     let (mut cluster, far) = (Cluster::of(1).await, Revision(1 << 40));
     let (client, deadline) = (cluster.sequencer.clone(), || clock::now() + TIMEOUT);
     assert!(matches!(
-        client.compact_now(far, deadline()).await,
+        client.call(Request::CompactNow(far), deadline()).await,
         Err(sequencer::Error::Future(_))
     ));
     for target in [far, far, Revision(5)] {
-        let bounds = client.advance_to(target, deadline()).await.unwrap();
+        let bounds = client
+            .call(Request::AdvanceTo(target), deadline())
+            .await
+            .unwrap();
         assert_eq!((bounds.current, bounds.compact), (far.next(), Revision(1)));
     }
     assert_eq!(
-        client.compact_now(far, deadline()).await.unwrap().compact,
+        client
+            .call(Request::CompactNow(far), deadline())
+            .await
+            .unwrap()
+            .compact,
         far
     );
     cluster.stop_sequencer().await;
     cluster.start_sequencer().await;
     assert_eq!(
         client
-            .compact_now(Revision(5), deadline())
+            .call(Request::CompactNow(Revision(5)), deadline())
             .await
             .unwrap()
             .compact,

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::sequencer::RevisionBounds;
+use holdfast_common::proto::sequencer::{Request, RevisionBounds};
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
@@ -66,14 +66,16 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
             let budget = host.ctx.retention_bytes.load(Ordering::Relaxed);
             if let Some(target) = expiry_target(bounds, &size, budget) {
                 // The next round repeats a failed request.
-                let _ = sequencer.expire(target, clock::now() + INTERVAL).await;
+                let _ = sequencer
+                    .call(Request::Expire(target), clock::now() + INTERVAL)
+                    .await;
             }
 
             let available = host.ctx.disk.capacity().available;
             if state == measured
                 && let Some(target) = early_compaction(bounds, size.total(), available)
                 && sequencer
-                    .compact(target, clock::now() + INTERVAL)
+                    .call(Request::Compact(target), clock::now() + INTERVAL)
                     .await
                     .is_ok()
             {

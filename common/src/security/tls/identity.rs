@@ -52,10 +52,7 @@ impl IdentityKind {
     /// Returns the role segment of the URI.
     pub fn as_str(self) -> &'static str {
         match self {
-            Self::Node(Role::Placement) => "placement",
-            Self::Node(Role::Store) => "store",
-            Self::Node(Role::Router) => "router",
-            Self::Node(Role::Admin) => "admin",
+            Self::Node(role) => role.into(),
             Self::Server => "server",
             Self::Client => "client",
             Self::External => "external",
@@ -63,15 +60,11 @@ impl IdentityKind {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        Some(match text {
-            "placement" => Self::Node(Role::Placement),
-            "store" => Self::Node(Role::Store),
-            "router" => Self::Node(Role::Router),
-            "admin" => Self::Node(Role::Admin),
-            "server" => Self::Server,
-            "client" => Self::Client,
-            _ => return None,
-        })
+        match text {
+            "server" => Some(Self::Server),
+            "client" => Some(Self::Client),
+            role => role.parse().ok().map(Self::Node),
+        }
     }
 }
 

@@ -163,7 +163,8 @@ async fn allow_ingest(sequencer: &SequencerClient) -> Result<(), sequencer::Erro
     let bounds = sequencer.current(deadline).await?;
     if !bounds.is_restoring {
         let target = skip_revisions(bounds.current, 0);
-        let recent = sequencer.discard_history(target, deadline).await?.current;
+        let discard = Request::DiscardHistory(target);
+        let recent = sequencer.call(discard, deadline).await?.current;
         sequencer
             .call(Request::BeginRestore(recent), deadline)
             .await?;

@@ -16,7 +16,7 @@ mod stream;
 
 use futures::stream::BoxStream;
 use holdfast_common::proto::kv::{Condition, Mutation, Operand, Record, Relation, WriteOutcome};
-use holdfast_common::proto::sequencer::RevisionBounds;
+use holdfast_common::proto::sequencer::{self, RevisionBounds};
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
@@ -93,8 +93,8 @@ impl Kv for Services {
         if revision == compact_revision(bounds) {
             return Err(status::compacted());
         }
-        let revision = Revision(revision.cast_unsigned());
-        let compacted = sender.sequencer().compact_now(revision, deadline).await;
+        let compact = sequencer::Request::CompactNow(Revision(revision.cast_unsigned()));
+        let compacted = sender.sequencer().call(compact, deadline).await;
         let header = call.header(compacted.map_err(RequestError::from)?.current);
         Ok(Response::new(CompactionResponse { header }))
     }

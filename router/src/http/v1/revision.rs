@@ -82,10 +82,11 @@ async fn advance(
         "revision advance"
     );
     let sequencer = ctx.service.sender.sequencer();
-    let advanced = match discard_history {
-        true => sequencer.discard_history(revision, deadline).await,
-        false => sequencer.advance_to(revision, deadline).await,
+    let advance = match discard_history {
+        true => sequencer::Request::DiscardHistory(revision),
+        false => sequencer::Request::AdvanceTo(revision),
     };
+    let advanced = sequencer.call(advance, deadline).await;
     advanced.map_err(|error| match error {
         sequencer::Error::TargetTooHigh(_) => invalid(error.to_string()),
         _ => Problem::new(ProblemCode::OutcomeUnknown, error.to_string()),

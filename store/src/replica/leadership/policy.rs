@@ -274,7 +274,7 @@ pub(crate) fn failover_rank(
         .position(|successor| **successor == own_id);
     // Hash the ID. Splits allocate range and replica IDs in a fixed pattern, so with the raw ID all
     // their ranges would have the same first successor.
-    let rotation = IdHash.hash_one(range) % count.max(1) as u64;
+    let rotation = IdHash::new().hash_one(range) % count.max(1) as u64;
     let position = position.map_or(count, |position| (position + rotation as usize) % count);
     u32::try_from(position).unwrap_or(u32::MAX)
 }

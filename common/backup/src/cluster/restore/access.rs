@@ -48,15 +48,9 @@ impl SavedAccess {
                 .map(|it| ((it.id, it.created_ms), it)),
         );
 
-        for SavedUser {
-            id,
-            name,
-            created_ms,
-            credentials,
-            ..
-        } in earlier.users
-        {
-            let mut user = current.remove(&(id, created_ms));
+        for saved in earlier.users {
+            let (name, credentials) = (saved.name, saved.credentials);
+            let mut user = current.remove(&(saved.id, saved.created_ms));
             for token in &credentials {
                 if !user
                     .as_ref()
