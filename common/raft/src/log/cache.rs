@@ -143,11 +143,7 @@ impl EntryCache {
 
     /// Removes the entries up to and including `index`.
     pub(super) fn purge_to(&mut self, index: u64) {
-        while self
-            .entries
-            .front()
-            .is_some_and(|first| first.index() <= index)
-        {
+        while self.first_index().is_some_and(|first| first <= index) {
             self.evict_first();
         }
     }
@@ -156,12 +152,7 @@ impl EntryCache {
     /// onwards are kept, because they are not in the database yet.
     pub(super) fn evict(&mut self, stored_end: u64) {
         let group_limit = self.budget.group_limit();
-        while self.bytes > group_limit
-            && self
-                .entries
-                .front()
-                .is_some_and(|first| first.index() < stored_end)
-        {
+        while self.bytes > group_limit && self.first_index().is_some_and(|it| it < stored_end) {
             self.evict_first();
         }
         if self.bytes <= group_limit && self.max_block_bytes > group_limit {

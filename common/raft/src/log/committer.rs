@@ -14,6 +14,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
@@ -68,12 +69,7 @@ pub(super) struct LogCommitter {
 
 impl LogCommitter {
     /// Commits batches until the queue is closed and empty, or an error occurs.
-    fn run(mut self) {
-        let _panic_guard = PanicGuard {
-            queue: Arc::clone(&self.queue),
-            health: Arc::clone(&self.health),
-        };
-
+    fn run(&mut self) {
         // Callbacks run on this thread, so it must enter the runtime.
         let runtime = self.runtime.clone();
         let _entered = runtime.as_ref().map(Handle::enter);
@@ -165,7 +161,7 @@ impl LogCommitter {
                 }
                 Some(PurgeFilterUpdate::Cancel(group)) => {
                     self.unsynced_purges.remove(&group);
-                    self.database.clear_purged(group);
+                    self.database.purge_filter.remove(group);
                 }
                 None => {}
             }
@@ -228,7 +224,7 @@ impl LogCommitter {
         let marker = SequenceMarker {
             batch_number,
             masked_durable: self.ack_file.mask(*self.last_durable.borrow()),
-            min_seqno: self.database.next_seqno(),
+            min_seqno: self.database.lsm.seqno(),
         };
         let sentinel = LogRow {
             keyspace: LogKeyspace::Log,
@@ -266,23 +262,6 @@ fn dedup_keeping_last(rows: &mut Vec<LogRow>) {
     rows.dedup_by(|later, first| (later.keyspace, &later.key) == (first.keyspace, &first.key));
 }
 
-/// Fails the log and all queued writes if the committer panics. Their waiters would otherwise hang
-/// forever.
-struct PanicGuard {
-    queue: Arc<LogWriteQueue>,
-    health: Arc<LogHealth>,
-}
-
-impl Drop for PanicGuard {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            let error = Error::Failed("the committer panicked".to_owned());
-            self.health.fail(error.clone());
-            self.queue.abort(&error);
-        }
-    }
-}
-
 /// Join handle of the running committer.
 pub(super) enum CommitterThread {
     /// A dedicated thread.
@@ -297,13 +276,20 @@ impl CommitterThread {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub(super) fn start(committer: LogCommitter) -> io::Result<Self> {
+    pub(super) fn start(mut committer: LogCommitter) -> io::Result<Self> {
         #[cfg(feature = "simulation")]
         if holdfast_common::testing::simulation::is_active() {
             return Ok(Self::Task(tokio::spawn(committer.run_simulated())));
         }
         let thread = thread::Builder::new().name("raft-log".to_owned());
-        Ok(Self::Thread(thread.spawn(move || committer.run())?))
+        let run = move || {
+            // The waiters of queued writes would hang forever if a panic did not fail the log.
+            if catch_unwind(AssertUnwindSafe(|| committer.run())).is_err() {
+                let error = Error::Failed("the committer panicked".to_owned());
+                committer.fail_all(error, Vec::new());
+            }
+        };
+        Ok(Self::Thread(thread.spawn(run)?))
     }
 
     /// Waits for the committer to exit. The queue must already be closed. A panic is ignored here,

@@ -66,7 +66,7 @@ impl LogRow {
 /// The open database.
 pub(super) struct LogDatabase {
     pub(super) lsm: Arc<dyn lsm::Database>,
-    purge_filter: PurgeFilter,
+    pub(super) purge_filter: PurgeFilter,
     #[cfg(test)]
     pub(super) fail_next_sync: std::sync::atomic::AtomicBool,
 }
@@ -131,7 +131,7 @@ impl LogDatabase {
         first: u64,
         last: u64,
     ) -> impl Iterator<Item = Result<(u64, Bytes), Error>> + use<> {
-        let (first, last) = keys::entries(group, first, last).into_inner();
+        let (first, last) = (keys::entry(group, first), keys::entry(group, last));
         let range = (Bound::Included(&first[..]), Bound::Included(&last[..]));
         let rows = self.lsm.snapshot(LogKeyspace::Log as usize).range(range);
         rows.map(move |row| {
@@ -162,26 +162,12 @@ impl LogDatabase {
         );
     }
 
-    /// Stops compactions from dropping a group's entries.
-    pub(super) fn clear_purged(&self, group: GroupId) {
-        self.purge_filter.remove(group);
-    }
-
-    /// Returns fjall's next sequence number.
-    pub(super) fn next_seqno(&self) -> u64 {
-        self.lsm.seqno()
-    }
-
     /// Commits the rows as one batch without making it durable. Keys must be unique.
     pub(super) fn commit(&self, rows: impl ExactSizeIterator<Item = LogRow>) -> Result<(), Error> {
-        let change = |LogRow {
-                          keyspace,
-                          key,
-                          value,
-                      }| KeyspaceWrite {
-            keyspace: keyspace as usize,
-            key,
-            value,
+        let change = |row: LogRow| KeyspaceWrite {
+            keyspace: row.keyspace as usize,
+            key: row.key,
+            value: row.value,
         };
         Ok(self.lsm.commit(rows.map(change).collect())?)
     }

@@ -19,7 +19,7 @@ use super::error::Error;
 use super::keys::GroupId;
 use super::queue::{LogRows, LogWrite, WriteCompletion};
 use super::reader::stream_chunks;
-use super::state::{GroupLogState, StoredWatermark};
+use super::state::GroupLogState;
 use super::{CommitterHandle, LogShared};
 use crate::fortification::Fortification;
 use crate::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
@@ -57,16 +57,6 @@ impl GroupInner {
             return Err(Error::Dropped(self.id));
         }
         self.shared.health.check()
-    }
-
-    /// Records that an append has been committed to the database.
-    pub(super) fn on_entries_stored(&self, watermark: StoredWatermark) {
-        self.state.lock().on_entries_stored(watermark);
-    }
-
-    /// Records that a vote is durable.
-    pub(super) fn on_vote_stored(&self, vote: Vote) {
-        self.state.lock().vote = Some(vote);
     }
 
     /// Applies `change` to the state and enqueues the resulting write under the same lock, so that

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use super::error::Error;
 
 /// The log's first failure, if any, and its disk stall monitor.
+#[derive(Default)]
 pub(super) struct LogHealth {
     failure: OnceLock<Error>,
     failure_tx: watch::Sender<Option<Error>>,
@@ -18,14 +19,6 @@ pub(super) struct LogHealth {
 }
 
 impl LogHealth {
-    pub(super) fn new() -> Self {
-        Self {
-            failure: OnceLock::new(),
-            failure_tx: watch::Sender::new(None),
-            stall_monitor: DiskStallMonitor::default(),
-        }
-    }
-
     /// Returns the first failure, if there has been one.
     pub(super) fn check(&self) -> Result<(), Error> {
         self.failure

@@ -13,8 +13,8 @@
 //! | `log` | `0x20`, range, replica, index | entry |
 
 use std::fmt;
-use std::ops::RangeInclusive;
 
+use bytes::Buf;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 
 /// The keyspace of votes, bounds and local records.
@@ -77,16 +77,10 @@ pub(super) const GROUP_PREFIX: &[u8] = &[GROUP];
 
 /// Returns the group that a key of the `raft` keyspace belongs to.
 pub(super) fn parse_group(key: &[u8]) -> Option<GroupId> {
-    let (&[GROUP, ..], fields) = (key, key.get(1..17)?) else {
-        return None;
-    };
-    let (words, _) = fields.as_chunks::<8>();
-    let &[range, replica] = words else {
-        return None;
-    };
+    let mut fields = key.strip_prefix(GROUP_PREFIX)?;
     Some(GroupId {
-        range: RangeId(u64::from_be_bytes(range)),
-        replica: ReplicaId(u64::from_be_bytes(replica)),
+        range: RangeId(fields.try_get_u64().ok()?),
+        replica: ReplicaId(fields.try_get_u64().ok()?),
     })
 }
 
@@ -97,15 +91,6 @@ pub(super) fn entry(group: GroupId, index: u64) -> [u8; ENTRY_KEY_BYTES] {
     key[9..17].copy_from_slice(&group.replica.0.to_be_bytes());
     key[17..].copy_from_slice(&index.to_be_bytes());
     key
-}
-
-/// Returns the key range of a group's entries from index `first` to `last`, inclusive.
-pub(super) fn entries(
-    group: GroupId,
-    first: u64,
-    last: u64,
-) -> RangeInclusive<[u8; ENTRY_KEY_BYTES]> {
-    entry(group, first)..=entry(group, last)
 }
 
 /// Returns the index in an entry's key.
@@ -124,10 +109,7 @@ pub(super) fn parse_entry(key: &[u8]) -> Option<(GroupId, u64)> {
 
 /// Returns the stored key of a local record. Also maps a key prefix to a stored key prefix.
 pub(super) fn local(key: &[u8]) -> Vec<u8> {
-    let mut full = Vec::with_capacity(1 + key.len());
-    full.push(LOCAL);
-    full.extend_from_slice(key);
-    full
+    [&[LOCAL], key].concat()
 }
 
 /// Returns the caller's key from the stored key of a local record.

@@ -23,7 +23,6 @@ mod cache;
 mod committer;
 mod compaction_filter;
 mod database;
-mod disk_usage;
 mod error;
 mod format;
 mod group;
@@ -40,7 +39,7 @@ mod term_index;
 mod tests;
 
 use std::collections::HashMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -56,14 +55,13 @@ use self::cache::CacheBudget;
 use self::committer::CommitterThread;
 use self::compaction_filter::PurgeFilterUpdate;
 use self::database::{LogDatabase, LogRow};
-use self::disk_usage::LogDiskUsage;
 pub use self::error::Error;
 use self::group::GroupInner;
 pub use self::group::GroupLog;
 pub use self::health::DiskStallMonitor;
 use self::health::LogHealth;
 pub use self::keys::GroupId;
-use holdfast_common::env::blocking;
+use holdfast_common::env::{blocking, data_dir};
 use holdfast_common::proto;
 use holdfast_common::types::role::Role;
 
@@ -157,7 +155,8 @@ struct LogShared {
     groups: Mutex<HashMap<GroupId, CachedGroup>>,
     commits: Arc<AtomicU64>,
     last_durable: watch::Sender<u64>,
-    disk_usage: Arc<LogDiskUsage>,
+    /// Locked while its size is measured, so that a stalled disk blocks only one thread.
+    dir: Arc<tokio::sync::Mutex<PathBuf>>,
     sst_stats: Mutex<[SstStatsTracker; 2]>,
     /// Limits the number of concurrent reads on blocking threads.
     read_permits: Arc<Semaphore>,
@@ -175,7 +174,7 @@ impl LogEngine {
     /// Verifies the WAL in `dir`, opens or creates the log, and starts the committer. Callbacks run
     /// in the context of the calling Tokio runtime, if there is one. Blocks while the WAL is read.
     pub fn open(dir: &Path, options: LogOptions) -> Result<Self, OpenError> {
-        let recovery::OpenedLog { shared, committer } = recovery::open(dir, options)?;
+        let (shared, committer) = recovery::open(dir, options)?;
         let worker =
             CommitterThread::start(committer).map_err(|error| OpenError::io(dir, error))?;
         let committer_handle = CommitterHandle {
@@ -331,18 +330,11 @@ impl LogEngine {
     pub async fn local_commit(&self, writes: Vec<LocalWrite>) -> Result<(), Error> {
         let row = |write| {
             let (key, value) = match write {
-                LocalWrite::Put(key, value) => (key, Some(value)),
+                LocalWrite::Put(key, value) => (key, Some(value.into())),
                 LocalWrite::Delete(key) => (key, None),
             };
             match key.len() {
-                0..=MAX_LOCAL_KEY_BYTES => {
-                    let key = Bytes::from(keys::local(&key));
-                    Ok(LogRow {
-                        keyspace: database::LogKeyspace::Raft,
-                        key,
-                        value,
-                    })
-                }
+                0..=MAX_LOCAL_KEY_BYTES => Ok(LogRow::raft(&keys::local(&key), value)),
                 bytes => Err(Error::LocalKeyTooLong(bytes)),
             }
         };
@@ -418,7 +410,17 @@ impl LogEngine {
     /// Updates the metrics for disk usage and for SST I/O since the last call. Never waits for the
     /// disk. Call it every few seconds from within a Tokio runtime.
     pub fn update_metrics(&self) {
-        self.shared.disk_usage.measure();
+        // fjall also tracks the size, but reports it only under the lock that every fsync holds.
+        if let Ok(dir) = Arc::clone(&self.shared.dir).try_lock_owned() {
+            let metrics = crate::metrics::of(self.shared.role);
+            blocking::spawn(move || {
+                // Errors are ignored: the next commit reports a failing disk.
+                if let Ok(bytes) = data_dir::size(&dir) {
+                    metrics.log_bytes.set(bytes as f64);
+                }
+            });
+        }
+
         let mut trackers = self.shared.sst_stats.lock();
         for (tracker, stats) in trackers.iter_mut().zip(self.shared.database.stats()) {
             tracker.observe(&stats).record_metrics(self.shared.role);

@@ -103,7 +103,7 @@ impl WriteCompletion {
                 callback,
                 submitted_at,
             } => {
-                group.on_entries_stored(watermark);
+                group.state.lock().on_entries_stored(watermark);
                 drop(group);
                 metrics
                     .append_duration
@@ -115,7 +115,7 @@ impl WriteCompletion {
                 vote,
                 waiter,
             } => {
-                group.on_vote_stored(vote);
+                group.state.lock().vote = Some(vote);
                 drop(group);
                 drop(waiter.send(Ok(())));
             }

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes, TryGetError};
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 
 use crate::types::{
@@ -40,6 +40,12 @@ pub(super) const DROPPING: [u8; 1] = [VERSION];
 #[error("{0}")]
 pub struct MalformedRecord(&'static str);
 
+impl From<TryGetError> for MalformedRecord {
+    fn from(_: TryGetError) -> Self {
+        Self("truncated record")
+    }
+}
+
 /// Encodes a vote.
 pub fn encode_vote(vote: &Vote) -> Vec<u8> {
     let mut row = Vec::with_capacity(18);
@@ -52,14 +58,11 @@ pub fn encode_vote(vote: &Vote) -> Vec<u8> {
 
 /// Decodes a vote.
 pub fn decode_vote(row: &[u8]) -> Result<Vote, MalformedRecord> {
-    let mut fields = FieldReader::new(row)?;
-    let (term, replica, committed) = (fields.u64()?, ReplicaId(fields.u64()?), fields.bool()?);
-    fields.end()?;
-    Ok(if committed {
-        Vote::new_committed(term, replica)
-    } else {
-        Vote::new(term, replica)
-    })
+    let mut fields = strip_version(row)?;
+    let mut vote = Vote::new(fields.try_get_u64()?, ReplicaId(fields.try_get_u64()?));
+    vote.committed = get_bool(&mut fields)?;
+    check_end(fields)?;
+    Ok(vote)
 }
 
 /// Encodes the last purged log ID.
@@ -76,13 +79,13 @@ pub fn encode_purged(purged: Option<LogId>) -> Vec<u8> {
 
 /// Decodes the last purged log ID.
 pub fn decode_purged(row: &[u8]) -> Result<Option<LogId>, MalformedRecord> {
-    let mut fields = FieldReader::new(row)?;
-    let purged = if fields.bool()? {
-        Some(log_id(fields.u64()?, fields.u64()?))
+    let mut fields = strip_version(row)?;
+    let purged = if get_bool(&mut fields)? {
+        Some(log_id(fields.try_get_u64()?, fields.try_get_u64()?))
     } else {
         None
     };
-    fields.end()?;
+    check_end(fields)?;
     Ok(purged)
 }
 
@@ -99,10 +102,10 @@ pub fn encode_term_index(term_starts: &[LogId]) -> Vec<u8> {
 
 /// Decodes the first log ID of each term.
 pub fn decode_term_index(row: &[u8]) -> Result<Vec<LogId>, MalformedRecord> {
-    let mut fields = FieldReader::new(row)?;
-    let mut term_starts = Vec::with_capacity(fields.0.len() / 16);
-    while !fields.0.is_empty() {
-        term_starts.push(log_id(fields.u64()?, fields.u64()?));
+    let mut fields = strip_version(row)?;
+    let mut term_starts = Vec::with_capacity(fields.len() / 16);
+    while !fields.is_empty() {
+        term_starts.push(log_id(fields.try_get_u64()?, fields.try_get_u64()?));
     }
     Ok(term_starts)
 }
@@ -135,11 +138,11 @@ pub fn encode_entry(entry: &Entry, row: &mut Vec<u8>) {
 
 /// Decodes the entry at `index`. The command shares `row`'s memory.
 pub fn decode_entry(index: u64, row: &Bytes) -> Result<Entry, MalformedRecord> {
-    let mut fields = FieldReader::new(row)?;
-    let (kind, term) = (fields.u8()?, fields.u64()?);
+    let mut fields = strip_version(row)?;
+    let (kind, term) = (fields.try_get_u8()?, fields.try_get_u64()?);
     let payload = match kind {
         BLANK => {
-            fields.end()?;
+            check_end(fields)?;
             Payload::Blank
         }
         COMMAND => Payload::Normal(Command(row.slice(ENTRY_HEADER_BYTES..))),
@@ -186,9 +189,9 @@ fn put_count(row: &mut Vec<u8>, count: usize) {
     row.put_u32(u32::try_from(count).unwrap_or(u32::MAX));
 }
 
-fn decode_membership(mut fields: FieldReader<'_>) -> Result<Membership, MalformedRecord> {
+fn decode_membership(mut fields: &[u8]) -> Result<Membership, MalformedRecord> {
     let mut configs = Vec::new();
-    let count = fields.u32()?;
+    let count = fields.try_get_u32()?;
     if count > MAX_CONFIGS {
         return Err(MalformedRecord(
             "membership has more than two configurations",
@@ -197,23 +200,19 @@ fn decode_membership(mut fields: FieldReader<'_>) -> Result<Membership, Malforme
 
     for _ in 0..count {
         let mut voters = BTreeSet::new();
-        for _ in 0..fields.u32()? {
-            voters.insert(ReplicaId(fields.u64()?));
+        for _ in 0..fields.try_get_u32()? {
+            voters.insert(ReplicaId(fields.try_get_u64()?));
         }
         configs.push(voters);
     }
 
     let mut nodes = BTreeMap::new();
-    for _ in 0..fields.u32()? {
-        let replica = ReplicaId(fields.u64()?);
-        nodes.insert(
-            replica,
-            Node {
-                store: StoreId(fields.u64()?),
-            },
-        );
+    for _ in 0..fields.try_get_u32()? {
+        let replica = ReplicaId(fields.try_get_u64()?);
+        let store = StoreId(fields.try_get_u64()?);
+        nodes.insert(replica, Node { store });
     }
-    fields.end()?;
+    check_end(fields)?;
 
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
@@ -222,54 +221,27 @@ fn decode_membership(mut fields: FieldReader<'_>) -> Result<Membership, Malforme
         .map_err(|_| MalformedRecord("membership has no valid quorum"))
 }
 
-/// Reads the fields of a record in order.
-struct FieldReader<'a>(&'a [u8]);
-
-impl<'a> FieldReader<'a> {
-    /// Checks the version byte and returns a reader for the remaining fields.
-    fn new(row: &'a [u8]) -> Result<Self, MalformedRecord> {
-        match row.split_first() {
-            Some((&VERSION, fields)) => Ok(Self(fields)),
-            Some(_) => Err(MalformedRecord("unknown record version")),
-            None => Err(MalformedRecord("empty record")),
-        }
+/// Checks the version byte and returns the fields that follow it.
+fn strip_version(row: &[u8]) -> Result<&[u8], MalformedRecord> {
+    match row.split_first() {
+        Some((&VERSION, fields)) => Ok(fields),
+        Some(_) => Err(MalformedRecord("unknown record version")),
+        None => Err(MalformedRecord("empty record")),
     }
+}
 
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], MalformedRecord> {
-        let (field, rest) = self
-            .0
-            .split_first_chunk()
-            .ok_or(MalformedRecord("truncated record"))?;
-        self.0 = rest;
-        Ok(*field)
+fn get_bool(fields: &mut &[u8]) -> Result<bool, MalformedRecord> {
+    match fields.try_get_u8()? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(MalformedRecord("invalid boolean")),
     }
+}
 
-    fn u8(&mut self) -> Result<u8, MalformedRecord> {
-        Ok(u8::from_be_bytes(self.take()?))
-    }
-
-    fn u32(&mut self) -> Result<u32, MalformedRecord> {
-        Ok(u32::from_be_bytes(self.take()?))
-    }
-
-    fn u64(&mut self) -> Result<u64, MalformedRecord> {
-        Ok(u64::from_be_bytes(self.take()?))
-    }
-
-    fn bool(&mut self) -> Result<bool, MalformedRecord> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(MalformedRecord("invalid boolean")),
-        }
-    }
-
-    fn end(self) -> Result<(), MalformedRecord> {
-        if self.0.is_empty() {
-            Ok(())
-        } else {
-            Err(MalformedRecord("trailing bytes after record"))
-        }
+fn check_end(rest: &[u8]) -> Result<(), MalformedRecord> {
+    match rest {
+        [] => Ok(()),
+        _ => Err(MalformedRecord("trailing bytes after record")),
     }
 }
 

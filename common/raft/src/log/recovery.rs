@@ -13,7 +13,6 @@ use tokio::sync::{Semaphore, watch};
 use super::cache::CacheBudget;
 use super::committer::LogCommitter;
 use super::database::{KEYSPACES, LogDatabase};
-use super::disk_usage::LogDiskUsage;
 use super::error::Error;
 use super::health::LogHealth;
 use super::keys::{self, GroupId, GroupRow};
@@ -28,14 +27,11 @@ use crate::storage::wal;
 use crate::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use crate::types::{Entry, LogId};
 
-/// An open log whose committer has not been started yet.
-pub(super) struct OpenedLog {
-    pub(super) shared: LogShared,
-    pub(super) committer: LogCommitter,
-}
-
-/// Opens or creates the log in `dir`.
-pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenError> {
+/// Opens or creates the log in `dir`. The caller starts the committer.
+pub(super) fn open(
+    dir: &Path,
+    options: LogOptions,
+) -> Result<(LogShared, LogCommitter), OpenError> {
     format::check_or_create(dir)?;
 
     // Verify the WAL before fjall replays it, because fjall silently drops everything after an
@@ -50,7 +46,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
 
     let queue = Arc::new(LogWriteQueue::default());
     let runtime = Handle::try_current().ok();
-    let health = Arc::new(LogHealth::new());
+    let health = Arc::new(LogHealth::default());
     let commits = Arc::new(AtomicU64::new(last_batch));
     let last_durable = watch::Sender::new(last_batch);
     let sst_stats = database.stats().each_ref().map(SstStatsTracker::new);
@@ -79,14 +75,14 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
         groups: Mutex::new(HashMap::new()),
         commits,
         last_durable,
-        disk_usage: LogDiskUsage::new(dir, metrics),
+        dir: Arc::new(dir.to_owned().into()),
         sst_stats: Mutex::new(sst_stats),
         read_permits: Arc::new(Semaphore::new(MAX_BLOCKING_READS as usize)),
     };
 
     let stored = shared.load_all().map_err(|error| open_error(dir, error))?;
     *shared.groups.get_mut() = stored;
-    Ok(OpenedLog { shared, committer })
+    Ok((shared, committer))
 }
 
 /// Classifies a failed read. Corruption quarantines the store, which an I/O error must not do.
@@ -114,26 +110,23 @@ impl LogShared {
     /// Loads a group's stored state, or returns `None` if there is none. No writes may be queued
     /// for the group.
     pub(super) fn load(&self, group: GroupId) -> Result<Option<GroupLogState>, Error> {
-        let database = &self.database;
-        if read_group_row(database, group, GroupRow::Dropping, |_| Ok(()))?.is_some() {
+        let get = |row| self.database.get(&keys::group_row(group, row));
+        let malformed = |error| corrupt(group, error);
+        if get(GroupRow::Dropping)?.is_some() {
             return Err(Error::Dropped(group));
         }
 
         // This row is written with the group's first batch, so a group without it has no state.
-        let Some(purged) =
-            read_group_row(database, group, GroupRow::Purged, records::decode_purged)?
-        else {
+        let Some(purged) = get(GroupRow::Purged)? else {
             return Ok(None);
         };
-
-        let vote = read_group_row(database, group, GroupRow::Vote, records::decode_vote)?;
-        let term_starts = read_group_row(
-            database,
-            group,
-            GroupRow::TermIndex,
-            records::decode_term_index,
-        )?
-        .unwrap_or_default();
+        let purged = records::decode_purged(&purged).map_err(malformed)?;
+        let vote = get(GroupRow::Vote)?.map(|row| records::decode_vote(&row));
+        let vote = vote.transpose().map_err(malformed)?;
+        let term_starts = match get(GroupRow::TermIndex)? {
+            Some(row) => records::decode_term_index(&row).map_err(malformed)?,
+            None => Vec::new(),
+        };
 
         // The end of the log is not stored, which saves a row in every append.
         let span = match self.oldest_entry(group, purged)? {
@@ -257,18 +250,6 @@ fn last_batch_number(database: &LogDatabase) -> Result<u64, Error> {
                 Error::CorruptDatabase("sequence marker of the last batch is malformed".to_owned())
             }),
     }
-}
-
-fn read_group_row<T>(
-    database: &LogDatabase,
-    group: GroupId,
-    row: GroupRow,
-    decode: impl FnOnce(&[u8]) -> Result<T, MalformedRecord>,
-) -> Result<Option<T>, Error> {
-    let value = database.get(&keys::group_row(group, row))?;
-    value
-        .map(|value| decode(&value).map_err(|error| corrupt(group, error)))
-        .transpose()
 }
 
 fn corrupt(group: GroupId, error: MalformedRecord) -> Error {

@@ -32,16 +32,7 @@ type SstMap = HashMap<u64, (usize, u64)>;
 /// counters.
 #[derive(Debug)]
 pub struct SstStatsTracker {
-    ssts: SstMap,
-    blocks: BlockReadCounts,
-}
-
-/// Cumulative block reads over the lifetime of the process.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct BlockReadCounts {
-    cached: u64,
-    loaded: u64,
-    loaded_bytes: u64,
+    last: KeyspaceStats,
 }
 
 /// I/O performed between two observations.
@@ -65,21 +56,19 @@ impl SstStatsTracker {
     /// Creates a tracker with `stats` as its baseline.
     pub fn new(stats: &KeyspaceStats) -> Self {
         Self {
-            ssts: sst_map(stats),
-            blocks: block_read_counts(stats),
+            last: stats.clone(),
         }
     }
 
     /// Returns the I/O performed since the last call.
     pub fn observe(&mut self, stats: &KeyspaceStats) -> IoDelta {
-        let ssts = sst_map(stats);
-        let blocks = block_read_counts(stats);
-        let mut delta = diff(&self.ssts, &ssts);
-        delta.blocks_cached = blocks.cached - self.blocks.cached;
-        delta.blocks_loaded = blocks.loaded - self.blocks.loaded;
-        delta.loaded_bytes = blocks.loaded_bytes - self.blocks.loaded_bytes;
-        (self.ssts, self.blocks) = (ssts, blocks);
-        delta
+        let last = std::mem::replace(&mut self.last, stats.clone());
+        IoDelta {
+            blocks_cached: stats.blocks_cached - last.blocks_cached,
+            blocks_loaded: stats.blocks_loaded - last.blocks_loaded,
+            loaded_bytes: stats.loaded_bytes - last.loaded_bytes,
+            ..diff(&sst_map(&last), &sst_map(stats))
+        }
     }
 }
 
@@ -97,14 +86,6 @@ impl IoDelta {
 fn sst_map(stats: &KeyspaceStats) -> SstMap {
     let ssts = stats.ssts.iter();
     ssts.map(|sst| (sst.id, (sst.level, sst.bytes))).collect()
-}
-
-fn block_read_counts(stats: &KeyspaceStats) -> BlockReadCounts {
-    BlockReadCounts {
-        cached: stats.blocks_cached,
-        loaded: stats.blocks_loaded,
-        loaded_bytes: stats.loaded_bytes,
-    }
 }
 
 fn diff(before: &SstMap, after: &SstMap) -> IoDelta {
@@ -151,10 +132,8 @@ impl CompactionBacklog {
 
     /// Estimates the backlog from the number of SSTs in level 0 and the size of each level in
     /// bytes.
-    fn estimate(l0_ssts: usize, levels: &[u64]) -> Self {
-        let Some((&l0, lower_levels)) = levels.split_first() else {
-            return Self::default();
-        };
+    fn estimate(l0_ssts: usize, levels: &[u64; LEVELS]) -> Self {
+        let (l0, lower_levels) = (levels[0], &levels[1..]);
 
         let first_used = lower_levels.iter().position(|bytes| *bytes > 0);
         let used = &lower_levels[first_used.unwrap_or(lower_levels.len())..];

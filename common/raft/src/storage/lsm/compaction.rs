@@ -48,6 +48,7 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// State that the compaction filter shares with the database.
+#[derive(Default)]
 pub(super) struct CompactionControl {
     dir: PathBuf,
     /// [`MIN_FREE_BYTES`], except in tests.
@@ -66,10 +67,7 @@ impl CompactionControl {
         Self {
             dir: dir.to_owned(),
             min_free_bytes: AtomicU64::new(MIN_FREE_BYTES),
-            flushing_bytes: AtomicU64::new(0),
-            is_stopped: AtomicBool::new(false),
-            is_abortable: AtomicBool::new(false),
-            requester: Mutex::default(),
+            ..Self::default()
         }
     }
 
@@ -287,22 +285,11 @@ fn compact(
     let is_abortable = shared.control.is_abortable.swap(false, Ordering::Relaxed);
     let is_done = match result {
         Ok(()) => true,
-        Err(LsmError::Io(error))
-            if is_abortable
-                && matches!(
-                    error.kind(),
-                    ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-                ) =>
-        {
-            false
-        }
-        Err(LsmError::Io(error))
-            if is_abortable
-                && error.kind() == ErrorKind::Interrupted
-                && shared.control.is_cancelled() =>
-        {
-            false
-        }
+        Err(LsmError::Io(error)) if is_abortable => match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => false,
+            ErrorKind::Interrupted if shared.control.is_cancelled() => false,
+            _ => return Err(LsmError::Io(error).into()),
+        },
         Err(error) => return Err(error.into()),
     };
 

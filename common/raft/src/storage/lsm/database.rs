@@ -365,16 +365,11 @@ impl Database for FjallDatabase {
     fn commit(&self, changes: Vec<KeyspaceWrite>) -> Result<()> {
         let shared = &*self.shared;
         let mut batch = OwnedWriteBatch::with_capacity(shared.db.clone(), changes.len());
-        for KeyspaceWrite {
-            keyspace,
-            key,
-            value,
-        } in changes
-        {
-            let keyspace = &shared.keyspaces[keyspace].inner;
-            match value {
-                Some(value) => batch.insert(keyspace, key, value),
-                None => batch.remove(keyspace, key),
+        for write in changes {
+            let keyspace = &shared.keyspaces[write.keyspace].inner;
+            match write.value {
+                Some(value) => batch.insert(keyspace, write.key, value),
+                None => batch.remove(keyspace, write.key),
             }
         }
 

@@ -116,31 +116,15 @@ fn read_item(
         return Err(BatchReadError::Invalid("invalid item header"));
     }
     if key_bytes == MARKER_KEY.len() as u64 && stored_bytes as usize == SequenceMarker::BYTES {
-        return read_marker_sized_item(cursor, hasher);
+        let item: [u8; MARKER_KEY.len() + SequenceMarker::BYTES] = take(cursor)?;
+        hasher.update(&item);
+        let value = item.strip_prefix(MARKER_KEY);
+        return Ok(value.and_then(SequenceMarker::decode));
     }
     let is_complete = cursor.stream(key_bytes + u64::from(stored_bytes), |chunk| {
         hasher.update(chunk)
     })?;
-    if is_complete {
-        Ok(None)
-    } else {
-        Err(UNEXPECTED_EOF)
-    }
-}
-
-fn read_marker_sized_item(
-    cursor: &mut FileCursor<'_>,
-    hasher: &mut Xxh3,
-) -> Result<Option<SequenceMarker>, BatchReadError> {
-    let key: [u8; MARKER_KEY.len()] = take(cursor)?;
-    let value: [u8; SequenceMarker::BYTES] = take(cursor)?;
-    hasher.update(&key);
-    hasher.update(&value);
-    Ok(if key == MARKER_KEY {
-        SequenceMarker::decode(&value)
-    } else {
-        None
-    })
+    is_complete.then_some(None).ok_or(UNEXPECTED_EOF)
 }
 
 fn read_end(cursor: &mut FileCursor<'_>, checksum: u64) -> Result<(), BatchReadError> {

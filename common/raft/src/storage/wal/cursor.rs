@@ -5,30 +5,26 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 /// Size of the read buffer, in bytes.
-const BUFFER_BYTES: usize = 64 * 1024;
+const BUFFER_BYTES: u64 = 64 * 1024;
 
 /// A read position in a file. Seeking within the buffered region performs no I/O.
 pub(super) struct FileCursor<'a> {
     file: &'a File,
     len: u64,
     position: u64,
-    buffer: Box<[u8]>,
-    /// File offset and length of the buffered data.
+    buffer: Vec<u8>,
+    /// File offset of the buffered data.
     buffer_offset: u64,
-    buffer_len: usize,
 }
 
 impl<'a> FileCursor<'a> {
     pub(super) fn new(file: &'a File) -> io::Result<Self> {
-        let len = file.metadata()?.len();
-        let buffer = vec![0; BUFFER_BYTES].into_boxed_slice();
         Ok(Self {
             file,
-            len,
+            len: file.metadata()?.len(),
             position: 0,
-            buffer,
+            buffer: Vec::new(),
             buffer_offset: 0,
-            buffer_len: 0,
         })
     }
 
@@ -71,56 +67,37 @@ impl<'a> FileCursor<'a> {
         let mut remaining = count;
         while remaining > 0 {
             let buffered = self.fill_buffer()?;
-            let chunk = buffered
-                .len()
-                .min(usize::try_from(remaining).unwrap_or(usize::MAX));
-            if chunk == 0 {
-                return Ok(false);
-            }
-            on_chunk(&buffered[..chunk]);
-            self.position += chunk as u64;
-            remaining -= chunk as u64;
+            let chunk = remaining.min(buffered.len() as u64);
+            on_chunk(&buffered[..chunk as usize]);
+            self.position += chunk;
+            remaining -= chunk;
         }
         Ok(true)
     }
 
     /// Advances to the next byte that satisfies `predicate`. Returns false at the end of the file.
     pub(super) fn find(&mut self, predicate: impl Fn(u8) -> bool) -> io::Result<bool> {
-        loop {
+        while self.remaining() > 0 {
             let buffered = self.fill_buffer()?;
-            if buffered.is_empty() {
-                return Ok(false);
-            }
-            let (is_match, skipped) = match buffered.iter().position(|&byte| predicate(byte)) {
-                Some(offset) => (true, offset),
-                None => (false, buffered.len()),
-            };
-            self.position += skipped as u64;
-            if is_match {
+            let found = buffered.iter().position(|&byte| predicate(byte));
+            self.position += found.unwrap_or(buffered.len()) as u64;
+            if found.is_some() {
                 return Ok(true);
             }
         }
+        Ok(false)
     }
 
     /// Returns the buffered bytes from the current position, refilling the buffer if needed. The
     /// slice is empty only at the end of the file.
     fn fill_buffer(&mut self) -> io::Result<&[u8]> {
-        let end = self.buffer_offset + self.buffer_len as u64;
-        if self.position < self.buffer_offset || self.position >= end {
+        let end = self.buffer_offset + self.buffer.len() as u64;
+        if !(self.buffer_offset..end).contains(&self.position) {
+            let len = self.remaining().min(BUFFER_BYTES);
+            self.buffer.resize(len as usize, 0);
             self.buffer_offset = self.position;
-            self.buffer_len = read_at(self.file, &mut self.buffer, self.position)?;
+            self.file.read_exact_at(&mut self.buffer, self.position)?;
         }
-        let skip = usize::try_from(self.position - self.buffer_offset).unwrap_or(usize::MAX);
-        Ok(&self.buffer[skip.min(self.buffer_len)..self.buffer_len])
-    }
-}
-
-/// Performs one positional read, retrying on `EINTR`.
-fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-    loop {
-        match file.read_at(buffer, offset) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            result => return result,
-        }
+        Ok(&self.buffer[(self.position - self.buffer_offset) as usize..])
     }
 }

@@ -20,6 +20,7 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use bytes::{Buf, TryGetError};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::error::OpenError;
@@ -156,11 +157,8 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, OpenE
         .try_into()
         .map_err(|_| OpenError::corrupt(&current, "invalid file length"))?;
     let mut content = &content[..];
-    let mut next_uint = |bytes: usize| {
-        take_uint(&mut content, bytes).ok_or_else(|| OpenError::corrupt(&current, UNEXPECTED_EOF))
-    };
-    let (version, checksum, kind) = (next_uint(8)?, next_uint(16)?, next_uint(1)?);
-    let version = u64::try_from(version).unwrap_or(u64::MAX);
+    let version = content.get_u64_le();
+    let (checksum, kind) = (content.get_u128_le(), content.get_u8());
 
     let file = path.join(format!("v{version}"));
     let Some(bytes) = read_if_exists(&file)? else {
@@ -205,37 +203,24 @@ fn parse_ssts(file: &Path, keyspace: &Path, bytes: &[u8]) -> Result<Vec<Manifest
         let start = usize::try_from(section.pos()).ok()?;
         bytes.get(start..start.checked_add(usize::try_from(section.len()).ok()?)?)
     });
-    let mut section = section
+    let section = section
         .ok_or_else(|| OpenError::corrupt(file, "version file has no valid `tables` section"))?;
-    let mut next_uint = |bytes: usize| {
-        take_uint(&mut section, bytes).ok_or_else(|| OpenError::corrupt(file, UNEXPECTED_EOF))
-    };
+    parse_tables(keyspace, section).map_err(|_| OpenError::corrupt(file, "unexpected end of file"))
+}
+
+fn parse_tables(keyspace: &Path, mut section: &[u8]) -> Result<Vec<ManifestSst>, TryGetError> {
     let mut ssts = Vec::new();
-    for _ in 0..next_uint(1)? {
-        for _ in 0..next_uint(1)? {
-            for _ in 0..next_uint(4)? {
-                let (id, _kind, checksum, _seqno) =
-                    (next_uint(8)?, next_uint(1)?, next_uint(16)?, next_uint(8)?);
+    for _level in 0..section.try_get_u8()? {
+        for _run in 0..section.try_get_u8()? {
+            for _sst in 0..section.try_get_u32_le()? {
+                let (id, _kind) = (section.try_get_u64_le()?, section.try_get_u8()?);
+                let (checksum, _seqno) = (section.try_get_u128_le()?, section.try_get_u64_le()?);
                 let path = keyspace.join(SST_DIR).join(id.to_string());
                 ssts.push(ManifestSst { path, checksum });
             }
         }
     }
     Ok(ssts)
-}
-
-const UNEXPECTED_EOF: &str = "unexpected end of file";
-
-/// Consumes a little-endian integer of `bytes` bytes (at most 16).
-fn take_uint(input: &mut &[u8], bytes: usize) -> Option<u128> {
-    let (field, rest) = input.split_at_checked(bytes)?;
-    *input = rest;
-    Some(
-        field
-            .iter()
-            .rev()
-            .fold(0, |number, byte| number << 8 | u128::from(*byte)),
-    )
 }
 
 /// Returns true if a keyspace without a manifest holds more than an interrupted creation leaves

@@ -95,15 +95,11 @@ pub(super) fn scan(
     let mut cursor = FileCursor::new(file)?;
     loop {
         let offset = cursor.position();
+        let corrupt = |reason| Ok(ScanResult::Corrupt { offset, reason });
         let reason = match batch::read(&mut cursor) {
             Ok(batch) => match validator.advance(&batch) {
                 Ok(()) => continue,
-                Err(reason) => {
-                    return Ok(ScanResult::Corrupt {
-                        offset,
-                        reason: reason.to_owned(),
-                    });
-                }
+                Err(reason) => return corrupt(reason.to_owned()),
             },
             Err(BatchReadError::Invalid(reason)) => reason,
             Err(BatchReadError::Io(error)) => return Err(error),
@@ -115,23 +111,15 @@ pub(super) fn scan(
             return Ok(ScanResult::Clean);
         }
         if !is_active {
-            return Ok(ScanResult::Corrupt {
-                offset,
-                reason: format!("{reason}; this WAL file was already synced"),
-            });
+            return corrupt(format!("{reason}; this WAL file was already synced"));
         }
 
         // A crash can also leave valid batches after a torn one. The invalid batch is corrupt only
         // if one of them was written after its fsync.
-        return Ok(
-            match find_durability_evidence(&mut cursor, offset, validator)? {
-                Some(evidence) => ScanResult::Corrupt {
-                    offset,
-                    reason: format!("{reason}; {evidence}"),
-                },
-                None => ScanResult::Torn { offset },
-            },
-        );
+        return match find_durability_evidence(&mut cursor, offset, validator)? {
+            Some(evidence) => corrupt(format!("{reason}; {evidence}")),
+            None => Ok(ScanResult::Torn { offset }),
+        };
     }
 }
 
