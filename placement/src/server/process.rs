@@ -19,7 +19,7 @@ use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
 use holdfast_common::types::role::Role;
 use holdfast_raft::log::{LogEngine, LogOptions, OpenError};
-use holdfast_raft::network::{Inbound, Outbound, SnapshotLimits, SnapshotStaging};
+use holdfast_raft::network::{Inbound, Outbound, SnapshotStaging};
 use holdfast_raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
 use holdfast_raft::types::{Node, Raft};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -159,7 +159,7 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
     let client = Client::new(client_config, cluster.clone(), identity.clone());
 
     let staging_dir = dir.join("staging");
-    let staging = SnapshotStaging::open(&staging_dir, Role::Placement, SnapshotLimits::default());
+    let staging = SnapshotStaging::open(&staging_dir, Role::Placement);
     let staging = staging.map_err(|source| Error::Io {
         path: staging_dir,
         source,

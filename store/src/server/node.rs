@@ -17,7 +17,7 @@ use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::role::Role;
 use holdfast_raft::log;
 use holdfast_raft::log::LogEngine;
-use holdfast_raft::network::{Inbound, Outbound, RaftTimings, SnapshotLimits, SnapshotStaging};
+use holdfast_raft::network::{Inbound, Outbound, RaftTimings, SnapshotStaging};
 use holdfast_raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
 use holdfast_raft::storage::wal;
 use tokio::sync::watch;
@@ -182,8 +182,8 @@ impl Store {
         unsafe_recovery::resume(&db).await?;
         let replicas = startup::recover(&db).await?;
         let staging = dir.join("snapshots");
-        let staging = SnapshotStaging::open(&staging, Role::Store, SnapshotLimits::default())
-            .map_err(io_error(staging.display()))?;
+        let staging =
+            SnapshotStaging::open(&staging, Role::Store).map_err(io_error(staging.display()))?;
 
         let sequencer = Sequencer::new();
         // Not the number of CPUs, which would make a simulation depend on its host.

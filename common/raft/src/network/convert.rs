@@ -51,10 +51,7 @@ pub fn log_id(id: LogId) -> wire::LogId {
 
 /// Converts a log ID from its wire form.
 pub fn from_log_id(id: wire::LogId) -> LogId {
-    LogId {
-        leader_id: CommittedLeaderId::new(id.term),
-        index: id.index,
-    }
+    LogId::new(CommittedLeaderId::new(id.term), id.index)
 }
 
 pub(super) fn vote(vote: Vote) -> wire::Vote {
@@ -371,10 +368,7 @@ fn from_entry(entry: wire::Entry, index: u64) -> Result<Entry, InvalidInbound> {
         wire::Payload::Membership(members) => Payload::Membership(from_membership(members)?),
     };
     Ok(Entry {
-        log_id: LogId {
-            leader_id: CommittedLeaderId::new(entry.term),
-            index,
-        },
+        log_id: LogId::new(CommittedLeaderId::new(entry.term), index),
         payload,
     })
 }

@@ -41,5 +41,5 @@ pub use self::outbound::{
     AddressResolver, CanDelayCommit, GroupNetwork, HeartbeatGate, Outbound, PausedFollowers,
     PeerReplica, PurgeWatermark,
 };
-pub use self::staging::{SnapshotLimits, SnapshotStaging};
+pub use self::staging::SnapshotStaging;
 pub use self::timings::RaftTimings;

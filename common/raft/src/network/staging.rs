@@ -15,27 +15,11 @@ use tokio::sync::Semaphore;
 use super::rate_limiter::RateLimiter;
 use crate::storage::remove_if_exists;
 
-/// Per-process limits on snapshot transfers.
-#[derive(Clone, Copy, Debug)]
-pub struct SnapshotLimits {
-    /// Maximum number of concurrent outgoing snapshots. At least 1.
-    pub outgoing: usize,
-    /// Maximum number of concurrent incoming snapshots. At least 1.
-    pub incoming: usize,
-    /// Rate limit for all outgoing snapshots together, in bytes per second.
-    pub bytes_per_second: u64,
-}
+/// Maximum number of concurrent snapshot transfers in each direction.
+const MAX_TRANSFERS: usize = 2;
 
-impl Default for SnapshotLimits {
-    /// Two transfers in each direction, at 64 MiB/s.
-    fn default() -> Self {
-        Self {
-            outgoing: 2,
-            incoming: 2,
-            bytes_per_second: 64 << 20,
-        }
-    }
-}
+/// Rate limit for all outgoing snapshots together, until the owner sets another.
+const DEFAULT_BYTES_PER_SECOND: u64 = 64 << 20;
 
 /// A directory for snapshots in transit, and the process-wide limits on them.
 #[derive(Debug)]
@@ -56,7 +40,7 @@ impl SnapshotStaging {
     ///
     /// # Errors
     /// The directory cannot be created or emptied.
-    pub fn open(dir: &Path, role: Role, limits: SnapshotLimits) -> io::Result<Arc<Self>> {
+    pub fn open(dir: &Path, role: Role) -> io::Result<Arc<Self>> {
         fs::create_dir_all(dir)?;
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
@@ -68,9 +52,9 @@ impl SnapshotStaging {
             role,
             dir: dir.to_owned(),
             next_file_number: AtomicU64::new(1),
-            outgoing: Arc::new(Semaphore::new(limits.outgoing.max(1))),
-            incoming: Arc::new(Semaphore::new(limits.incoming.max(1))),
-            rate_limiter: RateLimiter::new(limits.bytes_per_second),
+            outgoing: Arc::new(Semaphore::new(MAX_TRANSFERS)),
+            incoming: Arc::new(Semaphore::new(MAX_TRANSFERS)),
+            rate_limiter: RateLimiter::new(DEFAULT_BYTES_PER_SECOND),
         }))
     }
 
@@ -126,8 +110,7 @@ mod tests {
     fn leftover_and_dropped_files_are_removed() {
         let dir = tempfile::tempdir().expect("tempdir");
         fs::write(dir.path().join("7.spool"), b"left").expect("write");
-        let staging = SnapshotStaging::open(dir.path(), Role::Store, SnapshotLimits::default())
-            .expect("open");
+        let staging = SnapshotStaging::open(dir.path(), Role::Store).expect("open");
         let count = || fs::read_dir(dir.path()).expect("read").count();
         assert_eq!(count(), 0);
         let file = staging.temp_file("spool");

@@ -130,16 +130,12 @@ pub struct Inbound<SM: StateMachine> {
 impl<SM: StateMachine> Inbound<SM> {
     /// Creates the receiver.
     pub fn new(groups: Arc<dyn RaftGroups<SM>>, staging: Arc<SnapshotStaging>) -> Self {
-        let metrics = metrics::of(staging.role);
-        let snapshots = SnapshotReceiver::new(groups.clone(), staging);
-        let pending_votes = PendingVotes::new(groups.clone());
-        let task_permits = Arc::new(Semaphore::new(MAX_TASKS));
         Self {
+            metrics: metrics::of(staging.role),
+            snapshots: SnapshotReceiver::new(groups.clone(), staging),
+            pending_votes: PendingVotes::new(groups.clone()),
+            task_permits: Arc::new(Semaphore::new(MAX_TASKS)),
             groups,
-            snapshots,
-            pending_votes,
-            task_permits,
-            metrics,
         }
     }
 
@@ -263,8 +259,9 @@ impl<SM: StateMachine> Inbound<SM> {
             Ok(message) => message,
             Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
-        if let Err((reply, rejection)) = self.snapshots.handle(message, reply) {
-            reject(self.metrics, reply, rejection);
+        match self.snapshots.admit(&message) {
+            Ok(place) => drop(place.send((message, reply))),
+            Err(rejection) => reject(self.metrics, reply, rejection),
         }
     }
 

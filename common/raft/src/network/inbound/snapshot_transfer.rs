@@ -10,7 +10,7 @@ use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::raft::{
-    MAX_CHUNK_BYTES, RaftRejection, SnapshotAck, SnapshotHeader, Vote,
+    MAX_CHUNK_BYTES, RaftRejection, SnapshotAck, SnapshotHeader, SnapshotMessage, Vote,
 };
 use holdfast_common::rpc::Reply;
 use parking_lot::Mutex;
@@ -25,28 +25,6 @@ use crate::types::{Raft, Snapshot, SnapshotData, StateMachine};
 
 /// A transfer that receives no message for this long is abandoned and its file removed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A request from the snapshot's sender.
-pub(super) enum TransferCommand {
-    /// Report the transfer's progress.
-    Offer { reply: Reply },
-    /// Append a chunk.
-    Chunk {
-        offset: u64,
-        data: Bytes,
-        reply: Reply,
-    },
-    /// Verify and install the snapshot.
-    Install { reply: Reply },
-}
-
-impl TransferCommand {
-    pub(super) fn into_reply(self) -> Reply {
-        match self {
-            Self::Offer { reply } | Self::Chunk { reply, .. } | Self::Install { reply } => reply,
-        }
-    }
-}
 
 /// An incoming transfer. It ends when it times out, is replaced by another transfer, or fails.
 pub(super) struct IncomingTransfer<SM: StateMachine> {
@@ -76,18 +54,7 @@ struct StagedFile {
 
 /// One of the process's slots for concurrent incoming snapshots. It is released on drop, unless
 /// another transfer has taken its permit.
-pub(super) struct ReceiveSlot(Mutex<Option<OwnedSemaphorePermit>>);
-
-impl ReceiveSlot {
-    pub(super) fn new(permit: OwnedSemaphorePermit) -> Self {
-        Self(Mutex::new(Some(permit)))
-    }
-
-    /// Takes the permit for a replacement transfer. Returns `None` if it was already taken.
-    pub(super) fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
-        self.0.lock().take()
-    }
-}
+pub(super) type ReceiveSlot = Mutex<Option<OwnedSemaphorePermit>>;
 
 impl<SM: StateMachine> IncomingTransfer<SM> {
     pub(super) fn new(
@@ -116,15 +83,21 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         }
     }
 
-    /// Executes commands in order until the transfer ends.
-    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<TransferCommand>) {
+    /// Handles the sender's requests in order until the transfer ends. Any error ends it.
+    pub(super) async fn run(mut self, mut requests: mpsc::Receiver<(SnapshotMessage, Reply)>) {
         let failure = loop {
-            match clock::timeout(IDLE_TIMEOUT, commands.recv()).await {
-                Ok(Some(command)) => match self.execute(command).await {
-                    Ok(()) => {}
-                    Err(failure) => break Some(failure),
-                },
-                Ok(None) | Err(_) => break None,
+            let Ok(Some((message, reply))) = clock::timeout(IDLE_TIMEOUT, requests.recv()).await
+            else {
+                break None;
+            };
+            let result = match message {
+                SnapshotMessage::Offer(_) => Ok(()),
+                SnapshotMessage::Chunk(chunk) => self.write_chunk(chunk.offset, chunk.data).await,
+                SnapshotMessage::Install { .. } => self.install().await,
+            };
+            respond(reply, &result.clone().map(|()| self.ack()));
+            if let Err(failure) = result {
+                break Some(failure);
             }
         };
 
@@ -147,21 +120,6 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
             }
             (None, TransferPhase::Installed(_)) => {}
         }
-    }
-
-    /// Executes a command and sends its response. An error ends the transfer.
-    async fn execute(&mut self, command: TransferCommand) -> Result<(), RaftRejection> {
-        let (result, reply) = match command {
-            TransferCommand::Offer { reply } => (Ok(()), reply),
-            TransferCommand::Chunk {
-                offset,
-                data,
-                reply,
-            } => (self.write_chunk(offset, data).await, reply),
-            TransferCommand::Install { reply } => (self.install().await, reply),
-        };
-        respond(reply, &result.clone().map(|()| self.ack()));
-        result
     }
 
     fn ack(&self) -> SnapshotAck {

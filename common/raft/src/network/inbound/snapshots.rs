@@ -8,15 +8,16 @@ use holdfast_common::rpc::Reply;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 
 use super::RaftGroups;
-use super::snapshot_transfer::{IncomingTransfer, ReceiveSlot, TransferCommand};
+use super::snapshot_transfer::{IncomingTransfer, ReceiveSlot};
 use crate::network::SnapshotStaging;
 use crate::types::StateMachine;
 
-/// Capacity of a transfer's command queue. It exceeds the number of requests that a sender keeps in
+/// Capacity of a transfer's request queue. It exceeds the number of requests that a sender keeps in
 /// flight.
-const MAX_QUEUED_COMMANDS: usize = 16;
+const MAX_QUEUED_REQUESTS: usize = 16;
 
 /// All incoming transfers, at most one per replica.
 pub(super) struct SnapshotReceiver<SM: StateMachine> {
@@ -29,7 +30,7 @@ pub(super) struct SnapshotReceiver<SM: StateMachine> {
 struct TransferHandle {
     transfer_id: u64,
     term: u64,
-    commands: mpsc::Sender<TransferCommand>,
+    requests: mpsc::Sender<(SnapshotMessage, Reply)>,
     /// Dropped once the snapshot is installed or the transfer has ended.
     slot: Weak<ReceiveSlot>,
 }
@@ -43,143 +44,80 @@ impl<SM: StateMachine> SnapshotReceiver<SM> {
         }
     }
 
-    /// Dispatches one snapshot message. On failure, returns `reply` with the reason for rejecting
-    /// it.
-    pub(super) fn handle(
+    /// Reserves a place for `message` in the queue of its transfer, which an offer may start.
+    pub(super) fn admit(
         &self,
-        message: SnapshotMessage,
-        reply: Reply,
-    ) -> Result<(), (Reply, RaftRejection)> {
-        match message {
-            SnapshotMessage::Offer(header) => self.offer(header, reply),
-            SnapshotMessage::Chunk(chunk) => {
-                let (route, transfer_id) = (chunk.route, chunk.transfer_id);
-                self.dispatch(
-                    route,
-                    transfer_id,
-                    TransferCommand::Chunk {
-                        offset: chunk.offset,
-                        data: chunk.data,
-                        reply,
-                    },
-                )
+        message: &SnapshotMessage,
+    ) -> Result<mpsc::OwnedPermit<(SnapshotMessage, Reply)>, RaftRejection> {
+        let (route, transfer_id) = match message {
+            SnapshotMessage::Offer(header) => {
+                self.offer(header)?;
+                (header.route, header.transfer_id)
             }
-            SnapshotMessage::Install { route, transfer_id } => {
-                self.dispatch(route, transfer_id, TransferCommand::Install { reply })
-            }
-        }
+            SnapshotMessage::Chunk(chunk) => (chunk.route, chunk.transfer_id),
+            SnapshotMessage::Install { route, transfer_id } => (*route, *transfer_id),
+        };
+
+        let rejection = |reason: &str| RaftRejection::Snapshot(reason.to_owned());
+        let requests = match self.transfers.lock().get(&(route.range, route.to)) {
+            Some(current) if current.transfer_id == transfer_id => current.requests.clone(),
+            // The sender will offer the snapshot again and learn where to resume.
+            _ => return Err(rejection("no such snapshot transfer is in progress")),
+        };
+        requests.try_reserve_owned().map_err(|error| match error {
+            TrySendError::Full(_) => RaftRejection::Busy,
+            TrySendError::Closed(_) => rejection("the transfer has ended"),
+        })
     }
 
-    /// Starts a transfer, or reports its progress. A new offer from the same or a later leader
-    /// replaces the current transfer.
-    fn offer(&self, header: SnapshotHeader, reply: Reply) -> Result<(), (Reply, RaftRejection)> {
+    /// Starts a transfer unless it is running. A new offer from the same or a later leader replaces
+    /// the current transfer.
+    fn offer(&self, header: &SnapshotHeader) -> Result<(), RaftRejection> {
         let Route { range, to, .. } = header.route;
         let mut transfers = self.transfers.lock();
         let previous = transfers.get(&(range, to));
 
         // A sender that lost its connection repeats the offer to learn where to resume.
-        if let Some(current) = previous.filter(|current| !current.commands.is_closed()) {
+        if let Some(current) = previous.filter(|current| !current.requests.is_closed()) {
             if current.transfer_id == header.transfer_id {
-                return current.send(TransferCommand::Offer { reply });
+                return Ok(());
             }
             if current.term > header.term {
-                return Err((
-                    reply,
-                    RaftRejection::Snapshot(
-                        "a leader of a later term is sending a snapshot".to_owned(),
-                    ),
-                ));
+                let reason = "a leader of a later term is sending a snapshot";
+                return Err(RaftRejection::Snapshot(reason.to_owned()));
             }
         }
 
-        let (transfer_id, term) = (header.transfer_id, header.term);
-        let started = self.start_transfer(header, previous);
-        transfers.retain(|_, current| !current.commands.is_closed());
-        let (incoming, slot) = match started {
-            Ok(started) => started,
-            Err(rejection) => return Err((reply, rejection)),
-        };
-
-        let (commands, inbox) = mpsc::channel(MAX_QUEUED_COMMANDS);
-        tokio::spawn(incoming.run(inbox));
-        let current = TransferHandle {
-            transfer_id,
-            term,
-            commands,
-            slot,
-        };
-        let result = current.send(TransferCommand::Offer { reply });
-
-        // Replacing the handle closes the previous transfer's channel, which ends that transfer.
-        transfers.insert((range, to), current);
-        result
-    }
-
-    /// Starts a transfer. It inherits the receive slot of the `previous` transfer, if any, because
-    /// that one may take a moment to end.
-    fn start_transfer(
-        &self,
-        header: SnapshotHeader,
-        previous: Option<&TransferHandle>,
-    ) -> Result<(IncomingTransfer<SM>, Weak<ReceiveSlot>), RaftRejection> {
-        let Route { range, to, .. } = header.route;
-        let raft = self
-            .groups
+        let groups = self.groups.clone();
+        let raft = groups
             .raft(range, to, None)
             .ok_or(RaftRejection::UnknownReplica)?;
-        self.groups
-            .accept_snapshot(range, to, &header)
+        groups
+            .accept_snapshot(range, to, header)
             .map_err(RaftRejection::Snapshot)?;
 
-        let inherited_permit = previous.and_then(|previous| previous.slot.upgrade()?.take_permit());
-        let permit = match inherited_permit {
-            Some(permit) => permit,
-            None => {
-                let acquired = self.staging.incoming.clone().try_acquire_owned();
-                acquired.map_err(|_| RaftRejection::Busy)?
-            }
+        // Inherit the slot of the previous transfer, because that one may take a moment to end.
+        let permit = previous
+            .and_then(|previous| previous.slot.upgrade()?.lock().take())
+            .or_else(|| self.staging.incoming.clone().try_acquire_owned().ok())
+            .ok_or(RaftRejection::Busy)?;
+        let slot = Arc::new(Mutex::new(Some(permit)));
+
+        // Replacing the handle closes the previous transfer's channel, which ends that transfer.
+        let (requests, inbox) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let handle = TransferHandle {
+            transfer_id: header.transfer_id,
+            term: header.term,
+            requests,
+            slot: Arc::downgrade(&slot),
         };
+        transfers.retain(|_, current| !current.requests.is_closed());
+        transfers.insert((range, to), handle);
 
-        let (slot, file) = (
-            Arc::new(ReceiveSlot::new(permit)),
-            self.staging.temp_file("staged"),
-        );
-        let weak_slot = Arc::downgrade(&slot);
+        let file = self.staging.temp_file("staged");
         let metrics = crate::metrics::of(self.staging.role);
-        let transfer =
-            IncomingTransfer::new(self.groups.clone(), raft, header, file, slot, metrics);
-        Ok((transfer, weak_slot))
-    }
-
-    fn dispatch(
-        &self,
-        route: Route,
-        transfer_id: u64,
-        command: TransferCommand,
-    ) -> Result<(), (Reply, RaftRejection)> {
-        match self.transfers.lock().get(&(route.range, route.to)) {
-            Some(current) if current.transfer_id == transfer_id => current.send(command),
-            // The sender will offer the snapshot again and learn where to resume.
-            _ => Err((
-                command.into_reply(),
-                RaftRejection::Snapshot("no such snapshot transfer is in progress".to_owned()),
-            )),
-        }
-    }
-}
-
-impl TransferHandle {
-    fn send(&self, command: TransferCommand) -> Result<(), (Reply, RaftRejection)> {
-        self.commands
-            .try_send(command)
-            .map_err(|error| match error {
-                mpsc::error::TrySendError::Full(command) => {
-                    (command.into_reply(), RaftRejection::Busy)
-                }
-                mpsc::error::TrySendError::Closed(command) => (
-                    command.into_reply(),
-                    RaftRejection::Snapshot("the transfer has ended".to_owned()),
-                ),
-            })
+        let transfer = IncomingTransfer::new(groups, raft, header.clone(), file, slot, metrics);
+        tokio::spawn(transfer.run(inbox));
+        Ok(())
     }
 }

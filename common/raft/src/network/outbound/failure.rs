@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use holdfast_common::proto::DecodeError;
 use holdfast_common::proto::raft::{RaftRejection, Route};
+use holdfast_common::proto::{self, DecodeError};
 use holdfast_common::rpc;
 use holdfast_common::types::ids::StoreId;
 use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
+use serde::de::DeserializeOwned;
 
 use crate::metrics::{DropReason, RaftMetrics};
 use crate::network::convert::{InvalidInbound, InvalidOutbound};
@@ -42,6 +43,11 @@ pub(super) enum SendFailure {
     LogReverted,
     #[error("the sender has stopped")]
     Stopped,
+}
+
+/// Decodes the response to any Raft message.
+pub(super) fn decode_response<T: DeserializeOwned>(body: &[u8]) -> Result<T, SendFailure> {
+    Ok(proto::decode::<Result<T, RaftRejection>>(body)??)
 }
 
 impl SendFailure {

@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::OutboundShared;
-use super::failure::SendFailure;
+use super::failure::{SendFailure, decode_response};
 use super::per_store::PerStore;
 use crate::metrics::MessageType;
 
@@ -186,10 +186,7 @@ fn batch_delay(senders: u32, max_delay: Duration) -> Duration {
 
 /// Delivers each response of a batch to its caller.
 fn distribute_responses(pending: Vec<PendingHeartbeat>, result: Result<Bytes, rpc::Error>) {
-    let responses = match result
-        .map_err(SendFailure::from)
-        .and_then(|body| decode_responses(&body, pending.len()))
-    {
+    let responses = match decode_responses(result, pending.len()) {
         Ok(responses) => responses,
         Err(failure) => return fail_all(pending, &failure),
     };
@@ -202,10 +199,10 @@ fn distribute_responses(pending: Vec<PendingHeartbeat>, result: Result<Bytes, rp
 }
 
 fn decode_responses(
-    body: &[u8],
+    result: Result<Bytes, rpc::Error>,
     expected: usize,
 ) -> Result<Vec<Result<AppendResponse, RaftRejection>>, SendFailure> {
-    let HeartbeatBatchResponse { responses } = proto::decode::<Result<_, RaftRejection>>(body)??;
+    let HeartbeatBatchResponse { responses } = decode_response(&result?)?;
     if responses.len() != expected {
         return Err(DecodeError::Malformed(postcard::Error::DeserializeUnexpectedEnd).into());
     }
@@ -233,7 +230,7 @@ mod tests {
     #[test]
     fn rejected_batch_is_not_malformed() {
         let body = proto::encode(&Err::<(), _>(RaftRejection::Busy));
-        let result = decode_responses(&body, 1);
+        let result = decode_responses(Ok(body), 1);
         assert!(matches!(
             result,
             Err(SendFailure::Rejected(RaftRejection::Busy))

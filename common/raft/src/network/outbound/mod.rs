@@ -23,6 +23,7 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
 pub use self::commit_delay::CanDelayCommit;
+use self::failure::SendFailure;
 pub use self::heartbeat_gate::HeartbeatGate;
 pub use self::paused::PausedFollowers;
 pub use self::peer::PeerReplica;
@@ -57,6 +58,13 @@ struct OutboundShared {
     heartbeat_batchers: heartbeats::HeartbeatBatchers,
     /// Flow control windows for [lagging followers](catch_up), one per store.
     catch_up_windows: PerStore<Semaphore>,
+}
+
+impl OutboundShared {
+    fn address(&self, store: StoreId) -> Result<Arc<str>, SendFailure> {
+        let address = self.resolver.address(store);
+        address.ok_or(SendFailure::NoAddress(store))
+    }
 }
 
 impl Outbound {

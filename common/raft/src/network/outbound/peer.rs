@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::{FutureExt, Stream};
 use holdfast_common::env::clock;
 use holdfast_common::proto::raft::{
-    AppendResponse, HeartbeatBatch, RaftRejection, Route, TransferResponse, VoteReply,
+    AppendResponse, HeartbeatBatch, Route, TransferResponse, VoteReply,
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Call, Lane, Peer};
@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::catch_up::{CatchUp, Lag, WINDOW_BYTES};
 use super::commit_delay::CommitDelay;
-use super::failure::SendFailure;
+use super::failure::{SendFailure, decode_response};
 use super::heartbeats::HeartbeatSender;
 use super::pipeline::{Pipeline, Transport};
 use super::snapshot::SnapshotSendError;
@@ -127,12 +127,7 @@ impl PeerReplica {
 
     /// Returns the fast-lane connection to the store's current address.
     fn peer(&mut self) -> Result<&Peer, SendFailure> {
-        let address = self
-            .group
-            .shared
-            .resolver
-            .address(self.store)
-            .ok_or(SendFailure::NoAddress(self.store))?;
+        let address = self.group.shared.address(self.store)?;
         let peer = match self.peer.take() {
             Some(peer) if peer.addr() == &*address => peer,
             _ => self.group.shared.client.peer(&address, Lane::Fast),
@@ -147,12 +142,12 @@ impl PeerReplica {
         kind: MessageType,
         request: Result<Q, convert::InvalidOutbound>,
         ttl: Duration,
-    ) -> Result<A, RPCError<TypeConfig>> {
+    ) -> RpcResult<A> {
         let exchange = async {
             let body = proto::encode(&request?);
             self.group.shared.metrics.sent[kind].increment(1);
             let response = self.peer()?.call(method, body, clock::now() + ttl).await?;
-            proto::decode::<Result<A, RaftRejection>>(&response)?.map_err(SendFailure::from)
+            decode_response(&response)
         };
         exchange.await.map_err(|failure: SendFailure| {
             failure.record(self.group.shared.metrics);
@@ -165,7 +160,7 @@ impl PeerReplica {
         rpc: &VoteRequest<TypeConfig>,
         pre_vote: bool,
         option: &RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         let kind = if pre_vote {
             MessageType::PreVote
         } else {
@@ -264,7 +259,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         self.request_vote(&rpc, false, &option).await
     }
 
@@ -272,7 +267,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         self.request_vote(&rpc, true, &option).await
     }
 
@@ -321,7 +316,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let method = (method::RAFT_TRANSFER, RPCTypes::TransferLeader);
         let kind = MessageType::Transfer;
         let message = convert::transfer(self.route, &request);
@@ -336,11 +331,7 @@ impl Future for AppendCall {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Poll::Ready(match &mut *self {
-            Self::Sent(call) => {
-                let body = ready!(call.poll_unpin(context))?;
-                proto::decode::<Result<AppendResponse, RaftRejection>>(&body)?
-                    .map_err(SendFailure::from)
-            }
+            Self::Sent(call) => decode_response(&ready!(call.poll_unpin(context))?),
             Self::Batched(response) => {
                 ready!(response.poll_unpin(context)).unwrap_or(Err(SendFailure::Stopped))
             }

@@ -27,7 +27,7 @@ use holdfast_common::types::ids::StoreId;
 use openraft::errors::StreamingError;
 
 use super::OutboundShared;
-use super::failure::SendFailure;
+use super::failure::{SendFailure, decode_response};
 use crate::metrics::{Direction, DiskIoKind, MessageType, SnapshotPhase, TransferResult};
 use crate::network::convert;
 use crate::network::staging::{SnapshotStaging, TempFile};
@@ -105,11 +105,13 @@ pub(super) async fn send(
     };
 
     // Reserve a slot on the receiver before the expensive spooling.
-    let make_header = |content| {
-        convert::snapshot_header(route, term, clock::random_id(), &snapshot.meta, content)
+    let mut transfer = OutgoingTransfer {
+        shared,
+        store,
+        header: convert::snapshot_header(route, term, clock::random_id(), &snapshot.meta, (0, 0)),
+        acknowledged: 0,
     };
-    let target = SnapshotTarget { shared, store };
-    target.offer(&target.peer()?, make_header((0, 0))).await?;
+    transfer.offer(&transfer.peer()?).await?;
 
     let started = clock::now();
     let content = SpooledFile::spool(&shared.staging, spool)
@@ -125,23 +127,19 @@ pub(super) async fn send(
         .record_read(DiskIoKind::Snapshot, content.len);
 
     let started = clock::now();
-    let mut transfer = OutgoingTransfer {
-        target,
-        header: make_header((content.len, content.checksum)),
-        content,
-        acknowledged: 0,
-    };
-    let vote = transfer.run().await?;
+    transfer.header.transfer_id = clock::random_id();
+    (transfer.header.len, transfer.header.checksum) = (content.len, content.checksum);
+    let vote = transfer.run(&content).await?;
     shared.metrics.snapshot_duration[SnapshotPhase::Send].record(started.elapsed());
     shared.metrics.snapshots[Direction::Send][TransferResult::Ok].increment(1);
     tracing::info!(
         ?route,
         %store,
-        bytes = transfer.content.len,
+        bytes = content.len,
         elapsed = ?started.elapsed(),
         "sent snapshot"
     );
-    Ok(convert::from_vote(vote))
+    Ok(vote)
 }
 
 /// A snapshot spooled to a file.
@@ -178,10 +176,7 @@ impl SpooledFile {
 
     /// Reads the chunk at `offset`.
     async fn read_chunk(&self, offset: u64) -> io::Result<Bytes> {
-        let remaining = self.len.saturating_sub(offset);
-        let len = usize::try_from(remaining)
-            .unwrap_or(CHUNK_BYTES)
-            .min(CHUNK_BYTES);
+        let len = self.len.saturating_sub(offset).min(CHUNK_BYTES as u64) as usize;
         let file = self.file.clone();
         let task = blocking::run(move || {
             let mut chunk = vec![0; len];
@@ -194,19 +189,19 @@ impl SpooledFile {
 
 /// An outgoing snapshot transfer.
 struct OutgoingTransfer<'s> {
-    target: SnapshotTarget<'s>,
+    shared: &'s OutboundShared,
+    store: StoreId,
     header: SnapshotHeader,
-    content: SpooledFile,
     /// Number of bytes that the receiver has acknowledged.
     acknowledged: u64,
 }
 
 impl OutgoingTransfer<'_> {
-    async fn run(&mut self) -> Result<holdfast_common::proto::raft::Vote, SnapshotSendError> {
+    async fn run(&mut self, content: &SpooledFile) -> Result<Vote, SnapshotSendError> {
         let mut stalled_attempts = 0;
         loop {
             let acknowledged_before = self.acknowledged;
-            let error = match self.attempt().await {
+            let error = match self.attempt(content).await {
                 Ok(vote) => return Ok(vote),
                 Err(error) => error,
             };
@@ -235,57 +230,50 @@ impl OutgoingTransfer<'_> {
     }
 
     /// Offers the snapshot, sends the missing chunks and requests installation.
-    async fn attempt(&mut self) -> Result<holdfast_common::proto::raft::Vote, SnapshotSendError> {
-        let peer = self.target.peer()?;
-        match self.target.offer(&peer, self.header.clone()).await? {
-            SnapshotAck::Installed(vote) => return Ok(vote),
+    async fn attempt(&mut self, content: &SpooledFile) -> Result<Vote, SnapshotSendError> {
+        let peer = self.peer()?;
+        match self.offer(&peer).await? {
+            SnapshotAck::Installed(vote) => return Ok(convert::from_vote(vote)),
             SnapshotAck::Received(received) => self.acknowledged = received,
         }
-        self.send_chunks(&peer).await?;
+        self.send_chunks(content, &peer).await?;
 
-        let SnapshotHeader {
-            route, transfer_id, ..
-        } = self.header;
+        let (route, transfer_id) = (self.header.route, self.header.transfer_id);
         let install = proto::encode(&SnapshotMessage::Install { route, transfer_id });
-        let deadline = clock::now() + self.target.shared.timings.install_timeout;
+        let deadline = clock::now() + self.shared.timings.install_timeout;
         match self
-            .target
             .await_response(peer.call(method::RAFT_SNAPSHOT, install, deadline))
             .await?
         {
-            SnapshotAck::Installed(vote) => Ok(vote),
+            SnapshotAck::Installed(vote) => Ok(convert::from_vote(vote)),
             SnapshotAck::Received(received) => Err(SnapshotSendError::OffsetMismatch {
                 received,
-                expected: self.content.len,
+                expected: content.len,
             }),
         }
     }
 
     /// Sends the content from the acknowledged offset on, with up to [`MAX_CHUNKS_IN_FLIGHT`]
     /// chunks in flight.
-    async fn send_chunks(&mut self, peer: &Peer) -> Result<(), SnapshotSendError> {
+    async fn send_chunks(
+        &mut self,
+        content: &SpooledFile,
+        peer: &Peer,
+    ) -> Result<(), SnapshotSendError> {
         let mut window: VecDeque<(u64, Call)> = VecDeque::with_capacity(MAX_CHUNKS_IN_FLIGHT);
         let mut offset = self.acknowledged;
-        while self.acknowledged < self.content.len {
-            if window.len() < MAX_CHUNKS_IN_FLIGHT && offset < self.content.len {
-                let data = self
-                    .content
+        while self.acknowledged < content.len {
+            if window.len() < MAX_CHUNKS_IN_FLIGHT && offset < content.len {
+                let data = content
                     .read_chunk(offset)
                     .await
                     .map_err(SnapshotSendError::Read)?;
-                let metrics = self.target.shared.metrics;
+                let metrics = self.shared.metrics;
                 metrics.record_read(DiskIoKind::Snapshot, data.len() as u64);
-                self.target
-                    .shared
-                    .staging
-                    .rate_limiter
-                    .acquire(data.len())
-                    .await;
+                self.shared.staging.rate_limiter.acquire(data.len()).await;
                 metrics.snapshot_bytes[Direction::Send].increment(data.len() as u64);
 
-                let SnapshotHeader {
-                    route, transfer_id, ..
-                } = self.header;
+                let (route, transfer_id) = (self.header.route, self.header.transfer_id);
                 let end = offset + data.len() as u64;
                 let chunk = SnapshotMessage::Chunk(SnapshotChunk {
                     route,
@@ -293,12 +281,12 @@ impl OutgoingTransfer<'_> {
                     offset,
                     data,
                 });
-                window.push_back((end, self.target.call(peer, &chunk)));
+                window.push_back((end, self.call(peer, &chunk)));
                 offset = end;
             } else if let Some((expected, call)) = window.pop_front() {
                 // The receiver ignores a chunk that is out of order. The next attempt resumes at
                 // the offset that it reports.
-                match self.target.await_response(call).await? {
+                match self.await_response(call).await? {
                     SnapshotAck::Received(received) if received == expected => {
                         self.acknowledged = received
                     }
@@ -311,32 +299,17 @@ impl OutgoingTransfer<'_> {
         }
         Ok(())
     }
-}
 
-/// The store that receives a snapshot.
-struct SnapshotTarget<'s> {
-    shared: &'s Arc<OutboundShared>,
-    store: StoreId,
-}
-
-impl SnapshotTarget<'_> {
     /// Returns the bulk-lane connection to the store's current address.
     fn peer(&self) -> Result<Peer, SendFailure> {
-        let address = self.shared.resolver.address(self.store);
-        let address = address.ok_or(SendFailure::NoAddress(self.store))?;
+        let address = self.shared.address(self.store)?;
         Ok(self.shared.client.peer(&address, Lane::Bulk))
     }
 
     /// Starts a transfer, replacing any earlier one to the same replica, or queries its progress.
-    async fn offer(
-        &self,
-        peer: &Peer,
-        header: SnapshotHeader,
-    ) -> Result<SnapshotAck, SnapshotSendError> {
-        match self
-            .await_response(self.call(peer, &SnapshotMessage::Offer(header)))
-            .await
-        {
+    async fn offer(&self, peer: &Peer) -> Result<SnapshotAck, SnapshotSendError> {
+        let offer = SnapshotMessage::Offer(self.header.clone());
+        match self.await_response(self.call(peer, &offer)).await {
             // The receiver did not start the transfer, so another attempt would not help.
             Err(SnapshotSendError::Failed(SendFailure::Rejected(rejection))) => {
                 Err(SnapshotSendError::Rejected(rejection))
@@ -355,10 +328,7 @@ impl SnapshotTarget<'_> {
     }
 
     async fn await_response(&self, call: Call) -> Result<SnapshotAck, SnapshotSendError> {
-        let result = async {
-            let body = call.await?;
-            proto::decode::<Result<SnapshotAck, RaftRejection>>(&body)?.map_err(SendFailure::from)
-        };
+        let result = async { decode_response(&call.await?) };
         result.await.map_err(|failure: SendFailure| {
             failure.record(self.shared.metrics);
             SnapshotSendError::Failed(failure)

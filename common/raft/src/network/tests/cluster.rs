@@ -33,7 +33,7 @@ use tokio_util::task::TaskTracker;
 use super::memory::{MemoryLog, MemoryStateMachine};
 use crate::network::{
     AddressResolver, Inbound, MessageLeader, Outbound, PeerReplica, PurgeWatermark, RaftGroups,
-    RaftTimings, SnapshotLimits, SnapshotStaging, is_raft,
+    RaftTimings, SnapshotStaging, is_raft,
 };
 use crate::types::{Command, Node, Raft, TypeConfig};
 
@@ -209,8 +209,7 @@ pub(super) struct Process {
 impl Process {
     async fn start(network: &Arc<TestNetwork>, store: StoreId) -> Self {
         let dir = tempfile::tempdir().expect("tempdir");
-        let staging = SnapshotStaging::open(dir.path(), Role::Store, SnapshotLimits::default())
-            .expect("staging");
+        let staging = SnapshotStaging::open(dir.path(), Role::Store).expect("staging");
         let cluster = ClusterIdCell::known(ClusterId(1));
         let identity = PeerInfo::new(Role::Store, store.0, format!("store-{store}"));
 
