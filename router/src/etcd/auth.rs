@@ -16,9 +16,10 @@ use holdfast_common::security::password::PasswordError;
 use holdfast_common::types::revision::Revision;
 use holdfast_grpc::authpb::permission::Type;
 use holdfast_grpc::{authpb, etcdserverpb as pb};
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-use super::{Call, Services, status};
+use super::methods::CallResult;
+use super::{Call, status};
 use crate::problem::{Problem, ProblemCode};
 
 /// Time that a response waits for the current revision. Logins must work without the sequencer.
@@ -27,226 +28,168 @@ const HEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum encoded size of a change. No valid one is larger.
 const MAX_CHANGE_BYTES: usize = 16 * 1024;
 
-type Reply<T> = Result<Response<T>, Status>;
-
-#[tonic::async_trait]
-impl pb::auth_server::Auth for Services {
-    async fn auth_status(
-        &self,
-        request: Request<pb::AuthStatusRequest>,
-    ) -> Reply<pb::AuthStatusResponse> {
-        let call = Call::of(&request)?;
-        let table = table(&call).await?;
-        let (rules, header) = (table.rules(), header(&call).await);
-        // etcd starts at 1, and does not count `AuthEnable`.
-        let auth_revision = rules.version.saturating_sub(rules.times_enabled) + 1;
-        Ok(Response::new(pb::AuthStatusResponse {
-            header,
-            enabled: rules.auth_required,
-            auth_revision,
-        }))
-    }
-
-    async fn authenticate(
-        &self,
-        request: Request<pb::AuthenticateRequest>,
-    ) -> Reply<pb::AuthenticateResponse> {
-        let (call, request) = (Call::of(&request)?, request.into_inner());
-        let token = log_in(&call, &request.name, request.password).await?;
-        let header = header(&call).await;
-        Ok(Response::new(pb::AuthenticateResponse { header, token }))
-    }
-
-    async fn auth_enable(
-        &self,
-        request: Request<pb::AuthEnableRequest>,
-    ) -> Reply<pb::AuthEnableResponse> {
-        let (call, _) = from_admin(request)?;
-        let header = commit(&call, Change::EnableForRoot).await?;
-        Ok(Response::new(pb::AuthEnableResponse { header }))
-    }
-
-    async fn auth_disable(
-        &self,
-        request: Request<pb::AuthDisableRequest>,
-    ) -> Reply<pb::AuthDisableResponse> {
-        let (call, _) = from_admin(request)?;
-        let header = commit(&call, Change::SetRequired(false)).await?;
-        Ok(Response::new(pb::AuthDisableResponse { header }))
-    }
-
-    async fn user_add(
-        &self,
-        request: Request<pb::AuthUserAddRequest>,
-    ) -> Reply<pb::AuthUserAddResponse> {
-        let (call, request) = from_admin(request)?;
-        if request.name.is_empty() {
-            return Err(status::user_empty());
-        }
-        let no_password = request.options.is_some_and(|it| it.no_password);
-        let password = match no_password {
-            true => None,
-            false => hash(&call, request.password, &request.hashed_password).await?,
-        };
-        let header = commit(&call, Change::AddUser(request.name, password, no_password)).await?;
-        Ok(Response::new(pb::AuthUserAddResponse { header }))
-    }
-
-    async fn user_get(
-        &self,
-        request: Request<pb::AuthUserGetRequest>,
-    ) -> Reply<pb::AuthUserGetResponse> {
-        let (call, request) = (Call::of(&request)?, request.into_inner());
-        if call.principal.name() != Some(&request.name) {
-            call.authorize_admin()?;
-        }
-        let table = table(&call).await?;
-        let user = table.rules().users.get(&request.name);
-        let user =
-            user.ok_or_else(|| status::access_error(AccessError::UserNotFound(request.name)))?;
-        let roles = user.roles.iter().cloned().collect();
-        let header = header(&call).await;
-        Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
-    }
-
-    async fn user_list(
-        &self,
-        request: Request<pb::AuthUserListRequest>,
-    ) -> Reply<pb::AuthUserListResponse> {
-        let (call, _) = from_admin(request)?;
-        let users = table(&call).await?.rules().users.keys().cloned().collect();
-        let header = header(&call).await;
-        Ok(Response::new(pb::AuthUserListResponse { header, users }))
-    }
-
-    async fn user_delete(
-        &self,
-        request: Request<pb::AuthUserDeleteRequest>,
-    ) -> Reply<pb::AuthUserDeleteResponse> {
-        let (call, request) = from_admin(request)?;
-        let header = commit(&call, Change::DeleteUser(request.name)).await?;
-        Ok(Response::new(pb::AuthUserDeleteResponse { header }))
-    }
-
-    async fn user_change_password(
-        &self,
-        request: Request<pb::AuthUserChangePasswordRequest>,
-    ) -> Reply<pb::AuthUserChangePasswordResponse> {
-        let (call, request) = from_admin(request)?;
-        let password = hash(&call, request.password, &request.hashed_password).await?;
-        let header = commit(&call, Change::SetPassword(request.name, password)).await?;
-        Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
-    }
-
-    async fn user_grant_role(
-        &self,
-        request: Request<pb::AuthUserGrantRoleRequest>,
-    ) -> Reply<pb::AuthUserGrantRoleResponse> {
-        let (call, request) = from_admin(request)?;
-        let header = commit(&call, Change::GrantRole(request.user, request.role)).await?;
-        Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
-    }
-
-    async fn user_revoke_role(
-        &self,
-        request: Request<pb::AuthUserRevokeRoleRequest>,
-    ) -> Reply<pb::AuthUserRevokeRoleResponse> {
-        let (call, request) = from_admin(request)?;
-        let header = commit(&call, Change::RevokeRole(request.name, request.role)).await?;
-        Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
-    }
-
-    async fn role_add(
-        &self,
-        request: Request<pb::AuthRoleAddRequest>,
-    ) -> Reply<pb::AuthRoleAddResponse> {
-        let (call, request) = from_admin(request)?;
-        if request.name.is_empty() {
-            return Err(status::role_empty());
-        }
-        let header = commit(&call, Change::AddRole(request.name, Vec::new())).await?;
-        Ok(Response::new(pb::AuthRoleAddResponse { header }))
-    }
-
-    async fn role_get(
-        &self,
-        request: Request<pb::AuthRoleGetRequest>,
-    ) -> Reply<pb::AuthRoleGetResponse> {
-        let (call, name) = (Call::of(&request)?, request.into_inner().role);
-        let table = table(&call).await?;
-        let caller = call
-            .principal
-            .name()
-            .and_then(|it| table.rules().users.get(it));
-        if !caller.is_some_and(|it| it.roles.contains(&name)) {
-            call.authorize_admin()?;
-        }
-
-        let perm = match table.rules().roles.get(&name) {
-            None => return Err(status::access_error(AccessError::RoleNotFound(name))),
-            Some(_) if name == ROOT => vec![authpb::Permission {
-                perm_type: Type::Readwrite.into(),
-                key: Bytes::new(),
-                range_end: Bytes::from_static(&[0]),
-            }],
-            Some(role) => role.permissions.iter().map(encode_permission).collect(),
-        };
-        let header = header(&call).await;
-        Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
-    }
-
-    async fn role_list(
-        &self,
-        request: Request<pb::AuthRoleListRequest>,
-    ) -> Reply<pb::AuthRoleListResponse> {
-        let (call, _) = from_admin(request)?;
-        let roles = table(&call).await?.rules().roles.keys().cloned().collect();
-        let header = header(&call).await;
-        Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
-    }
-
-    async fn role_delete(
-        &self,
-        request: Request<pb::AuthRoleDeleteRequest>,
-    ) -> Reply<pb::AuthRoleDeleteResponse> {
-        let (call, request) = from_admin(request)?;
-        let header = commit(&call, Change::DeleteRole(request.role)).await?;
-        Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
-    }
-
-    async fn role_grant_permission(
-        &self,
-        request: Request<pb::AuthRoleGrantPermissionRequest>,
-    ) -> Reply<pb::AuthRoleGrantPermissionResponse> {
-        let (call, request) = from_admin(request)?;
-        let permission = decode_permission(request.perm.ok_or_else(status::permission_not_given)?)?;
-        let header = commit(&call, Change::GrantPermission(request.name, permission)).await?;
-        Ok(Response::new(pb::AuthRoleGrantPermissionResponse {
-            header,
-        }))
-    }
-
-    async fn role_revoke_permission(
-        &self,
-        request: Request<pb::AuthRoleRevokePermissionRequest>,
-    ) -> Reply<pb::AuthRoleRevokePermissionResponse> {
-        let (call, request) = from_admin(request)?;
-        let keys = KeyRange {
-            key: request.key,
-            range_end: request.range_end,
-        };
-        let header = commit(&call, Change::RevokePermission(request.role, keys)).await?;
-        Ok(Response::new(pb::AuthRoleRevokePermissionResponse {
-            header,
-        }))
-    }
+/// The result of a change. All their responses have only a header, and thus the same encoding.
+type Changed = CallResult<pb::AuthEnableResponse>;
+pub(super) async fn auth_status(
+    call: &Call,
+    _: pb::AuthStatusRequest,
+) -> CallResult<pb::AuthStatusResponse> {
+    let table = table(call).await?;
+    let (rules, header) = (table.rules(), header(call).await);
+    // etcd starts at 1, and does not count `AuthEnable`.
+    let auth_revision = rules.version.saturating_sub(rules.times_enabled) + 1;
+    Ok(pb::AuthStatusResponse {
+        header,
+        enabled: rules.auth_required,
+        auth_revision,
+    })
 }
 
-/// Returns a call and its message if the client is an admin.
-fn from_admin<T>(request: Request<T>) -> Result<(Call, T), Status> {
-    let call = Call::of(&request)?;
+pub(super) async fn authenticate(
+    call: &Call,
+    request: pb::AuthenticateRequest,
+) -> CallResult<pb::AuthenticateResponse> {
+    let token = log_in(call, &request.name, request.password).await?;
+    let header = header(call).await;
+    Ok(pb::AuthenticateResponse { header, token })
+}
+
+pub(super) async fn auth_enable(call: &Call, _: pb::AuthEnableRequest) -> Changed {
+    commit(call, Change::EnableForRoot).await
+}
+
+pub(super) async fn auth_disable(call: &Call, _: pb::AuthDisableRequest) -> Changed {
+    commit(call, Change::SetRequired(false)).await
+}
+
+pub(super) async fn user_add(call: &Call, request: pb::AuthUserAddRequest) -> Changed {
     call.authorize_admin()?;
-    Ok((call, request.into_inner()))
+    if request.name.is_empty() {
+        return Err(status::user_empty());
+    }
+    let no_password = request.options.is_some_and(|it| it.no_password);
+    let password = match no_password {
+        true => None,
+        false => hash(call, request.password, &request.hashed_password).await?,
+    };
+    commit(call, Change::AddUser(request.name, password, no_password)).await
+}
+
+pub(super) async fn user_get(
+    call: &Call,
+    request: pb::AuthUserGetRequest,
+) -> CallResult<pb::AuthUserGetResponse> {
+    if call.principal.name() != Some(&request.name) {
+        call.authorize_admin()?;
+    }
+    let table = table(call).await?;
+    let user = table.rules().users.get(&request.name);
+    let user = user.ok_or_else(|| status::access_error(AccessError::UserNotFound(request.name)))?;
+    let roles = user.roles.iter().cloned().collect();
+    let header = header(call).await;
+    Ok(pb::AuthUserGetResponse { header, roles })
+}
+
+pub(super) async fn user_list(
+    call: &Call,
+    _: pb::AuthUserListRequest,
+) -> CallResult<pb::AuthUserListResponse> {
+    call.authorize_admin()?;
+    let users = table(call).await?.rules().users.keys().cloned().collect();
+    let header = header(call).await;
+    Ok(pb::AuthUserListResponse { header, users })
+}
+
+pub(super) async fn user_delete(call: &Call, request: pb::AuthUserDeleteRequest) -> Changed {
+    commit(call, Change::DeleteUser(request.name)).await
+}
+
+pub(super) async fn user_change_password(
+    call: &Call,
+    request: pb::AuthUserChangePasswordRequest,
+) -> Changed {
+    call.authorize_admin()?;
+    let password = hash(call, request.password, &request.hashed_password).await?;
+    commit(call, Change::SetPassword(request.name, password)).await
+}
+
+pub(super) async fn user_grant_role(call: &Call, request: pb::AuthUserGrantRoleRequest) -> Changed {
+    commit(call, Change::GrantRole(request.user, request.role)).await
+}
+
+pub(super) async fn user_revoke_role(
+    call: &Call,
+    request: pb::AuthUserRevokeRoleRequest,
+) -> Changed {
+    commit(call, Change::RevokeRole(request.name, request.role)).await
+}
+
+pub(super) async fn role_add(call: &Call, request: pb::AuthRoleAddRequest) -> Changed {
+    call.authorize_admin()?;
+    if request.name.is_empty() {
+        return Err(status::role_empty());
+    }
+    commit(call, Change::AddRole(request.name, Vec::new())).await
+}
+
+pub(super) async fn role_get(
+    call: &Call,
+    request: pb::AuthRoleGetRequest,
+) -> CallResult<pb::AuthRoleGetResponse> {
+    let (name, table) = (request.role, table(call).await?);
+    let caller = call
+        .principal
+        .name()
+        .and_then(|it| table.rules().users.get(it));
+    if !caller.is_some_and(|it| it.roles.contains(&name)) {
+        call.authorize_admin()?;
+    }
+
+    let perm = match table.rules().roles.get(&name) {
+        None => return Err(status::access_error(AccessError::RoleNotFound(name))),
+        Some(_) if name == ROOT => vec![authpb::Permission {
+            perm_type: Type::Readwrite.into(),
+            key: Bytes::new(),
+            range_end: Bytes::from_static(&[0]),
+        }],
+        Some(role) => role.permissions.iter().map(encode_permission).collect(),
+    };
+    let header = header(call).await;
+    Ok(pb::AuthRoleGetResponse { header, perm })
+}
+
+pub(super) async fn role_list(
+    call: &Call,
+    _: pb::AuthRoleListRequest,
+) -> CallResult<pb::AuthRoleListResponse> {
+    call.authorize_admin()?;
+    let roles = table(call).await?.rules().roles.keys().cloned().collect();
+    let header = header(call).await;
+    Ok(pb::AuthRoleListResponse { header, roles })
+}
+
+pub(super) async fn role_delete(call: &Call, request: pb::AuthRoleDeleteRequest) -> Changed {
+    commit(call, Change::DeleteRole(request.role)).await
+}
+
+pub(super) async fn role_grant_permission(
+    call: &Call,
+    request: pb::AuthRoleGrantPermissionRequest,
+) -> Changed {
+    call.authorize_admin()?;
+    let permission = decode_permission(request.perm.ok_or_else(status::permission_not_given)?)?;
+    commit(call, Change::GrantPermission(request.name, permission)).await
+}
+
+pub(super) async fn role_revoke_permission(
+    call: &Call,
+    request: pb::AuthRoleRevokePermissionRequest,
+) -> Changed {
+    let keys = KeyRange {
+        key: request.key,
+        range_end: request.range_end,
+    };
+    commit(call, Change::RevokePermission(request.role, keys)).await
 }
 
 async fn table(call: &Call) -> Result<Arc<AccessTable>, Status> {
@@ -268,7 +211,7 @@ async fn header(call: &Call) -> Option<pb::ResponseHeader> {
 /// Returns the token for a user name and a password.
 async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Status> {
     let table = table(call).await?;
-    if table.is_open_to(call.certificate()) {
+    if table.is_open_to(call.certificate.as_ref()) {
         return Err(status::auth_not_enabled());
     }
 
@@ -323,8 +266,9 @@ async fn hash(call: &Call, password: String, hashed: &str) -> Result<Option<Pass
     }
 }
 
-/// Audits and commits a change, and waits until it is in force on this router.
-async fn commit(call: &Call, change: Change) -> Result<Option<pb::ResponseHeader>, Status> {
+/// Authorizes, audits and commits a change, and waits until it is in force on this router.
+async fn commit(call: &Call, change: Change) -> Changed {
+    call.authorize_admin()?;
     if proto::encoded_len(&change) > MAX_CHANGE_BYTES {
         return Err(status::request_too_large());
     }
@@ -346,7 +290,8 @@ async fn commit(call: &Call, change: Change) -> Result<Option<pb::ResponseHeader
     clock::timeout_at(call.deadline(), applied)
         .await
         .map_err(|_| status::timed_out())?;
-    Ok(header(call).await)
+    let header = header(call).await;
+    Ok(pb::AuthEnableResponse { header })
 }
 
 /// Describes the object of a change for the audit log, without keys or passwords.

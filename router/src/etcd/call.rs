@@ -10,12 +10,11 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::security::tls::CertIdentity;
 use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
-use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use holdfast_grpc::etcdserverpb::ResponseHeader;
+use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::Authority;
 use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::methods::{Kind, Method};
@@ -29,7 +28,6 @@ use crate::request::{RequestContext, Requester};
 use crate::transport::body::SMALL_BYTES;
 use crate::transport::timeout_io::ConnState;
 use crate::txn::TxnSender;
-use crate::watch::Feeds;
 
 /// The term in every response. Ranges have separate terms, and some clients reject an endpoint
 /// whose term is lower than one they have seen.
@@ -41,39 +39,41 @@ const MAX_MEMORY_WAIT: Duration = Duration::from_secs(300);
 /// Approximate memory of a buffered row beyond its key and value.
 const ROW_OVERHEAD_BYTES: usize = 256;
 
-/// An admitted call. Cheap to clone; its quota slot and memory are released with the last clone.
-/// Dereferences to its [`Requester`].
-#[derive(Clone)]
-pub(super) struct Call(Arc<CallState>);
+/// An admitted call. Its quota slot and memory are released with the last clone.
+pub(super) type Call = Arc<CallState>;
 
-struct CallState {
+/// The state of a [`Call`]. Dereferences to its [`Requester`].
+pub(super) struct CallState {
     requester: Requester,
-    method: &'static Method,
+    pub method: &'static Method,
     quota_guard: Option<QuotaGuard>,
-    authority: Option<Authority>,
+    /// The address under which the client reached this router.
+    pub authority: Option<Authority>,
+    /// The client's token, unless the call is long-lived.
+    pub authorization: Option<HeaderValue>,
     /// The client's certificate, for a call that is not authenticated.
-    certificate: Option<CertIdentity>,
+    pub certificate: Option<CertIdentity>,
     deadline: Instant,
     /// The client's own deadline.
-    expiry: Option<Instant>,
-    protocol: Protocol,
+    pub expiry: Option<Instant>,
+    pub protocol: Protocol,
     /// True if the client sent `hasleader`.
     requires_leader: bool,
     /// See [`RequestContext::waits_for_clients`].
     waits_for_clients: Option<Arc<AtomicBool>>,
-    /// See [`Call::keep_stream_memory`].
+    /// See [`Self::keep_stream_memory`].
     memory: Mutex<Vec<Reservation>>,
 }
 
-impl Deref for Call {
+impl Deref for CallState {
     type Target = Requester;
 
     fn deref(&self) -> &Requester {
-        &self.0.requester
+        &self.requester
     }
 }
 
-impl Call {
+impl CallState {
     /// Takes over the principal and the quota slot of an admitted request.
     pub(super) fn new(
         ctx: &mut RequestContext<'_>,
@@ -81,25 +81,23 @@ impl Call {
         method: &'static Method,
         protocol: Protocol,
         timeout: Option<Duration>,
-    ) -> Self {
+    ) -> Arc<Self> {
         ctx.waits_for_clients = method
             .is_long_lived()
             .then(|| Arc::new(method.is_stream().into()));
         let has_leader = ctx.head.headers.get("hasleader");
         let host = || ctx.head.headers.get("host")?.as_bytes().try_into().ok();
-        Self(Arc::new(CallState {
+        let authorization = ctx.head.headers.get(AUTHORIZATION);
+        let identity = conn_state.client().identity.as_ref();
+        Arc::new(Self {
             requester: Requester {
                 grpc_path: Some(method.path),
                 ..ctx.requester.clone()
             },
             method,
             authority: ctx.head.uri.authority().cloned().or_else(host),
-            certificate: conn_state
-                .client()
-                .identity
-                .as_ref()
-                .filter(|_| method.kind == Kind::Public)
-                .cloned(),
+            authorization: authorization.filter(|_| !method.is_long_lived()).cloned(),
+            certificate: identity.filter(|_| method.kind == Kind::Public).cloned(),
             quota_guard: ctx.quota_guard.take(),
             deadline: ctx.started + timeout.unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE),
             expiry: timeout.and_then(|timeout| ctx.started.checked_add(timeout)),
@@ -107,78 +105,34 @@ impl Call {
             requires_leader: has_leader.is_some_and(|value| value == "true"),
             waits_for_clients: ctx.waits_for_clients.clone(),
             memory: Mutex::default(),
-        }))
-    }
-
-    /// Returns the context that the router attached to `request`.
-    pub(super) fn of<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
-        let call = request.extensions().get::<Self>().cloned();
-        call.ok_or_else(|| Status::internal("the request was not admitted"))
+        })
     }
 
     pub(super) fn sender(&self) -> &TxnSender {
         &self.service.sender
     }
 
-    pub(super) fn feeds(&self) -> &Arc<Feeds> {
-        &self.service.feeds
-    }
-
-    /// Returns the token that is cancelled when the router begins to shut down.
-    pub(super) fn shutdown(&self) -> &CancellationToken {
-        &self.service.shutdown
-    }
-
-    pub(super) fn protocol(&self) -> Protocol {
-        self.0.protocol
-    }
-
-    pub(super) fn method(&self) -> &'static Method {
-        self.0.method
-    }
-
-    /// Returns the address under which the client reached this router.
-    pub(super) fn authority(&self) -> Option<&Authority> {
-        self.0.authority.as_ref()
-    }
-
-    pub(super) fn certificate(&self) -> Option<&CertIdentity> {
-        self.0.certificate.as_ref()
-    }
-
-    pub(super) fn caller(&self) -> PrincipalId {
-        self.principal.id()
-    }
-
     /// Returns the deadline for an operation that starts now. In a stream or a call that waits for
     /// a lock, each operation gets the default timeout.
     pub(super) fn deadline(&self) -> Instant {
-        match self.0.method.is_long_lived() {
+        match self.method.is_long_lived() {
             true => clock::now() + DEFAULT_DEADLINE,
-            false => self.0.deadline,
+            false => self.deadline,
         }
-    }
-
-    /// Returns the client's own deadline.
-    pub(super) fn expiry(&self) -> Option<Instant> {
-        self.0.expiry
     }
 
     /// Returns the deadline for the next store call of a read. As in etcd, only the client limits
     /// the duration of the whole read.
     pub(super) fn read_deadline(&self) -> Instant {
-        match self.0.expiry {
-            Some(expiry) if !self.0.method.is_long_lived() => {
-                expiry.min(clock::now() + MAX_DEADLINE)
-            }
+        match self.expiry {
+            Some(expiry) if !self.method.is_long_lived() => expiry.min(clock::now() + MAX_DEADLINE),
             _ => clock::now() + DEFAULT_DEADLINE,
         }
     }
 
     /// Returns the time until which a read may wait for memory.
     pub(super) fn memory_deadline(&self) -> Instant {
-        self.0
-            .expiry
+        self.expiry
             .unwrap_or_else(|| clock::now() + MAX_MEMORY_WAIT)
     }
 
@@ -195,7 +149,7 @@ impl Call {
 
     /// Records that the call waits for another client, which must not count as latency.
     pub(super) fn mark_waiting(&self) {
-        if let Some(waits) = &self.0.waits_for_clients {
+        if let Some(waits) = &self.waits_for_clients {
             waits.store(true, Ordering::Relaxed);
         }
     }
@@ -203,7 +157,7 @@ impl Call {
     /// Fails if the client requires a leader and the readiness probe fails.
     pub(super) fn check_leader(&self) -> Result<(), Status> {
         let data_path = &self.service.membership.data_path;
-        match self.0.requires_leader && self.lacks_leader(&data_path.borrow()) {
+        match self.requires_leader && self.lacks_leader(&data_path.borrow()) {
             true => Err(status::no_leader()),
             false => Ok(()),
         }
@@ -212,7 +166,7 @@ impl Call {
     /// Waits until [`Self::check_leader`] would fail. As in etcd, this ends only streams: any other
     /// call may already have been applied.
     pub(super) async fn leader_lost(&self) {
-        if !self.0.requires_leader || !self.0.method.is_stream() {
+        if !self.requires_leader || !self.method.is_stream() {
             return std::future::pending().await;
         }
         // The channel stays open, because this call keeps its sender alive.
@@ -221,7 +175,7 @@ impl Call {
     }
 
     fn lacks_leader(&self, data_path: &DataPath) -> bool {
-        match self.0.method.op {
+        match self.method.op {
             // Leases expire while the sequencer works, so their clients must be able to renew them.
             RequestOp::Lease => data_path.sequencer == Verdict::Failing,
             _ => data_path.is_failing(),
@@ -232,7 +186,7 @@ impl Call {
     pub(super) fn check_credential(&self) -> Result<(), Status> {
         // A client with a password logs in again for a new stream, but Go clients resume their
         // watches only after `Unavailable`.
-        let may_log_in = self.0.method.is_stream() && self.principal.credential().is_none();
+        let may_log_in = self.method.is_stream() && self.principal.credential().is_none();
         self.revalidate()
             .inspect_err(|problem| self.service.record_rejection(problem))
             .map_err(|problem| match problem.code {
@@ -244,15 +198,14 @@ impl Call {
     /// Charges one message of a stream as a request. Waits while the principal is over its rate,
     /// because an error would end all the watches or keep-alives on the stream.
     pub(super) async fn throttle(&self) {
-        while let Some(Err(exceeded)) = self.0.quota_guard.as_ref().map(QuotaGuard::charge_request)
-        {
+        while let Some(Err(exceeded)) = self.quota_guard.as_ref().map(QuotaGuard::charge_request) {
             clock::sleep(exceeded.retry_after.max(Duration::from_millis(1))).await;
         }
     }
 
     /// Charges bytes received or sent to the principal's quota.
     pub(super) fn charge_bytes(&self, bytes: usize) {
-        if let Some(quota_guard) = &self.0.quota_guard {
+        if let Some(quota_guard) = &self.quota_guard {
             quota_guard.charge_bytes(bytes);
         }
     }
@@ -260,23 +213,20 @@ impl Call {
     /// Charges and counts the bytes of a request.
     pub(super) fn record_received(&self, bytes: usize) {
         self.charge_bytes(bytes);
-        self.service.metrics.request_bytes[self.0.method.op].increment(bytes as u64);
+        self.service.metrics.request_bytes[self.method.op].increment(bytes as u64);
     }
 
     /// Reserves memory for an open stream. A quarter of that pool is left for lease keep-alives.
     pub(super) fn reserve_stream_memory(&self, bytes: usize) -> Result<Reservation, Status> {
         let pool = self.share(&self.service.memory.streams);
-        let quarters = usize::from(self.0.method.op != RequestOp::Lease);
+        let quarters = usize::from(self.method.op != RequestOp::Lease);
         memory::reserve_leaving(&pool, bytes, quarters).map_err(|problem| self.reject(problem))
     }
 
     /// Like [`Self::reserve_stream_memory`], until the call ends. Up to [`SMALL_BYTES`] are free.
     pub(super) fn keep_stream_memory(&self, bytes: usize) -> Result<(), Status> {
         if bytes > SMALL_BYTES {
-            self.0
-                .memory
-                .lock()
-                .push(self.reserve_stream_memory(bytes)?);
+            self.memory.lock().push(self.reserve_stream_memory(bytes)?);
         }
         Ok(())
     }
@@ -303,7 +253,7 @@ impl Call {
     /// Returns the memory that a response needs for `rows` with `bytes` of keys and values.
     pub(super) fn response_bytes(&self, rows: usize, bytes: usize) -> usize {
         let decoded = bytes + rows * ROW_OVERHEAD_BYTES;
-        match self.0.protocol {
+        match self.protocol {
             Protocol::Grpc => decoded,
             Protocol::Json => decoded * gateway::EXPANSION + rows * gateway::OBJECT_BYTES,
         }
@@ -328,7 +278,7 @@ impl Call {
 
     /// Releases the memory of a read that is only one step of a long-lived call.
     pub(super) fn end_read(&self) {
-        if self.0.method.is_long_lived() {
+        if self.method.is_long_lived() {
             self.response_memory.shrink_to(0);
         }
     }

@@ -26,16 +26,15 @@ use holdfast_grpc::etcdserverpb::{
 };
 use holdfast_grpc::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
-    ProclaimResponse, ResignRequest, ResignResponse, election_server,
+    ProclaimResponse, ResignRequest, ResignResponse,
 };
-use holdfast_grpc::v3lockpb::{
-    LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server,
-};
+use holdfast_grpc::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tokio::runtime::Handle;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
 use super::call::Call;
-use super::{Services, kv, lease, status};
+use super::methods::CallResult;
+use super::{kv, lease, status};
 use crate::dispatch::retry::FailureCode;
 use crate::watch::{self, WatchEvent, WatchFilter};
 
@@ -48,94 +47,72 @@ const DEFAULT_TTL_SECONDS: i64 = 60;
 const CLEANUP_ATTEMPTS: usize = 20;
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-#[tonic::async_trait]
-impl lock_server::Lock for Services {
-    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let (call, LockRequest { name, lease }) = (Call::of(&request)?, request.into_inner());
-        let (header, LeaderKey { key, .. }) = acquire(&call, name, lease, Bytes::new()).await?;
-        Ok(Response::new(LockResponse { header, key }))
-    }
+pub(super) async fn lock(call: &Call, request: LockRequest) -> CallResult<LockResponse> {
+    let LockRequest { name, lease } = request;
+    let (header, LeaderKey { key, .. }) = acquire(call, name, lease, Bytes::new()).await?;
+    Ok(LockResponse { header, key })
+}
 
-    async fn unlock(
-        &self,
-        request: Request<UnlockRequest>,
-    ) -> Result<Response<UnlockResponse>, Status> {
-        let (call, key) = (Call::of(&request)?, request.into_inner().key);
-        let header = kv::delete_range(&call, delete(&key)).await?.header;
-        Ok(Response::new(UnlockResponse { header }))
+pub(super) async fn unlock(call: &Call, request: UnlockRequest) -> CallResult<UnlockResponse> {
+    let header = kv::delete_range(call, delete(&request.key)).await?.header;
+    Ok(UnlockResponse { header })
+}
+
+pub(super) async fn campaign(
+    call: &Call,
+    request: CampaignRequest,
+) -> CallResult<CampaignResponse> {
+    let (header, key) = acquire(call, request.name, request.lease, request.value).await?;
+    let leader = Some(key);
+    Ok(CampaignResponse { header, leader })
+}
+
+pub(super) async fn proclaim(
+    call: &Call,
+    request: ProclaimRequest,
+) -> CallResult<ProclaimResponse> {
+    let leader = request.leader.ok_or_else(missing_leader)?;
+    let op = Op::RequestPut(put(&leader.key, request.value, leader.lease));
+    let response = kv::txn(call, if_leader(leader, op)).await?;
+    let header = response.header;
+    match response.succeeded {
+        true => Ok(ProclaimResponse { header }),
+        false => Err(Status::unknown("election: not leader")),
     }
 }
 
-#[tonic::async_trait]
-impl election_server::Election for Services {
-    type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
-
-    async fn campaign(
-        &self,
-        request: Request<CampaignRequest>,
-    ) -> Result<Response<CampaignResponse>, Status> {
-        let (call, request) = (Call::of(&request)?, request.into_inner());
-        let (header, key) = acquire(&call, request.name, request.lease, request.value).await?;
-        let leader = Some(key);
-        Ok(Response::new(CampaignResponse { header, leader }))
+pub(super) async fn leader(call: &Call, request: LeaderRequest) -> CallResult<LeaderResponse> {
+    let response = read_leader(call, &contenders(&request.name)).await?;
+    match response.kv {
+        Some(_) => Ok(response),
+        None => Err(Status::unknown("election: no leader")),
     }
+}
 
-    async fn proclaim(
-        &self,
-        request: Request<ProclaimRequest>,
-    ) -> Result<Response<ProclaimResponse>, Status> {
-        let (call, request) = (Call::of(&request)?, request.into_inner());
-        let leader = request.leader.ok_or_else(missing_leader)?;
-        let op = Op::RequestPut(put(&leader.key, request.value, leader.lease));
-        let response = kv::txn(&call, if_leader(leader, op)).await?;
-        let header = response.header;
-        match response.succeeded {
-            true => Ok(Response::new(ProclaimResponse { header })),
-            false => Err(Status::unknown("election: not leader")),
-        }
-    }
+pub(super) async fn observe(
+    call: Call,
+    request: LeaderRequest,
+) -> CallResult<BoxStream<'static, CallResult<LeaderResponse>>> {
+    let span = contenders(&request.name);
+    call.authorize_span(AccessAction::Read, Some(&span))?;
+    let observer = Observer {
+        _permit: call.reserve_watch(&span)?,
+        call,
+        span,
+        leader: None,
+        changes: stream::empty().boxed(),
+    };
+    let responses = stream::try_unfold(observer, |mut observer| async move {
+        Ok(Some((observer.next().await?, observer)))
+    });
+    Ok(responses.boxed())
+}
 
-    async fn leader(
-        &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Response<LeaderResponse>, Status> {
-        let call = Call::of(&request)?;
-        let response = read_leader(&call, &contenders(&request.get_ref().name)).await?;
-        match response.kv {
-            Some(_) => Ok(Response::new(response)),
-            None => Err(Status::unknown("election: no leader")),
-        }
-    }
-
-    async fn observe(
-        &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Response<Self::ObserveStream>, Status> {
-        let (call, span) = (Call::of(&request)?, contenders(&request.get_ref().name));
-        call.authorize_span(AccessAction::Read, Some(&span))?;
-        let observer = Observer {
-            _permit: call.reserve_watch(&span)?,
-            call,
-            span,
-            leader: None,
-            changes: stream::empty().boxed(),
-        };
-        let responses = stream::try_unfold(observer, |mut observer| async move {
-            Ok(Some((observer.next().await?, observer)))
-        });
-        Ok(Response::new(responses.boxed()))
-    }
-
-    async fn resign(
-        &self,
-        request: Request<ResignRequest>,
-    ) -> Result<Response<ResignResponse>, Status> {
-        let call = Call::of(&request)?;
-        let leader = request.into_inner().leader.ok_or_else(missing_leader)?;
-        let op = Op::RequestDeleteRange(delete(&leader.key));
-        let header = kv::txn(&call, if_leader(leader, op)).await?.header;
-        Ok(Response::new(ResignResponse { header }))
-    }
+pub(super) async fn resign(call: &Call, request: ResignRequest) -> CallResult<ResignResponse> {
+    let leader = request.leader.ok_or_else(missing_leader)?;
+    let op = Op::RequestDeleteRange(delete(&leader.key));
+    let header = kv::txn(call, if_leader(leader, op)).await?.header;
+    Ok(ResignResponse { header })
 }
 
 /// Puts a contender's key and waits until it is the oldest.
@@ -327,7 +304,7 @@ fn changes_after(
     let filter = WatchFilter { span, projection };
     let start = async move {
         watch::start(
-            call.feeds(),
+            &call.service.feeds,
             filter,
             from,
             call.watch_memory(),

@@ -54,7 +54,7 @@ async fn translate<T: Send + 'static>(
 /// Translates a request body into at least one protobuf message.
 pub(super) async fn read_requests(call: &Call, body: Bytes) -> Result<Vec<Bytes>, Status> {
     let (method, memory) = (
-        call.method(),
+        call.method,
         call.reserve_decoding(request_memory(&body)?).await?,
     );
     translate(body, move |body| {

@@ -83,13 +83,13 @@ pub(super) async fn read_request(
     let (message, memory) = decompress_within(len).await?;
 
     // Other requests must not wait for a call without a time limit.
-    if call.method().is_long_lived() {
+    if call.method.is_long_lived() {
         call.keep_stream_memory(len)?;
         return Ok((message, None));
     }
 
     // Waiting for more of a pool while holding part of it could deadlock, so start again.
-    match wire::decoded_bytes(call.method(), &message)? {
+    match wire::decoded_bytes(call.method, &message)? {
         ..=SMALL_BYTES => Ok((message, memory)),
         decoded => {
             drop((message, memory));

@@ -12,12 +12,13 @@ use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
 use holdfast_grpc::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader, lease_server,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
 };
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::call::Call;
-use super::{Services, status};
+use super::methods::CallResult;
+use super::status;
 use crate::dispatch::sender::RequestError;
 use crate::lease;
 use crate::metrics::RequestOp;
@@ -35,119 +36,107 @@ const MAX_DELETION_WAIT: Duration = Duration::from_secs(1);
 /// Number of leases that a listing requests at once.
 const LIST_PAGE_LEN: u32 = 10_000;
 
-#[tonic::async_trait]
-impl lease_server::Lease for Services {
-    type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
+pub(super) async fn revoke(
+    call: &Call,
+    request: LeaseRevokeRequest,
+) -> CallResult<LeaseRevokeResponse> {
+    let id = lease_id(request.id);
+    call.revoke_lease(id, call.deadline()).await?;
+    // The header is read afterwards, so that its revision includes the deletes. If that fails,
+    // the lease is already revoked, so the error must not mean "not applied".
+    let header = header(call).await.map_err(|_| status::timed_out())?;
+    Ok(LeaseRevokeResponse { header })
+}
 
-    async fn lease_grant(
-        &self,
-        request: Request<LeaseGrantRequest>,
-    ) -> Result<Response<LeaseGrantResponse>, Status> {
-        let call = Call::of(&request)?;
-        grant(&call, request.into_inner()).await.map(Response::new)
-    }
+pub(super) async fn keep_alive(
+    call: Call,
+    requests: Streaming<LeaseKeepAliveRequest>,
+) -> CallResult<BoxStream<'static, CallResult<LeaseKeepAliveResponse>>> {
+    let responses = requests.map(move |request| {
+        let call = call.clone();
+        async move { serve_keep_alive(&call, request?.id).await }
+    });
+    Ok(responses.buffered(MAX_PIPELINED).boxed())
+}
 
-    async fn lease_revoke(
-        &self,
-        request: Request<LeaseRevokeRequest>,
-    ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let (call, id) = (Call::of(&request)?, lease_id(request.get_ref().id));
-        call.revoke_lease(id, call.deadline()).await?;
-        // The header is read afterwards, so that its revision includes the deletes. If that fails,
-        // the lease is already revoked, so the error must not mean "not applied".
-        let header = header(&call).await.map_err(|_| status::timed_out())?;
-        Ok(Response::new(LeaseRevokeResponse { header }))
-    }
+pub(super) async fn time_to_live(
+    call: &Call,
+    request: LeaseTimeToLiveRequest,
+) -> CallResult<LeaseTimeToLiveResponse> {
+    let (sender, caller, id) = (call.sender(), call.principal.id(), lease_id(request.id));
+    let result = if request.keys {
+        let _slot = call.scan_slot().await?;
+        call.authorize_lease(AccessAction::Read, id, call.deadline())
+            .await?;
+        let reserve = |bytes| call.response_memory.cover(bytes).is_ok();
+        lease::keys(sender, caller, id, reserve, call.read_deadline()).await
+    } else {
+        let lease = lease::get(sender, caller, id, call.deadline()).await;
+        lease.map(|lease| (lease, Vec::new()))
+    };
+    let found = lease::found(result)?;
 
-    async fn lease_keep_alive(
-        &self,
-        request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let call = Call::of(&request)?;
-        let responses = request.into_inner().map(move |request| {
-            let call = call.clone();
-            async move { keep_alive(&call, request?.id).await }
-        });
-        Ok(Response::new(responses.buffered(MAX_PIPELINED).boxed()))
-    }
-
-    async fn lease_time_to_live(
-        &self,
-        request: Request<LeaseTimeToLiveRequest>,
-    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let (call, request) = (Call::of(&request)?, request.into_inner());
-        let (sender, caller, id) = (call.sender(), call.caller(), lease_id(request.id));
-        let result = if request.keys {
-            let _slot = call.scan_slot().await?;
-            call.authorize_lease(AccessAction::Read, id, call.deadline())
-                .await?;
-            let reserve = |bytes| call.response_memory.cover(bytes).is_ok();
-            lease::keys(sender, caller, id, reserve, call.read_deadline()).await
-        } else {
-            let lease = lease::get(sender, caller, id, call.deadline()).await;
-            lease.map(|lease| (lease, Vec::new()))
-        };
-        let found = lease::found(result)?;
-
-        // etcd reports a missing lease as a TTL of -1, not as an error.
-        let mut response = LeaseTimeToLiveResponse {
-            header: header(&call).await?,
-            id: request.id,
-            ttl: -1,
-            ..LeaseTimeToLiveResponse::default()
-        };
-        if let Some((lease, keys)) = found {
-            // The lease may have gained keys since the first check.
-            for key in &keys {
-                call.authorize_key(AccessAction::Read, key.as_bytes())?;
-            }
-            response.ttl = (lease.remaining_ms / 1_000).cast_signed();
-            response.granted_ttl = lease.ttl_seconds.cast_signed();
-            response.keys = keys.into_iter().map(Key::into_bytes).collect();
+    // etcd reports a missing lease as a TTL of -1, not as an error.
+    let mut response = LeaseTimeToLiveResponse {
+        header: header(call).await?,
+        id: request.id,
+        ttl: -1,
+        ..LeaseTimeToLiveResponse::default()
+    };
+    if let Some((lease, keys)) = found {
+        // The lease may have gained keys since the first check.
+        for key in &keys {
+            call.authorize_key(AccessAction::Read, key.as_bytes())?;
         }
-        Ok(Response::new(response))
+        response.ttl = (lease.remaining_ms / 1_000).cast_signed();
+        response.granted_ttl = lease.ttl_seconds.cast_signed();
+        response.keys = keys.into_iter().map(Key::into_bytes).collect();
     }
+    Ok(response)
+}
 
-    async fn lease_leases(
-        &self,
-        request: Request<LeaseLeasesRequest>,
-    ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let call = Call::of(&request)?;
-        let (sender, caller, _slot) = (call.sender(), call.caller(), call.scan_slot().await?);
-        let (mut leases, mut cursor) = (Vec::new(), Some(LeaseId::NONE));
-        while let Some(after) = cursor {
-            let (page, next) =
-                lease::list(sender, caller, after, LIST_PAGE_LEN, call.read_deadline()).await?;
-            // As in etcd, one unreadable key denies the whole list.
-            let check = |id| call.authorize_lease(AccessAction::Read, id, call.read_deadline());
-            let ids = Vec::from_iter(page.iter().map(|lease| lease.id));
-            stream::iter(ids)
-                .map(check)
-                .buffered(MAX_PIPELINED)
-                .try_collect::<()>()
-                .await?;
+pub(super) async fn leases(call: &Call, _: LeaseLeasesRequest) -> CallResult<LeaseLeasesResponse> {
+    let (sender, caller, _slot) = (call.sender(), call.principal.id(), call.scan_slot().await?);
+    let (mut leases, mut cursor) = (Vec::new(), Some(LeaseId::NONE));
+    while let Some(after) = cursor {
+        let (page, next) =
+            lease::list(sender, caller, after, LIST_PAGE_LEN, call.read_deadline()).await?;
+        // As in etcd, one unreadable key denies the whole list.
+        let check = |id| call.authorize_lease(AccessAction::Read, id, call.read_deadline());
+        let ids = Vec::from_iter(page.iter().map(|lease| lease.id));
+        stream::iter(ids)
+            .map(check)
+            .buffered(MAX_PIPELINED)
+            .try_collect::<()>()
+            .await?;
 
-            let ids = page.iter().map(|lease| lease.id.0.cast_signed());
-            leases.extend(ids.map(|id| LeaseStatus { id }));
-            cursor = next;
-        }
-        let header = header(&call).await?;
-        Ok(Response::new(LeaseLeasesResponse { header, leases }))
+        let ids = page.iter().map(|lease| lease.id.0.cast_signed());
+        leases.extend(ids.map(|id| LeaseStatus { id }));
+        cursor = next;
     }
+    let header = header(call).await?;
+    Ok(LeaseLeasesResponse { header, leases })
 }
 
 /// Serves `LeaseGrant`.
 pub(super) async fn grant(
     call: &Call,
     request: LeaseGrantRequest,
-) -> Result<LeaseGrantResponse, Status> {
+) -> CallResult<LeaseGrantResponse> {
     let (id, ttl) = (lease_id(request.id), request.ttl.max(MIN_TTL_SECONDS));
     let seconds = ttl.cast_unsigned();
     if seconds > MAX_LEASE_TTL_SECONDS {
         return Err(status::lease_ttl_too_large());
     }
     let header = header(call).await?;
-    let lease = lease::grant(call.sender(), call.caller(), id, seconds, call.deadline()).await?;
+    let lease = lease::grant(
+        call.sender(),
+        call.principal.id(),
+        id,
+        seconds,
+        call.deadline(),
+    )
+    .await?;
     Ok(LeaseGrantResponse {
         header,
         id: lease.id.0.cast_signed(),
@@ -157,7 +146,7 @@ pub(super) async fn grant(
 }
 
 /// Serves one keep-alive, which the metrics count as a request of its own.
-async fn keep_alive(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+async fn serve_keep_alive(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let mut metrics_guard = call.service.metrics.track_request(clock::now());
     metrics_guard.op = RequestOp::Lease;
     let result = renew(call, id).await;
@@ -171,7 +160,7 @@ async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         .await?;
     let renewal = lease::keep_alive_with_max_wait(
         call.sender(),
-        call.caller(),
+        call.principal.id(),
         lease_id(id),
         call.deadline(),
         MAX_DELETION_WAIT,

@@ -6,26 +6,17 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
-use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
-use holdfast_grpc::etcdserverpb::auth_server::Auth;
-use holdfast_grpc::etcdserverpb::cluster_server::Cluster;
-use holdfast_grpc::etcdserverpb::kv_server::Kv;
-use holdfast_grpc::etcdserverpb::lease_server::Lease;
-use holdfast_grpc::etcdserverpb::maintenance_server::Maintenance;
-use holdfast_grpc::holdfast_v1::cluster_server::Cluster as Stores;
-use holdfast_grpc::v3electionpb::election_server::Election;
-use holdfast_grpc::v3lockpb::lock_server::Lock;
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use prost::Message;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use tonic::codec::BufferSettings;
-use tonic::{Request, Response, Status, Streaming};
-use tonic_health::pb::health_server::Health;
+use tonic::{Status, Streaming};
 use tonic_prost::ProstDecoder;
 
 use super::streams::Frames;
-use super::{Services, wire};
+use super::{Call, auth, cluster, concurrency, kv, lease, snapshot, watch, wire};
 use crate::metrics::{GrpcMethodMetrics, RequestOp};
 
 /// A response message of any type.
@@ -58,14 +49,14 @@ pub(super) type Replies = BoxStream<'static, Result<Box<dyn Reply>, Status>>;
 
 type Pending<T> = BoxFuture<'static, Result<T, Status>>;
 
-/// A method of a generated service trait.
-type ServiceFn<In, Out> = fn(&'static Services, Request<In>) -> Pending<Response<Out>>;
+/// The result of a method's handler.
+pub(super) type CallResult<T> = Result<T, Status>;
 
 /// Decodes the requests of a call and passes them to its service.
 #[derive(Clone, Copy)]
 pub(super) enum Handler {
-    Unary(fn(Request<Bytes>) -> Pending<Box<dyn Reply>>),
-    Stream(fn(Request<Frames>) -> Pending<Replies>),
+    Unary(fn(Call, Bytes) -> Pending<Box<dyn Reply>>),
+    Stream(fn(Call, Frames) -> Pending<Replies>),
 }
 
 /// The rules under which a method is served.
@@ -94,9 +85,15 @@ pub(super) struct Method {
 }
 
 macro_rules! methods {
-    (@handler unary $function:path) => { Handler::Unary(|request| unary(request, $function)) };
+    (@handler unary $function:path) => {
+        Handler::Unary(|call, message| Box::pin(async move {
+            $function(&call, decode(message)?).await.map(erase)
+        }))
+    };
     (@handler $shape:ident $function:path) => {
-        Handler::Stream(|request| $shape(request, $function))
+        Handler::Stream(|call, frames| Box::pin(async move {
+            Ok($function(call, $shape(frames).await?).await?.map_ok(erase).boxed())
+        }))
     };
     ($($path:literal $routes:tt $kind:ident $op:ident $shape:ident($function:path);)*) => {
         pub(super) static METHODS: [Method; [$($path),*].len()] = [$(Method {
@@ -111,70 +108,70 @@ macro_rules! methods {
 }
 
 methods! {
-    "/etcdserverpb.KV/Range" ["kv/range"] Read Get unary(Kv::range);
-    "/etcdserverpb.KV/RangeStream" [] Read Get server_stream(Kv::range_stream);
-    "/etcdserverpb.KV/Put" ["kv/put"] Write Put unary(Kv::put);
-    "/etcdserverpb.KV/Txn" ["kv/txn"] Write Txn unary(Kv::txn);
-    "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"] Write DeleteRange unary(Kv::delete_range);
-    "/etcdserverpb.KV/Compact" ["kv/compaction"] Write Other unary(Kv::compact);
-    "/etcdserverpb.Watch/Watch" ["watch"] LongLived Watch bidirectional(super::watch::serve);
-    "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"] Write Lease unary(Lease::lease_grant);
+    "/etcdserverpb.KV/Range" ["kv/range"] Read Get unary(kv::range);
+    "/etcdserverpb.KV/RangeStream" [] Read Get server_stream(kv::stream::start);
+    "/etcdserverpb.KV/Put" ["kv/put"] Write Put unary(kv::put);
+    "/etcdserverpb.KV/Txn" ["kv/txn"] Write Txn unary(kv::txn);
+    "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"] Write DeleteRange unary(kv::delete_range);
+    "/etcdserverpb.KV/Compact" ["kv/compaction"] Write Other unary(kv::compact);
+    "/etcdserverpb.Watch/Watch" ["watch"] LongLived Watch bidirectional(watch::serve);
+    "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"] Write Lease unary(lease::grant);
     "/etcdserverpb.Lease/LeaseRevoke" ["lease/revoke", "kv/lease/revoke"]
-        Write Lease unary(Lease::lease_revoke);
+        Write Lease unary(lease::revoke);
     "/etcdserverpb.Lease/LeaseKeepAlive" ["lease/keepalive"]
-        LongLived Lease bidirectional(Lease::lease_keep_alive);
+        LongLived Lease bidirectional(lease::keep_alive);
     "/etcdserverpb.Lease/LeaseTimeToLive" ["lease/timetolive", "kv/lease/timetolive"]
-        Read Lease unary(Lease::lease_time_to_live);
+        Read Lease unary(lease::time_to_live);
     "/etcdserverpb.Lease/LeaseLeases" ["lease/leases", "kv/lease/leases"]
-        Read Lease unary(Lease::lease_leases);
+        Read Lease unary(lease::leases);
     "/etcdserverpb.Cluster/MemberList" ["cluster/member/list"]
-        Read Other unary(Cluster::member_list);
+        Read Other unary(cluster::member_list);
     "/etcdserverpb.Maintenance/Defragment" ["maintenance/defragment"]
-        Read Other unary(Maintenance::defragment);
+        Read Other unary(cluster::defragment);
     "/etcdserverpb.Maintenance/Snapshot" ["maintenance/snapshot"]
-        LongLived Other server_stream(Maintenance::snapshot);
-    "/etcdserverpb.Maintenance/Status" ["maintenance/status"] Read Other unary(Maintenance::status);
-    "/etcdserverpb.Maintenance/Alarm" ["maintenance/alarm"] Read Other unary(Maintenance::alarm);
-    "/etcdserverpb.Auth/AuthStatus" ["auth/status"] Public Other unary(Auth::auth_status);
-    "/etcdserverpb.Auth/Authenticate" ["auth/authenticate"] Public Other unary(Auth::authenticate);
-    "/etcdserverpb.Auth/AuthEnable" ["auth/enable"] Write Other unary(Auth::auth_enable);
-    "/etcdserverpb.Auth/AuthDisable" ["auth/disable"] Write Other unary(Auth::auth_disable);
-    "/etcdserverpb.Auth/UserAdd" ["auth/user/add"] Write Other unary(Auth::user_add);
-    "/etcdserverpb.Auth/UserGet" ["auth/user/get"] Read Other unary(Auth::user_get);
-    "/etcdserverpb.Auth/UserList" ["auth/user/list"] Read Other unary(Auth::user_list);
-    "/etcdserverpb.Auth/UserDelete" ["auth/user/delete"] Write Other unary(Auth::user_delete);
+        LongLived Other server_stream(snapshot::start);
+    "/etcdserverpb.Maintenance/Status" ["maintenance/status"] Read Other unary(cluster::status);
+    "/etcdserverpb.Maintenance/Alarm" ["maintenance/alarm"] Read Other unary(cluster::alarm);
+    "/etcdserverpb.Auth/AuthStatus" ["auth/status"] Public Other unary(auth::auth_status);
+    "/etcdserverpb.Auth/Authenticate" ["auth/authenticate"] Public Other unary(auth::authenticate);
+    "/etcdserverpb.Auth/AuthEnable" ["auth/enable"] Write Other unary(auth::auth_enable);
+    "/etcdserverpb.Auth/AuthDisable" ["auth/disable"] Write Other unary(auth::auth_disable);
+    "/etcdserverpb.Auth/UserAdd" ["auth/user/add"] Write Other unary(auth::user_add);
+    "/etcdserverpb.Auth/UserGet" ["auth/user/get"] Read Other unary(auth::user_get);
+    "/etcdserverpb.Auth/UserList" ["auth/user/list"] Read Other unary(auth::user_list);
+    "/etcdserverpb.Auth/UserDelete" ["auth/user/delete"] Write Other unary(auth::user_delete);
     "/etcdserverpb.Auth/UserChangePassword" ["auth/user/changepw"]
-        Write Other unary(Auth::user_change_password);
-    "/etcdserverpb.Auth/UserGrantRole" ["auth/user/grant"] Write Other unary(Auth::user_grant_role);
+        Write Other unary(auth::user_change_password);
+    "/etcdserverpb.Auth/UserGrantRole" ["auth/user/grant"] Write Other unary(auth::user_grant_role);
     "/etcdserverpb.Auth/UserRevokeRole" ["auth/user/revoke"]
-        Write Other unary(Auth::user_revoke_role);
-    "/etcdserverpb.Auth/RoleAdd" ["auth/role/add"] Write Other unary(Auth::role_add);
-    "/etcdserverpb.Auth/RoleGet" ["auth/role/get"] Read Other unary(Auth::role_get);
-    "/etcdserverpb.Auth/RoleList" ["auth/role/list"] Read Other unary(Auth::role_list);
-    "/etcdserverpb.Auth/RoleDelete" ["auth/role/delete"] Write Other unary(Auth::role_delete);
+        Write Other unary(auth::user_revoke_role);
+    "/etcdserverpb.Auth/RoleAdd" ["auth/role/add"] Write Other unary(auth::role_add);
+    "/etcdserverpb.Auth/RoleGet" ["auth/role/get"] Read Other unary(auth::role_get);
+    "/etcdserverpb.Auth/RoleList" ["auth/role/list"] Read Other unary(auth::role_list);
+    "/etcdserverpb.Auth/RoleDelete" ["auth/role/delete"] Write Other unary(auth::role_delete);
     "/etcdserverpb.Auth/RoleGrantPermission" ["auth/role/grant"]
-        Write Other unary(Auth::role_grant_permission);
+        Write Other unary(auth::role_grant_permission);
     "/etcdserverpb.Auth/RoleRevokePermission" ["auth/role/revoke"]
-        Write Other unary(Auth::role_revoke_permission);
-    "/v3lockpb.Lock/Lock" ["lock/lock"] LongLived Lock unary(Lock::lock);
-    "/v3lockpb.Lock/Unlock" ["lock/unlock"] Write Lock unary(Lock::unlock);
+        Write Other unary(auth::role_revoke_permission);
+    "/v3lockpb.Lock/Lock" ["lock/lock"] LongLived Lock unary(concurrency::lock);
+    "/v3lockpb.Lock/Unlock" ["lock/unlock"] Write Lock unary(concurrency::unlock);
     "/v3electionpb.Election/Campaign" ["election/campaign"]
-        LongLived Lock unary(Election::campaign);
-    "/v3electionpb.Election/Proclaim" ["election/proclaim"] Write Lock unary(Election::proclaim);
-    "/v3electionpb.Election/Leader" ["election/leader"] Read Lock unary(Election::leader);
+        LongLived Lock unary(concurrency::campaign);
+    "/v3electionpb.Election/Proclaim" ["election/proclaim"] Write Lock unary(concurrency::proclaim);
+    "/v3electionpb.Election/Leader" ["election/leader"] Read Lock unary(concurrency::leader);
     "/v3electionpb.Election/Observe" ["election/observe"]
-        LongLived Lock server_stream(Election::observe);
-    "/v3electionpb.Election/Resign" ["election/resign"] Write Lock unary(Election::resign);
-    "/holdfast.v1.Cluster/JoinCluster" [] Read Other unary(Stores::join_cluster);
-    "/holdfast.v1.Cluster/LeaveCluster" [] Write Other unary(Stores::leave_cluster);
-    "/holdfast.v1.Cluster/ListStores" [] Read Other unary(Stores::list_stores);
-    "/grpc.health.v1.Health/Check" [] Public Other unary(Health::check);
-    "/grpc.health.v1.Health/Watch" [] LongLived Other server_stream(Health::watch);
+        LongLived Lock server_stream(concurrency::observe);
+    "/v3electionpb.Election/Resign" ["election/resign"] Write Lock unary(concurrency::resign);
+    "/holdfast.v1.Cluster/JoinCluster" [] Read Other unary(cluster::join_cluster);
+    "/holdfast.v1.Cluster/LeaveCluster" [] Write Other unary(cluster::leave_cluster);
+    "/holdfast.v1.Cluster/ListStores" [] Read Other unary(cluster::list_stores);
+    "/grpc.health.v1.Health/Check" [] Public Other unary(cluster::check_health);
+    "/grpc.health.v1.Health/Watch" [] LongLived Other server_stream(cluster::watch_health);
     // The two versions of reflection have the same encoding.
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo" []
-        LongLived Other bidirectional(Services::reflect);
+        LongLived Other bidirectional(cluster::reflect);
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" []
-        LongLived Other bidirectional(Services::reflect);
+        LongLived Other bidirectional(cluster::reflect);
 }
 
 /// Placeholder under which the metrics count calls to unknown and unsupported methods.
@@ -183,7 +180,7 @@ pub(super) static UNKNOWN: Method = Method {
     routes: &[],
     kind: Kind::Public,
     op: RequestOp::Other,
-    handler: Handler::Unary(|_| ready(Err(unknown_method())).boxed()),
+    handler: Handler::Unary(|_, _| ready(Err(unknown_method())).boxed()),
     metrics: GrpcMethodMetrics::new("unknown"),
 };
 
@@ -224,31 +221,22 @@ fn unknown_method() -> Status {
 
 impl Method {
     pub(super) fn by_path(path: &str) -> Result<&'static Self, Status> {
-        METHODS
-            .iter()
-            .find(|method| method.path == path)
-            .ok_or_else(|| {
-                let name = path.strip_prefix("/etcdserverpb.").unwrap_or_default();
-                let known = UNSUPPORTED
-                    .iter()
-                    .find(|(prefix, ..)| name.starts_with(prefix));
-                known.map_or_else(unknown_method, |(.., alternative)| unsupported(alternative))
-            })
+        if let Some(method) = METHODS.iter().find(|it| it.path == path) {
+            return Ok(method);
+        }
+        let name = path.strip_prefix("/etcdserverpb.").unwrap_or_default();
+        let known = UNSUPPORTED.iter().find(|it| name.starts_with(it.0));
+        Err(known.map_or_else(unknown_method, |(.., alternative)| unsupported(alternative)))
     }
 
     pub(super) fn by_route(route: &str) -> Result<&'static Self, Status> {
-        METHODS
-            .iter()
-            .find(|method| method.routes.contains(&route))
-            .ok_or_else(|| {
-                match UNSUPPORTED
-                    .iter()
-                    .find(|(_, prefix, _)| route.starts_with(prefix))
-                {
-                    Some((.., alternative)) => unsupported(alternative),
-                    None => Status::not_found("Not Found"),
-                }
-            })
+        if let Some(method) = METHODS.iter().find(|it| it.routes.contains(&route)) {
+            return Ok(method);
+        }
+        match UNSUPPORTED.iter().find(|it| route.starts_with(it.1)) {
+            Some((.., alternative)) => Err(unsupported(alternative)),
+            None => Err(Status::not_found("Not Found")),
+        }
     }
 
     pub(super) fn is_long_lived(&self) -> bool {
@@ -274,52 +262,23 @@ impl Method {
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(holdfast_grpc::DESCRIPTORS).unwrap_or_default());
 
-fn unary<In, Out>(request: Request<Bytes>, function: ServiceFn<In, Out>) -> Pending<Box<dyn Reply>>
-where
-    In: Message + Default + 'static,
-    Out: Message + 'static,
-{
-    Box::pin(async move {
-        let message = In::decode(request.get_ref().clone()).map_err(wire::malformed)?;
-        let response = function(&Services, request.map(|_| message)).await?;
-        Ok(erase(response.into_inner()))
-    })
+fn decode<T: Message + Default>(message: Bytes) -> CallResult<T> {
+    T::decode(message).map_err(wire::malformed)
 }
 
-fn server_stream<In, Out, S>(
-    mut request: Request<Frames>,
-    function: ServiceFn<In, S>,
-) -> Pending<Replies>
-where
-    In: Message + Default + 'static,
-    Out: Message + 'static,
-    S: Stream<Item = Result<Out, Status>> + Send + 'static,
-{
-    Box::pin(async move {
-        let frame = request.get_mut().try_next().await?.unwrap_or_default();
-        let message = In::decode(wire::only_message(frame)?).map_err(wire::malformed)?;
-        let response = function(&Services, request.map(|_| message)).await?;
-        Ok(response.into_inner().map_ok(erase).boxed())
-    })
+/// Returns the only request of a call with a response stream.
+async fn server_stream<T: Message + Default>(mut frames: Frames) -> CallResult<T> {
+    let frame = frames.try_next().await?.unwrap_or_default();
+    decode(wire::only_message(frame)?)
 }
 
-fn bidirectional<In, Out, S>(
-    request: Request<Frames>,
-    function: ServiceFn<Streaming<In>, S>,
-) -> Pending<Replies>
-where
-    In: Message + Default + 'static,
-    Out: Reply + 'static,
-    S: Stream<Item = Result<Out, Status>> + Send + 'static,
-{
-    let request = request.map(|frames| {
-        // Most streams are idle, so the buffer starts small.
-        let decoder = ProstDecoder::new(BufferSettings::new(256, wire::MAX_STREAMED_BYTES));
-        let body = StreamBody::new(frames.map_ok(Frame::data));
-        Streaming::new_request(decoder, body, None, Some(wire::MAX_STREAMED_BYTES))
-    });
-    let response = function(&Services, request);
-    Box::pin(async move { Ok(response.await?.into_inner().map_ok(erase).boxed()) })
+/// Returns the requests of a call with a stream in each direction.
+async fn bidirectional<T: Message + Default + 'static>(frames: Frames) -> CallResult<Streaming<T>> {
+    // Most streams are idle, so the buffer starts small.
+    let max_bytes = wire::MAX_STREAMED_BYTES;
+    let decoder = ProstDecoder::new(BufferSettings::new(256, max_bytes));
+    let body = StreamBody::new(frames.map_ok(Frame::data));
+    Ok(Streaming::new_request(decoder, body, None, Some(max_bytes)))
 }
 
 fn erase(message: impl Reply + 'static) -> Box<dyn Reply> {

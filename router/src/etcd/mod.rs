@@ -1,9 +1,8 @@
 //! The etcd v3 API, as gRPC and as JSON, and Holdfast's own gRPC services.
 //!
 //! A call is an HTTP request on the router's usual connections and passes the same admission.
-//! [`Services`] implements tonic's generated service traits. [`methods`] calls them directly,
-//! without tonic's server, so that the router can reserve memory before it decodes or encodes a
-//! message. The [`gateway`] only translates the messages.
+//! [`methods`] calls its handler without tonic's server, so that the router can reserve memory
+//! before it decodes or encodes a message. The [`gateway`] only translates the messages.
 
 mod auth;
 mod call;
@@ -35,17 +34,16 @@ use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_SCAN_PAGE_BYTES};
 use holdfast_grpc::etcdserverpb::RangeResponse;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
-use http::{Extensions, HeaderMap, HeaderValue, Response, Version};
-use tonic::metadata::MetadataMap;
-use tonic::{Code, Request, Status};
+use http::{HeaderMap, HeaderValue, Response, Version};
+use tonic::{Code, Status};
 
-use self::call::Call;
+use self::call::{Call, CallState};
 use self::methods::{Handler, Kind, Method, Reply};
 use self::streams::{Frames, ResponseStream, Supervisor};
 use crate::metrics::RequestOp;
 use crate::problem::Problem;
 use crate::request::{RequestBody, RequestContext};
-use crate::transport::body::Body;
+use crate::transport::body::{Body, JSON};
 use crate::transport::timeout_io::ConnState;
 use crate::transport::upload::ReceivedBody;
 
@@ -56,9 +54,6 @@ const ENVELOPE_BYTES: usize = 1 << 20;
 
 /// Maximum size in bytes of a request that needs no credential.
 const MAX_PUBLIC_BYTES: usize = 8 * 1024;
-
-/// Implements all services. Their state is in the [`Call`] of each request.
-struct Services;
 
 /// The encoding of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,16 +83,11 @@ impl Protocol {
     }
 
     fn response(self, body: Body, trailers: Trailers) -> Response<Body> {
-        let mut response = Response::new(body);
-        let content_type = match self {
-            Self::Grpc => {
-                response.extensions_mut().insert(trailers);
-                GRPC_CONTENT_TYPE
-            }
-            Self::Json => "application/json",
-        };
-        let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+        if self == Self::Json {
+            return body.respond(JSON);
+        }
+        let mut response = body.respond(GRPC_CONTENT_TYPE);
+        response.extensions_mut().insert(trailers);
         response
     }
 
@@ -204,12 +194,11 @@ async fn serve(
         service.foreground_load.record_request(ctx.started);
     }
 
-    let call = Call::new(ctx, conn_state, method, protocol, timeout);
+    let call = CallState::new(ctx, conn_state, method, protocol, timeout);
     call.check_leader()?;
-    let expiry = call.expiry();
     match method.handler {
         Handler::Unary(handler) => {
-            let received = read_body(ctx, &call, protocol).await?;
+            let received = read_body(ctx, &call).await?;
             let is_compressed = protocol == Protocol::Grpc && wire::is_compressed(&received.bytes);
             let message = match protocol {
                 Protocol::Grpc => wire::only_message(received.bytes)?,
@@ -227,18 +216,16 @@ async fn serve(
                 (message, call.reserve_decoding(bytes).await?)
             };
             if method.is_long_lived() {
-                let replying = handler(request(ctx, &call, message));
-                let reply = Supervisor::new(&call, conn_state, expiry)?
-                    .run(replying)
-                    .await?;
-                return unary_response(&call, protocol, reply).await;
+                let replying = handler(call.clone(), message);
+                let reply = Supervisor::new(&call, conn_state)?.run(replying).await?;
+                return unary_response(&call, reply).await;
             }
 
             // A read can outlast the idle timeout. It starts again if it has to wait for memory.
             let _exemption = conn_state.exempt_from_idle_timeout();
             loop {
-                let replying = handler(request(ctx, &call, message.clone()));
-                match async { unary_response(&call, protocol, replying.await?).await }.await {
+                let replying = handler(call.clone(), message.clone());
+                match async { unary_response(&call, replying.await?).await }.await {
                     Err(error) if method.kind == Kind::Read => {
                         call.wait_for_memory(error, call.memory_deadline()).await?;
                     }
@@ -247,16 +234,16 @@ async fn serve(
             }
         }
         Handler::Stream(handler) => {
-            let mut supervisor = Supervisor::new(&call, conn_state, expiry)?;
-            let frames = request_frames(ctx, &call, protocol).await?;
-            let replies = supervisor.run(handler(request(ctx, &call, frames))).await?;
+            let mut supervisor = Supervisor::new(&call, conn_state)?;
+            let frames = request_frames(ctx, &call).await?;
+            let replies = supervisor.run(handler(call.clone(), frames)).await?;
 
             // The call ends with its response stream, which therefore records the outcome.
             let outcome = Outcome {
                 code: outcome.code.take(),
                 ..*outcome
             };
-            let stream = ResponseStream::new(call, protocol, replies, supervisor, outcome);
+            let stream = ResponseStream::new(call, replies, supervisor, outcome);
             let mut response = stream.into_response().await?;
             if !method.is_long_lived() {
                 // A sorted stream holds its whole result, not one page.
@@ -309,35 +296,26 @@ fn normalize_token(headers: &mut HeaderMap, is_open: impl Fn() -> bool) {
     headers.insert(AUTHORIZATION, value);
 }
 
-fn request<T>(ctx: &mut RequestContext<'_>, call: &Call, message: T) -> Request<T> {
-    let metadata = MetadataMap::from_headers(mem::take(&mut ctx.head.headers));
-    let mut extensions = Extensions::new();
-    extensions.insert(call.clone());
-    Request::from_parts(metadata, extensions, message)
-}
-
 /// Returns the size limit of a unary request, which applies before and after decompression.
 fn max_request_bytes(call: &Call) -> usize {
     let limits = call.service.read_limits;
-    match (call.method().kind, call.protocol()) {
+    match (call.method.kind, call.protocol) {
         (Kind::Public, _) => MAX_PUBLIC_BYTES,
         (_, Protocol::Grpc) => limits.bytes + ENVELOPE_BYTES,
         (_, Protocol::Json) => (limits.bytes + ENVELOPE_BYTES) / 3 * 4,
     }
 }
 
-async fn read_body(
-    ctx: &mut RequestContext<'_>,
-    call: &Call,
-    protocol: Protocol,
-) -> Result<ReceivedBody, Status> {
-    let (method, bytes) = (call.method(), max_request_bytes(call));
+async fn read_body(ctx: &mut RequestContext<'_>, call: &Call) -> Result<ReceivedBody, Status> {
+    let (method, bytes) = (call.method, max_request_bytes(call));
     if let RequestBody::Unread(body) = &mut ctx.body {
-        body.is_grpc_message = protocol == Protocol::Grpc;
+        body.is_grpc_message = call.protocol == Protocol::Grpc;
     }
     let received = ctx.receive(bytes).await;
     let mut received = received.map_err(|problem| call.reject(problem))?;
     call.charge_bytes(received.bytes.len());
+    // The headers are not charged, so a call must not keep them while it waits.
+    ctx.head.headers = HeaderMap::new();
     // The credential may have been revoked while the body was arriving.
     if method.kind != Kind::Public {
         call.check_credential()?;
@@ -351,13 +329,9 @@ async fn read_body(
     Ok(received)
 }
 
-async fn request_frames(
-    ctx: &mut RequestContext<'_>,
-    call: &Call,
-    protocol: Protocol,
-) -> Result<Frames, Status> {
-    let frames = if protocol == Protocol::Json {
-        let received = read_body(ctx, call, protocol).await?;
+async fn request_frames(ctx: &mut RequestContext<'_>, call: &Call) -> Result<Frames, Status> {
+    let frames = if call.protocol == Protocol::Json {
+        let received = read_body(ctx, call).await?;
         let messages = gateway::read_requests(call, received.bytes).await?;
         stream::iter(messages)
             .map(|message| Ok(wire::frame(&message)))
@@ -367,17 +341,15 @@ async fn request_frames(
     } else {
         stream::empty().boxed()
     };
+    ctx.head.headers = HeaderMap::new();
     Ok(streams::throttle(call.clone(), frames))
 }
 
-async fn unary_response(
-    call: &Call,
-    protocol: Protocol,
-    mut reply: Box<dyn Reply>,
-) -> Result<Response<Body>, Status> {
+async fn unary_response(call: &Call, mut reply: Box<dyn Reply>) -> Result<Response<Body>, Status> {
     // After a write, the client would take the memory error to mean that nothing was applied. Its
     // rows are already charged, so only the headers of its operations can exceed the budget.
-    let (method, memory, size) = (call.method(), &call.response_memory, reply.size());
+    let (method, memory, size) = (call.method, &call.response_memory, reply.size());
+    let protocol = call.protocol;
     let cover = |bytes| match memory.cover(bytes) {
         Err(problem) if method.kind == Kind::Read => Err(problem),
         _ => Ok(()),

@@ -18,7 +18,7 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_DEADLINE;
 use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
-use holdfast_grpc::etcdserverpb::SnapshotResponse;
+use holdfast_grpc::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
@@ -46,12 +46,13 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Waits for a free slot, and starts a snapshot at the revision that is current then.
 pub(super) async fn start(
     call: Call,
+    _: SnapshotRequest,
 ) -> Result<BoxStream<'static, Result<SnapshotResponse, Status>>, Status> {
     call.authorize_admin()?;
     tracing::info!(
         target: "audit",
         principal = call.principal.to_string(),
-        method = call.method().path,
+        method = call.method.path,
         action = "snapshot",
         decision = "allowed",
         from = %call.remote_addr,
@@ -121,7 +122,8 @@ impl Snapshot {
         let revision = bounds.current;
 
         // A concurrent `Compact` can pass even this revision. Clients retry after `Unavailable`.
-        let hold = HistoryHold::acquire(sender, call.caller(), revision, call.deadline()).await;
+        let hold =
+            HistoryHold::acquire(sender, call.principal.id(), revision, call.deadline()).await;
         let hold = hold.map_err(|error| Status::unavailable(Problem::from(error).detail))?;
         let _hold = ReleaseOnDrop(Some(hold));
 
@@ -168,7 +170,7 @@ impl Snapshot {
             // A failure loses the whole transfer, so each page gets the longest timeout.
             let (sender, deadline) = (self.call.sender(), clock::now() + MAX_DEADLINE);
             if let Some(after) = self.lease_cursor {
-                let caller = self.call.caller();
+                let caller = self.call.principal.id();
                 let (page, next) =
                     lease::list(sender, caller, after, LEASES_PER_PAGE, deadline).await?;
                 let leases = Vec::from_iter(page.iter().map(|lease| SavedLease {

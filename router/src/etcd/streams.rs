@@ -9,7 +9,6 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use http::Response;
@@ -44,14 +43,10 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    pub(super) fn new(
-        call: &Call,
-        conn_state: &Arc<ConnState>,
-        expiry: Option<Instant>,
-    ) -> Result<Self, Status> {
+    pub(super) fn new(call: &Call, conn_state: &Arc<ConnState>) -> Result<Self, Status> {
         Ok(Self {
             _memory: call.reserve_stream_memory(CALL_BYTES)?,
-            interrupted: interruption(call.clone(), expiry).boxed(),
+            interrupted: interruption(call.clone()).boxed(),
             _exemption: conn_state.exempt_from_idle_timeout(),
         })
     }
@@ -69,8 +64,8 @@ impl Supervisor {
     }
 }
 
-async fn interruption(call: Call, expiry: Option<Instant>) -> Status {
-    let shutdown = call.shutdown().child_token();
+async fn interruption(call: Call) -> Status {
+    let (shutdown, expiry) = (call.service.shutdown.child_token(), call.expiry);
     loop {
         let next_check = clock::now() + call.service.keepalive_interval;
         let due = expiry.map_or(next_check, |expiry| expiry.min(next_check));
@@ -180,7 +175,6 @@ pub(super) fn throttle(call: Call, frames: Frames) -> Frames {
 /// The body of a streamed response.
 pub(super) struct ResponseStream {
     call: Call,
-    protocol: Protocol,
     messages: stream::Peekable<Frames>,
     supervisor: Supervisor,
     outcome: Outcome,
@@ -189,22 +183,20 @@ pub(super) struct ResponseStream {
 impl ResponseStream {
     pub(super) fn new(
         call: Call,
-        protocol: Protocol,
         replies: Replies,
         supervisor: Supervisor,
         outcome: Outcome,
     ) -> Self {
         let owner = call.clone();
-        let messages = match call.method().is_long_lived() {
+        let messages = match call.method.is_long_lived() {
             true => replies
-                .and_then(move |reply| encode(owner.clone(), protocol, reply))
+                .and_then(move |reply| encode(owner.clone(), reply))
                 .boxed(),
             // The handler of a read has charged its rows.
             false => replies.map_ok(Reply::into_frame).boxed(),
         };
         Self {
             call,
-            protocol,
             messages: messages.peekable(),
             supervisor,
             outcome,
@@ -212,7 +204,7 @@ impl ResponseStream {
     }
 
     pub(super) async fn into_response(mut self) -> Result<Response<Body>, Status> {
-        let (protocol, trailers) = (self.protocol, Trailers::default());
+        let (protocol, trailers) = (self.call.protocol, Trailers::default());
         // JSON clients take a 200 without a TTL to mean that their lease has expired, so the first
         // message determines the HTTP status.
         let first = match protocol {
@@ -245,13 +237,13 @@ impl ResponseStream {
         };
         // Some JSON clients need exactly one message per chunk. A read must not start its next
         // page here, because it would hold a scan slot while the client is not reading.
-        let may_batch = self.protocol == Protocol::Grpc && self.call.method().is_long_lived();
+        let may_batch = self.call.protocol == Protocol::Grpc && self.call.method.is_long_lived();
         if may_batch && chunk.len() < SMALL_BYTES {
             chunk = self.append_ready(chunk.into()).await.freeze();
         }
         self.call.charge_bytes(chunk.len());
         let metrics = &self.call.service.metrics;
-        metrics.response_bytes[self.call.method().op].increment(chunk.len() as u64);
+        metrics.response_bytes[self.call.method.op].increment(chunk.len() as u64);
         Ok(Some(chunk))
     }
 
@@ -270,11 +262,11 @@ impl ResponseStream {
 }
 
 /// Encodes a streamed response. A large one holds memory until it is written.
-async fn encode(call: Call, protocol: Protocol, reply: Box<dyn Reply>) -> Result<Bytes, Status> {
+async fn encode(call: Call, reply: Box<dyn Reply>) -> Result<Bytes, Status> {
     if reply.is_encoded() {
         return Ok(reply.into_frame());
     }
-    let needed = match protocol {
+    let needed = match call.protocol {
         Protocol::Grpc => reply.size(),
         Protocol::Json => reply.size() * gateway::EXPANSION,
     };
@@ -289,8 +281,8 @@ async fn encode(call: Call, protocol: Protocol, reply: Box<dyn Reply>) -> Result
             Some(reserved.map_err(|_| Status::unavailable(Problem::memory_exhausted().detail))?);
     }
     let mut bytes = reply.into_frame();
-    if protocol == Protocol::Json {
-        bytes = gateway::write_response(call.method(), bytes).await?;
+    if call.protocol == Protocol::Json {
+        bytes = gateway::write_response(call.method, bytes).await?;
     }
     Ok(match reservation {
         Some(reservation) => attach_guard(bytes, reservation),

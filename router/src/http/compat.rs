@@ -14,6 +14,7 @@ use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use holdfast_common::types::revision::Revision;
+use http::header::AUTHORIZATION;
 use http::{Method, Response};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -247,7 +248,7 @@ async fn leave(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> 
             body.node_id
         }
     };
-    let id = stores::decommission(ctx, store, &ctx.head.headers).await?;
+    let id = stores::decommission(ctx, store, ctx.head.headers.get(AUTHORIZATION)).await?;
     let json = serde_json::json!({"id": id, "state": "decommissioning"});
     Ok(Body::full(json.to_string()).respond(JSON))
 }

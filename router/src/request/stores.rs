@@ -6,8 +6,7 @@ use holdfast_common::proto::method;
 use holdfast_common::proto::router::{LeaveRequest, LeaveResponse};
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
-use http::HeaderMap;
-use http::header::AUTHORIZATION;
+use http::HeaderValue;
 
 use super::Requester;
 use crate::problem::{Problem, ProblemCode};
@@ -18,13 +17,12 @@ pub(crate) const JOIN_MESSAGE: &str =
 pub(crate) const JOIN_COMMAND: &str =
     "holdfast store --name NAME --data-dir DIR --http ADDR --rpc ADDR --placement RPC,RPC…";
 
-/// Asks the placement driver to decommission `store` with the token in the client's `headers`.
+/// Asks the placement driver to decommission `store` with the client's `Authorization` header.
 pub(crate) async fn decommission(
     requester: &Requester,
     store: String,
-    headers: &HeaderMap,
+    header: Option<&HeaderValue>,
 ) -> Result<StoreId, Problem> {
-    let header = headers.get(AUTHORIZATION);
     let request = LeaveRequest {
         store,
         authorization: header

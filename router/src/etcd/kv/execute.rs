@@ -97,7 +97,7 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
     call.end_read();
 
     // The transport counts a Put as one write.
-    if call.method().op != RequestOp::Put {
+    if call.method.op != RequestOp::Put {
         let metrics = call.sender().metrics();
         let reads = txn.comparisons.len() + ops.len() - writes;
         metrics.record_operations(OperationKind::Read, 200, reads);
@@ -378,7 +378,7 @@ async fn commit_locked(
 pub(super) async fn check_leases(call: &Call, leases: Vec<LeaseId>) -> Result<(), Status> {
     for id in leases {
         if id != LeaseId::NONE {
-            lease::get(call.sender(), call.caller(), id, call.deadline()).await?;
+            lease::get(call.sender(), call.principal.id(), id, call.deadline()).await?;
         }
     }
     Ok(())

@@ -12,92 +12,48 @@ mod execute;
 mod reader;
 mod request;
 mod selection;
-mod stream;
+pub(super) mod stream;
 
-use futures::stream::BoxStream;
 use holdfast_common::proto::kv::{Condition, Mutation, Operand, Record, Relation, WriteOutcome};
 use holdfast_common::proto::sequencer::{self, RevisionBounds};
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
-use holdfast_grpc::etcdserverpb::kv_server::Kv;
 use holdfast_grpc::etcdserverpb::response_op::Response as OpResponse;
 use holdfast_grpc::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest,
-    TxnResponse,
+    PutResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
 use holdfast_grpc::mvccpb::KeyValue;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
 use self::reader::Reader;
 pub(super) use self::request::span;
 use self::request::{Comparison, Delete, Op, Put, Range, Transaction, single_key};
 pub(super) use self::stream::{CHUNK_BYTES, split};
 use super::call::Call;
-use super::{Services, status};
+use super::methods::CallResult;
+use super::status;
 use crate::dispatch::sender::RequestError;
 use crate::kv::point::WriteOp;
 
-#[tonic::async_trait]
-impl Kv for Services {
-    type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
-
-    async fn range(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<RangeResponse>, Status> {
-        let call = Call::of(&request)?;
-        range(&call, request.into_inner()).await.map(Response::new)
+/// Authorizes and serves a Compact request.
+pub(super) async fn compact(
+    call: &Call,
+    request: CompactionRequest,
+) -> CallResult<CompactionResponse> {
+    let revision = request.revision;
+    call.authorize_admin()?;
+    let (sender, deadline) = (call.sender(), call.deadline());
+    let bounds = sender.revision_bounds(deadline).await?;
+    check_revision(bounds, revision)?;
+    if revision == compact_revision(bounds) {
+        return Err(status::compacted());
     }
-
-    async fn range_stream(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let call = Call::of(&request)?;
-        stream::start(call, request.into_inner())
-            .await
-            .map(Response::new)
-    }
-
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let call = Call::of(&request)?;
-        put(&call, request.into_inner()).await.map(Response::new)
-    }
-
-    async fn delete_range(
-        &self,
-        request: Request<DeleteRangeRequest>,
-    ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let call = Call::of(&request)?;
-        delete_range(&call, request.into_inner())
-            .await
-            .map(Response::new)
-    }
-
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let call = Call::of(&request)?;
-        txn(&call, request.into_inner()).await.map(Response::new)
-    }
-
-    async fn compact(
-        &self,
-        request: Request<CompactionRequest>,
-    ) -> Result<Response<CompactionResponse>, Status> {
-        let (call, revision) = (Call::of(&request)?, request.get_ref().revision);
-        call.authorize_admin()?;
-        let (sender, deadline) = (call.sender(), call.deadline());
-        let bounds = sender.revision_bounds(deadline).await?;
-        check_revision(bounds, revision)?;
-        if revision == compact_revision(bounds) {
-            return Err(status::compacted());
-        }
-        let compact = sequencer::Request::CompactNow(Revision(revision.cast_unsigned()));
-        let compacted = sender.sequencer().call(compact, deadline).await;
-        let header = call.header(compacted.map_err(RequestError::from)?.current);
-        Ok(Response::new(CompactionResponse { header }))
-    }
+    let compact = sequencer::Request::CompactNow(Revision(revision.cast_unsigned()));
+    let compacted = sender.sequencer().call(compact, deadline).await;
+    let header = call.header(compacted.map_err(RequestError::from)?.current);
+    Ok(CompactionResponse { header })
 }
 
 /// Validates, authorizes and serves a Range request.

@@ -30,7 +30,7 @@ const SMALL_SCAN_BYTES: usize = 64 * 1024;
 pub(super) type Parts = Vec<(Span, Revision)>;
 
 /// Reads for one request, and charges the rows to its response. If they do not fit, a read fails
-/// and the caller passes the error to [`Call::wait_for_memory`].
+/// and the caller passes the error to `Call::wait_for_memory`.
 pub(super) struct Reader {
     call: Call,
     /// Records that the commit returned. The transaction has not changed them.
@@ -143,7 +143,7 @@ impl Reader {
         span: Span,
         revision: Revision,
     ) -> Result<u64, Status> {
-        let owner = self.call.caller();
+        let owner = self.call.principal.id();
         let known_total = self
             .call
             .service

@@ -30,7 +30,7 @@ pub(in crate::etcd) const CHUNK_BYTES: usize = 256 * 1024;
 const ROW_ENCODING_BYTES: usize = 64;
 
 /// Validates and authorizes a request, and reads its first page.
-pub(super) async fn start(
+pub(in crate::etcd) async fn start(
     call: Call,
     request: RangeRequest,
 ) -> Result<BoxStream<'static, Result<RangeStreamResponse, Status>>, Status> {
@@ -67,9 +67,7 @@ pub(super) async fn start(
     let rest = rest.inspect_err(move |error| {
         let (service, status) = (&call.service, status::for_metrics(error.code()));
         let status = service.counted_status(status, DEFAULT_DEADLINE);
-        service
-            .metrics
-            .record_stream_error(call.method().op, status);
+        service.metrics.record_stream_error(call.method.op, status);
     });
 
     let message = |part| {

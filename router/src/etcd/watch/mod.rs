@@ -5,14 +5,12 @@ mod encoder;
 mod multiplexer;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use holdfast_grpc::etcdserverpb::{WatchRequest, WatchResponse};
 use prost::Message;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use self::multiplexer::Multiplexer;
-use super::Services;
 use super::call::Call;
 use super::methods::Reply;
 
@@ -47,16 +45,13 @@ impl Reply for WatchReply {
 type WatchStream = BoxStream<'static, Result<WatchReply, Status>>;
 
 /// Serves `Watch.Watch`.
-pub(super) fn serve(
-    _: &Services,
-    request: Request<Streaming<WatchRequest>>,
-) -> BoxFuture<'static, Result<Response<WatchStream>, Status>> {
-    Box::pin(async move {
-        let call = Call::of(&request)?;
-        let multiplexer = Box::new(Multiplexer::new(call, request.into_inner().boxed()));
-        let responses = stream::try_unfold(multiplexer, |mut multiplexer| async move {
-            Ok(Some((multiplexer.next().await?, multiplexer)))
-        });
-        Ok(Response::new(responses.boxed()))
-    })
+pub(super) async fn serve(
+    call: Call,
+    requests: Streaming<WatchRequest>,
+) -> Result<WatchStream, Status> {
+    let multiplexer = Box::new(Multiplexer::new(call, requests.boxed()));
+    let responses = stream::try_unfold(multiplexer, |mut multiplexer| async move {
+        Ok(Some((multiplexer.next().await?, multiplexer)))
+    });
+    Ok(responses.boxed())
 }

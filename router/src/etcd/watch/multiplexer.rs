@@ -137,14 +137,14 @@ impl Multiplexer {
         Self {
             requests: requests.fuse(),
             batch: Vec::new(),
-            consumer: Consumer::new(call.feeds(), call.watch_memory()),
+            consumer: Consumer::new(&call.service.feeds, call.watch_memory()),
             watches: BTreeMap::new(),
             next_id: 0,
             waiting: FuturesUnordered::new(),
             fragmenting: None,
             barrier: None,
             is_progress_requested: false,
-            notify_at: clock::now() + call.feeds().progress_interval,
+            notify_at: clock::now() + call.service.feeds.progress_interval,
             notifications: Vec::new(),
             last_progress: Revision::ZERO,
             responses: VecDeque::new(),
@@ -454,7 +454,7 @@ impl Multiplexer {
             .max(chunk.revision.filter(|_| is_sent).unwrap_or_default());
         state.is_idle &= !is_sent;
         if totals.count > 0 {
-            let encoder = Encoder::new(self.call.protocol(), &head, chunk, &totals);
+            let encoder = Encoder::new(self.call.protocol, &head, chunk, &totals);
             if let Err(error) = self.encode(Box::new(encoder)).await {
                 return self.fail(id, error).await;
             }
@@ -510,7 +510,7 @@ impl Multiplexer {
         self.barrier = Some(Barrier {
             revision,
             behind: behind.iter().map(|(id, _)| **id).collect(),
-            polled: self.call.feeds().catch_up(feeds, revision),
+            polled: self.call.service.feeds.catch_up(feeds, revision),
             paused: BTreeMap::new(),
             expires_at: None,
         });
@@ -524,13 +524,18 @@ impl Multiplexer {
     }
 
     fn notify_idle(&mut self) {
-        self.notify_at = clock::now() + self.call.feeds().progress_interval;
+        self.notify_at = clock::now() + self.call.service.feeds.progress_interval;
 
         // Progress must not pass a pending barrier, whose response comes later. Nor does it pass
         // the polls, so that the other idle watches can follow in the next round.
         let limit = match &self.barrier {
             Some(barrier) => barrier.revision,
-            None => self.call.feeds().poll_target().max(self.last_progress),
+            None => self
+                .call
+                .service
+                .feeds
+                .poll_target()
+                .max(self.last_progress),
         };
         for (id, state) in &mut self.watches {
             if mem::replace(&mut state.is_idle, true) && state.progress_notify {
