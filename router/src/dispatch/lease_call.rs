@@ -7,7 +7,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::{Error, Lease, Op, Request, Response};
 use holdfast_common::proto::method;
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::key::Key;
 use holdfast_common::types::principal::PrincipalId;
 
 use super::retry::AttemptFailure;
@@ -42,17 +42,10 @@ impl<'a> LeaseCall<'a> {
     }
 
     pub(crate) async fn send(self, op: Op) -> Result<Response, RequestError> {
-        let Self {
-            sender,
-            caller,
-            id,
-            deadline,
-        } = self;
+        let (caller, id) = (self.caller, self.id);
+        let request = Request { caller, id, op };
         let timer = CallTimer::start_system(method::LEASE);
-        let response = sender
-            .sequencer()
-            .lease(Request { caller, id, op }, deadline)
-            .await;
+        let response = self.sender.sequencer.lease(request, self.deadline).await;
         let is_unavailable = matches!(response, Err(Error::Unavailable(_)));
         timer.finish(is_unavailable.then_some(AttemptFailure::SequencerUnavailable));
         Ok(response.map_err(|error| match error {
@@ -78,10 +71,7 @@ impl<'a> LeaseCall<'a> {
 pub(super) async fn register(sender: &RequestSender, keys: Vec<(LeaseId, Key)>, deadline: Instant) {
     let mut spans = BTreeMap::new();
     for (id, key) in keys {
-        let span = sender
-            .routing()
-            .range_span(key.as_ref())
-            .unwrap_or_else(|| Span::single(&key));
+        let span = sender.routing().range_span_or_key(&key);
         spans.insert((id, span.start().clone()), span);
     }
     let register = move |((id, _), span)| async move {

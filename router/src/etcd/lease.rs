@@ -63,15 +63,15 @@ pub(super) async fn time_to_live(
     call: &Call,
     request: LeaseTimeToLiveRequest,
 ) -> CallResult<LeaseTimeToLiveResponse> {
-    let (sender, caller, id) = (call.sender(), call.principal.id(), lease_id(request.id));
+    let id = lease_id(request.id);
     let result = if request.keys {
         let _slot = call.scan_slot().await?;
         call.authorize_lease(AccessAction::Read, id, call.deadline())
             .await?;
         let reserve = |bytes| call.response_memory.cover(bytes).is_ok();
-        lease::keys(sender, caller, id, reserve, call.read_deadline()).await
+        call.leases(call.read_deadline()).keys(id, reserve).await
     } else {
-        let lease = lease::get(sender, caller, id, call.deadline()).await;
+        let lease = call.leases(call.deadline()).get(id).await;
         lease.map(|lease| (lease, Vec::new()))
     };
     let found = lease::found(result)?;
@@ -96,11 +96,13 @@ pub(super) async fn time_to_live(
 }
 
 pub(super) async fn leases(call: &Call, _: LeaseLeasesRequest) -> CallResult<LeaseLeasesResponse> {
-    let (sender, caller, _slot) = (call.sender(), call.principal.id(), call.scan_slot().await?);
+    let _slot = call.scan_slot().await?;
     let (mut leases, mut cursor) = (Vec::new(), Some(LeaseId::NONE));
     while let Some(after) = cursor {
-        let (page, next) =
-            lease::list(sender, caller, after, LIST_PAGE_LEN, call.read_deadline()).await?;
+        let (page, next) = call
+            .leases(call.read_deadline())
+            .list(after, LIST_PAGE_LEN)
+            .await?;
         // As in etcd, one unreadable key denies the whole list.
         let check = |id| call.authorize_lease(AccessAction::Read, id, call.read_deadline());
         let ids = Vec::from_iter(page.iter().map(|lease| lease.id));
@@ -129,14 +131,7 @@ pub(super) async fn grant(
         return Err(status::lease_ttl_too_large());
     }
     let header = header(call).await?;
-    let lease = lease::grant(
-        call.sender(),
-        call.principal.id(),
-        id,
-        seconds,
-        call.deadline(),
-    )
-    .await?;
+    let lease = call.leases(call.deadline()).grant(id, seconds).await?;
     Ok(LeaseGrantResponse {
         header,
         id: lease.id.0.cast_signed(),
@@ -158,13 +153,9 @@ async fn serve_keep_alive(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse
 async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     call.authorize_lease(AccessAction::Write, lease_id(id), call.deadline())
         .await?;
-    let renewal = lease::keep_alive_with_max_wait(
-        call.sender(),
-        call.principal.id(),
-        lease_id(id),
-        call.deadline(),
-        MAX_DELETION_WAIT,
-    );
+    let renewal = call
+        .leases(call.deadline())
+        .keep_alive_with_max_wait(lease_id(id), MAX_DELETION_WAIT);
     let (header, lease) = try_join(header(call), renewal.map(lease::found)).await?;
     let ttl = lease.map_or(0, |lease| lease.ttl_seconds.cast_signed());
     Ok(LeaseKeepAliveResponse { header, id, ttl })

@@ -28,7 +28,6 @@ use crate::dispatch::hold::HistoryHold;
 use crate::dispatch::sender::RequestError;
 use crate::kv::point::ReadConsistency;
 use crate::kv::scan::{ScanOptions, Scanner};
-use crate::lease;
 use crate::membership::ETCD_VERSION;
 use crate::memory::SMALL_BYTES;
 use crate::problem::Problem;
@@ -170,9 +169,8 @@ impl Snapshot {
             // A failure loses the whole transfer, so each page gets the longest timeout.
             let (sender, deadline) = (self.call.sender(), clock::now() + MAX_DEADLINE);
             if let Some(after) = self.lease_cursor {
-                let caller = self.call.principal.id();
-                let (page, next) =
-                    lease::list(sender, caller, after, LEASES_PER_PAGE, deadline).await?;
+                let listing = self.call.leases(deadline).list(after, LEASES_PER_PAGE);
+                let (page, next) = listing.await?;
                 let leases = Vec::from_iter(page.iter().map(|lease| SavedLease {
                     id: lease.id.to_string(),
                     owner: match lease.owner {

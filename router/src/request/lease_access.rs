@@ -15,10 +15,10 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::span_set::SpanSet;
 
 use super::Requester;
-use crate::dispatch::lease_call::{LeaseCall, only_lease};
+use crate::dispatch::lease_call::only_lease;
 use crate::dispatch::sender::RequestError;
 use crate::kv::key_list::KeyLister;
-use crate::lease::{found, revoke};
+use crate::lease::{Leases, found};
 use crate::problem::Problem;
 
 /// Maximum number of leases that one request checks at once.
@@ -46,16 +46,16 @@ impl Requester {
         authorize().await?;
         let _slot = self.reserve_txn()?;
 
-        let (sender, caller) = (&self.service.sender, self.principal.id());
+        let leases = self.leases(deadline);
         loop {
             let op = match self.is_restricted(AccessAction::Write) {
                 true => Op::Fence,
                 false => Op::Get,
             };
-            let response = self.lease_call(id, deadline).send(op).await?;
+            let response = leases.call(id).send(op).await?;
             let lease = only_lease(&response)?;
             authorize().await?;
-            if revoke(sender, caller, lease, response.fence, deadline).await? {
+            if leases.revoke(lease, response.fence).await? {
                 return Ok(());
             }
         }
@@ -132,13 +132,9 @@ impl Requester {
             }
         };
 
-        let (call, rights) = (self.lease_call(id, deadline), self.principal.rights());
+        let (call, rights) = (self.leases(deadline).call(id), self.principal.rights());
         for key in new_keys {
-            let range = call
-                .sender
-                .routing()
-                .range_span(key.as_ref())
-                .unwrap_or_else(|| Span::single(&key));
+            let range = call.sender.routing().range_span_or_key(&key);
             let span = rights
                 .write
                 .within(&range)
@@ -158,7 +154,7 @@ impl Requester {
         id: LeaseId,
         deadline: Instant,
     ) -> Result<(SpanSet, Option<Key>), RequestError> {
-        let (call, rights) = (self.lease_call(id, deadline), self.principal.rights());
+        let (call, rights) = (self.leases(deadline).call(id), self.principal.rights());
         let spans = found(call.send(Op::Spans).await)?.unwrap_or_default().spans;
         let denied = Vec::from_iter(
             spans
@@ -180,12 +176,12 @@ impl Requester {
         Ok((spans, None))
     }
 
-    fn lease_call(&self, id: LeaseId, deadline: Instant) -> LeaseCall<'_> {
-        LeaseCall::new(
-            &self.service.sender,
-            Some(self.principal.id()),
-            id,
+    /// Returns the lease operations, which the caller must authorize.
+    pub(crate) fn leases(&self, deadline: Instant) -> Leases<'_> {
+        Leases {
+            sender: &self.service.sender,
+            caller: self.principal.id(),
             deadline,
-        )
+        }
     }
 }

@@ -14,7 +14,7 @@ use holdfast_common::proto::placement::{MapEvent, RangeRoute, StoreRoute};
 use holdfast_common::rpc::{Client, Lane, Peer};
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::{IdHash, RangeId, StoreId};
-use holdfast_common::types::key::Span;
+use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::Role;
 use parking_lot::RwLock;
 use serde::Serialize;
@@ -227,6 +227,11 @@ impl RoutingTable {
     /// Returns the cached bounds of the range that contains `key`.
     pub(crate) fn range_span(&self, key: &[u8]) -> Option<Span> {
         Some(self.state.read().route(RouteKey::At(key))?.span.clone())
+    }
+    /// Like [`Self::range_span`], but returns only `key` if it has no route.
+    pub(crate) fn range_span_or_key(&self, key: &Key) -> Span {
+        self.range_span(key.as_ref())
+            .unwrap_or_else(|| Span::single(key))
     }
 
     /// Returns the bounds of all cached ranges.

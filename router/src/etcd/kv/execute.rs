@@ -26,7 +26,6 @@ use super::reader::Reader;
 use super::request::{Comparison, Op, Put, Transaction, single_key};
 use crate::dispatch::sender::RequestError;
 use crate::etcd::call::Call;
-use crate::lease;
 use crate::memory::SMALL_BYTES;
 use crate::metrics::{OperationKind, RequestOp};
 use crate::problem::{Problem, check_value_limit};
@@ -378,7 +377,7 @@ async fn commit_locked(
 pub(super) async fn check_leases(call: &Call, leases: Vec<LeaseId>) -> Result<(), Status> {
     for id in leases {
         if id != LeaseId::NONE {
-            lease::get(call.sender(), call.principal.id(), id, call.deadline()).await?;
+            call.leases(call.deadline()).get(id).await?;
         }
     }
     Ok(())

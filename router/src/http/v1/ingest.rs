@@ -22,7 +22,7 @@ use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::http::codec::query::Query;
 use crate::kv::point::WriteOp;
-use crate::lease;
+use crate::lease::Leases;
 use crate::metrics::OperationKind;
 use crate::problem::{Problem, ProblemCode};
 use crate::request::RequestContext;
@@ -138,7 +138,14 @@ impl Ingest {
     /// with another revision.
     async fn execute(self, sender: &TxnSender, deadline: Instant) -> Result<usize, RequestError> {
         // Leases go first, because replacing an ended lease deletes its keys.
-        let restore = move |(id, (owner, ttl))| lease::restore(sender, owner, id, ttl, deadline);
+        let restore = move |(id, (caller, ttl))| {
+            Leases {
+                sender,
+                caller,
+                deadline,
+            }
+            .restore(id, ttl)
+        };
         run_all(self.leases.into_iter().map(restore)).await?;
         let write = move |row| write_row(sender, row, deadline);
         let stored = run_all(self.rows.into_iter().map(write)).await?;

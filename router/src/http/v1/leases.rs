@@ -16,7 +16,6 @@ use serde::Deserialize;
 use super::{kv, operations};
 use crate::http::codec::json;
 use crate::http::codec::query::{self, Query};
-use crate::lease;
 use crate::problem::Problem;
 use crate::request::RequestContext;
 use crate::transport::body::Body;
@@ -86,7 +85,6 @@ pub(crate) async fn handle(
     let valid = |id: Option<LeaseId>| {
         id.ok_or_else(|| query::invalid("the lease ID must be a positive decimal number"))
     };
-    let (sender, caller) = (&ctx.service.sender, ctx.principal.id());
     match (route, ctx.head.method.clone()) {
         (LeaseRoute::Collection, Method::GET | Method::HEAD) => list(ctx).await,
         (LeaseRoute::Collection, Method::POST) => grant(ctx).await,
@@ -99,7 +97,7 @@ pub(crate) async fn handle(
         (LeaseRoute::KeepAlive(id), Method::POST) => {
             let deadline = ctx.started + timeout(ctx)?;
             ctx.authorize_lease(Write, valid(id)?, deadline).await?;
-            let lease = lease::keep_alive(sender, caller, valid(id)?, deadline).await?;
+            let lease = ctx.leases(deadline).keep_alive(valid(id)?).await?;
             json_response(ctx, encode(&lease, None))
         }
         _ => Err(Problem::method_not_allowed(route.allow())),
@@ -116,7 +114,7 @@ async fn grant(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> 
     let (GrantRequest { ttl, id }, _) = operations::read_json_body(ctx).await?;
     operations::check_ttl(ttl, MAX_LEASE_TTL_SECONDS)?;
     let (id, deadline) = (operations::decode_lease("id", id)?, clock::now() + timeout);
-    let lease = lease::grant(&ctx.service.sender, ctx.principal.id(), id, ttl, deadline).await?;
+    let lease = ctx.leases(deadline).grant(id, ttl).await?;
     let mut response = json_response(ctx, encode(&lease, None))?;
     *response.status_mut() = StatusCode::CREATED;
     let location = HeaderValue::try_from(format!("{PATH}/{}", lease.id)).ok();
@@ -128,15 +126,14 @@ async fn grant(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> 
 
 async fn get(ctx: &RequestContext<'_>, id: LeaseId) -> Result<Response<Body>, Problem> {
     let query = Query::parse(ctx.head.uri.query(), &["keys", "timeout_ms"])?;
-    let (sender, caller) = (&ctx.service.sender, ctx.principal.id());
-    let deadline = ctx.started + query.timeout()?;
+    let leases = ctx.leases(ctx.started + query.timeout()?);
     if query.bytes("keys").is_some() && !query.flag("keys")? {
-        let lease = lease::get(sender, caller, id, deadline).await?;
+        let lease = leases.get(id).await?;
         return json_response(ctx, encode(&lease, None));
     }
     let _scan = ctx.reserve_scan()?;
     let reserve = |bytes| ctx.response_memory.cover(bytes).is_ok();
-    let (lease, mut keys) = lease::keys(sender, caller, id, reserve, deadline).await?;
+    let (lease, mut keys) = leases.keys(id, reserve).await?;
     keys.retain(|key| ctx.may_read(key.as_bytes()));
     json_response(ctx, encode(&lease, Some(&keys)))
 }
@@ -147,9 +144,9 @@ async fn list(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
         .number_in("limit", 1..=MAX_LIMIT)?
         .unwrap_or(DEFAULT_LIMIT);
     let after = LeaseId(query.number_in("cursor", 1..=u64::MAX)?.unwrap_or(0));
-    let (sender, deadline) = (&ctx.service.sender, ctx.started + query.timeout()?);
+    let deadline = ctx.started + query.timeout()?;
     let _scan = ctx.reserve_scan()?;
-    let (leases, next) = lease::list(sender, ctx.principal.id(), after, limit, deadline).await?;
+    let (leases, next) = ctx.leases(deadline).list(after, limit).await?;
     let leases = ctx.readable_leases(leases, deadline).await?;
     let items: Vec<_> = leases.iter().map(|lease| encode(lease, None)).collect();
     let mut out = [&b"{\"items\":["[..], &items.join(&b','), b"],"].concat();
