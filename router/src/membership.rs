@@ -19,6 +19,7 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, Lane};
 use holdfast_common::security::acl::hash_token;
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_common::types::key::Span;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -246,15 +247,16 @@ impl Membership {
     async fn probe_stores(&self, client: &Client, sender: &RequestSender) -> Infallible {
         loop {
             clock::sleep(HEARTBEAT_INTERVAL).await;
-            let stores = self.routing.stores_with_replicas();
+            let stores = self.routing.stores_in(&Span::everything());
             self.failed_probes
                 .lock()
                 .retain(|store, _| stores.contains_key(store));
-            let probes = stores.into_iter().map(|(store, address)| async move {
+            let probes = stores.into_iter().map(|(store, connections)| async move {
+                let address = connections.address();
                 self.failed_probes.lock().entry(store).or_default();
                 let (body, deadline) = (proto::encode(&()), clock::now() + CALL_TIMEOUT);
                 let result = client
-                    .call(&address, Lane::Fast, method::STORE_PROBE, body, deadline)
+                    .call(address, Lane::Fast, method::STORE_PROBE, body, deadline)
                     .await;
                 let locks = result
                     .as_ref()

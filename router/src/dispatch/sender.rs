@@ -578,7 +578,10 @@ impl RequestSender {
     ) {
         match action {
             RetryAction::NewSequence => operation.reset_sequence(),
-            RetryAction::WaitForRoute => self.wait_for_route(operation.route_key(), deadline).await,
+            RetryAction::WaitForRoute => {
+                let routed = self.routing.wait_for_route(operation.route_key());
+                let _ = clock::timeout_at(deadline, routed).await;
+            }
             RetryAction::RegisterLeases => {
                 lease_call::register(self, operation.leased_keys(), deadline).await;
             }
@@ -586,21 +589,6 @@ impl RequestSender {
         }
         if !backoff.is_zero() {
             clock::sleep_until(deadline.min(clock::now() + clock::jittered(backoff))).await;
-        }
-    }
-
-    /// Waits until `route_key` has a route, or until the deadline.
-    async fn wait_for_route(&self, route_key: RouteKey<'_>, deadline: Instant) {
-        let mut changes = self.routing.subscribe();
-        while !self.routing.has_route(route_key) {
-            // The only possible error is the timeout, because the borrowed routing table owns the
-            // channel's sender.
-            if !matches!(
-                clock::timeout_at(deadline, changes.changed()).await,
-                Ok(Ok(()))
-            ) {
-                return;
-            }
         }
     }
 }

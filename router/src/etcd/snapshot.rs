@@ -138,6 +138,7 @@ impl Snapshot {
             time_ms,
         };
         let writer = SnapshotWriter::new(&cluster, position, config).await;
+        let consistency = ReadConsistency::snapshot(revision);
 
         Ok(Self {
             call,
@@ -145,13 +146,7 @@ impl Snapshot {
             time_ms,
             mark: bounds.mark,
             lease_cursor: Some(LeaseId::NONE),
-            scanner: Scanner::new(ScanOptions {
-                span: Some(Span::everything()),
-                reverse: false,
-                keys_only: false,
-                read_consistency: ReadConsistency::snapshot(revision),
-                limit: usize::MAX,
-            }),
+            scanner: Scanner::new(ScanOptions::all(Some(Span::everything()), consistency)),
             writer: writer.map_err(unwritable)?,
             _hold,
             _slot,

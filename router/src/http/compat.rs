@@ -11,7 +11,7 @@ use holdfast_common::proto::method;
 use holdfast_common::proto::router::HealthResponse;
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use holdfast_common::types::revision::Revision;
 use http::header::AUTHORIZATION;
@@ -186,13 +186,7 @@ async fn delete(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem>
 /// Streams a snapshot of all pairs at the pace of the client, never holding them all in memory.
 async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     Query::parse(ctx.head.uri.query(), &[])?;
-    let options = ScanOptions {
-        span: Some(holdfast_common::types::key::Span::everything()),
-        reverse: false,
-        keys_only: false,
-        read_consistency: ReadConsistency::LINEARIZABLE,
-        limit: usize::MAX,
-    };
+    let options = ScanOptions::all(Some(Span::everything()), ReadConsistency::LINEARIZABLE);
     let options = scan::authorize_at(ctx, options, ReadPoint::Latest, DEFAULT_DEADLINE).await?;
     let permit = ctx.reserve_scan()?;
     let scan = ScanResponder::new(ctx, options, ListingFormat::Json, DEFAULT_DEADLINE, permit);
@@ -201,9 +195,7 @@ async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
 
 /// Returns this router's view of the ranges and stores, and the health of the cluster.
 async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    let overview = ctx.service.routing.overview();
-    // Serializing numbers and addresses cannot fail.
-    let mut json = serde_json::to_value(&overview).unwrap_or_default();
+    let mut json = ctx.service.routing.overview();
     let (membership, deadline) = (&ctx.service.membership, clock::now() + HEALTH_TIMEOUT);
     let call = membership
         .placement

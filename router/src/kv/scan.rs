@@ -44,6 +44,18 @@ pub(crate) struct ScanOptions {
     /// Maximum total number of rows.
     pub limit: usize,
 }
+impl ScanOptions {
+    /// Returns the options that read all rows of `span` in ascending order.
+    pub(crate) fn all(span: Option<Span>, read_consistency: ReadConsistency) -> Self {
+        Self {
+            span,
+            reverse: false,
+            keys_only: false,
+            read_consistency,
+            limit: usize::MAX,
+        }
+    }
+}
 
 /// State of a running scan. Buffers no rows.
 #[derive(Clone, Debug)]
@@ -153,7 +165,7 @@ impl Scanner {
         deadline: Instant,
     ) -> Result<Vec<Row>, RequestError> {
         let read_consistency = self.options.read_consistency;
-        let mut page = self.page_op(sender, remaining, read_consistency.consistency, max_bytes);
+        let mut page = self.page_op(sender, remaining, max_bytes);
         let mut response = page.send(sender, deadline).await?;
 
         // If the replica was too stale, first try a stale read on the leader. That is usually fresh
@@ -177,13 +189,8 @@ impl Scanner {
         Ok(response.rows)
     }
 
-    fn page_op(
-        &self,
-        sender: &RequestSender,
-        remaining: &Span,
-        consistency: Consistency,
-        max_bytes: usize,
-    ) -> ScanPageOp {
+    fn page_op(&self, sender: &RequestSender, remaining: &Span, max_bytes: usize) -> ScanPageOp {
+        let consistency = self.options.read_consistency.consistency;
         ScanPageOp {
             remaining: remaining.clone(),
             requested: remaining.clone(),
@@ -240,12 +247,7 @@ impl Scanner {
                 keys_only: true,
                 limit: 1,
                 count_rest: false,
-                ..self.page_op(
-                    sender,
-                    part,
-                    read_consistency.consistency,
-                    MAX_SCAN_PAGE_BYTES,
-                )
+                ..self.page_op(sender, part, MAX_SCAN_PAGE_BYTES)
             };
             async move {
                 let response = probe.send(sender, deadline).await?;
@@ -318,25 +320,10 @@ impl ScanPageOp {
 
     /// Returns the span that remains to be read after `response`.
     fn remaining_after(&self, response: &ScanResponse) -> Option<Span> {
-        let (start, end) = (self.remaining.start(), self.remaining.end());
-        if self.reverse {
-            // Here an empty bound means the start of the key space, so nothing precedes it.
-            let to = response
-                .resume_key
-                .as_ref()
-                .unwrap_or(self.requested.start());
-            if to.is_empty() {
-                None
-            } else {
-                Span::new(start.clone(), to.clone()).ok()
-            }
-        } else {
-            let from = response.resume_key.as_ref().unwrap_or(self.requested.end());
-            if from.is_empty() {
-                None
-            } else {
-                Span::new(from.clone(), end.clone()).ok()
-            }
+        match (&response.resume_key, self.reverse) {
+            (Some(key), false) => self.remaining.starting_at(key),
+            (Some(key), true) => self.remaining.before(key),
+            (None, reverse) => remaining_span(&self.remaining, &self.requested, reverse),
         }
     }
 

@@ -10,14 +10,14 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv;
-use holdfast_common::proto::placement::{MapEvent, RangeRoute, StoreRoute};
+use holdfast_common::proto::placement::{MapEvent, RangeRoute};
 use holdfast_common::rpc::{Client, Lane, Peer};
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::{IdHash, RangeId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::Role;
 use parking_lot::RwLock;
-use serde::Serialize;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::range_cache::{CachedRoute, RangeCache};
@@ -102,28 +102,6 @@ impl StoreConnections {
     }
 }
 
-/// Summary of the router's view of the cluster.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct RoutingOverview {
-    /// Number of cached ranges.
-    pub ranges: usize,
-    /// Number of ranges with no known leader.
-    pub ranges_without_leader: usize,
-    /// Stores, ordered by ID.
-    pub stores: Vec<StoreOverview>,
-}
-
-/// The router's view of one store.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct StoreOverview {
-    /// Store ID.
-    pub id: StoreId,
-    /// RPC address.
-    pub address: String,
-    /// Number of ranges that the store leads.
-    pub leaders: usize,
-}
-
 /// Range cache and store connections, shared by all workers.
 pub(crate) struct RoutingTable {
     /// One RPC client per worker.
@@ -167,24 +145,6 @@ impl RoutingTable {
         !self.state.read().ranges.is_empty()
     }
 
-    /// Returns the address of every store that holds a replica of a cached range.
-    pub(crate) fn stores_with_replicas(&self) -> BTreeMap<StoreId, String> {
-        let state = self.state.read();
-        let mut stores = BTreeMap::new();
-        for replica in state
-            .ranges
-            .routes()
-            .flat_map(|route| &route.descriptor.replicas)
-        {
-            if let Some(store) = state.stores.get(&replica.store) {
-                stores
-                    .entry(replica.store)
-                    .or_insert_with(|| store.address.clone());
-            }
-        }
-        stores
-    }
-
     /// Returns the start keys of up to `count` routes, evenly spaced from a random one.
     pub(crate) fn sample_start_keys(&self, count: usize) -> Vec<Bytes> {
         let state = self.state.read();
@@ -211,9 +171,13 @@ impl RoutingTable {
             .count()
     }
 
-    /// Returns true if a route for `route_key` is cached.
-    pub(crate) fn has_route(&self, route_key: RouteKey<'_>) -> bool {
-        self.state.read().route(route_key).is_some()
+    /// Waits until a route for `route_key` is cached.
+    pub(crate) async fn wait_for_route(&self, route_key: RouteKey<'_>) {
+        let mut changes = self.changed.subscribe();
+        while self.state.read().route(route_key).is_none() {
+            // The channel stays open, because `self` has its sender.
+            let _ = changes.changed().await;
+        }
     }
 
     /// Returns true if the cache places both keys in one range, or has no route for `first`.
@@ -264,51 +228,33 @@ impl RoutingTable {
         parts
     }
 
-    /// Returns the stores that have a replica of any range in `span`, by address.
-    pub(crate) fn stores_in(&self, span: &Span) -> BTreeMap<String, Arc<StoreConnections>> {
-        let parts = self.split_by_range(span, false, usize::MAX);
-        let (state, mut ids) = (self.state.read(), BTreeSet::new());
-        for route in parts
-            .iter()
-            .filter_map(|part| state.ranges.lookup(part.start()))
-        {
-            ids.extend(
-                route
-                    .descriptor
-                    .replicas
-                    .iter()
-                    .map(|replica| replica.store),
-            );
+    /// Returns the stores that have a replica of any cached range in `span`.
+    pub(crate) fn stores_in(&self, span: &Span) -> BTreeMap<StoreId, Arc<StoreConnections>> {
+        let state = self.state.read();
+        let (routes, mut ids) = (state.ranges.overlapping(span), BTreeSet::new());
+        for route in &routes {
+            ids.extend(route.descriptor.replicas.iter().map(|it| it.store));
         }
-        let stores = ids.iter().filter_map(|id| state.stores.get(id));
-        stores
-            .map(|store| (store.address.clone(), store.clone()))
-            .collect()
+        let with_connections = |id| Some((id, state.stores.get(&id)?.clone()));
+        ids.into_iter().filter_map(with_connections).collect()
     }
 
     /// Returns a summary of the table for status output.
-    pub(crate) fn overview(&self) -> RoutingOverview {
-        let state = self.state.read();
-        let mut overview = RoutingOverview {
-            ranges: state.ranges.len(),
-            ranges_without_leader: 0,
-            stores: Vec::new(),
-        };
-        let mut leaders: HashMap<StoreId, usize> = HashMap::new();
+    pub(crate) fn overview(&self) -> Value {
+        let (state, mut leaders) = (self.state.read(), HashMap::new());
         for route in state.ranges.routes() {
-            match route.leader {
-                Some(leader) => *leaders.entry(leader).or_default() += 1,
-                None => overview.ranges_without_leader += 1,
-            }
+            *leaders.entry(route.leader).or_insert(0_usize) += 1;
         }
-        let store = |(id, connections): (&StoreId, &Arc<StoreConnections>)| StoreOverview {
-            id: *id,
-            address: connections.address.clone(),
-            leaders: leaders.get(id).copied().unwrap_or(0),
-        };
-        overview.stores = state.stores.iter().map(store).collect();
-        overview.stores.sort_by_key(|store| store.id);
-        overview
+        let led_by = |store| leaders.get(&store).copied().unwrap_or(0);
+
+        let stores = BTreeMap::from_iter(&state.stores).into_iter();
+        let stores = stores
+            .map(|(id, it)| json!({"id": id, "address": it.address, "leaders": led_by(Some(*id))}));
+        json!({
+            "ranges": state.ranges.len(),
+            "ranges_without_leader": led_by(None),
+            "stores": Value::from_iter(stores),
+        })
     }
 
     /// Finds the range for `route_key` and selects one of its stores that is not in `tried`.
@@ -332,11 +278,6 @@ impl RoutingTable {
             .ok_or(RouteError::NoAddress)
     }
 
-    /// Returns a receiver that is notified of later updates to the table.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
-        self.changed.subscribe()
-    }
-
     /// Applies an event from the placement driver's map stream.
     ///
     /// A route is never dropped because its range is reported as removed or is missing from a full
@@ -344,15 +285,9 @@ impl RoutingTable {
     /// as after a split. Also, a large map arrives in chunks, and the last chunk may never arrive.
     pub(crate) fn apply_map_event(&self, event: MapEvent) {
         let mut state = self.state.write();
-        for StoreRoute {
-            id,
-            name,
-            rpc_address,
-            ..
-        } in event.stores
-        {
-            self.set_address(&mut state, id, &rpc_address);
-            if let Some((connections, name)) = state.stores.get(&id).zip(name) {
+        for store in event.stores {
+            self.set_address(&mut state, store.id, &store.rpc_address);
+            if let Some((connections, name)) = state.stores.get(&store.id).zip(store.name) {
                 connections.name.get_or_init(|| name.into());
             }
         }
@@ -523,15 +458,8 @@ fn candidates(
 
 /// Returns the rest of `span` after `part` in scan order, or `None` if `part` reaches the end.
 pub(crate) fn remaining_span(span: &Span, part: &Span, reverse: bool) -> Option<Span> {
-    let (remaining, is_last) = match reverse {
-        false => (
-            Span::new(part.end().clone(), span.end().clone()),
-            part.end() == span.end(),
-        ),
-        true => (
-            Span::new(span.start().clone(), part.start().clone()),
-            part.start() == span.start(),
-        ),
-    };
-    remaining.ok().filter(|_| !is_last)
+    match reverse {
+        false => span.after(part),
+        true => span.before(part.start()),
+    }
 }

@@ -35,6 +35,7 @@ use holdfast_common::proto::kv::TargetRange;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
+use holdfast_common::types::span_set::SpanSet;
 
 /// Cached range and leader for the keys of [`CachedRoute::span`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,43 +131,34 @@ impl RangeCache {
         let leader = leader.filter(|store| descriptor.replica_on(*store).is_some());
         let mut changed = false;
 
-        // Start of the part of the new span that has not been processed yet. `None` once the end of
-        // the key space is reached.
-        let mut uncovered = Some(descriptor.span.start().clone());
-        for old in self.overlapping(&descriptor.span) {
+        let overlapping = self.overlapping(&descriptor.span);
+        for old in &overlapping {
             let recency = compare_epochs(&old.descriptor, &descriptor);
 
             // A leader can change without a new epoch.
             if recency == Recency::Same && leader.is_some() && leader != old.leader {
                 self.put(CachedRoute {
                     leader,
-                    ..CachedRoute::clone(&old)
+                    ..CachedRoute::clone(old)
                 });
                 changed = true;
             }
 
             if recency == Recency::Older {
-                self.keep_remnants(&old, &descriptor.span);
+                self.keep_remnants(old, &descriptor.span);
                 let leader = leader
                     .or(old.leader)
                     .filter(|store| descriptor.replica_on(*store).is_some());
                 let fragment = old.span.intersection(&descriptor.span);
                 changed |= self.put_fragment(fragment, &descriptor, leader);
             }
-
-            // Keys without any route get this descriptor, whatever its age. An empty start must not
-            // be used as the end of a gap, where it would mean the end of the key space.
-            let gap = uncovered.and_then(|from| Span::new(from, old.span.start().clone()).ok());
-            changed |= self.put_fragment(
-                gap.filter(|_| !old.span.start().is_empty()),
-                &descriptor,
-                leader,
-            );
-            uncovered = (!old.span.end().is_empty()).then(|| old.span.end().clone());
         }
 
-        let tail = uncovered.and_then(|from| Span::new(from, descriptor.span.end().clone()).ok());
-        changed |= self.put_fragment(tail, &descriptor, leader);
+        // Keys without any route get this descriptor, whatever its age.
+        let routed = SpanSet::from_iter(overlapping.iter().map(|old| old.span.clone()));
+        for gap in routed.missing_from(&descriptor.span) {
+            changed |= self.put_fragment(Some(gap), &descriptor, leader);
+        }
 
         if changed {
             self.merge_fragments(&descriptor);
@@ -231,7 +223,7 @@ impl RangeCache {
     }
 
     /// Returns the routes that overlap `span`, in key order.
-    fn overlapping(&self, span: &Span) -> Vec<Arc<CachedRoute>> {
+    pub(super) fn overlapping(&self, span: &Span) -> Vec<Arc<CachedRoute>> {
         let first = self
             .lookup(span.start())
             .map_or(span.start(), |route| route.span.start());
@@ -266,17 +258,9 @@ impl RangeCache {
     /// Keeps the parts of `old` on either side of `hole`. If nothing remains on the left, the old
     /// entry stays until the route that fills the hole overwrites it.
     fn keep_remnants(&mut self, old: &CachedRoute, hole: &Span) {
-        let left = Span::new(old.span.start().clone(), hole.start().clone());
-        let right = Span::new(hole.end().clone(), old.span.end().clone());
-        if let Ok(span) = left
-            && !hole.start().is_empty()
-        {
-            self.put(CachedRoute::new(span, old.descriptor.clone(), old.leader));
-        }
-        if let Ok(span) = right
-            && !hole.end().is_empty()
-        {
-            self.put(CachedRoute::new(span, old.descriptor.clone(), old.leader));
+        let remnants = [old.span.before(hole.start()), old.span.after(hole)];
+        for remnant in remnants {
+            self.put_fragment(remnant, &old.descriptor, old.leader);
         }
     }
 
@@ -307,16 +291,8 @@ impl RangeCache {
             match &mut merged {
                 Some(route) if route.span.end() == fragment.span.start() => {
                     self.routes.remove(&fragment.span.start()[..]);
-                    let Ok(span) =
-                        Span::new(route.span.start().clone(), fragment.span.end().clone())
-                    else {
-                        continue;
-                    };
-                    *route = CachedRoute::new(
-                        span,
-                        route.descriptor.clone(),
-                        route.leader.or(fragment.leader),
-                    );
+                    route.span = route.span.covering(&fragment.span);
+                    route.leader = route.leader.or(fragment.leader);
                     self.put(route.clone());
                 }
                 _ => merged = Some(CachedRoute::clone(&fragment)),

@@ -120,12 +120,9 @@ impl Poller {
             }
 
             // The subscriptions follow the range's replicas.
-            for (address, store) in sender.routing().stores_in(span) {
-                table
-                    .subscribers
-                    .on(feeds, &store)
-                    .cover(span, &table.index);
-                stores.insert(address);
+            for store in sender.routing().stores_in(span).values() {
+                table.subscribers.on(feeds, store).cover(span, &table.index);
+                stores.insert(store.address().to_owned());
             }
 
             if table.frontier.min(span) < table.poll_target {

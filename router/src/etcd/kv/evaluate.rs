@@ -31,7 +31,6 @@ use super::key_value;
 use super::reader::{Parts, Reader};
 use super::request::{Comparison, Delete, Op, Put, Transaction, single_key};
 use crate::etcd::status;
-use crate::routing::directory::remaining_span;
 use crate::txn::LockedSpans;
 
 /// The size that a key counts for in [`Evaluation::listed_bytes`], in addition to its length.
@@ -349,20 +348,11 @@ fn visible_parts(
     if later.iter().find_map(overlap).is_none() {
         return vec![(span.clone(), revision)];
     }
-    let mut earlier = Vec::from_iter(earlier.iter().filter_map(overlap));
-    earlier.sort_unstable_by(|a, b| a.start().cmp(b.start()));
-    let (mut parts, mut remaining) = (Vec::new(), Some(span.clone()));
-    for written in earlier {
-        if let Some(rest) = &remaining
-            && let Some(written) = written.intersection(rest)
-        {
-            let gap = remaining_span(rest, &written, true);
-            parts.extend(gap.map(|gap| (gap, revision.previous())));
-            remaining = remaining_span(rest, &written, false);
-            parts.push((written, revision));
-        }
-    }
-    parts.extend(remaining.map(|rest| (rest, revision.previous())));
+    let written = SpanSet::from_iter(earlier.iter().filter_map(overlap));
+    let unwritten = written.missing_from(span).into_iter();
+    let mut parts = Vec::from_iter(written.iter().map(|part| (part.clone(), revision)));
+    parts.extend(unwritten.map(|part| (part, revision.previous())));
+    parts.sort_unstable_by(|(a, _), (b, _)| a.start().cmp(b.start()));
     parts
 }
 

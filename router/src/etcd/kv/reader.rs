@@ -87,11 +87,8 @@ impl SpanScan {
 
 fn scan_options((span, revision): (Span, Revision), keys_only: bool) -> ScanOptions {
     ScanOptions {
-        span: Some(span),
-        reverse: false,
         keys_only,
-        read_consistency: ReadConsistency::snapshot(revision),
-        limit: usize::MAX,
+        ..ScanOptions::all(Some(span), ReadConsistency::snapshot(revision))
     }
 }
 

@@ -40,13 +40,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let revision = sender.resolve_snapshot(point, deadline).await?.revision;
     let hold = HistoryHold::acquire(sender, ctx.principal.id(), revision, deadline).await?;
 
-    let options = ScanOptions {
-        span,
-        reverse: false,
-        keys_only: false,
-        read_consistency: ReadConsistency::snapshot(revision),
-        limit: usize::MAX,
-    };
+    let options = ScanOptions::all(span, ReadConsistency::snapshot(revision));
     let mut scan = ScanResponder::new(ctx, options, ListingFormat::Export, timeout, permit);
     scan.hold = Some(hold);
     scan.respond_streamed().await
