@@ -90,12 +90,7 @@ async fn call_handler(
         Resource::Txn => Box::pin(v1::txn::handle(ctx)).await,
         Resource::Leases(route) => Box::pin(v1::leases::handle(ctx, route)).await,
         Resource::Watch => Box::pin(v1::watch::handle(ctx)).await,
-        Resource::Checks => Ok(health::run_checks(ctx)),
-        Resource::Health => Ok(health::health(ctx)),
-        Resource::Ready => health::ready(ctx),
-        Resource::Version => Ok(health::version()),
-        Resource::Metrics => Ok(health::metrics(ctx)),
-        Resource::OpenApi => Ok(health::openapi()),
+        Resource::Operational(handler) => handler(ctx),
         Resource::Compat(route) => Box::pin(compat::handle(ctx, route)).await,
         Resource::Unknown => Err(Problem::unknown_path()),
     }

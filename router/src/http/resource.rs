@@ -3,10 +3,11 @@
 use http::header::{ALLOW, HeaderValue};
 use http::{Method, Response, StatusCode};
 
-use super::v1::{explain, holds, leases};
+use super::v1::{holds, kv, leases};
 use super::{compat, health};
 use crate::metrics::RequestOp;
 use crate::problem::Problem;
+use crate::request::RequestContext;
 use crate::transport::body::Body;
 
 /// The resource that a path addresses.
@@ -35,14 +36,8 @@ pub(crate) enum Resource {
     Leases(leases::LeaseRoute),
     /// Stream of changes.
     Watch,
-    /// `/livez`, `/readyz` and their single checks.
-    Checks,
-    Health,
-    Ready,
-    /// The etcd version that the router is compatible with.
-    Version,
-    Metrics,
-    OpenApi,
+    /// An operational endpoint, with its handler.
+    Operational(fn(&RequestContext<'_>) -> Result<Response<Body>, Problem>),
     /// A compatibility route.
     Compat(compat::CompatRoute),
     Unknown,
@@ -64,11 +59,11 @@ impl Resource {
             "/v1/ingest" => Self::Ingest,
             "/v1/txn" => Self::Txn,
             "/v1/watch" => Self::Watch,
-            "/health" => Self::Health,
-            "/ready" => Self::Ready,
-            "/version" => Self::Version,
-            "/metrics" => Self::Metrics,
-            "/openapi.json" => Self::OpenApi,
+            "/health" => Self::Operational(|ctx| Ok(health::health(ctx))),
+            "/ready" => Self::Operational(health::ready),
+            "/version" => Self::Operational(|_| Ok(health::version())),
+            "/metrics" => Self::Operational(|ctx| Ok(health::metrics(ctx))),
+            "/openapi.json" => Self::Operational(|_| Ok(health::openapi())),
             path if path.starts_with(KEY_PREFIX) => Self::Key(KEY_PREFIX.len()),
             path if path.starts_with(EXPLAIN_PREFIX) => Self::Explain(EXPLAIN_PREFIX.len()),
             path if path.starts_with(HISTORY_PREFIX) => Self::History(HISTORY_PREFIX.len()),
@@ -76,7 +71,9 @@ impl Resource {
             path if path.starts_with(leases::PATH) => {
                 leases::LeaseRoute::from_path(path).map_or(Self::Unknown, Self::Leases)
             }
-            path if health::checks(path).is_some() => Self::Checks,
+            path if health::checks(path).is_some() => {
+                Self::Operational(|ctx| Ok(health::run_checks(ctx)))
+            }
             path => compat::CompatRoute::from_path(path).map_or(Self::Unknown, Self::Compat),
         }
     }
@@ -85,20 +82,12 @@ impl Resource {
     fn allow(&self) -> Option<&'static str> {
         Some(match self {
             Self::Key(_) => "GET, HEAD, PUT, DELETE",
-            Self::Explain(_) => explain::ALLOW,
-            Self::History(_) => "GET, HEAD",
+            Self::Explain(_) | Self::Export | Self::Watch => "GET",
+            Self::History(_) | Self::Operational(_) => "GET, HEAD",
             Self::Revision => "GET, HEAD, POST",
             Self::Hold => "PUT, DELETE",
             Self::Keys => "GET, HEAD, DELETE",
-            Self::Export => "GET",
             Self::Batch | Self::Ingest | Self::Marks | Self::Txn => "POST",
-            Self::Checks
-            | Self::Health
-            | Self::Ready
-            | Self::Version
-            | Self::Metrics
-            | Self::OpenApi => "GET, HEAD",
-            Self::Watch => "GET",
             Self::Leases(route) => route.allow(),
             Self::Compat(route) => route.allow(),
             Self::Unknown => return None,
@@ -131,39 +120,22 @@ impl Resource {
             Self::Watch => RequestOp::Watch,
             Self::Leases(_) => RequestOp::Lease,
             Self::Compat(route) => route.op(method),
-            Self::Revision
-            | Self::Marks
-            | Self::Hold
-            | Self::Checks
-            | Self::Health
-            | Self::Ready
-            | Self::Version
-            | Self::Metrics
-            | Self::OpenApi
-            | Self::Unknown => RequestOp::Other,
+            Self::Revision | Self::Marks | Self::Hold | Self::Operational(_) | Self::Unknown => {
+                RequestOp::Other
+            }
         }
     }
 
     /// Returns true if the resource needs no credential: it reveals no keys, and monitoring tools
     /// have no token.
     pub(crate) fn is_public(&self) -> bool {
-        matches!(
-            self,
-            Self::Checks
-                | Self::Health
-                | Self::Ready
-                | Self::Version
-                | Self::Metrics
-                | Self::OpenApi
-                | Self::Unknown
-        )
+        matches!(self, Self::Operational(_) | Self::Unknown)
     }
 
     /// Handles `OPTIONS`.
     pub(crate) fn options(&self) -> Result<Response<Body>, Problem> {
         let allow = self.allow().ok_or_else(Problem::unknown_path)?;
-        let mut response = Response::new(Body::Empty);
-        *response.status_mut() = StatusCode::NO_CONTENT;
+        let mut response = kv::empty_response(StatusCode::NO_CONTENT);
         // Method names are always a valid header value.
         let allow = HeaderValue::from_str(&format!("{allow}, OPTIONS"));
         response

@@ -163,7 +163,8 @@ fn parse_revision(opaque: &[u8]) -> Option<Revision> {
     text.parse().ok()
 }
 
-fn invalid(name: &HeaderName, reason: &str) -> Problem {
+/// Returns an `invalid_header` problem.
+pub(super) fn invalid(name: &HeaderName, reason: &str) -> Problem {
     Problem::new(ProblemCode::InvalidHeader, format!("{name}: {reason}"))
 }
 

@@ -9,7 +9,8 @@ use holdfast_common::proto::kv::IdempotencyKey;
 use http::HeaderMap;
 use http::header::HeaderName;
 
-use crate::problem::{Problem, ProblemCode};
+use super::etag::invalid;
+use crate::problem::Problem;
 use crate::request::RequestContext;
 
 /// Header that identifies a write across retries.
@@ -117,13 +118,8 @@ pub(crate) fn for_operation(idempotency_key: &IdempotencyKey, index: usize) -> I
     .concat();
     IdempotencyKey {
         bytes: key.into(),
-        window_ms: idempotency_key.window_ms,
-        done_below: idempotency_key.done_below,
+        ..*idempotency_key
     }
-}
-
-fn invalid(header: &HeaderName, reason: &'static str) -> Problem {
-    Problem::new(ProblemCode::InvalidHeader, format!("{header}: {reason}"))
 }
 
 /// Returns the request's idempotency key, if it has one, in its principal's namespace.
@@ -142,6 +138,7 @@ mod tests {
     use http::header::HeaderValue;
 
     use super::*;
+    use crate::problem::ProblemCode;
 
     fn parse_keys(values: &[&[u8]]) -> Result<Option<Bytes>, ProblemCode> {
         let mut headers = HeaderMap::new();

@@ -113,7 +113,8 @@ pub(crate) fn write_member(out: &mut Vec<u8>, name: &str, bytes: &[u8]) {
     match str::from_utf8(bytes) {
         Ok(text) => {
             out.extend_from_slice(b"\":");
-            write_text(out, text);
+            // Serializing a string into a vector cannot fail.
+            let _ = serde_json::to_writer(out, text);
         }
         Err(_) => {
             out.extend_from_slice(b"_base64\":\"");
@@ -125,11 +126,6 @@ pub(crate) fn write_member(out: &mut Vec<u8>, name: &str, bytes: &[u8]) {
             out.push(b'"');
         }
     }
-}
-
-fn write_text(out: &mut Vec<u8>, text: &str) {
-    // Serializing a string into a vector cannot fail.
-    let _ = serde_json::to_writer(out, text);
 }
 
 #[cfg(test)]

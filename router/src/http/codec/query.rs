@@ -41,6 +41,11 @@ impl<'a> Query<'a> {
         self.bytes(name).map(Bytes::copy_from_slice)
     }
 
+    /// Returns true if any of these parameters is present.
+    pub(crate) fn has_any(&self, names: &[&str]) -> bool {
+        names.iter().any(|name| self.bytes(name).is_some())
+    }
+
     /// Returns the requested read consistency: linearizable unless the client allows a stale read,
     /// optionally with a staleness bound.
     pub(crate) fn read_consistency(&self) -> Result<ReadConsistency, Problem> {

@@ -4,15 +4,16 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Consistency, IdempotencyKey, Mutation, Record, WriteOutcome};
+use holdfast_common::proto::kv::{
+    Action, ActionKind, Consistency, IdempotencyKey, Mutation, Record,
+};
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_BATCH_OPS;
@@ -21,6 +22,7 @@ use http::Response;
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
+use super::kv;
 use super::operations::{self, Operation, ValidatedOp};
 use crate::http::codec::idempotency;
 use crate::http::codec::json;
@@ -73,25 +75,24 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let idempotency_key = idempotency::key(ctx)?;
     let (request, _reservation): (BatchRequest, _) = operations::read_json_body(ctx).await?;
     let validated = request.validate()?;
-    operations::validate_each("ops", &validated, |operation| match operation {
-        ValidatedOp::Put { value, .. } => check_value_limit(value, ctx.service.read_limits.bytes),
+    operations::validate_each("ops", &validated, |(action, _)| match &action.kind {
+        ActionKind::Put { value, .. } => check_value_limit(value, ctx.service.read_limits.bytes),
         _ => Ok(()),
     })?;
 
-    let mut executor = BatchExecutor {
+    let batch = BatchExecutor {
+        ctx,
         idempotency_key,
         deadline: clock::now() + timeout,
         min_write_time: MIN_WRITE_TIME.min(timeout / 4),
-        outcomes: (0..validated.len()).map(|_| None).collect(),
-        has_failed: false,
+        has_failed: AtomicBool::new(false),
+        memory: ReadMemory::default(),
     };
-    let permitted = executor.authorize(ctx, validated).await;
-    executor.execute_all(ctx, permitted).await;
-    let outcomes = executor.outcomes;
+    let outcomes = batch.run(validated).await;
 
     let mut out = Vec::with_capacity(64 * outcomes.len());
     out.extend_from_slice(b"{\"results\":[");
-    for (index, outcome) in outcomes.into_iter().flatten().enumerate() {
+    for (index, outcome) in outcomes {
         if index > 0 {
             out.push(b',');
         }
@@ -109,124 +110,151 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
 }
 
 /// State of a running batch.
-struct BatchExecutor {
+struct BatchExecutor<'a> {
+    ctx: &'a RequestContext<'a>,
     idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
     /// See [`MIN_WRITE_TIME`].
     min_write_time: Duration,
-    /// One entry per operation, in request order.
-    outcomes: Vec<Option<BatchOpResult>>,
+    memory: ReadMemory,
     /// True once an operation has failed in a way that a retry may change.
-    has_failed: bool,
+    has_failed: AtomicBool,
 }
 
-impl BatchExecutor {
-    /// Returns the authorized operations with their indexes, and records an error for each of the
-    /// others.
-    async fn authorize(
-        &mut self,
-        ctx: &RequestContext<'_>,
-        operations: Vec<ValidatedOp>,
-    ) -> Vec<(usize, ValidatedOp)> {
+/// Operations or results, each with its index in the batch.
+type Indexed<T> = Vec<(usize, T)>;
+
+impl BatchExecutor<'_> {
+    /// Executes the authorized operations, and returns all results in request order.
+    async fn run(&self, operations: Vec<ValidatedOp>) -> Indexed<BatchOpResult> {
+        let mut outcomes = Vec::with_capacity(operations.len());
         let mut permitted = Vec::with_capacity(operations.len());
         for (index, operation) in operations.into_iter().enumerate() {
-            let result = match &operation {
-                ValidatedOp::Get(key) => ctx.authorize_key(AccessAction::Read, key.as_bytes()),
-                ValidatedOp::Delete { key, condition } => ctx.authorize_write(key, condition),
-                ValidatedOp::Put {
-                    key,
-                    condition,
-                    lease,
-                    ..
-                } => match ctx.authorize_write(key, condition) {
-                    Ok(()) => {
-                        ctx.authorize_attachments([(*lease, key)], self.deadline)
-                            .await
-                    }
-                    denied => denied,
-                },
-            };
-            match result {
+            match self.authorize(&operation).await {
                 Ok(()) => permitted.push((index, operation)),
-                Err(problem) => self.outcomes[index] = Some(BatchOpResult::Failed(problem)),
+                Err(problem) => outcomes.push((index, BatchOpResult::Failed(problem))),
             }
         }
-        permitted
+
+        let queues = stream::iter(group_by_key(permitted)).map(|queue| self.run_in_order(queue));
+        outcomes.extend(queues.buffer_unordered(CONCURRENCY).concat().await);
+        outcomes.sort_unstable_by_key(|(index, _)| *index);
+        outcomes
     }
 
-    async fn execute_all(
-        &mut self,
-        ctx: &RequestContext<'_>,
-        operations: Vec<(usize, ValidatedOp)>,
-    ) {
-        let memory = &ReadMemory::default();
-        let mut waiting = group_by_key(operations).into_iter();
-        let mut in_flight = FuturesUnordered::new();
-        let (idempotency_key, deadline) = (self.idempotency_key.clone(), self.deadline);
-        let last_write_start = deadline - self.min_write_time;
+    async fn authorize(&self, (action, condition): &ValidatedOp) -> Result<(), Problem> {
+        let Action { key, kind } = action;
+        if !kind.is_write() {
+            return self.ctx.authorize_key(AccessAction::Read, key.as_bytes());
+        }
+        self.ctx.authorize_write(key, condition)?;
+        let attached = [(kind.lease(), key)];
+        self.ctx
+            .authorize_attachments(attached, self.deadline)
+            .await
+    }
 
-        let next = |mut queue: KeyQueue| {
-            let idempotency_key = idempotency_key.clone();
-            async move {
-                let Some((index, operation)) = queue.remaining.next() else {
-                    return (queue, None);
-                };
-                let kind = match operation {
-                    ValidatedOp::Get(_) => OperationKind::Read,
-                    ValidatedOp::Put { .. } | ValidatedOp::Delete { .. } => OperationKind::Write,
-                };
+    /// Executes the operations on one key.
+    async fn run_in_order(&self, queue: Indexed<ValidatedOp>) -> Indexed<BatchOpResult> {
+        // If a write fails but could be applied by a retry of the batch, later writes to the key
+        // must not run. The retry would apply it after them.
+        let (mut outcomes, mut is_blocked) = (Vec::with_capacity(queue.len()), false);
+        for (index, operation) in queue {
+            let is_write = operation.0.kind.is_write();
+            let outcome = if is_write && is_blocked {
+                not_attempted("an earlier operation on the same key failed")
+            } else if is_write && clock::now() + self.min_write_time >= self.deadline {
+                not_attempted("the batch ran out of time (timeout_ms)")
+            } else {
+                let result = self.execute(index, operation).await;
+                let outcome = result.unwrap_or_else(BatchOpResult::Failed);
+                is_blocked |= is_write && outcome.may_change_on_retry();
+                outcome
+            };
 
-                let is_write = kind == OperationKind::Write;
-                if is_write && queue.is_blocked {
-                    let skipped = not_attempted("an earlier operation on the same key failed");
-                    return (queue, Some((index, kind, skipped)));
-                }
-                if is_write && clock::now() >= last_write_start {
-                    let skipped = not_attempted("the batch ran out of time (timeout_ms)");
-                    return (queue, Some((index, kind, skipped)));
-                }
-
-                // Each operation has its own idempotency key, so that a retry of the batch gets the
-                // recorded result of each.
-                let idempotency_key = idempotency_key
-                    .map(|idempotency_key| idempotency::for_operation(&idempotency_key, index));
-                let outcome = execute_op(ctx, memory, operation, idempotency_key, deadline).await;
-                queue.is_blocked |= is_write && outcome.may_change_on_retry();
-                (queue, Some((index, kind, outcome)))
+            match is_write {
+                true => self.record(OperationKind::Write, &outcome),
+                false => self.record(OperationKind::Read, &outcome),
             }
+            outcomes.push((index, outcome));
+        }
+        outcomes
+    }
+
+    async fn execute(&self, index: usize, op: ValidatedOp) -> Result<BatchOpResult, Problem> {
+        let (Action { key, kind }, condition) = op;
+        let mutation = match kind {
+            ActionKind::Put {
+                value,
+                ttl_ms,
+                lease,
+            } => Mutation::Put {
+                value,
+                ttl_ms,
+                lease,
+            },
+            ActionKind::Delete => Mutation::Delete,
+            _ => return self.read(key).await.map(BatchOpResult::Read),
         };
 
-        // A queue has one operation in flight at a time, which keeps the order within a key.
-        for queue in waiting.by_ref().take(CONCURRENCY) {
-            in_flight.push(next(queue));
-        }
-        while let Some((queue, outcome)) = in_flight.next().await {
-            match outcome {
-                Some((index, kind, outcome)) => {
-                    self.record(ctx, kind, &outcome);
-                    self.outcomes[index] = Some(outcome);
-                    in_flight.push(next(queue));
-                }
-                None => in_flight.extend(waiting.next().map(&next)),
+        // Each operation has its own idempotency key, so that a retry of the batch gets the
+        // recorded result of each.
+        let (sender, batch_key) = (&self.ctx.service.sender, self.idempotency_key.as_ref());
+        let mut write = WriteOp::new(sender, key, condition, mutation)
+            .with_idempotency_key(batch_key.map(|it| idempotency::for_operation(it, index)));
+        let (status, revision) = kv::write_status(sender.send(&mut write, self.deadline).await?)?;
+        Ok(BatchOpResult::Written(status.as_u16(), revision))
+    }
+
+    async fn read(&self, key: Key) -> Result<Record, Problem> {
+        let (sender, response) = (&self.ctx.service.sender, &self.ctx.response_memory);
+        let (memory, deadline) = (&self.memory, self.deadline);
+        let mut get = GetOp::new(sender, key, Consistency::Linearizable);
+        loop {
+            let record = sender.send(&mut get, deadline).await?.record;
+            let record =
+                record.ok_or_else(|| Problem::new(ProblemCode::NotFound, "key not found"))?;
+            let total = memory.used_bytes.load(Ordering::Relaxed) + record.value.len();
+            if total > MAX_RESPONSE_BYTES {
+                return Err(Problem::new(
+                    ProblemCode::ResponseTooLarge,
+                    "batch response exceeds the size limit: read this key in a separate request",
+                ));
             }
+
+            if total > SMALL_BYTES {
+                let max_bytes = MAX_RESPONSE_BYTES.min(response.limit());
+                if total > max_bytes {
+                    return Err(Problem::exceeds_memory());
+                }
+                let reserve = || response.reserve(max_bytes, deadline);
+                let mut reserving = pin!(memory.reserved.get_or_init(reserve));
+                let Poll::Ready(reserved) = futures::poll!(&mut reserving) else {
+                    // The value is not charged, so it must not stay in memory during the wait.
+                    drop(record);
+                    reserving.await.clone()?;
+                    continue;
+                };
+                reserved.clone()?;
+            }
+            memory.used_bytes.store(total, Ordering::Relaxed);
+            return Ok(record);
         }
     }
 
     /// Counts an operation. The first failure also counts as a failed request. Later ones may only
     /// be its consequences.
-    fn record(&mut self, ctx: &RequestContext<'_>, kind: OperationKind, outcome: &BatchOpResult) {
-        let metrics = &ctx.service.metrics;
+    fn record(&self, kind: OperationKind, outcome: &BatchOpResult) {
+        let (service, metrics) = (self.ctx.service, &self.ctx.service.metrics);
         let BatchOpResult::Failed(problem) = outcome else {
             return metrics.record_operations(kind, outcome.status(), 1);
         };
 
-        let status = ctx
-            .service
-            .counted_status(Some(problem.code.status()), ctx.timeout);
+        let status = service.counted_status(Some(problem.code.status()), self.ctx.timeout);
         if let Some(status) = status {
             metrics.record_operations(kind, status.as_u16(), 1);
         }
-        if outcome.may_change_on_retry() && !std::mem::replace(&mut self.has_failed, true) {
+        if outcome.may_change_on_retry() && !self.has_failed.swap(true, Ordering::Relaxed) {
             metrics.record_batch_error(status);
         }
     }
@@ -238,15 +266,6 @@ impl BatchExecutor {
 struct ReadMemory {
     used_bytes: AtomicUsize,
     reserved: OnceCell<Result<(), Problem>>,
-}
-
-/// The operations on one key, in request order.
-struct KeyQueue {
-    /// Operations not yet executed, each with its index in the batch.
-    remaining: std::vec::IntoIter<(usize, ValidatedOp)>,
-    /// True if a write failed but could be applied by a retry of the batch. Later writes to the key
-    /// must not run, or the retry would apply it after them.
-    is_blocked: bool,
 }
 
 /// Returns the result of a write that was not sent.
@@ -277,114 +296,19 @@ impl BatchOpResult {
     }
 }
 
-fn group_by_key(operations: Vec<(usize, ValidatedOp)>) -> Vec<KeyQueue> {
+fn group_by_key(operations: Indexed<ValidatedOp>) -> Vec<Indexed<ValidatedOp>> {
     let mut queue_index_by_key: HashMap<Key, usize> = HashMap::with_capacity(operations.len());
     let mut queues: Vec<Vec<(usize, ValidatedOp)>> = Vec::with_capacity(operations.len());
     for (index, operation) in operations {
         let queue = *queue_index_by_key
-            .entry(operation.key().clone())
+            .entry(operation.0.key.clone())
             .or_insert_with(|| {
                 queues.push(Vec::with_capacity(1));
                 queues.len() - 1
             });
         queues[queue].push((index, operation));
     }
-    let queue = |operations: Vec<_>| KeyQueue {
-        remaining: operations.into_iter(),
-        is_blocked: false,
-    };
-    queues.into_iter().map(queue).collect()
-}
-
-async fn execute_op(
-    ctx: &RequestContext<'_>,
-    memory: &ReadMemory,
-    operation: ValidatedOp,
-    idempotency_key: Option<IdempotencyKey>,
-    deadline: Instant,
-) -> BatchOpResult {
-    let sender = &ctx.service.sender;
-    let (key, condition, mutation) = match operation {
-        ValidatedOp::Get(key) => {
-            let result = read(ctx, memory, key, deadline).await;
-            return result.map_or_else(BatchOpResult::Failed, BatchOpResult::Read);
-        }
-        ValidatedOp::Put {
-            key,
-            value,
-            ttl_ms,
-            lease,
-            condition,
-        } => (
-            key,
-            condition,
-            Mutation::Put {
-                value,
-                ttl_ms,
-                lease,
-            },
-        ),
-        ValidatedOp::Delete { key, condition } => (key, condition, Mutation::Delete),
-    };
-
-    let write = WriteOp::new(sender, key, condition, mutation);
-    let mut write = write.with_idempotency_key(idempotency_key);
-    match sender
-        .send(&mut write, deadline)
-        .await
-        .map_err(Problem::from)
-    {
-        Ok(WriteOutcome::Created(revision)) => BatchOpResult::Written(201, Some(revision)),
-        Ok(WriteOutcome::Replaced(revision)) => BatchOpResult::Written(204, Some(revision)),
-        Ok(WriteOutcome::Deleted(_) | WriteOutcome::WasAbsent) => BatchOpResult::Written(204, None),
-        // Only transactions have these outcomes; the sender rejects them for plain writes.
-        Ok(WriteOutcome::Committed(_) | WriteOutcome::Locked(_) | WriteOutcome::Decided(_)) => {
-            BatchOpResult::Written(204, None)
-        }
-        Ok(WriteOutcome::ConditionFailed(current_revision)) => {
-            BatchOpResult::Failed(Problem::precondition_failed(current_revision))
-        }
-        Err(problem) => BatchOpResult::Failed(problem),
-    }
-}
-
-async fn read(
-    ctx: &RequestContext<'_>,
-    memory: &ReadMemory,
-    key: Key,
-    deadline: Instant,
-) -> Result<Record, Problem> {
-    let (sender, response) = (&ctx.service.sender, &ctx.response_memory);
-    let mut get = GetOp::new(sender, key, Consistency::Linearizable);
-    loop {
-        let record = sender.send(&mut get, deadline).await?.record;
-        let record = record.ok_or_else(|| Problem::new(ProblemCode::NotFound, "key not found"))?;
-        let total = memory.used_bytes.load(Ordering::Relaxed) + record.value.len();
-        if total > MAX_RESPONSE_BYTES {
-            return Err(Problem::new(
-                ProblemCode::ResponseTooLarge,
-                "batch response exceeds the size limit: read this key in a separate request",
-            ));
-        }
-
-        if total > SMALL_BYTES {
-            let max_bytes = MAX_RESPONSE_BYTES.min(response.limit());
-            if total > max_bytes {
-                return Err(Problem::exceeds_memory());
-            }
-            let reserve = || response.reserve(max_bytes, deadline);
-            let mut reserving = pin!(memory.reserved.get_or_init(reserve));
-            let Poll::Ready(reserved) = futures::poll!(&mut reserving) else {
-                // The value is not charged, so it must not stay in memory during the wait.
-                drop(record);
-                reserving.await.clone()?;
-                continue;
-            };
-            reserved.clone()?;
-        }
-        memory.used_bytes.store(total, Ordering::Relaxed);
-        return Ok(record);
-    }
+    queues
 }
 
 fn write_result(out: &mut Vec<u8>, outcome: &BatchOpResult, ctx: &RequestContext<'_>) {
@@ -413,19 +337,22 @@ fn write_result(out: &mut Vec<u8>, outcome: &BatchOpResult, ctx: &RequestContext
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use holdfast_common::proto::kv::Condition;
 
     use super::*;
 
     #[test]
     fn operations_are_grouped_by_key_in_order() {
         let get = |name: &'static str| {
-            ValidatedOp::Get(Key::new(Bytes::from_static(name.as_bytes())).expect("valid key"))
+            let key = Key::new(Bytes::from_static(name.as_bytes())).expect("valid key");
+            let kind = ActionKind::Get;
+            (Action { key, kind }, Condition::None)
         };
         let operations = ["a", "b", "a", "c", "b"].map(get);
         let queues = group_by_key(operations.into_iter().enumerate().collect());
         let indexes: Vec<Vec<usize>> = queues
             .into_iter()
-            .map(|queue| queue.remaining.map(|(index, _)| index).collect())
+            .map(|queue| queue.into_iter().map(|(index, _)| index).collect())
             .collect();
         assert_eq!(indexes, [vec![0, 2], vec![1, 4], vec![3]]);
     }

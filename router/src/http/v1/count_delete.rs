@@ -177,14 +177,9 @@ impl BulkOp {
         (lines.into(), true)
     }
 
-    /// Revalidates the credential and processes one page.
+    /// Revalidates the credential, reads one page, and counts or deletes its keys.
     async fn advance(&mut self, deadline: Instant) -> Result<(), Problem> {
         self.requester.revalidate()?;
-        Ok(self.process_page(deadline).await?)
-    }
-
-    /// Reads one page and counts or deletes its keys.
-    async fn process_page(&mut self, deadline: Instant) -> Result<(), RequestError> {
         let service = self.requester.service.clone();
         if self.op_kind == BulkOpKind::Count {
             self.processed += self.scanner.count_next(&service.sender, deadline).await?;
@@ -196,7 +191,7 @@ impl BulkOp {
             .next_page(&service.sender, MAX_SCAN_PAGE_BYTES, deadline)
             .await?;
         let result = self.delete_rows(rows, deadline).await;
-        result.inspect_err(|_| self.scanner = scanner_before)
+        Ok(result.inspect_err(|_| self.scanner = scanner_before)?)
     }
 
     async fn delete_rows(&mut self, rows: Vec<Row>, deadline: Instant) -> Result<(), RequestError> {

@@ -7,9 +7,9 @@ use holdfast_common::proto::kv::ReadPath;
 use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::range::Role;
+use http::Response;
 use http::header::{HeaderName, HeaderValue};
-use http::{Method, Response};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::kv::key_from_path;
 use crate::diagnostics::timeline::{self, Attempts};
@@ -20,9 +20,6 @@ use crate::request::RequestContext;
 use crate::routing::range_cache::CachedRoute;
 use crate::transport::body::{Body, JSON};
 
-/// Methods allowed on `/v1/explain/{key}`.
-pub(crate) const ALLOW: &str = "GET";
-
 /// Response header that carries the explanation.
 const X_EXPLAIN: HeaderName = HeaderName::from_static("x-explain");
 
@@ -32,9 +29,6 @@ pub(crate) async fn handle(
     key_offset: usize,
 ) -> Result<Response<Body>, Problem> {
     let head = &ctx.head;
-    if head.method != Method::GET {
-        return Err(Problem::method_not_allowed(ALLOW));
-    }
     let key = key_from_path(&head.uri.path()[key_offset..])?;
     ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &["consistency", "timeout_ms"])?;
@@ -45,22 +39,20 @@ pub(crate) async fn handle(
     let (read, attempts) = timeline::explain(sender.send(&mut get, ctx.started + timeout)).await;
     let read = read?;
 
-    let mut json = Map::new();
+    let mut json = describe(ctx, &attempts, read.staleness_ms);
     insert_bytes(&mut json, "key", key.as_bytes());
-    let record = read.record.as_ref();
-    json.insert("found".to_owned(), record.is_some().into());
-    if let Some(record) = record {
-        json.insert("revision".to_owned(), record.revision.to_string().into());
-        json.insert("value_bytes".to_owned(), record.value.len().into());
+    json["found"] = read.record.is_some().into();
+    if let Some(record) = read.record {
+        json["revision"] = record.revision.to_string().into();
+        json["value_bytes"] = record.value.len().into();
     }
-    json.extend(describe(ctx, &attempts, read.staleness_ms));
-    Ok(Body::full(Value::Object(json).to_string() + "\n").respond(JSON))
+    Ok(Body::full(json.to_string() + "\n").respond(JSON))
 }
 
 /// Adds the `x-explain` header.
-pub(crate) fn add_header(response: &mut Response<Body>, json: Map<String, Value>) {
+pub(crate) fn add_header(response: &mut Response<Body>, json: Value) {
     // Header values must be printable ASCII. JSON escapes other characters as UTF-16 code units.
-    let text: String = Value::Object(json)
+    let text: String = json
         .to_string()
         .encode_utf16()
         .map(|unit| match u8::try_from(unit) {
@@ -68,20 +60,14 @@ pub(crate) fn add_header(response: &mut Response<Body>, json: Map<String, Value>
             _ => format!("\\u{unit:04x}"),
         })
         .collect();
-    response.headers_mut().extend(
-        HeaderValue::from_str(&text)
-            .ok()
-            .map(|text| (X_EXPLAIN, text)),
-    );
+    if let Ok(text) = HeaderValue::try_from(text) {
+        response.headers_mut().insert(X_EXPLAIN, text);
+    }
 }
 
 /// Describes the route and the attempts of a successful operation, and breaks its latency down into
 /// router, network and store. `staleness_ms` is reported only for a read.
-pub(crate) fn describe(
-    ctx: &RequestContext<'_>,
-    attempts: &Attempts,
-    staleness_ms: u64,
-) -> Map<String, Value> {
+pub(crate) fn describe(ctx: &RequestContext<'_>, attempts: &Attempts, staleness_ms: u64) -> Value {
     let first = &attempts.first;
     let was_cached = first.first().is_some_and(|call| call.target.is_some());
     let listed = first.iter().map(|call| {
@@ -100,19 +86,14 @@ pub(crate) fn describe(
         "store": store_us,
     });
 
-    let route = attempts.route.as_ref();
-    let fields = [
-        (
-            "range",
-            route.map(|route| describe_range(ctx, route)).into(),
-        ),
-        ("cache", if was_cached { "hit" } else { "miss" }.into()),
-        ("retries", attempts.count.saturating_sub(1).into()),
-        ("attempts", listed.collect()),
-        ("us", us),
-        ("store", describe_store(last.store, staleness_ms)),
-    ];
-    Map::from_iter(fields.map(|(name, value)| (name.to_owned(), value)))
+    json!({
+        "range": attempts.route.as_ref().map(|route| describe_range(ctx, route)),
+        "cache": if was_cached { "hit" } else { "miss" },
+        "retries": attempts.count.saturating_sub(1),
+        "attempts": Value::from_iter(listed),
+        "us": us,
+        "store": describe_store(last.store, staleness_ms),
+    })
 }
 
 /// Describes how the store executed a read or a write.
@@ -160,29 +141,26 @@ fn describe_range(ctx: &RequestContext<'_>, route: &CachedRoute) -> Value {
         };
         json!({"id": replica.id, "store_id": replica.store, "role": role})
     });
-    let mut json = Map::new();
-    json.insert("id".to_owned(), json!(descriptor.id));
-    for (name, bound) in [
-        ("start", descriptor.span.start()),
-        ("end", descriptor.span.end()),
-    ] {
+    let mut json = json!({
+        "id": descriptor.id,
+        "epoch": {"bounds": descriptor.epoch.bounds, "membership": descriptor.epoch.membership},
+        "replicas": Value::from_iter(replicas),
+        "leader_store": route.leader,
+    });
+
+    let span = &descriptor.span;
+    for (name, bound) in [("start", span.start()), ("end", span.end())] {
         if bound.is_empty() || ctx.may_read(bound) {
             insert_bytes(&mut json, name, bound);
         }
     }
-    json.insert(
-        "epoch".to_owned(),
-        json!({"bounds": descriptor.epoch.bounds, "membership": descriptor.epoch.membership}),
-    );
-    json.insert("replicas".to_owned(), replicas.collect());
-    json.insert("leader_store".to_owned(), json!(route.leader));
-    Value::Object(json)
+    json
 }
 
 /// Inserts `bytes` as text under `name`, or as `{name}_base64` if they are not UTF-8.
-fn insert_bytes(json: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+fn insert_bytes(json: &mut Value, name: &str, bytes: &[u8]) {
     match str::from_utf8(bytes) {
-        Ok(text) => json.insert(name.to_owned(), text.into()),
-        Err(_) => json.insert(format!("{name}_base64"), STANDARD.encode(bytes).into()),
-    };
+        Ok(text) => json[name] = text.into(),
+        Err(_) => json[format!("{name}_base64")] = STANDARD.encode(bytes).into(),
+    }
 }

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
 use holdfast_common::http::percent::{self, PlusSign};
-use holdfast_common::proto::kv::{Consistency, GetResponse, Mutation, Record, WriteOutcome};
+use holdfast_common::proto::kv::{Consistency, Mutation, Record, WriteOutcome};
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key;
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{self, Key};
+use holdfast_common::types::revision::Revision;
 use http::header::{
     CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderName, HeaderValue, IF_MATCH, X_CONTENT_TYPE_OPTIONS,
 };
@@ -27,7 +26,6 @@ use crate::kv::point::{GetOp, ReadConsistency, WriteOp};
 use crate::problem::{Problem, ProblemCode};
 use crate::request::RequestContext;
 use crate::transport::body::Body;
-use crate::transport::upload::ReceivedBody;
 
 /// Header with the record's expiry time in milliseconds since the Unix epoch. Absent if the record
 /// has no TTL.
@@ -158,25 +156,20 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     }
 
     // The body is read last, so that an invalid request takes none of the memory budget.
-    let ReceivedBody {
-        bytes: value,
-        reservation,
-    } = ctx.read_body().await?;
+    let body = ctx.read_body().await?;
     if lease.is_some() {
         ctx.authorize_attachments([(lease, &key)], clock::now() + timeout)
             .await?;
     }
 
     let mutation = Mutation::Put {
-        value,
+        value: body.bytes,
         ttl_ms,
         lease,
     };
-    let write = WriteOp::new(&ctx.service.sender, key, condition, mutation)
+    let mut write = WriteOp::new(&ctx.service.sender, key, condition, mutation)
         .with_idempotency_key(idempotency_key);
-    let response = handle_write(ctx, write, explain_requested, timeout).await;
-    drop(reservation);
-    response
+    handle_write(ctx, &mut write, explain_requested, timeout).await
 }
 
 async fn delete(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Body>, Problem> {
@@ -187,36 +180,25 @@ async fn delete(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<
     let idempotency_key = idempotency::key(ctx)?;
     let condition = etag::delete_condition(&head.headers)?;
     ctx.authorize_write(&key, &condition)?;
-    let write = WriteOp::new(&ctx.service.sender, key, condition, Mutation::Delete)
+    let mut write = WriteOp::new(&ctx.service.sender, key, condition, Mutation::Delete)
         .with_idempotency_key(idempotency_key);
-    handle_write(ctx, write, explain_requested, timeout).await
+    handle_write(ctx, &mut write, explain_requested, timeout).await
 }
 
 /// Executes a write and responds with its outcome. The timeout starts now, after the whole body has
 /// arrived.
-fn handle_write(
+async fn handle_write(
     ctx: &RequestContext<'_>,
-    mut write: WriteOp<'_>,
+    write: &mut WriteOp<'_>,
     explain_requested: bool,
     timeout: Duration,
-) -> impl Future<Output = Result<Response<Body>, Problem>> {
-    let deadline = clock::now() + timeout;
-    async move {
-        match explain_requested {
-            true => Box::pin(write_explained(ctx, write, deadline)).await,
-            false => write_response(ctx.service.sender.send(&mut write, deadline).await?),
-        }
-    }
-}
-
-/// Executes a write and adds the `x-explain` header to its response.
-async fn write_explained(
-    ctx: &RequestContext<'_>,
-    mut write: WriteOp<'_>,
-    deadline: Instant,
 ) -> Result<Response<Body>, Problem> {
-    let (outcome, attempts) =
-        timeline::explain(ctx.service.sender.send(&mut write, deadline)).await;
+    let (sender, deadline) = (&ctx.service.sender, clock::now() + timeout);
+    if !explain_requested {
+        return write_response(sender.send(write, deadline).await?);
+    }
+
+    let (outcome, attempts) = Box::pin(timeline::explain(sender.send(write, deadline))).await;
     let mut response = write_response(outcome?)?;
     explain::add_header(&mut response, explain::describe(ctx, &attempts, 0));
     Ok(response)
@@ -239,12 +221,9 @@ pub(crate) async fn read(
         read.make_linearizable();
         response = sender.send(&mut read, deadline).await?;
     }
-    let GetResponse {
-        record,
-        staleness_ms,
-    } = response;
-    let record = record.ok_or_else(|| Problem::new(ProblemCode::NotFound, "key not found"))?;
-    Ok((record, staleness_ms))
+    let not_found = || Problem::new(ProblemCode::NotFound, "key not found");
+    let record = response.record.ok_or_else(not_found)?;
+    Ok((record, response.staleness_ms))
 }
 
 /// Adds the headers that give the maximum staleness of a read.
@@ -256,23 +235,26 @@ pub(crate) fn add_staleness_headers(response: &mut Response<Body>, staleness_ms:
     }
 }
 
+/// Returns the status of a put or delete, and the revision of the record that it wrote.
+pub(super) fn write_status(
+    outcome: WriteOutcome,
+) -> Result<(StatusCode, Option<Revision>), Problem> {
+    match outcome {
+        WriteOutcome::Created(revision) => Ok((StatusCode::CREATED, Some(revision))),
+        WriteOutcome::Replaced(revision) => Ok((StatusCode::NO_CONTENT, Some(revision))),
+        WriteOutcome::ConditionFailed(current) => Err(Problem::precondition_failed(current)),
+        // A delete. The sender rejects the outcomes of transactions for plain writes.
+        _ => Ok((StatusCode::NO_CONTENT, None)),
+    }
+}
+
 fn write_response(outcome: WriteOutcome) -> Result<Response<Body>, Problem> {
-    let (status, revision) = match outcome {
-        WriteOutcome::Created(revision) => (StatusCode::CREATED, Some(revision)),
-        WriteOutcome::Replaced(revision) => (StatusCode::NO_CONTENT, Some(revision)),
-        WriteOutcome::Deleted(revision) => {
-            let response = empty_response(StatusCode::NO_CONTENT);
-            return Ok(revision::with_header(response, Some(revision)));
-        }
-        WriteOutcome::WasAbsent => (StatusCode::NO_CONTENT, None),
-        WriteOutcome::ConditionFailed(current_revision) => {
-            return Err(Problem::precondition_failed(current_revision));
-        }
-        // Only transactions have these outcomes; the sender rejects them for plain writes.
-        WriteOutcome::Committed(_) | WriteOutcome::Locked(_) | WriteOutcome::Decided(_) => {
-            (StatusCode::NO_CONTENT, None)
-        }
-    };
+    if let WriteOutcome::Deleted(revision) = outcome {
+        let response = empty_response(StatusCode::NO_CONTENT);
+        return Ok(revision::with_header(response, Some(revision)));
+    }
+
+    let (status, revision) = write_status(outcome)?;
     let mut response = empty_response(status);
     if let Some(revision) = revision {
         response.headers_mut().insert(ETAG, etag::header(revision));

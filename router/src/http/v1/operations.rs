@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use holdfast_common::proto::kv::Condition;
+use holdfast_common::proto::kv::{Action, ActionKind, Condition};
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
@@ -95,29 +95,8 @@ pub(crate) struct TxnCondition {
     value_equals_base64: Option<String>,
 }
 
-/// A decoded and validated operation.
-pub(crate) enum ValidatedOp {
-    Get(Key),
-    Put {
-        key: Key,
-        value: Bytes,
-        ttl_ms: u64,
-        lease: LeaseId,
-        condition: Condition,
-    },
-    Delete {
-        key: Key,
-        condition: Condition,
-    },
-}
-
-impl ValidatedOp {
-    pub(crate) fn key(&self) -> &Key {
-        match self {
-            Self::Get(key) | Self::Put { key, .. } | Self::Delete { key, .. } => key,
-        }
-    }
-}
+/// A decoded and validated operation, with its condition.
+pub(crate) type ValidatedOp = (Action, Condition);
 
 impl Operation {
     /// Decodes and validates the operation.
@@ -125,8 +104,8 @@ impl Operation {
     /// # Errors
     /// The key, value, TTL or condition is invalid.
     pub(crate) fn validate(self) -> Result<ValidatedOp, Problem> {
-        Ok(match self {
-            Self::Get(Read { key, key_base64 }) => ValidatedOp::Get(decode_key(key, key_base64)?),
+        let (key, kind, condition) = match self {
+            Self::Get(get) => (decode_key(get.key, get.key_base64)?, ActionKind::Get, None),
             Self::Put(put) => {
                 let check = |ttl| check_ttl(ttl, MAX_TTL_SECONDS);
                 let ttl = put.ttl.map_or(Ok(0), check)?;
@@ -135,19 +114,21 @@ impl Operation {
                 }
                 let value = decode_bytes("value", put.value, put.value_base64)?
                     .ok_or_else(|| invalid("put requires value or value_base64"))?;
-                ValidatedOp::Put {
-                    key: decode_key(put.key, put.key_base64)?,
+                let key = decode_key(put.key, put.key_base64)?;
+                let kind = ActionKind::Put {
                     value: check_value_size(value)?,
                     ttl_ms: ttl * 1_000,
                     lease: decode_lease("lease", put.lease)?,
-                    condition: validate_condition(put.condition)?,
-                }
+                };
+                (key, kind, put.condition)
             }
-            Self::Delete(delete) => ValidatedOp::Delete {
-                key: decode_key(delete.key, delete.key_base64)?,
-                condition: validate_condition(delete.condition)?,
-            },
-        })
+            Self::Delete(delete) => {
+                let key = decode_key(delete.key, delete.key_base64)?;
+                (key, ActionKind::Delete, delete.condition)
+            }
+        };
+        let condition = condition.map_or(Ok(Condition::None), OperationCondition::validate)?;
+        Ok((Action { key, kind }, condition))
     }
 }
 
@@ -187,10 +168,6 @@ impl OperationCondition {
             )),
         }
     }
-}
-
-fn validate_condition(condition: Option<OperationCondition>) -> Result<Condition, Problem> {
-    condition.map_or(Ok(Condition::None), OperationCondition::validate)
 }
 
 pub(super) fn decode_key(text: Option<String>, base64: Option<String>) -> Result<Key, Problem> {
@@ -324,13 +301,18 @@ mod tests {
 
     #[test]
     fn keys_and_values_are_text_or_base64() {
-        let Ok(ValidatedOp::Put {
-            key,
-            value,
-            ttl_ms,
-            lease: LeaseId::NONE,
+        let Ok((
+            Action {
+                key,
+                kind:
+                    ActionKind::Put {
+                        value,
+                        ttl_ms,
+                        lease: LeaseId::NONE,
+                    },
+            },
             condition,
-        }) = parse_op(r#"{"put":{"key_base64":"/w==","value":"é","ttl":2,"if":{"exists":false}}}"#)
+        )) = parse_op(r#"{"put":{"key_base64":"/w==","value":"é","ttl":2,"if":{"exists":false}}}"#)
         else {
             panic!("expected a put")
         };
@@ -341,7 +323,13 @@ mod tests {
         assert_eq!((ttl_ms, condition), (2_000, Condition::Absent));
         assert!(matches!(
             parse_op(r#"{"get":{"key":"a"}}"#),
-            Ok(ValidatedOp::Get(_))
+            Ok((
+                Action {
+                    kind: ActionKind::Get,
+                    ..
+                },
+                _
+            ))
         ));
     }
 
@@ -349,7 +337,13 @@ mod tests {
     fn condition_has_exactly_one_comparison() {
         let condition =
             |json: &str| match parse_op(&format!(r#"{{"delete":{{"key":"a","if":{json}}}}}"#)) {
-                Ok(ValidatedOp::Delete { condition, .. }) => Ok(condition),
+                Ok((
+                    Action {
+                        kind: ActionKind::Delete,
+                        ..
+                    },
+                    condition,
+                )) => Ok(condition),
                 Ok(_) => panic!("expected a delete"),
                 Err(code) => Err(code),
             };

@@ -118,10 +118,7 @@ async fn delete(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     const PARAMETERS: [&str; 6] = ["prefix", "start", "end", "limit", "cursor", "timeout_ms"];
     kv::reject_idempotency_key(&ctx.head.headers)?;
     let query = Query::parse(ctx.head.uri.query(), &PARAMETERS)?;
-    if !["prefix", "start", "end", "cursor"]
-        .iter()
-        .any(|name| query.bytes(name).is_some())
-    {
+    if !query.has_any(&["prefix", "start", "end", "cursor"]) {
         return Err(invalid(
             "range delete requires prefix, start or end (an empty prefix deletes all keys)",
         ));

@@ -16,7 +16,7 @@ use holdfast_common::types::revision::Revision;
 use http::Response;
 use serde::Deserialize;
 
-use super::operations::{self, Operation, TxnCondition, ValidatedOp, at_most, invalid};
+use super::operations::{self, Operation, TxnCondition, at_most, invalid};
 use crate::http::codec::query::Query;
 use crate::http::codec::{idempotency, json};
 use crate::kv::point::GetOp;
@@ -177,58 +177,29 @@ pub(crate) fn validate(request: TxnRequest) -> Result<Txn, Problem> {
         then: validate_branch("then", request.then)?,
         otherwise: validate_branch("else", request.otherwise)?,
     };
-    check_size(&txn)?;
-    Ok(txn)
-}
-
-/// Rejects a transaction whose keys and values exceed the limit.
-fn check_size(txn: &Txn) -> Result<(), Problem> {
-    if payload_bytes(txn) > MAX_TXN_BYTES {
+    if payload_bytes(&txn) > MAX_TXN_BYTES {
         return Err(Problem::new(
             ProblemCode::ValueTooLarge,
             format!("transaction exceeds the limit of {MAX_TXN_BYTES} bytes of keys and values"),
         ));
     }
-    Ok(())
+    Ok(txn)
 }
 
 fn validate_branch(name: &str, operations: Vec<Operation>) -> Result<Vec<Action>, Problem> {
     let mut keys = HashSet::with_capacity(operations.len());
     operations::validate_each(name, operations, |operation| {
-        let action = validate_action(operation)?;
+        let (action, condition) = operation.validate()?;
+        if condition != Condition::None {
+            return Err(invalid(
+                "operations in a transaction cannot have conditions: use the top-level \"if\"",
+            ));
+        }
         match keys.insert(action.key.clone()) {
             true => Ok(action),
             false => Err(invalid("duplicate key in this branch")),
         }
     })
-}
-
-fn validate_action(operation: Operation) -> Result<Action, Problem> {
-    let (key, kind, condition) = match operation.validate()? {
-        ValidatedOp::Get(key) => (key, ActionKind::Get, Condition::None),
-        ValidatedOp::Put {
-            key,
-            value,
-            ttl_ms,
-            lease,
-            condition,
-        } => (
-            key,
-            ActionKind::Put {
-                value,
-                ttl_ms,
-                lease,
-            },
-            condition,
-        ),
-        ValidatedOp::Delete { key, condition } => (key, ActionKind::Delete, condition),
-    };
-    if condition != Condition::None {
-        return Err(invalid(
-            "operations in a transaction cannot have conditions: use the top-level \"if\"",
-        ));
-    }
-    Ok(Action { key, kind })
 }
 
 fn payload_bytes(txn: &Txn) -> usize {

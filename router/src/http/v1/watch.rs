@@ -89,10 +89,7 @@ fn parse_span(query: &Query<'_>) -> Result<Span, Problem> {
         return scan::parse_span(query)?
             .ok_or_else(|| invalid("the key range between start and end is empty"));
     };
-    if ["prefix", "start", "end"]
-        .iter()
-        .any(|name| query.bytes(name).is_some())
-    {
+    if query.has_any(&["prefix", "start", "end"]) {
         return Err(invalid("key cannot be combined with prefix, start or end"));
     }
     let key = Key::new(key).map_err(|error| invalid(format!("invalid key: {error}")))?;
