@@ -12,12 +12,13 @@
 //! request              request context, authorization, the audit log, resource budgets
 //! transport            request and response bodies, connection timeouts
 //! memory               the memory budget: its pools, waiting, and aborting slow clients
-//! problem, membership  client-facing errors; readiness and heartbeats to the placement driver
+//! membership           readiness and heartbeats to the placement driver
 //! lease, watch         client leases; changes from any number of ranges, in revision order
 //! txn                  transactions over any number of ranges (2PC), lock resolution
 //! kv, probe            point reads and writes, scans, counts, key history; the readiness probe
 //! dispatch             the attempts of one operation: retries and write sessions
 //! diagnostics          the timeline of a request, for traces and the slow-request log
+//! problem              client-facing errors and their codes
 //! routing, auth        the cached range map; the cached access rules and per-principal quotas
 //! config, metrics      startup configuration and instrumentation
 //! ```

@@ -180,7 +180,7 @@ impl Membership {
 
     /// Reports this router's view of the cluster, for alerts that work without a placement leader.
     async fn update_gauges(&self, sender: &RequestSender) -> Infallible {
-        let metrics = sender.metrics();
+        let metrics = &sender.metrics;
         loop {
             let ranges = self
                 .routing

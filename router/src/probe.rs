@@ -16,12 +16,11 @@ use futures::stream::FuturesUnordered;
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv::RangeProbe;
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::Lane;
 use tokio::sync::watch;
 
-use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::{Operation, RequestSender};
 use crate::metrics::ProbeTarget;
+use crate::problem::ProblemCode;
 use crate::routing::directory::RouteKey;
 use crate::routing::range_cache::CachedRoute;
 
@@ -142,7 +141,7 @@ pub(crate) async fn run(sender: &RequestSender, result: &watch::Sender<DataPath>
                     && sequencer.ticks_since_response < SEARCH_AFTER_TICKS
                 {
                     let count = MAX_IN_FLIGHT.saturating_sub(in_flight.len()).min(SEARCH_RANGES);
-                    let keys = sender.routing().sample_start_keys(count);
+                    let keys = sender.routing.sample_start_keys(count);
                     targets.extend(keys.into_iter().map(Target::Range));
                 }
                 targets.retain(|target| in_flight.insert(target.clone()));
@@ -162,7 +161,7 @@ fn publish(sender: &RequestSender, result: &watch::Sender<DataPath>, current: Da
     if *result.borrow() == current {
         return;
     }
-    let failing = &sender.metrics().probe_failing;
+    let failing = &sender.metrics.probe_failing;
     failing[ProbeTarget::Sequencer].set(u8::from(current.sequencer == Verdict::Failing));
     failing[ProbeTarget::Ranges].set(u8::from(current.ranges == Verdict::Failing));
 
@@ -189,7 +188,7 @@ async fn send(sender: &RequestSender, target: Target) -> (Target, bool) {
     // Backpressure counts as a response. Taking routers out of service would not relieve a store.
     let has_responded = result
         .err()
-        .is_none_or(|error| error.code == FailureCode::Overloaded);
+        .is_none_or(|error| error.code == ProblemCode::Overloaded);
     (target, has_responded)
 }
 
@@ -198,18 +197,10 @@ struct ProbeOp<'a>(&'a [u8]);
 
 impl Operation for ProbeOp<'_> {
     type Response = ();
-    const IS_WRITE: bool = false;
+    const METHOD: u16 = method::KV_PROBE;
 
     fn route_key(&self) -> RouteKey<'_> {
         RouteKey::At(self.0)
-    }
-
-    fn method(&self) -> u16 {
-        method::KV_PROBE
-    }
-
-    fn lane(&self) -> Lane {
-        Lane::Fast
     }
 
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {

@@ -11,8 +11,6 @@ use http::header::{ALLOW, ETAG, HeaderValue};
 use http::{Response, StatusCode};
 
 use crate::auth::authorizer::AuthError;
-use crate::dispatch::retry;
-use crate::dispatch::sender::RequestError;
 
 holdfast_common::problem_codes! {
     uri_prefix = Some("urn:holdfast:problem:");
@@ -80,28 +78,6 @@ impl ProblemCode {
     /// Returns the HTTP status.
     pub(crate) fn status(self) -> StatusCode {
         self.describe().status_code()
-    }
-}
-
-impl From<retry::FailureCode> for ProblemCode {
-    fn from(code: retry::FailureCode) -> Self {
-        match code {
-            retry::FailureCode::Unavailable => Self::Unavailable,
-            retry::FailureCode::OutcomeUnknown => Self::OutcomeUnknown,
-            retry::FailureCode::Overloaded => Self::Overloaded,
-            retry::FailureCode::DiskFull => Self::DiskFull,
-            // The transaction coordinator handles `CrossRange`, so it should never reach a client.
-            retry::FailureCode::Internal | retry::FailureCode::CrossRange => Self::Internal,
-            retry::FailureCode::IdempotencyKeyReused => Self::IdempotencyKeyReused,
-            retry::FailureCode::ResponseTooLarge => Self::ResponseTooLarge,
-            retry::FailureCode::Unsupported => Self::NotImplemented,
-            retry::FailureCode::Compacted => Self::Compacted,
-            retry::FailureCode::FutureRevision => Self::FutureRevision,
-            retry::FailureCode::LeaseNotFound => Self::LeaseNotFound,
-            retry::FailureCode::LeaseExists => Self::LeaseExists,
-            retry::FailureCode::TooManyLeases => Self::TooManyLeases,
-            retry::FailureCode::TxnTooLarge => Self::TxnTooLarge,
-        }
     }
 }
 
@@ -213,12 +189,6 @@ impl Problem {
     }
 }
 
-impl From<RequestError> for Problem {
-    fn from(error: RequestError) -> Self {
-        Self::new(error.code.into(), error.to_string())
-    }
-}
-
 impl From<AuthError> for Problem {
     fn from(error: AuthError) -> Self {
         let detail = error.to_string();
@@ -260,6 +230,7 @@ mod tests {
 
     use super::*;
     use crate::dispatch::retry::AttemptFailure;
+    use crate::dispatch::sender::RequestError;
 
     #[test]
     fn names_are_distinct_and_statuses_are_valid() {
@@ -278,15 +249,15 @@ mod tests {
     #[test]
     fn unavailable_and_outcome_unknown_are_distinct() {
         let problem = |code| Problem::from(RequestError::new(code, AttemptFailure::NotReady));
-        let unavailable = problem(retry::FailureCode::Unavailable).into_response("r-1");
+        let unavailable = problem(ProblemCode::Unavailable).into_response("r-1");
         assert_eq!(unavailable.status(), 503);
         assert_eq!(unavailable.headers()[RETRY_AFTER], "1");
-        let unknown = problem(retry::FailureCode::OutcomeUnknown).into_response("r-1");
+        let unknown = problem(ProblemCode::OutcomeUnknown).into_response("r-1");
         assert_eq!(unknown.status(), 504);
         assert!(!unknown.headers().contains_key(RETRY_AFTER));
-        assert_eq!(problem(retry::FailureCode::Overloaded).code.status(), 429);
-        assert_eq!(problem(retry::FailureCode::DiskFull).code.status(), 507);
-        assert_eq!(problem(retry::FailureCode::Internal).code.status(), 500);
+        assert_eq!(problem(ProblemCode::Overloaded).code.status(), 429);
+        assert_eq!(problem(ProblemCode::DiskFull).code.status(), 507);
+        assert_eq!(problem(ProblemCode::Internal).code.status(), 500);
     }
 
     #[test]

@@ -71,7 +71,7 @@ impl<'a> LeaseCall<'a> {
 pub(super) async fn register(sender: &RequestSender, keys: Vec<(LeaseId, Key)>, deadline: Instant) {
     let mut spans = BTreeMap::new();
     for (id, key) in keys {
-        let span = sender.routing().range_span_or_key(&key);
+        let span = sender.routing.range_span_or_key(&key);
         spans.insert((id, span.start().clone()), span);
     }
     let register = move |((id, _), span)| async move {

@@ -10,7 +10,7 @@
 //! 2. The sequence number changes only if no attempt with it can have been applied
 //!    ([`RetryAction::NewSequence`]).
 //! 3. Once an attempt may have been applied, no later failure proves that it was not. Such a write
-//!    ends with a response from its range or with [`FailureCode::OutcomeUnknown`], never with a
+//!    ends with a response from its range or with [`ProblemCode::OutcomeUnknown`], never with a
 //!    code that means "not applied".
 
 use std::time::Duration;
@@ -25,6 +25,7 @@ use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::revision::Revision;
 
 use crate::metrics::RetryReason;
+use crate::problem::ProblemCode;
 use crate::routing::directory::RouteError;
 
 /// Maximum number of consecutive retries without backoff, as long as each has a new destination.
@@ -338,7 +339,7 @@ pub(crate) enum RetryDecision {
         action: RetryAction,
     },
     /// Return an error to the client.
-    Fail(FailureCode),
+    Fail(ProblemCode),
 }
 
 /// Preparation for the next attempt.
@@ -353,42 +354,6 @@ pub(crate) enum RetryAction {
     NewSequence,
     /// Register the ranges of the write's leased keys with their leases.
     RegisterLeases,
-}
-
-/// Final error code of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FailureCode {
-    /// Not applied. The client may retry.
-    Unavailable,
-    /// The write may or may not have been applied.
-    OutcomeUnknown,
-    /// Not applied: overloaded.
-    Overloaded,
-    /// Not applied: out of disk space.
-    DiskFull,
-    /// Not applied: a bug in the router or the store.
-    Internal,
-    /// Not applied: the idempotency key belongs to a different write.
-    IdempotencyKeyReused,
-    /// Not applied: the transaction's keys span several ranges. Never returned to clients; see
-    /// [`crate::txn`].
-    CrossRange,
-    /// Not applied: the transaction's reads are too large.
-    ResponseTooLarge,
-    /// Not applied: the stores do not support the request yet.
-    Unsupported,
-    /// The requested revision is no longer retained.
-    Compacted,
-    /// The requested revision has not been allocated yet.
-    FutureRevision,
-    /// Not applied: the lease does not exist, and neither do its keys.
-    LeaseNotFound,
-    /// Not applied: the lease ID is in use.
-    LeaseExists,
-    /// Not applied: the principal has too many leases.
-    TooManyLeases,
-    /// Not applied: the transaction's writes are too large.
-    TxnTooLarge,
 }
 
 /// Decides what follows a failed attempt.
@@ -423,7 +388,10 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         !may_be_applied && time_left <= 2 * remaining_delay + time * 5 / 4 + REJECTION_MARGIN
     });
 
-    let fail = RetryDecision::Fail(final_code(failure, context));
+    let fail = RetryDecision::Fail(match may_be_applied {
+        true => ProblemCode::OutcomeUnknown,
+        false => rejection_code(failure),
+    });
     let retry = |backoff, action| match backoff < time_left {
         true => RetryDecision::Retry { backoff, action },
         false => fail,
@@ -510,35 +478,29 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
     }
 }
 
-/// Returns the error code for a request whose last attempt ended with `failure`.
-fn final_code(failure: AttemptFailure, context: RetryContext) -> FailureCode {
-    if context.may_be_applied {
-        return FailureCode::OutcomeUnknown;
-    }
-    rejection_code(failure)
-}
-
 /// Returns the error code for a request that was not applied because of `failure`.
-pub(super) fn rejection_code(failure: AttemptFailure) -> FailureCode {
+pub(super) fn rejection_code(failure: AttemptFailure) -> ProblemCode {
     match failure {
         AttemptFailure::Busy { .. }
         | AttemptFailure::StoreQueueFull
         | AttemptFailure::TooManyHolds
         | AttemptFailure::IdempotencyTableFull
-        | AttemptFailure::RouterOverloaded => FailureCode::Overloaded,
-        AttemptFailure::DiskFull => FailureCode::DiskFull,
-        AttemptFailure::InvalidRequest | AttemptFailure::InvalidResponse => FailureCode::Internal,
-        AttemptFailure::IdempotencyKeyReused => FailureCode::IdempotencyKeyReused,
-        AttemptFailure::CrossRange => FailureCode::CrossRange,
-        AttemptFailure::ResponseTooLarge => FailureCode::ResponseTooLarge,
-        AttemptFailure::Unsupported => FailureCode::Unsupported,
-        AttemptFailure::Compacted(_) => FailureCode::Compacted,
-        AttemptFailure::FutureRevision(_) => FailureCode::FutureRevision,
-        AttemptFailure::LeaseNotFound(_) => FailureCode::LeaseNotFound,
-        AttemptFailure::LeaseExists(_) => FailureCode::LeaseExists,
-        AttemptFailure::TooManyLeases => FailureCode::TooManyLeases,
-        AttemptFailure::TxnTooLarge => FailureCode::TxnTooLarge,
-        _ => FailureCode::Unavailable,
+        | AttemptFailure::RouterOverloaded => ProblemCode::Overloaded,
+        AttemptFailure::DiskFull => ProblemCode::DiskFull,
+        // The transaction coordinator handles `CrossRange`, so it should never reach a client.
+        AttemptFailure::InvalidRequest
+        | AttemptFailure::InvalidResponse
+        | AttemptFailure::CrossRange => ProblemCode::Internal,
+        AttemptFailure::IdempotencyKeyReused => ProblemCode::IdempotencyKeyReused,
+        AttemptFailure::ResponseTooLarge => ProblemCode::ResponseTooLarge,
+        AttemptFailure::Unsupported => ProblemCode::NotImplemented,
+        AttemptFailure::Compacted(_) => ProblemCode::Compacted,
+        AttemptFailure::FutureRevision(_) => ProblemCode::FutureRevision,
+        AttemptFailure::LeaseNotFound(_) => ProblemCode::LeaseNotFound,
+        AttemptFailure::LeaseExists(_) => ProblemCode::LeaseExists,
+        AttemptFailure::TooManyLeases => ProblemCode::TooManyLeases,
+        AttemptFailure::TxnTooLarge => ProblemCode::TxnTooLarge,
+        _ => ProblemCode::Unavailable,
     }
 }
 
@@ -610,7 +572,7 @@ mod tests {
     /// new destination.
     #[test]
     fn decisions_for_unapplied_request() {
-        use FailureCode::*;
+        use ProblemCode::*;
         use RetryAction::*;
         use RetryDecision::Fail;
         let table: [(AttemptFailure, [RetryDecision; 3]); 20] = [
@@ -723,7 +685,7 @@ mod tests {
     fn decisions_for_ambiguous_write() {
         use RetryAction::*;
         use RetryDecision::Fail;
-        let unknown = || Fail(FailureCode::OutcomeUnknown);
+        let unknown = || Fail(ProblemCode::OutcomeUnknown);
         let table: [(AttemptFailure, [RetryDecision; 2]); 20] = [
             (
                 AttemptFailure::NoRoute,
@@ -829,7 +791,7 @@ mod tests {
                             RetryDecision::Retry { action, .. } => {
                                 action != RetryAction::NewSequence
                             }
-                            RetryDecision::Fail(code) => code == FailureCode::OutcomeUnknown,
+                            RetryDecision::Fail(code) => code == ProblemCode::OutcomeUnknown,
                         };
                         assert!(is_safe, "{failure:?} {context:?}: {decision:?}");
                     }
@@ -852,7 +814,7 @@ mod tests {
                     );
                     assert_ne!(
                         decision,
-                        RetryDecision::Fail(FailureCode::OutcomeUnknown),
+                        RetryDecision::Fail(ProblemCode::OutcomeUnknown),
                         "{failure:?}"
                     );
                 }
@@ -960,7 +922,7 @@ mod tests {
     fn write_is_not_resent_if_its_rejection_would_miss_the_deadline() {
         for (time_left, may_be_applied, expected) in [
             (700, false, retry(0, RetryAction::Reroute)),
-            (500, false, RetryDecision::Fail(FailureCode::Unavailable)),
+            (500, false, RetryDecision::Fail(ProblemCode::Unavailable)),
             (500, true, retry(0, RetryAction::Reroute)),
         ] {
             let context = RetryContext {
@@ -989,7 +951,7 @@ mod tests {
         };
         assert_eq!(
             decide(busy, near_deadline),
-            RetryDecision::Fail(FailureCode::Overloaded)
+            RetryDecision::Fail(ProblemCode::Overloaded)
         );
     }
 
@@ -1009,7 +971,7 @@ mod tests {
             );
             assert_eq!(
                 decide(failure, context_with(3)),
-                RetryDecision::Fail(FailureCode::Overloaded)
+                RetryDecision::Fail(ProblemCode::Overloaded)
             );
         }
     }
@@ -1019,10 +981,10 @@ mod tests {
         for (failure, code) in [
             (
                 AttemptFailure::Compacted(Revision(7)),
-                FailureCode::Compacted,
+                ProblemCode::Compacted,
             ),
-            (AttemptFailure::Unsupported, FailureCode::Unsupported),
-            (AttemptFailure::InvalidResponse, FailureCode::Internal),
+            (AttemptFailure::Unsupported, ProblemCode::NotImplemented),
+            (AttemptFailure::InvalidResponse, ProblemCode::Internal),
         ] {
             assert_eq!(decide(failure, context_after(3)), RetryDecision::Fail(code));
         }

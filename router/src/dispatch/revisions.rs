@@ -99,9 +99,7 @@ impl RequestSender {
     /// Fails if this router knows that the changes after `revision` are no longer retained.
     pub(crate) fn check_retained(&self, revision: Revision) -> Result<(), RequestError> {
         match revision.next() < self.known_retained() {
-            true => Err(RequestError::compacted(
-                self.known_revisions.bounds().compact,
-            )),
+            true => Err(AttemptFailure::Compacted(self.known_revisions.bounds().compact).into()),
             false => Ok(()),
         }
     }
@@ -266,8 +264,8 @@ pub(super) fn optional_call_deadline(deadline: Instant) -> Instant {
 impl From<sequencer::Error> for RequestError {
     fn from(error: sequencer::Error) -> Self {
         match error {
-            sequencer::Error::Compacted(compact) => Self::compacted(compact),
-            sequencer::Error::Future(current) => Self::future_revision(current),
+            sequencer::Error::Compacted(compact) => AttemptFailure::Compacted(compact).into(),
+            sequencer::Error::Future(current) => AttemptFailure::FutureRevision(current).into(),
             sequencer::Error::TargetTooHigh(_)
             | sequencer::Error::MarkLost
             | sequencer::Error::MarkUnknown => AttemptFailure::InvalidRequest.into(),

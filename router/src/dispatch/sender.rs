@@ -13,25 +13,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv;
 use holdfast_common::proto::txn::LockInfo;
+use holdfast_common::proto::{kv, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::{LeaseId, RangeId, StoreId};
-use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 use holdfast_common::{proto, rpc};
 use serde::de::DeserializeOwned;
 
 use super::lease_call;
 use super::progress;
-use super::retry::{self, AttemptFailure, FailureCode, RetryAction, RetryContext, RetryDecision};
+use super::retry::{self, AttemptFailure, RetryAction, RetryContext, RetryDecision};
 use super::revisions::KnownRevisions;
 use super::sessions::SessionPool;
 use crate::diagnostics::timeline::{self, CallTimer};
 use crate::metrics::{CacheLookup, RouterMetrics};
+use crate::problem::{Problem, ProblemCode};
 use crate::routing::directory::{
-    Destination, ReplicaSelector, RouteError, RouteKey, RoutingTable, StoreConnections,
+    Destination, ReplicaSelector, RouteKey, RoutingTable, StoreConnections,
 };
 use crate::routing::range_cache::CachedRoute;
 
@@ -40,8 +41,11 @@ pub(crate) trait Operation {
     /// The store's response type.
     type Response: DeserializeOwned;
 
+    /// The RPC method.
+    const METHOD: u16;
+
     /// True if the operation modifies state.
-    const IS_WRITE: bool;
+    const IS_WRITE: bool = Self::METHOD == method::KV_WRITE;
 
     /// True if the request may be resent after an attempt with an unknown outcome.
     const RETRY_IF_AMBIGUOUS: bool = true;
@@ -49,8 +53,10 @@ pub(crate) trait Operation {
     /// Returns the key by which the operation is routed.
     fn route_key(&self) -> RouteKey<'_>;
 
-    /// Returns the RPC method.
-    fn method(&self) -> u16;
+    /// Returns the variant of [`Self::METHOD`] that this request uses.
+    fn method(&self) -> u16 {
+        Self::METHOD
+    }
 
     /// Returns the replicas that may serve the operation.
     fn selector(&self) -> ReplicaSelector {
@@ -58,7 +64,9 @@ pub(crate) trait Operation {
     }
 
     /// Returns the connection lane to use.
-    fn lane(&self) -> Lane;
+    fn lane(&self) -> Lane {
+        Lane::Fast
+    }
 
     /// Encodes the request for the range of `route`.
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes;
@@ -84,21 +92,18 @@ pub(crate) trait Operation {
     }
 
     /// Returns true if `response` is consistent with the last request.
-    fn is_valid_response(&self, response: &Self::Response) -> bool {
-        let _ = response;
+    fn is_valid_response(&self, _response: &Self::Response) -> bool {
         true
     }
 
     /// Returns true if `response` has a revision that was allocated before the request was first
     /// sent, although it needed a new one. The cluster was then rolled back.
-    fn reuses_revision(&self, response: &Self::Response) -> bool {
-        let _ = response;
+    fn reuses_revision(&self, _response: &Self::Response) -> bool {
         false
     }
 
     /// Returns a revision that `response` proves to be allocated.
-    fn allocated_revision(response: &Self::Response) -> Option<Revision> {
-        let _ = response;
+    fn allocated_revision(_response: &Self::Response) -> Option<Revision> {
         None
     }
 }
@@ -107,34 +112,24 @@ pub(crate) trait Operation {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) struct RequestError {
     /// Error code for the client.
-    pub code: FailureCode,
+    pub code: ProblemCode,
     /// Failure of the last attempt.
     pub failure: AttemptFailure,
     /// Range and store name of the last attempt, if it had a destination.
     pub last_target: Option<(RangeId, Arc<str>)>,
 }
+/// The error for a write whose response the router cannot use.
+pub(crate) const INVALID_RESPONSE: RequestError =
+    RequestError::new(ProblemCode::OutcomeUnknown, AttemptFailure::InvalidResponse);
 
 impl RequestError {
     /// Creates an error that is not attributed to a store.
-    pub(crate) const fn new(code: FailureCode, failure: AttemptFailure) -> Self {
+    pub(crate) const fn new(code: ProblemCode, failure: AttemptFailure) -> Self {
         Self {
             code,
             failure,
             last_target: None,
         }
-    }
-
-    /// Creates the error for a revision below `compact`.
-    pub(crate) const fn compacted(compact: Revision) -> Self {
-        Self::new(FailureCode::Compacted, AttemptFailure::Compacted(compact))
-    }
-
-    /// Creates the error for a revision above `current`.
-    pub(crate) const fn future_revision(current: Revision) -> Self {
-        Self::new(
-            FailureCode::FutureRevision,
-            AttemptFailure::FutureRevision(current),
-        )
     }
 }
 
@@ -144,6 +139,11 @@ impl From<AttemptFailure> for RequestError {
         Self::new(retry::rejection_code(failure), failure)
     }
 }
+impl From<RequestError> for Problem {
+    fn from(error: RequestError) -> Self {
+        Self::new(error.code, error.to_string())
+    }
+}
 
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -151,7 +151,7 @@ impl fmt::Display for RequestError {
         match (self.code, &self.last_target) {
             // These errors need an operator's attention, so include the location.
             (
-                FailureCode::Unavailable | FailureCode::OutcomeUnknown | FailureCode::DiskFull,
+                ProblemCode::Unavailable | ProblemCode::OutcomeUnknown | ProblemCode::DiskFull,
                 Some((range, store)),
             ) => {
                 write!(f, " (range {range}, last tried store {store})")
@@ -165,19 +165,20 @@ impl fmt::Display for RequestError {
 pub(crate) type LockConflictHandler = Arc<dyn Fn(&RequestSender, &LockInfo) + Send + Sync>;
 
 /// Sends one worker's operations to the stores, with routing and retries.
+#[derive(Clone)]
 pub(crate) struct RequestSender {
-    routing: Arc<RoutingTable>,
+    pub routing: Arc<RoutingTable>,
     /// Index of the worker whose connections are used.
     worker: usize,
     /// This worker's sequencer client.
-    pub(super) sequencer: SequencerClient,
+    pub sequencer: SequencerClient,
     pub(super) known_revisions: Arc<KnownRevisions>,
-    sessions: Arc<SessionPool>,
+    pub sessions: Arc<SessionPool>,
     on_lock_conflict: LockConflictHandler,
-    metrics: Arc<RouterMetrics>,
+    pub metrics: Arc<RouterMetrics>,
     attempt_timeout: Duration,
     /// Round-robin counter that spreads stale reads across replicas.
-    next_replica: AtomicUsize,
+    next_replica: Arc<AtomicUsize>,
 }
 
 impl RequestSender {
@@ -198,7 +199,7 @@ impl RequestSender {
             on_lock_conflict,
             metrics,
             attempt_timeout,
-            next_replica: AtomicUsize::new(0),
+            next_replica: Arc::default(),
         }
     }
 
@@ -208,28 +209,9 @@ impl RequestSender {
         Self {
             worker,
             sequencer: self.routing.sequencer_client(worker),
-            ..self.clone_handle()
+            next_replica: Arc::default(),
+            ..self.clone()
         }
-    }
-
-    /// Returns another sender for the same worker, for tasks that outlive a request.
-    pub(crate) fn clone_handle(&self) -> Self {
-        Self {
-            routing: self.routing.clone(),
-            worker: self.worker,
-            sequencer: self.sequencer.clone(),
-            known_revisions: self.known_revisions.clone(),
-            sessions: self.sessions.clone(),
-            on_lock_conflict: self.on_lock_conflict.clone(),
-            metrics: self.metrics.clone(),
-            attempt_timeout: self.attempt_timeout,
-            next_replica: AtomicUsize::new(0),
-        }
-    }
-
-    /// Returns the routing table.
-    pub(crate) fn routing(&self) -> &RoutingTable {
-        &self.routing
     }
 
     /// Returns this worker's connection to a store.
@@ -237,34 +219,9 @@ impl RequestSender {
         store.peer(self.worker, lane)
     }
 
-    /// Returns this worker's client for the system range.
-    pub(crate) fn sequencer(&self) -> &SequencerClient {
-        &self.sequencer
-    }
-
-    /// Returns the write sessions.
-    pub(crate) fn sessions(&self) -> &SessionPool {
-        &self.sessions
-    }
-
     /// Reports a lock that blocks a request or a watch, so that it is resolved if it is abandoned.
     pub(crate) fn report_lock(&self, holder: &LockInfo) {
         (self.on_lock_conflict)(self, holder);
-    }
-
-    /// Returns the router's metrics.
-    pub(crate) fn metrics(&self) -> &RouterMetrics {
-        &self.metrics
-    }
-
-    /// See [`RoutingTable::in_same_range`].
-    pub(crate) fn in_same_range(&self, first: &[u8], last: &[u8]) -> bool {
-        self.routing.in_same_range(first, last)
-    }
-
-    /// See [`RoutingTable::split_by_range`].
-    pub(crate) fn split_by_range(&self, span: &Span, reverse: bool, max_parts: usize) -> Vec<Span> {
-        self.routing.split_by_range(span, reverse, max_parts)
     }
 
     /// Returns the replica selector for a read with the given consistency.
@@ -289,13 +246,16 @@ impl RequestSender {
         };
         loop {
             // Each attempt is routed again, because failures and the map stream update the cache.
-            let destination = self.select_destination(operation, &retry_state);
+            let (key, selector) = (operation.route_key(), operation.selector());
+            let destination = self.routing.select(key, selector, &retry_state.tried);
             let result = match &destination {
                 Ok(destination) => {
+                    self.metrics.cache_lookups[CacheLookup::Hit].increment(1);
                     self.attempt(operation, destination, &mut retry_state, deadline)
                         .await
                 }
                 Err(error) => {
+                    self.metrics.cache_lookups[CacheLookup::Miss].increment(1);
                     let failure = AttemptFailure::from(*error);
                     timeline::record_routing_failure(failure);
                     Err(failure)
@@ -306,15 +266,10 @@ impl RequestSender {
                 // A retry would only return the same revision.
                 Ok(response) if operation.reuses_revision(&response) => {
                     self.known_revisions.suspect_rollback.notify_one();
-                    return Err(RequestError::new(
-                        FailureCode::OutcomeUnknown,
-                        AttemptFailure::InvalidResponse,
-                    ));
+                    return Err(INVALID_RESPONSE);
                 }
                 Ok(response) => {
-                    if let (Ok(destination), ReplicaSelector::Leader) =
-                        (&destination, operation.selector())
-                    {
+                    if let (Ok(destination), ReplicaSelector::Leader) = (&destination, selector) {
                         self.routing.confirm_leader(destination);
                     }
                     if let Some(revision) = O::allocated_revision(&response) {
@@ -337,29 +292,6 @@ impl RequestSender {
             // here.
             Box::pin(self.prepare_retry(operation, backoff, action, deadline)).await;
         }
-    }
-
-    /// Selects the destination of the next attempt.
-    ///
-    /// # Errors
-    /// The range has no route, or no untried store with a known address.
-    fn select_destination<O: Operation>(
-        &self,
-        operation: &O,
-        retry_state: &RetryState,
-    ) -> Result<Destination, RouteError> {
-        let destination = self.routing.select(
-            operation.route_key(),
-            operation.selector(),
-            &retry_state.tried,
-        );
-        let lookup = if destination.is_ok() {
-            CacheLookup::Hit
-        } else {
-            CacheLookup::Miss
-        };
-        self.metrics.cache_lookups[lookup].increment(1);
-        destination
     }
 
     async fn attempt<O: Operation>(
@@ -493,7 +425,7 @@ impl RequestSender {
             ..RequestError::new(code, failure)
         };
         if !O::RETRY_IF_AMBIGUOUS && retry_state.may_be_applied {
-            return Err(request_error(FailureCode::OutcomeUnknown));
+            return Err(request_error(ProblemCode::OutcomeUnknown));
         }
 
         // An operation that no caller awaits is treated as if its deadline had passed.

@@ -61,14 +61,7 @@ fn new_session_id() -> SessionId {
 #[derive(Debug)]
 pub(crate) struct SequenceGuard<'a> {
     window: &'a Mutex<SessionWindow>,
-    id: SessionWriteId,
-}
-
-impl SequenceGuard<'_> {
-    /// Returns the write's ID.
-    pub(crate) fn id(&self) -> SessionWriteId {
-        self.id
-    }
+    pub id: SessionWriteId,
 }
 
 impl Drop for SequenceGuard<'_> {
@@ -172,19 +165,19 @@ mod tests {
             sessions.begin(range),
         );
         assert_eq!(
-            [&first, &second, &third].map(|guard| guard.id().sequence),
+            [&first, &second, &third].map(|guard| guard.id.sequence),
             [1, 2, 3]
         );
         drop(second);
         assert_eq!(
-            sessions.begin(range).id().finished_below,
+            sessions.begin(range).id.finished_below,
             1,
             "the first write is still in flight"
         );
         drop(first);
-        assert_eq!(sessions.begin(range).id().finished_below, 3);
+        assert_eq!(sessions.begin(range).id.finished_below, 3);
         drop(third);
-        let next = sessions.begin(range).id();
+        let next = sessions.begin(range).id;
         assert_eq!((next.sequence, next.finished_below), (6, 6));
     }
 
@@ -193,7 +186,7 @@ mod tests {
         let sessions = SessionPool::new();
         let stuck = sessions.begin(RangeId(1));
         let other = sessions.begin(RangeId(2));
-        assert_ne!(stuck.id().session, other.id().session);
+        assert_ne!(stuck.id.session, other.id.session);
     }
 
     #[test]
@@ -201,14 +194,14 @@ mod tests {
         let sessions = SessionPool::new();
         let stuck = sessions.begin(RangeId(1));
         for _ in 1..MAX_WINDOW_LEN {
-            assert_eq!(sessions.begin(RangeId(1)).id().session, stuck.id().session);
+            assert_eq!(sessions.begin(RangeId(1)).id.session, stuck.id.session);
         }
-        let next = sessions.begin(RangeId(1)).id();
-        assert_ne!(next.session, stuck.id().session);
+        let next = sessions.begin(RangeId(1)).id;
+        assert_ne!(next.session, stuck.id.session);
         assert_eq!((next.sequence, next.finished_below), (1, 1));
         drop(stuck);
         assert_eq!(
-            sessions.begin(RangeId(1)).id().finished_below,
+            sessions.begin(RangeId(1)).id.finished_below,
             2,
             "a write of the old session must not move the new floor"
         );

@@ -35,7 +35,7 @@ use tonic::Status;
 use super::call::Call;
 use super::methods::CallResult;
 use super::{kv, lease, status};
-use crate::dispatch::retry::FailureCode;
+use crate::problem::ProblemCode;
 use crate::watch::{self, WatchEvent, WatchFilter};
 
 /// TTL in seconds of the lease that the router grants if a request has none. The router does not
@@ -137,7 +137,7 @@ async fn acquire(
     let key = Bytes::from([&span.start()[..], suffix.as_bytes()].concat());
 
     // Spawned, so that the key is also deleted if the client disconnects during the put.
-    let tasks = &call.sender().txn_manager().detached_tasks;
+    let tasks = &call.sender().manager.detached_tasks;
     let joining = tasks.spawn(Contender::join(
         call.clone(),
         put(&key, value.clone(), lease),
@@ -252,7 +252,7 @@ impl Drop for Contender {
                 clock::sleep(clock::jittered(CLEANUP_RETRY_DELAY)).await;
             }
         };
-        let tasks = &self.call.sender().txn_manager().detached_tasks;
+        let tasks = &self.call.sender().manager.detached_tasks;
         tasks.spawn_on(cleanup, &runtime);
     }
 }
@@ -321,7 +321,7 @@ fn changes_after(
         Some(change)
     });
     changes
-        .take_while(|it| ready(!matches!(it, Err(error) if error.code == FailureCode::Compacted)))
+        .take_while(|it| ready(!matches!(it, Err(error) if error.code == ProblemCode::Compacted)))
         .err_into()
         .boxed()
 }

@@ -113,10 +113,7 @@ impl Snapshot {
         let _slot = slot.map_err(|_| status::stopped())?;
 
         let (sender, time_ms) = (call.sender(), clock::wall_ms());
-        let marked = sender
-            .sequencer()
-            .call(Request::Mark, call.deadline())
-            .await;
+        let marked = sender.sequencer.call(Request::Mark, call.deadline()).await;
         let bounds = marked.map_err(RequestError::from)?;
         let revision = bounds.current;
 
@@ -193,7 +190,7 @@ impl Snapshot {
     /// Updates the cluster's backup age and returns the trailer. Fails if a rollback or a restore
     /// may have changed the rows at the revision between two pages.
     async fn finish(self) -> Result<Bytes, Status> {
-        let (sequencer, deadline) = (self.call.sender().sequencer(), clock::now() + MAX_DEADLINE);
+        let (sequencer, deadline) = (&self.call.sender().sequencer, clock::now() + MAX_DEADLINE);
         let checked = sequencer
             .call(Request::CheckMark(self.mark), deadline)
             .await;

@@ -14,8 +14,8 @@ use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 
-use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
+use crate::problem::ProblemCode;
 use crate::routing::directory::{RouteKey, remaining_span};
 use crate::routing::range_cache::CachedRoute;
 
@@ -35,7 +35,9 @@ pub(crate) async fn count_next(
     revision: Revision,
     deadline: Instant,
 ) -> Result<(u64, Option<Span>), RequestError> {
-    let mut parts = sender.split_by_range(span, false, MAX_CONCURRENT_RANGES);
+    let mut parts = sender
+        .routing
+        .split_by_range(span, false, MAX_CONCURRENT_RANGES);
     if parts.is_empty() {
         // The sender waits for the missing route.
         parts.push(span.clone());
@@ -58,7 +60,7 @@ pub(crate) async fn count_next(
         count += op.count;
         if let Err(error) = result {
             let start = op.remaining.start();
-            if error.code == FailureCode::Compacted || start == span.start() {
+            if error.code == ProblemCode::Compacted || start == span.start() {
                 return Err(error);
             }
             return Ok((count, Span::new(start.clone(), span.end().clone()).ok()));
@@ -97,14 +99,10 @@ impl CountOp {
 
 impl Operation for CountOp {
     type Response = CountResponse;
-    const IS_WRITE: bool = false;
+    const METHOD: u16 = method::KV_COUNT;
 
     fn route_key(&self) -> RouteKey<'_> {
         RouteKey::At(self.remaining.start())
-    }
-
-    fn method(&self) -> u16 {
-        method::KV_COUNT
     }
 
     fn lane(&self) -> Lane {

@@ -23,14 +23,10 @@ pub(crate) struct HistoryOp {
 
 impl Operation for HistoryOp {
     type Response = HistoryResponse;
-    const IS_WRITE: bool = false;
+    const METHOD: u16 = method::KV_HISTORY;
 
     fn route_key(&self) -> RouteKey<'_> {
         RouteKey::At(self.key.as_bytes())
-    }
-
-    fn method(&self) -> u16 {
-        method::KV_HISTORY
     }
 
     fn lane(&self) -> Lane {

@@ -65,14 +65,10 @@ struct KeysOp<'a> {
 
 impl Operation for KeysOp<'_> {
     type Response = KeysResponse;
-    const IS_WRITE: bool = false;
+    const METHOD: u16 = method::KV_KEYS;
 
     fn route_key(&self) -> RouteKey<'_> {
         RouteKey::At(self.requested.start())
-    }
-
-    fn method(&self) -> u16 {
-        method::KV_KEYS
     }
 
     fn lane(&self) -> Lane {

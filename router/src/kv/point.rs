@@ -101,22 +101,14 @@ impl GetOp {
 
 impl Operation for GetOp {
     type Response = GetResponse;
-    const IS_WRITE: bool = false;
+    const METHOD: u16 = method::KV_GET;
 
     fn route_key(&self) -> RouteKey<'_> {
         RouteKey::At(self.request.key.as_bytes())
     }
 
-    fn method(&self) -> u16 {
-        method::KV_GET
-    }
-
     fn selector(&self) -> ReplicaSelector {
         self.selector
-    }
-
-    fn lane(&self) -> Lane {
-        Lane::Fast
     }
 
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
@@ -143,7 +135,7 @@ pub(crate) struct WriteOp<'a> {
 }
 
 impl<'a> WriteOp<'a> {
-    /// Creates a write to be sent through `sender`. `caller` must be allowed to use its leases.
+    /// Creates a write to be sent through `sender`. The client must be allowed to use its leases.
     pub(crate) fn new(
         sender: &'a RequestSender,
         key: Key,
@@ -170,10 +162,10 @@ impl<'a> WriteOp<'a> {
     /// none.
     fn write_request(&mut self, route: &CachedRoute) -> WriteRequest {
         let (guard, known_revision) = self.sequence_guard.get_or_insert_with(|| {
-            let guard = self.sender.sessions().begin(route.target().range);
+            let guard = self.sender.sessions.begin(route.target().range);
             (guard, self.sender.known_revision())
         });
-        let id = guard.id();
+        let id = guard.id;
         WriteRequest {
             target: route.target(),
             session: id.session,
@@ -199,7 +191,7 @@ impl<'a> WriteOp<'a> {
 
 impl Operation for WriteOp<'_> {
     type Response = WriteOutcome;
-    const IS_WRITE: bool = true;
+    const METHOD: u16 = method::KV_WRITE;
 
     fn route_key(&self) -> RouteKey<'_> {
         RouteKey::At(self.key.as_bytes())
@@ -242,10 +234,7 @@ impl Operation for WriteOp<'_> {
             WriteOutcome::Created(_) | WriteOutcome::Replaced(_) => {
                 matches!(self.mutation, Mutation::Put { .. } | Mutation::Ingest(_))
             }
-            WriteOutcome::Deleted(_) => {
-                matches!(self.mutation, Mutation::Delete | Mutation::Expire)
-            }
-            WriteOutcome::WasAbsent => {
+            WriteOutcome::Deleted(_) | WriteOutcome::WasAbsent => {
                 matches!(self.mutation, Mutation::Delete | Mutation::Expire)
             }
             WriteOutcome::ConditionFailed(_) => {

@@ -21,8 +21,8 @@ use holdfast_common::types::revision::Revision;
 use super::count;
 use super::point::ReadConsistency;
 use super::scan_cursor::ScanCursor;
-use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
+use crate::problem::ProblemCode;
 use crate::routing::directory::{ReplicaSelector, RouteKey, remaining_span};
 use crate::routing::range_cache::CachedRoute;
 
@@ -130,7 +130,7 @@ impl Scanner {
                     made_progress |= self.remaining.as_ref() != Some(&remaining)
                 }
                 Ok(rows) => return Ok(rows),
-                Err(error) if made_progress && error.code != FailureCode::Compacted => break,
+                Err(error) if made_progress && error.code != ProblemCode::Compacted => break,
                 Err(error) => return Err(error),
             }
         }
@@ -241,7 +241,9 @@ impl Scanner {
         deadline: Instant,
     ) -> Result<(), RequestError> {
         let (reverse, read_consistency) = (self.options.reverse, self.options.read_consistency);
-        let parts = sender.split_by_range(remaining, reverse, self.probe_width);
+        let parts = sender
+            .routing
+            .split_by_range(remaining, reverse, self.probe_width);
         let probes = parts.iter().map(|part| {
             let mut probe = ScanPageOp {
                 keys_only: true,
@@ -312,7 +314,7 @@ impl ScanPageOp {
             self.consistency = Consistency::Snapshot(revision);
             match sender.send(self, deadline).await {
                 // The page waited for longer than the history is retained.
-                Err(error) if error.code == FailureCode::Compacted => {}
+                Err(error) if error.code == ProblemCode::Compacted => {}
                 result => return result,
             }
         }
@@ -346,7 +348,7 @@ impl ScanPageOp {
 
 impl Operation for ScanPageOp {
     type Response = ScanResponse;
-    const IS_WRITE: bool = false;
+    const METHOD: u16 = method::KV_SCAN;
 
     fn route_key(&self) -> RouteKey<'_> {
         if self.reverse {
@@ -354,10 +356,6 @@ impl Operation for ScanPageOp {
         } else {
             RouteKey::At(self.remaining.start())
         }
-    }
-
-    fn method(&self) -> u16 {
-        method::KV_SCAN
     }
 
     fn selector(&self) -> ReplicaSelector {

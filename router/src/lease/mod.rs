@@ -22,9 +22,10 @@ use holdfast_common::types::principal::PrincipalId;
 use self::revocation::clean_up_if_ended;
 pub(crate) use self::revocation::{clean_up_ended_leases, found};
 use crate::dispatch::lease_call::{LeaseCall, only_lease};
-use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
 use crate::kv::key_list::KeyLister;
+use crate::problem::ProblemCode;
 use crate::txn::TxnSender;
 
 /// Memory that a listed key needs in addition to its bytes.
@@ -176,7 +177,7 @@ impl<'a> Leases<'a> {
         let cleanup = clean_up_if_ended(self.sender, id, self.deadline).await;
         // The lease has ended, so the error must not mean "not applied".
         cleanup.map(|()| true).map_err(|error| RequestError {
-            code: FailureCode::OutcomeUnknown,
+            code: ProblemCode::OutcomeUnknown,
             ..error
         })
     }
@@ -222,8 +223,8 @@ impl<'a> Leases<'a> {
 }
 
 fn outcome_unknown_if_unavailable(mut error: RequestError) -> RequestError {
-    if error.code == FailureCode::Unavailable {
-        error.code = FailureCode::OutcomeUnknown;
+    if error.code == ProblemCode::Unavailable {
+        error.code = ProblemCode::OutcomeUnknown;
     }
     error
 }

@@ -20,10 +20,11 @@ use holdfast_common::types::limits::{
 use tokio::task::JoinSet;
 
 use crate::dispatch::lease_call::{LeaseCall, only_lease};
-use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
+use crate::dispatch::retry::{AttemptFailure, restart_backoff};
 use crate::dispatch::sender::RequestError;
 use crate::kv::key_list::KeyLister;
 use crate::kv::point::WriteOp;
+use crate::problem::ProblemCode;
 use crate::txn::{self, SpanTxn, TxnSender};
 
 /// Maximum number of ended leases whose keys a router deletes concurrently in the background.
@@ -65,7 +66,7 @@ pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
             if !running.insert(id) {
                 continue;
             }
-            let sender = sender.clone_handle();
+            let sender = sender.clone();
             tasks.spawn(async move {
                 let deadline = clock::now() + MAX_DEADLINE;
                 let result = try_clean_up(&sender, id, BACKGROUND_RANGE_WAIT, deadline).await;
@@ -82,7 +83,7 @@ pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
 /// If the lease has ended, deletes its keys at one revision and then removes it.
 ///
 /// # Errors
-/// Always [`FailureCode::Unavailable`], since the caller's own request was not applied.
+/// Always [`ProblemCode::Unavailable`], since the caller's own request was not applied.
 pub(super) async fn clean_up_if_ended(
     sender: &TxnSender,
     id: LeaseId,
@@ -91,7 +92,7 @@ pub(super) async fn clean_up_if_ended(
     // Boxed to keep the future of a keep-alive small.
     let result = Box::pin(try_clean_up(sender, id, DEFAULT_DEADLINE, deadline)).await;
     found(result).map(drop).map_err(|error| RequestError {
-        code: FailureCode::Unavailable,
+        code: ProblemCode::Unavailable,
         ..error
     })
 }
@@ -125,7 +126,7 @@ async fn try_clean_up(
         let retry_at = clock::now() + clock::jittered(restart_backoff(attempt));
         match deleted {
             Ok(true) => break,
-            Err(error) if error.code == FailureCode::LeaseNotFound || retry_at >= deadline => {
+            Err(error) if error.code == ProblemCode::LeaseNotFound || retry_at >= deadline => {
                 return Err(error);
             }
             Ok(false) | Err(_) => clock::sleep_until(retry_at).await,
@@ -233,9 +234,9 @@ impl LeaseKeys {
             leases: AttachedLeases::default(),
             max_wait: Some(max_wait),
         };
-        let handle = sender.clone_handle();
+        let handle = sender.clone();
         let plan = move |_| {
-            let (sender, deletes) = (handle.clone_handle(), deletes.clone());
+            let (sender, deletes) = (handle.clone(), deletes.clone());
             async move {
                 check_same_grant(LeaseCall::new(&sender, None, lease.id, deadline), lease).await?;
                 Ok::<_, RequestError>((deletes, true))
@@ -246,7 +247,7 @@ impl LeaseKeys {
         // Leases with interleaved keys conflict. If they all queued for their locks at once, every
         // other request for the span would wait for all of them. A slow one lets the next start.
         if locks_other_keys {
-            let latch = clock::timeout_at(deadline, sender.txn_manager().revocation_latch.lock());
+            let latch = clock::timeout_at(deadline, sender.manager.revocation_latch.lock());
             let _latch = latch.await;
             if let Ok(result) = clock::timeout(LOCKED_WAIT, &mut deletion).await {
                 return Ok(result?.1);
@@ -297,7 +298,7 @@ async fn check_same_grant(call: LeaseCall<'_>, lease: Lease) -> Result<(), Reque
 /// Turns "lease not found" into `None`.
 pub(crate) fn found<T>(result: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
     match result {
-        Err(error) if error.code == FailureCode::LeaseNotFound => Ok(None),
+        Err(error) if error.code == ProblemCode::LeaseNotFound => Ok(None),
         other => other.map(Some),
     }
 }

@@ -134,7 +134,7 @@ impl Requester {
 
         let (call, rights) = (self.leases(deadline).call(id), self.principal.rights());
         for key in new_keys {
-            let range = call.sender.routing().range_span_or_key(&key);
+            let range = call.sender.routing.range_span_or_key(&key);
             let span = rights
                 .write
                 .within(&range)

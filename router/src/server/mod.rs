@@ -205,7 +205,7 @@ impl Router {
             txn::conflict_handler(attempt_timeout / 2),
         );
         let sender = TxnSender::new(sender);
-        let background_sender = sender.clone_handle();
+        let background_sender = sender.clone();
         let membership = Arc::new(Membership::new(
             self.placement,
             self.routing.clone(),
@@ -230,15 +230,12 @@ impl Router {
         let access_task = tokio::spawn(authorizer.follow_updates(self.access));
         let map_task = tokio::spawn(map_feed::apply_events(self.events, self.routing));
         let lease_task = self.sends_own_requests.then(|| {
-            let sender = background_sender.clone_handle();
-            let cleanup = lease::clean_up_ended_leases(sender.clone_handle());
+            let sender = background_sender.clone();
+            let cleanup = lease::clean_up_ended_leases(sender.clone());
             tokio::spawn(async move { tokio::join!(biased; cleanup, sender.detect_rollbacks()) })
         });
         let probe_task = self.sends_own_requests.then(|| {
-            let (sender, result) = (
-                background_sender.clone_handle(),
-                membership.data_path.clone(),
-            );
+            let (sender, result) = (background_sender.clone(), membership.data_path.clone());
             tokio::spawn(async move { probe::run(&sender, &result).await })
         });
 
@@ -257,7 +254,7 @@ impl Router {
         // Transactions may still hold locks after their clients have disconnected or received a
         // response, and those locks would block other requests.
         let drained =
-            clock::timeout_at(grace_deadline, background_sender.txn_manager().wait_idle()).await;
+            clock::timeout_at(grace_deadline, background_sender.manager.wait_idle()).await;
         if drained.is_err() {
             tracing::warn!(
                 "grace period ended with unfinished transactions; their locks will be resolved on \

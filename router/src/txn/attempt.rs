@@ -69,7 +69,7 @@ impl<'a> TxnAttempt<'a> {
         Self {
             sender,
             ctx,
-            id: sender.txn_manager().next_id(),
+            id: sender.manager.next_id(),
             timeouts,
             fail_fast,
             order,
@@ -133,23 +133,29 @@ impl<'a> TxnAttempt<'a> {
     /// locks held meanwhile cannot cause a deadlock. Returns the strategy for the remaining ranges.
     async fn lock_parallel(&mut self) -> Result<LockStrategy, RequestError> {
         let (sender, ctx, deadline) = (self.sender, self.ctx, self.lock_deadline());
-        let in_same_range =
-            |first: &Key, last: &Key| sender.in_same_range(first.as_bytes(), last.as_bytes());
+        let in_same_range = |first: &Key, last: &Key| {
+            sender
+                .routing
+                .in_same_range(first.as_bytes(), last.as_bytes())
+        };
         let parts = lock_order::group_by_range(&ctx.keys[..self.unlocked_len], in_same_range);
-        if parts.len() < 2 || !sender.txn_manager().contention().allow_parallel() {
+        if parts.len() < 2 || !sender.manager.contention.allow_parallel() {
             return Ok(LockStrategy::Sequential);
         }
 
         let (id, timeouts) = (self.id, self.timeouts);
-        let lock =
-            |part: &Range<usize>| LockOp::parallel(ctx, id, &ctx.keys[part.clone()], timeouts);
+        let lock = |part: &Range<usize>| {
+            let mut lock = LockOp::new(ctx, id, &ctx.keys[part.clone()], timeouts);
+            lock.wait_on_conflict = false;
+            lock
+        };
         let mut locks: Vec<LockOp<'_>> = parts.iter().map(lock).collect();
         let results = join_all(locks.iter_mut().map(|lock| lock.send(sender, deadline))).await;
 
         // The attempt continues only if the locked groups are the largest ones. Otherwise it would
         // wait for a key while it holds a smaller one, and could deadlock.
         let locked = lock_order::locked_prefix_len(&results).inspect_err(|_| {
-            sender.txn_manager().contention().record_conflict();
+            sender.manager.contention.record_conflict();
             for (part, result) in parts.iter().zip(&results) {
                 if lock_order::may_be_locked(result) {
                     self.stray_locks.extend_from_slice(&ctx.keys[part.clone()]);
@@ -181,7 +187,7 @@ impl<'a> TxnAttempt<'a> {
         let result = lock.send(self.sender, self.lock_deadline()).await;
         // If the outcome is unknown, the keys may be locked and must be released later.
         if lock_order::may_be_locked(&result) {
-            self.unlocked_len = lock.first_requested();
+            self.unlocked_len = lock.first_requested;
         }
         self.record_lock_result(lock, result?)
     }
@@ -192,15 +198,11 @@ impl<'a> TxnAttempt<'a> {
         lock: LockOp<'_>,
         locked: LockKeysResponse,
     ) -> Result<(), RequestError> {
-        let LockKeysResponse {
-            conditions_met,
-            reads,
-            ..
-        } = locked;
-        self.conditions_met &= conditions_met;
-        self.read_bytes += value_bytes(&reads);
+        self.conditions_met &= locked.conditions_met;
+        let records = locked.reads.iter().flatten();
+        self.read_bytes += records.map(|record| record.value.len()).sum::<usize>();
         charge_reads(self.reserve_reads, self.read_bytes)?;
-        self.reads.extend(lock.into_reads().into_iter().zip(reads));
+        self.reads.extend(lock.reads.into_iter().zip(locked.reads));
         Ok(())
     }
 
@@ -246,10 +248,4 @@ impl<'a> TxnAttempt<'a> {
         }
         TxnOutcome::new(&ctx.txn, &condition, committed, self.reads)
     }
-}
-
-/// Returns the total size of the records' values.
-fn value_bytes(records: &[Option<Record>]) -> usize {
-    let records = records.iter().flatten();
-    records.map(|record| record.value.len()).sum()
 }

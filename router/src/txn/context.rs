@@ -90,7 +90,9 @@ impl TxnContext {
 
     /// Returns true if `key` must be locked before the commit.
     pub(super) fn needs_lock(&self, sender: &RequestSender, key: &Key) -> bool {
-        !sender.in_same_range(self.anchor.as_bytes(), key.as_bytes())
+        !sender
+            .routing
+            .in_same_range(self.anchor.as_bytes(), key.as_bytes())
     }
 }
 

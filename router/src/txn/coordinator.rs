@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use holdfast_common::proto::kv::{Condition, Txn};
-use holdfast_common::proto::txn::TxnId;
+use holdfast_common::proto::txn::{TxnId, TxnStep};
 use holdfast_common::types::key::Key;
 
 use super::attempt::TxnAttempt;
@@ -16,8 +16,9 @@ use super::lock_order::LockStrategy;
 use super::requests::{self, AnchorOp, send_despite_overload};
 use super::sender::TxnSender;
 use super::snapshot;
-use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::problem::ProblemCode;
 
 /// Commits in one phase if one range holds all keys. With an idempotency key, this also returns the
 /// result of an earlier execution, even one that spanned several ranges. Returns `None` if neither
@@ -31,7 +32,7 @@ pub(super) async fn try_one_phase(
             let outcome = TxnOutcome::new(&ctx.txn, &Condition::None, committed, BTreeMap::new());
             Ok(Some(outcome))
         }
-        Err(error) if error.code == FailureCode::CrossRange => Ok(None),
+        Err(error) if driver::after_commit_failure(&error) == NextStep::LockMore => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -52,7 +53,7 @@ pub(super) async fn execute(
         && !txn.otherwise.iter().any(|action| action.kind.is_write())
     {
         _latches = sender
-            .txn_manager()
+            .manager
             .latches
             .acquire(swapped_keys(txn), ctx.deadline)
             .await;
@@ -106,7 +107,7 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
     }
 
     async fn attempt(&mut self, driver: &mut Driver) -> AttemptResult<TxnOutcome, RequestError> {
-        let (sender, ctx) = (&driver.sender.clone_handle(), &*self.ctx);
+        let (sender, ctx) = (&driver.sender.clone(), &*self.ctx);
         let has_idempotency_key = ctx.idempotency_key.is_some();
 
         // This may be a client's retry, which need not wait for every range: only the anchor range
@@ -125,7 +126,7 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
         self.order = LockStrategy::Sequential;
         self.timeouts += u32::from(error.failure == AttemptFailure::ResponseTimeout);
         if let AttemptFailure::TxnAborted { floor } = error.failure {
-            sender.txn_manager().advance_clock(floor);
+            sender.manager.advance_clock(floor);
         }
         if ctx.client_disconnected.is_cancelled() {
             return Err(error);
@@ -158,7 +159,7 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
             // The anchor range has confirmed that the attempt will never commit.
             NextStep::Resolve => NextStep::Restart,
             // The attempt failed fast and did not use the full deadline.
-            NextStep::Fail if fail_fast && error.code == FailureCode::Unavailable => {
+            NextStep::Fail if fail_fast && error.code == ProblemCode::Unavailable => {
                 NextStep::Restart
             }
             next => next,
@@ -174,7 +175,7 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
 fn may_have_committed_before(next: NextStep, error: &RequestError, is_first: bool) -> bool {
     match next {
         NextStep::Restart => is_first || matches!(error.failure, AttemptFailure::TxnAborted { .. }),
-        NextStep::Fail => error.code != FailureCode::IdempotencyKeyReused,
+        NextStep::Fail => error.code != ProblemCode::IdempotencyKeyReused,
         NextStep::LockMore | NextStep::RestartSequential | NextStep::Resolve => false,
     }
 }
@@ -191,7 +192,7 @@ async fn resolve_ambiguous_commit(
     error: &RequestError,
 ) -> Result<Option<TxnOutcome>, RequestError> {
     // After this, the range rejects any copy of the commit that is still in flight.
-    let mut decide = AnchorOp::decide(ctx.anchor.clone(), id);
+    let mut decide = AnchorOp(ctx.anchor.clone(), TxnStep::Decide(id));
     if send_despite_overload(sender, &mut decide, ctx.deadline)
         .await
         .is_err()

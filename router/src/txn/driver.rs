@@ -17,9 +17,10 @@ use super::lock_resolver::resolve_txn;
 use super::requests::back_off;
 use super::sender::{TxnSender, schedule_cleanup};
 use crate::diagnostics::timeline;
-use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
 use crate::metrics::{CrossRangeTxnResult, RejectionReason};
+use crate::problem::ProblemCode;
 
 /// Next step after a request of an attempt has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +42,7 @@ pub(super) enum NextStep {
 /// `has_stray_locks` means that keys smaller than the rejected ones are locked.
 pub(super) fn after_lock_failure(error: &RequestError, has_stray_locks: bool) -> NextStep {
     match error.code {
-        FailureCode::OutcomeUnknown => NextStep::Restart,
+        ProblemCode::OutcomeUnknown => NextStep::Restart,
         _ if has_stray_locks => NextStep::RestartSequential,
         _ => NextStep::Fail,
     }
@@ -51,8 +52,8 @@ pub(super) fn after_lock_failure(error: &RequestError, has_stray_locks: bool) ->
 /// because an earlier copy of the request may still be applied.
 pub(super) fn after_commit_failure(error: &RequestError) -> NextStep {
     match (error.code, error.failure) {
-        (FailureCode::OutcomeUnknown, _) => NextStep::Resolve,
-        (FailureCode::CrossRange, _) => NextStep::LockMore,
+        (ProblemCode::OutcomeUnknown, _) => NextStep::Resolve,
+        (_, AttemptFailure::CrossRange) => NextStep::LockMore,
         (_, AttemptFailure::TxnAborted { .. }) => NextStep::Restart,
         _ => NextStep::Fail,
     }
@@ -107,13 +108,13 @@ pub(super) fn spawn<T: Send + 'static, E: From<RequestError> + Send + 'static>(
     client_disconnected: CancellationToken,
     mut protocol: impl Protocol<T, E>,
 ) -> Result<impl Future<Output = Result<T, E>>, RequestError> {
-    let Some(permit) = sender.txn_manager().try_acquire_permit() else {
-        sender.metrics().rejections[RejectionReason::Transactions].increment(1);
+    let Some(permit) = sender.manager.try_acquire_permit() else {
+        sender.metrics.rejections[RejectionReason::Transactions].increment(1);
         return Err(AttemptFailure::RouterOverloaded.into());
     };
     let cancel_on_drop = client_disconnected.clone().drop_guard();
     let mut driver = Driver {
-        sender: sender.clone_handle(),
+        sender: sender.clone(),
         anchor,
         deadline,
         client_disconnected,
@@ -138,7 +139,7 @@ pub(super) fn spawn<T: Send + 'static, E: From<RequestError> + Send + 'static>(
     Ok(async move {
         let _cancel_on_drop = cancel_on_drop;
         // A task that ended without a result may have sent the commit.
-        let stopped = RequestError::new(FailureCode::OutcomeUnknown, AttemptFailure::ShuttingDown);
+        let stopped = RequestError::new(ProblemCode::OutcomeUnknown, AttemptFailure::ShuttingDown);
         result_rx.await.map_err(|_| stopped)?
     })
 }
@@ -174,7 +175,7 @@ impl Driver {
             // The transaction has not committed, so it was not applied, even if a lock request had
             // an unknown outcome.
             if self.client_disconnected.is_cancelled() || clock::now() >= self.deadline {
-                let code = FailureCode::Unavailable;
+                let code = ProblemCode::Unavailable;
                 return Err(RequestError { code, ..error }.into());
             }
             self.record(CrossRangeTxnResult::Restarted);
@@ -191,7 +192,7 @@ impl Driver {
         finished: Option<&Span>,
     ) {
         let work = Unfinished::new(id, pending, &locked, finished);
-        let (sender, anchor) = (self.sender.clone_handle(), self.anchor.clone());
+        let (sender, anchor) = (self.sender.clone(), self.anchor.clone());
         self.cleanup_tasks.spawn(async move {
             if !work.finish(&sender, &anchor).await {
                 schedule_cleanup(&sender, id, anchor, locked);
@@ -206,7 +207,7 @@ impl Driver {
             return;
         }
 
-        let (sender, anchor) = (self.sender.clone_handle(), self.anchor.clone());
+        let (sender, anchor) = (self.sender.clone(), self.anchor.clone());
         self.cleanup_tasks.spawn(async move {
             let is_released = match next {
                 // Releasing the locks of a committed transaction would lose its pending writes.
@@ -231,7 +232,7 @@ impl Driver {
     }
 
     fn record(&self, result: CrossRangeTxnResult) {
-        self.sender.metrics().transactions[result].increment(1);
+        self.sender.metrics.transactions[result].increment(1);
     }
 }
 
@@ -248,23 +249,23 @@ mod tests {
         };
         let table = [
             (
-                FailureCode::CrossRange,
+                ProblemCode::Internal,
                 AttemptFailure::CrossRange,
                 NextStep::LockMore,
             ),
-            (FailureCode::Unavailable, aborted, NextStep::Restart),
+            (ProblemCode::Unavailable, aborted, NextStep::Restart),
             (
-                FailureCode::Unavailable,
+                ProblemCode::Unavailable,
                 AttemptFailure::Locked,
                 NextStep::Fail,
             ),
             (
-                FailureCode::IdempotencyKeyReused,
+                ProblemCode::IdempotencyKeyReused,
                 AttemptFailure::IdempotencyKeyReused,
                 NextStep::Fail,
             ),
             (
-                FailureCode::DiskFull,
+                ProblemCode::DiskFull,
                 AttemptFailure::DiskFull,
                 NextStep::Fail,
             ),
@@ -275,7 +276,7 @@ mod tests {
                 next,
                 "{failure:?}"
             );
-            let code = FailureCode::OutcomeUnknown;
+            let code = ProblemCode::OutcomeUnknown;
             assert_eq!(
                 after_commit_failure(&RequestError::new(code, failure)),
                 NextStep::Resolve,
@@ -286,12 +287,12 @@ mod tests {
 
     #[test]
     fn ambiguous_lock_restarts_with_new_id() {
-        let (code, failure) = (FailureCode::OutcomeUnknown, AttemptFailure::ConnectionLost);
+        let (code, failure) = (ProblemCode::OutcomeUnknown, AttemptFailure::ConnectionLost);
         for has_stray_locks in [false, true] {
             let next = after_lock_failure(&RequestError::new(code, failure), has_stray_locks);
             assert_eq!(next, NextStep::Restart);
         }
-        let (code, failure) = (FailureCode::Unsupported, AttemptFailure::Unsupported);
+        let (code, failure) = (ProblemCode::NotImplemented, AttemptFailure::Unsupported);
         for (has_stray_locks, next) in
             [(false, NextStep::Fail), (true, NextStep::RestartSequential)]
         {

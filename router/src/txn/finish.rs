@@ -99,7 +99,7 @@ impl Unfinished {
         // The anchor range keeps a decision only if there were pending writes.
         if !self.writes.is_empty() || !self.span_deletes.is_empty() {
             failpoint::reached(CrashPoint::TxnFinished);
-            let mut forget = AnchorOp::forget(anchor.clone(), self.id);
+            let mut forget = AnchorOp(anchor.clone(), TxnStep::Forget(self.id));
             let deadline = clock::now() + CLEANUP_TIMEOUT;
             if let Err(error) = send_despite_overload(sender, &mut forget, deadline).await {
                 tracing::debug!(%error, "cannot delete the decision of a finished transaction");
@@ -114,7 +114,7 @@ impl Unfinished {
         while let Some(span) = rest
             && let Some(first) = self.first_locked(&span)
         {
-            let range = sender.routing().range_span(first.as_ref());
+            let range = sender.routing.range_span(first.as_ref());
             let part = range.and_then(|range| range.intersection(&span));
             rest = part.as_ref().and_then(|part| span.after(part));
             parts.push(part.unwrap_or(span));
@@ -198,14 +198,10 @@ struct FinishOp<'a> {
 
 impl Operation for FinishOp<'_> {
     type Response = WriteOutcome;
-    const IS_WRITE: bool = true;
+    const METHOD: u16 = method::KV_WRITE;
 
     fn route_key(&self) -> RouteKey<'_> {
         RouteKey::At(self.first.as_bytes())
-    }
-
-    fn method(&self) -> u16 {
-        method::KV_WRITE
     }
 
     fn lane(&self) -> Lane {

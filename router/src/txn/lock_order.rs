@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use holdfast_common::types::key::Key;
 
-use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::RequestError;
+use crate::problem::ProblemCode;
 
 /// Maximum number of ranges locked in parallel. Each response can be as large as a transaction's
 /// whole read limit.
@@ -56,7 +56,7 @@ pub(super) fn locked_prefix_len<T>(
     let has_stray_locks = results[locked..].iter().any(may_be_locked);
     let failures = results.iter().filter_map(|results| results.as_ref().err());
     // Prefer an unknown outcome to a rejection, because it determines the next step.
-    match failures.max_by_key(|error| error.code == FailureCode::OutcomeUnknown) {
+    match failures.max_by_key(|error| error.code == ProblemCode::OutcomeUnknown) {
         Some(error) if has_stray_locks => Err(error.clone()),
         _ => Ok(locked),
     }
@@ -66,7 +66,7 @@ pub(super) fn locked_prefix_len<T>(
 pub(super) fn may_be_locked<T>(result: &Result<T, RequestError>) -> bool {
     match result {
         Ok(_) => true,
-        Err(error) => error.code == FailureCode::OutcomeUnknown,
+        Err(error) => error.code == ProblemCode::OutcomeUnknown,
     }
 }
 
@@ -135,8 +135,8 @@ mod tests {
         };
         let results = letters.chars().map(|letter| match letter {
             'l' => Ok(()),
-            'r' => error(FailureCode::Unavailable),
-            _ => error(FailureCode::OutcomeUnknown),
+            'r' => error(ProblemCode::Unavailable),
+            _ => error(ProblemCode::OutcomeUnknown),
         });
         results.collect()
     }
@@ -147,11 +147,11 @@ mod tests {
             ("ll", Ok(2)),
             ("lrr", Ok(1)),
             ("rr", Ok(0)),
-            ("rl", Err(FailureCode::Unavailable)),
-            ("lrlr", Err(FailureCode::Unavailable)),
-            ("ldr", Err(FailureCode::OutcomeUnknown)),
-            ("rd", Err(FailureCode::OutcomeUnknown)),
-            ("rdlr", Err(FailureCode::OutcomeUnknown)),
+            ("rl", Err(ProblemCode::Unavailable)),
+            ("lrlr", Err(ProblemCode::Unavailable)),
+            ("ldr", Err(ProblemCode::OutcomeUnknown)),
+            ("rd", Err(ProblemCode::OutcomeUnknown)),
+            ("rdlr", Err(ProblemCode::OutcomeUnknown)),
         ] {
             let locked = locked_prefix_len(&lock_results(letters)).map_err(|error| error.code);
             assert_eq!(locked, expected, "{letters}");

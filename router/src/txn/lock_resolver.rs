@@ -15,7 +15,7 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::WriteOutcome;
-use holdfast_common::proto::txn::{LockInfo, TxnId};
+use holdfast_common::proto::txn::{LockInfo, TxnId, TxnStep};
 use holdfast_common::types::key::{Key, Span};
 use parking_lot::Mutex;
 
@@ -59,7 +59,7 @@ pub(crate) fn conflict_handler(lock_timeout: Duration) -> LockConflictHandler {
         let (txn, anchor) = (holder.txn, holder.anchor.clone());
         tracing::info!(key = %holder.key, %anchor, started_at = ?txn.started_at, "transaction has \
             held a lock for too long; resolving it");
-        let (sender, conflicts) = (sender.clone_handle(), conflicts.clone());
+        let (sender, conflicts) = (sender.clone(), conflicts.clone());
         let locked = Vec::from_iter(keys.iter().map(Span::single));
         tokio::spawn(async move {
             // Same timeout as a first attempt. If that is too short, a later conflict retries.
@@ -82,7 +82,7 @@ pub(super) async fn resolve_txn(
 ) -> bool {
     // The anchor range aborts a transaction that has not committed, so its response is final even
     // if the coordinator is still running.
-    let mut request = AnchorOp::decide(anchor.clone(), id);
+    let mut request = AnchorOp(anchor.clone(), TxnStep::Decide(id));
     let decided = send_despite_overload(sender, &mut request, clock::now() + timeout).await;
     let (pending, outcome) = match decided {
         Ok(WriteOutcome::Decided(Some(pending))) => (*pending, LockResolution::Finished),
@@ -98,7 +98,7 @@ pub(super) async fn resolve_txn(
     let work = Unfinished::new(id, pending, locked, None);
     let is_resolved = work.finish(sender, anchor).await;
     if is_resolved {
-        sender.metrics().locks_resolved[outcome].increment(1);
+        sender.metrics.locks_resolved[outcome].increment(1);
     }
     is_resolved
 }

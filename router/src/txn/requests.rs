@@ -6,9 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{
-    CommittedTxn, Condition, Mutation, Txn, WriteOutcome, WriteRequest,
-};
+use holdfast_common::proto::kv::{CommittedTxn, Condition, Mutation, WriteOutcome, WriteRequest};
 use holdfast_common::proto::txn::{LockKeys, LockKeysResponse, TxnId, TxnStep};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
@@ -16,16 +14,17 @@ use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Key;
 
 use super::context::TxnContext;
-use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
-use crate::dispatch::sender::{Operation, RequestError, RequestSender};
+use crate::dispatch::retry::restart_backoff;
+use crate::dispatch::sender::{INVALID_RESPONSE, Operation, RequestError, RequestSender};
 use crate::kv::point::{WriteOp, lane_for_size};
+use crate::problem::ProblemCode;
 use crate::routing::directory::RouteKey;
 use crate::routing::range_cache::CachedRoute;
 
 /// Commits at the anchor range, which executes the actions that `condition` does not defer.
 ///
 /// # Errors
-/// [`FailureCode::CrossRange`] if the anchor range does not hold all keys of those actions.
+/// The failure is `CrossRange` if the anchor range does not hold all keys of those actions.
 pub(super) async fn commit(
     sender: &RequestSender,
     ctx: &TxnContext,
@@ -51,7 +50,7 @@ pub(super) async fn send_despite_overload<O: Operation>(
     let mut failures = 0;
     loop {
         let result = sender.send(operation, deadline).await;
-        let is_overloaded = matches!(&result, Err(error) if error.code == FailureCode::Overloaded);
+        let is_overloaded = matches!(&result, Err(error) if error.code == ProblemCode::Overloaded);
         if !is_overloaded || clock::now() >= deadline {
             return result;
         }
@@ -66,11 +65,6 @@ pub(super) async fn back_off(failures: u32, deadline: Instant) {
     clock::sleep_until(deadline.min(clock::now() + delay)).await;
 }
 
-/// Error for a response of the wrong kind, which the sender's validation should already have
-/// rejected.
-pub(super) const INVALID_RESPONSE: RequestError =
-    RequestError::new(FailureCode::OutcomeUnknown, AttemptFailure::InvalidResponse);
-
 /// Locks the largest of the given keys, together with the others that are in the same range.
 ///
 /// It is not resent after an unknown outcome: a delayed copy could lock keys for a transaction that
@@ -81,12 +75,13 @@ pub(super) struct LockOp<'a> {
     /// Sorted in ascending order.
     keys: &'a [Key],
     last: &'a Key,
-    /// True if the request waits for conflicting locks and unavailable ranges.
-    wait_on_conflict: bool,
+    /// True if the request waits for conflicting locks and unavailable ranges. Otherwise it locks
+    /// all keys or none, so that other ranges can be locked concurrently.
+    pub wait_on_conflict: bool,
     /// Index of the first key included in the last request.
-    first_requested: usize,
-    /// Keys that the last request reads.
-    reads: Vec<Key>,
+    pub first_requested: usize,
+    /// Keys that the last request reads, in the order of [`LockKeysResponse::reads`].
+    pub reads: Vec<Key>,
     lane: Lane,
     /// See [`Operation::prior_timeouts`].
     prior_timeouts: u32,
@@ -115,30 +110,6 @@ impl<'a> LockOp<'a> {
         }
     }
 
-    /// Creates a request for parallel locking. It locks all of `keys` or none, and fails instead of
-    /// waiting, because other ranges are being locked concurrently.
-    pub(super) fn parallel(
-        ctx: &'a TxnContext,
-        id: TxnId,
-        keys: &'a [Key],
-        prior_timeouts: u32,
-    ) -> Self {
-        Self {
-            wait_on_conflict: false,
-            ..Self::new(ctx, id, keys, prior_timeouts)
-        }
-    }
-
-    /// Returns the index of the first key that is or may be locked after the request was sent.
-    pub(super) fn first_requested(&self) -> usize {
-        self.first_requested
-    }
-
-    /// Returns the keys that are read, in the order of [`LockKeysResponse::reads`].
-    pub(super) fn into_reads(self) -> Vec<Key> {
-        self.reads
-    }
-
     /// Sends the lock request and returns its result by `deadline`.
     pub(super) async fn send(
         &mut self,
@@ -154,15 +125,11 @@ impl<'a> LockOp<'a> {
 
 impl Operation for LockOp<'_> {
     type Response = WriteOutcome;
-    const IS_WRITE: bool = true;
+    const METHOD: u16 = method::KV_WRITE;
     const RETRY_IF_AMBIGUOUS: bool = false;
 
     fn route_key(&self) -> RouteKey<'_> {
         RouteKey::At(self.last.as_bytes())
-    }
-
-    fn method(&self) -> u16 {
-        method::KV_WRITE
     }
 
     fn lane(&self) -> Lane {
@@ -177,13 +144,7 @@ impl Operation for LockOp<'_> {
             false => 0,
         };
         let keys = &self.keys[self.first_requested..];
-        let lock = lock_keys(
-            &self.ctx.txn,
-            self.id,
-            &self.ctx.anchor,
-            keys,
-            self.wait_on_conflict,
-        );
+        let lock = lock_keys(self.ctx, self.id, keys, self.wait_on_conflict);
         self.reads = lock.reads.clone();
         let request = sessionless_request(route, self.last, TxnStep::Lock(Box::new(lock)));
         let request = proto::encode(&request);
@@ -206,18 +167,15 @@ impl Operation for LockOp<'_> {
     }
 }
 
-/// Builds the conditions, reads and writes of `txn` that concern the sorted `keys`.
-fn lock_keys(txn: &Txn, id: TxnId, anchor: &Key, keys: &[Key], wait: bool) -> LockKeys {
+/// Builds the conditions, reads and writes of a transaction that concern the sorted `keys`.
+fn lock_keys(ctx: &TxnContext, id: TxnId, keys: &[Key], wait: bool) -> LockKeys {
+    let TxnContext { txn, anchor, .. } = ctx;
     let is_requested = |key: &Key| keys.binary_search(key).is_ok();
     let conditions = txn.conditions.iter().filter(|(key, _)| is_requested(key));
-    let keys_where = |writes: bool| -> Vec<Key> {
-        let actions = txn
-            .actions()
-            .filter(|action| action.kind.is_write() == writes);
-        let keys = actions
-            .map(|action| &action.key)
-            .filter(|key| is_requested(key));
-        let keys: BTreeSet<&Key> = keys.collect();
+    let actions = || txn.actions().filter(|it| is_requested(&it.key));
+    let keys_where = |is_write: bool| {
+        let matching = actions().filter(|it| it.kind.is_write() == is_write);
+        let keys: BTreeSet<&Key> = matching.map(|it| &it.key).collect();
         keys.into_iter().cloned().collect()
     };
     LockKeys {
@@ -227,46 +185,22 @@ fn lock_keys(txn: &Txn, id: TxnId, anchor: &Key, keys: &[Key], wait: bool) -> Lo
         reads: keys_where(false),
         writes: keys_where(true),
         spans: Vec::new(),
-        leases: txn
-            .actions()
-            .filter(|it| is_requested(&it.key))
-            .map(|it| it.kind.lease())
-            .collect(),
+        leases: actions().map(|it| it.kind.lease()).collect(),
         grace_ms: 0,
         wait,
     }
 }
 
-/// A request to the anchor range to decide a transaction or to delete its record.
-pub(super) struct AnchorOp {
-    anchor: Key,
-    step: TxnStep,
-}
-
-impl AnchorOp {
-    /// Requests the transaction's outcome. If it has not committed, this aborts it.
-    pub(super) fn decide(anchor: Key, id: TxnId) -> Self {
-        let step = TxnStep::Decide(id);
-        Self { anchor, step }
-    }
-
-    /// Deletes the transaction record once all secondaries are finished.
-    pub(super) fn forget(anchor: Key, id: TxnId) -> Self {
-        let step = TxnStep::Forget(id);
-        Self { anchor, step }
-    }
-}
+/// A request to the range of an anchor key. [`TxnStep::Decide`] returns a transaction's outcome,
+/// and aborts it if it has not committed. [`TxnStep::Forget`] deletes its record.
+pub(super) struct AnchorOp(pub Key, pub TxnStep);
 
 impl Operation for AnchorOp {
     type Response = WriteOutcome;
-    const IS_WRITE: bool = true;
+    const METHOD: u16 = method::KV_WRITE;
 
     fn route_key(&self) -> RouteKey<'_> {
-        RouteKey::At(self.anchor.as_bytes())
-    }
-
-    fn method(&self) -> u16 {
-        method::KV_WRITE
+        RouteKey::At(self.0.as_bytes())
     }
 
     fn lane(&self) -> Lane {
@@ -275,13 +209,13 @@ impl Operation for AnchorOp {
     }
 
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
-        proto::encode(&sessionless_request(route, &self.anchor, self.step.clone()))
+        proto::encode(&sessionless_request(route, &self.0, self.1.clone()))
     }
 
     fn is_valid_response(&self, outcome: &WriteOutcome) -> bool {
         match outcome {
-            WriteOutcome::Decided(_) => matches!(self.step, TxnStep::Decide(_)),
-            WriteOutcome::WasAbsent => matches!(self.step, TxnStep::Forget(_)),
+            WriteOutcome::Decided(_) => matches!(self.1, TxnStep::Decide(_)),
+            WriteOutcome::WasAbsent => matches!(self.1, TxnStep::Forget(_)),
             _ => false,
         }
     }
@@ -305,7 +239,7 @@ pub(super) fn sessionless_request(route: &CachedRoute, key: &Key, step: TxnStep)
 mod tests {
     use std::sync::Arc;
 
-    use holdfast_common::proto::kv::{Action, ActionKind};
+    use holdfast_common::proto::kv::{Action, ActionKind, Txn};
     use holdfast_common::proto::txn::TxnTimestamp;
     use holdfast_common::types::ids::RangeId;
     use holdfast_common::types::key::Span;
@@ -406,7 +340,9 @@ mod tests {
         let part = &ctx.keys[2..];
         assert_eq!(part, [key("n"), key("p"), key("z")]);
         for start in ["m", "x", ""] {
-            let (lock, routing_key) = encoded_lock(LockOp::parallel(&ctx, ID, part, 0), start);
+            let mut op = LockOp::new(&ctx, ID, part, 0);
+            op.wait_on_conflict = false;
+            let (lock, routing_key) = encoded_lock(op, start);
             assert!(!lock.wait);
             assert_eq!(
                 (

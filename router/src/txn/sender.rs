@@ -26,9 +26,11 @@ const MAX_CLEANUP_RETRIES: u32 = 6;
 pub(crate) const MAX_IN_FLIGHT_TXNS: u32 = 4_096;
 
 /// A [`RequestSender`] that can also coordinate transactions.
+#[derive(Clone)]
 pub(crate) struct TxnSender {
     sender: RequestSender,
-    manager: Arc<TxnManager>,
+    /// The state that the transactions of all workers share.
+    pub manager: Arc<TxnManager>,
 }
 
 impl TxnSender {
@@ -51,17 +53,6 @@ impl TxnSender {
         let (sender, manager) = (self.sender.for_worker(worker), self.manager.clone());
         Self { sender, manager }
     }
-
-    /// See [`RequestSender::clone_handle`].
-    pub(crate) fn clone_handle(&self) -> Self {
-        let (sender, manager) = (self.sender.clone_handle(), self.manager.clone());
-        Self { sender, manager }
-    }
-
-    /// Returns the state that the transactions of all workers share.
-    pub(crate) fn txn_manager(&self) -> &TxnManager {
-        &self.manager
-    }
 }
 
 impl Deref for TxnSender {
@@ -79,7 +70,7 @@ pub(crate) struct TxnManager {
     clock: TxnClock,
     in_flight_permits: Arc<Semaphore>,
     cleanup_permits: Arc<Semaphore>,
-    contention: ContentionTracker,
+    pub(super) contention: ContentionTracker,
     pub latches: Latches,
     /// Orders the lease revocations that lock whole spans.
     pub revocation_latch: tokio::sync::Mutex<()>,
@@ -94,11 +85,6 @@ impl TxnManager {
     /// Advances the clock past `floor`. Attempts that started at or before it can no longer commit.
     pub(super) fn advance_clock(&self, floor: TxnTimestamp) {
         self.clock.advance_to(floor, clock::now());
-    }
-
-    /// Returns the tracker of recent lock contention for this router's transactions.
-    pub(super) fn contention(&self) -> &ContentionTracker {
-        &self.contention
     }
 
     /// Returns a permit for one in-flight transaction, or `None` at the limit.
@@ -126,7 +112,7 @@ pub(super) fn schedule_cleanup(sender: &TxnSender, id: TxnId, anchor: Key, locke
     let Ok(permit) = sender.manager.cleanup_permits.clone().try_acquire_owned() else {
         return;
     };
-    let sender = sender.clone_handle();
+    let sender = sender.clone();
     tokio::spawn(async move {
         let _permit = permit;
         for doublings in 0..MAX_CLEANUP_RETRIES {

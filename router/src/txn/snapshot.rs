@@ -9,9 +9,10 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
 use super::context::{ReserveReadBytes, TxnContext, TxnOutcome, charge_reads};
-use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::kv::point::GetOp;
+use crate::problem::ProblemCode;
 
 /// Maximum number of concurrent reads per transaction. Each can return a value of the maximum size.
 const MAX_CONCURRENT_READS: usize = 16;
@@ -30,13 +31,8 @@ pub(super) async fn evaluate_conditions(
 
     let keys_only = !ctx.txn.conditions.iter().any(|(_, it)| tests_value(it));
     let (mut succeeded, mut has_overdue) = (true, false);
-    let mut records = read_at(
-        sender,
-        by_key.keys().cloned().collect(),
-        keys_only,
-        revision,
-        ctx.deadline,
-    );
+    let keys = by_key.keys().cloned().collect();
+    let mut records = read_at(sender, keys, keys_only, revision, ctx.deadline);
     while let Some((key, record)) = records.try_next().await? {
         let mut conditions = by_key.get(&key).into_iter().flatten();
         succeeded &= conditions.all(|condition| holds(condition, record.as_ref()));
@@ -63,14 +59,8 @@ pub(super) async fn read_branch(
     mut outcome: TxnOutcome,
     reserve_reads: &mut ReserveReadBytes,
 ) -> Result<TxnOutcome, RequestError> {
-    let (TxnContext { txn, deadline, .. }, revision) = (ctx, outcome.revision);
-    let mut records = read_at(
-        sender,
-        outcome.missing_reads(txn),
-        false,
-        revision,
-        *deadline,
-    );
+    let keys = outcome.missing_reads(&ctx.txn);
+    let mut records = read_at(sender, keys, false, outcome.revision, ctx.deadline);
     let mut read_bytes = 0;
     while let Some((key, record)) = records.try_next().await? {
         read_bytes += record.as_ref().map_or(0, |record| record.value.len());
@@ -85,7 +75,7 @@ pub(super) async fn read_branch(
 /// revision are the ones that it saw.
 ///
 /// # Errors
-/// Always [`FailureCode::OutcomeUnknown`], because every other code means "not applied".
+/// Always [`ProblemCode::OutcomeUnknown`], because every other code means "not applied".
 pub(super) async fn repeat_missing_reads(
     sender: &RequestSender,
     ctx: &TxnContext,
@@ -97,7 +87,7 @@ pub(super) async fn repeat_missing_reads(
     }
     let records = read_at(sender, keys, false, revision, ctx.deadline).try_collect::<Vec<_>>();
     let records = records.await.map_err(|error| RequestError {
-        code: FailureCode::OutcomeUnknown,
+        code: ProblemCode::OutcomeUnknown,
         failure: AttemptFailure::RereadFailed(revision),
         ..error
     })?;
@@ -119,8 +109,8 @@ fn read_at(
         match sender.send(&mut get, deadline).await {
             Ok(response) => Ok((key, response.record)),
             // The client did not choose the revision, so its retry can succeed.
-            Err(error) if error.code == FailureCode::Compacted => Err(RequestError {
-                code: FailureCode::Unavailable,
+            Err(error) if error.code == ProblemCode::Compacted => Err(RequestError {
+                code: ProblemCode::Unavailable,
                 ..error
             }),
             Err(error) => Err(error),

@@ -16,7 +16,6 @@ use holdfast_common::proto::txn::{
     AttachedLeases, LockKeys, PreparedTxn, SecondaryActions, TxnId, TxnStep,
 };
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::Lane;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::Span;
@@ -29,10 +28,10 @@ use super::driver::{
     after_lock_failure,
 };
 use super::lock_order::may_be_locked;
-use super::requests::{INVALID_RESPONSE, sessionless_request};
+use super::requests::sessionless_request;
 use super::sender::TxnSender;
 use crate::dispatch::retry::AttemptFailure;
-use crate::dispatch::sender::{Operation, RequestError};
+use crate::dispatch::sender::{INVALID_RESPONSE, Operation, RequestError};
 use crate::kv::point::WriteOp;
 use crate::routing::directory::RouteKey;
 use crate::routing::range_cache::CachedRoute;
@@ -125,7 +124,7 @@ where
     async fn attempt(&mut self, driver: &mut Driver) -> AttemptResult<(Revision, T), E> {
         let started = clock::now();
         let mut attempt = SpanAttempt {
-            id: driver.sender.txn_manager().next_id(),
+            id: driver.sender.manager.next_id(),
             driver,
             txn: &self.txn,
             grace: self.grace,
@@ -148,7 +147,7 @@ where
         attempt.abandon(next);
 
         if let AttemptFailure::TxnAborted { floor } = error.failure {
-            driver.sender.txn_manager().advance_clock(floor);
+            driver.sender.manager.advance_clock(floor);
             // Extend the grace period, or waiting requests would abort every attempt of a slow
             // transaction.
             self.grace = self.grace.max(2 * started.elapsed()).min(MAX_GRACE);
@@ -278,19 +277,11 @@ struct LockSpansOp<'a> {
 
 impl Operation for LockSpansOp<'_> {
     type Response = WriteOutcome;
-    const IS_WRITE: bool = true;
+    const METHOD: u16 = method::KV_WRITE;
     const RETRY_IF_AMBIGUOUS: bool = false;
 
     fn route_key(&self) -> RouteKey<'_> {
         RouteKey::Before(self.end)
-    }
-
-    fn method(&self) -> u16 {
-        method::KV_WRITE
-    }
-
-    fn lane(&self) -> Lane {
-        Lane::Fast
     }
 
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {

@@ -274,11 +274,7 @@ impl Feeds {
         feed: &mut Feed,
         slot: Option<OwnedSemaphorePermit>,
     ) {
-        let mut reader = Reader::new(
-            self.source.clone(),
-            feed.filter.clone(),
-            feed.budget.clone(),
-        );
+        let mut reader = Reader::new(&self.source, &feed.filter, &feed.budget);
         (reader.subscription, reader.compact_checked_at) = (Some(id), feed.compact_checked_at);
         let task = tokio::spawn(self.clone().read_changes(id, reader, slot));
         feed.task = Some(AbortOnDropHandle::new(task));

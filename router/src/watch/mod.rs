@@ -40,6 +40,7 @@ pub(crate) use self::feed::{FeedHandle, Feeds};
 pub(crate) use self::output::{Encoding, Output, PIECE_BYTES, Side};
 pub(crate) use self::values::Event;
 pub(crate) use self::watcher::{Chunk, Consumer, Watcher};
+use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
 
 /// The changes that a watch delivers. Watches with equal filters share a feed.
@@ -121,18 +122,14 @@ pub(crate) async fn start(
     let bounds = feeds.source.sender.verified_bounds(deadline).await?;
     let position = from.map_or(bounds.current, Revision::previous);
     if position > bounds.current {
-        return Err(RequestError::future_revision(bounds.current));
+        return Err(AttemptFailure::FutureRevision(bounds.current).into());
     }
     if position.next() < bounds.compact {
-        return Err(RequestError::compacted(bounds.compact));
+        return Err(AttemptFailure::Compacted(bounds.compact).into());
     }
 
-    let watcher = Watcher::new(
-        Consumer::new(feeds, budget),
-        filter,
-        position,
-        bounds.current,
-    );
+    let consumer = Consumer::new(feeds, budget);
+    let watcher = Watcher::new(consumer, filter, position, bounds.current);
     let feed = watcher.feed();
     let first = (position == bounds.current).then_some(Ok(WatchEvent::Progress(position)));
     let rest = stream::try_unfold(Box::new((watcher, None)), |mut state| async move {

@@ -111,7 +111,7 @@ impl Poller {
     /// the number of ranges, or `None` if no feed is left.
     fn start_round(&mut self, feeds: &Arc<Feeds>) -> Option<u32> {
         let (sender, table) = (&feeds.source.sender, &mut *feeds.table.lock());
-        let (spans, mut failed) = (sender.routing().range_spans(), mem::take(&mut self.failed));
+        let (spans, mut failed) = (sender.routing.range_spans(), mem::take(&mut self.failed));
         let (mut stores, mut first, mut retries) = (BTreeSet::new(), Vec::new(), Vec::new());
         for span in &spans {
             if table.index.overlapping(span).next().is_none() {
@@ -120,7 +120,7 @@ impl Poller {
             }
 
             // The subscriptions follow the range's replicas.
-            for store in sender.routing().stores_in(span).values() {
+            for store in sender.routing.stores_in(span).values() {
                 table.subscribers.on(feeds, store).cover(span, &table.index);
                 stores.insert(store.address().to_owned());
             }
@@ -172,7 +172,7 @@ async fn poll(feeds: &Arc<Feeds>, group: Group) -> Vec<(Part, bool)> {
         .map(|(index, (mut part, destination))| {
             let failure = match response.as_ref().map(|it| &it.ranges[index]) {
                 Ok(Ok(_)) => {
-                    sender.routing().confirm_leader(&destination);
+                    sender.routing.confirm_leader(&destination);
                     return (part, false);
                 }
                 Ok(Err(error)) => sender.on_rejection(&destination, error),

@@ -72,7 +72,7 @@ impl Source {
     /// Creates the state of a router's first worker, with a cache of `value_bytes`.
     pub(super) fn new(sender: &RequestSender, value_bytes: usize) -> Self {
         Self {
-            sender: Arc::new(sender.clone_handle()),
+            sender: Arc::new(sender.clone()),
             subscribers: Mutex::default(),
             values: Arc::new(Values::new(value_bytes)),
             rollbacks: Arc::default(),
@@ -82,7 +82,7 @@ impl Source {
     /// Returns the state of the worker that uses `sender`.
     pub(super) fn for_worker(&self, sender: &RequestSender) -> Self {
         Self {
-            sender: Arc::new(sender.clone_handle()),
+            sender: Arc::new(sender.clone()),
             subscribers: Mutex::default(),
             values: self.values.clone(),
             rollbacks: self.rollbacks.clone(),
@@ -137,12 +137,12 @@ pub(super) type Group = Vec<(Part, Destination)>;
 
 impl Reader {
     /// Creates a reader without a subscription.
-    pub(super) fn new(source: Arc<Source>, filter: Arc<WatchFilter>, budget: Budget) -> Self {
+    pub(super) fn new(source: &Arc<Source>, filter: &Arc<WatchFilter>, budget: &Budget) -> Self {
         Self {
-            source,
-            budget,
+            source: source.clone(),
+            budget: budget.clone(),
             ranges: 0,
-            filter,
+            filter: filter.clone(),
             subscription: None,
             window: None,
             compact_checked_at: clock::now(),
@@ -234,7 +234,7 @@ impl Reader {
     fn page_limit(&self, start: &FeedCursor) -> FeedCursor {
         // A span delete continues in key order, so finish the current range first. All other ranges
         // would read pages that are dropped. A stale route only changes where the page ends.
-        let (routing, key) = (self.source.sender.routing(), RouteKey::At(&start.key));
+        let (routing, key) = (&self.source.sender.routing, RouteKey::At(&start.key));
         if !start.key.is_empty()
             && let Ok(to) = routing.select(key, ReplicaSelector::Leader, &[])
             && *to.route.span.start() < start.key
@@ -298,7 +298,7 @@ impl Reader {
                     prepare_retry(sender, &mut part, &destination, failure)?;
                     failed.push(part);
                 } else {
-                    sender.routing().confirm_leader(&destination);
+                    sender.routing.confirm_leader(&destination);
                     self.ranges += 1;
                 }
             }
@@ -314,7 +314,7 @@ pub(super) fn route(sender: &RequestSender, mut parts: Vec<Part>) -> (Vec<Group>
     while let Some(mut part) = parts.pop() {
         let key = RouteKey::At(part.span.start());
         let selected = sender
-            .routing()
+            .routing
             .select(key, ReplicaSelector::Leader, &part.tried);
         let routed = selected
             .ok()
@@ -403,20 +403,20 @@ pub(super) fn prepare_retry(
             return Err(failure.into());
         }
         F::Unreachable | F::SendTimeout | F::ResponseTimeout | F::ConnectionLost => {
-            sender.routing().invalidate_leader(destination);
+            sender.routing.invalidate_leader(destination);
         }
         _ => {}
     }
 
     // A store that failed for the old range may lead the new one.
     let key = RouteKey::At(part.span.start());
-    let next = sender.routing().select(key, ReplicaSelector::Leader, &[]);
+    let next = sender.routing.select(key, ReplicaSelector::Leader, &[]);
     if next.is_ok_and(|next| next.route.target() != destination.route.target()) {
         part.tried.clear();
     } else if failure.should_try_another_store() {
         part.tried.push(destination.store);
     }
     part.timeouts += u32::from(failure == F::ResponseTimeout);
-    sender.metrics().retries[failure.retry_reason()].increment(1);
+    sender.metrics.retries[failure.retry_reason()].increment(1);
     Ok(())
 }

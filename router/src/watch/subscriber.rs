@@ -57,7 +57,7 @@ enum StreamState {
 impl Subscribers {
     /// Subscribes a new feed.
     pub(super) fn add(&mut self, feeds: &Arc<Feeds>, id: SubscriptionId, span: &Span) {
-        for store in feeds.source.sender.routing().stores_in(span).values() {
+        for store in feeds.source.sender.routing.stores_in(span).values() {
             self.on(feeds, store).add(id);
         }
         for subscriber in self.0.values_mut().filter(|it| it.scope.max(span)) {

@@ -22,9 +22,10 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::reader::REQUEST_TIMEOUT;
-use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::kv::point::GetOp;
+use crate::problem::ProblemCode;
 
 /// Size in bytes from which the pages of different feeds share a value.
 const MIN_SHARED_BYTES: usize = 1024;
@@ -35,7 +36,7 @@ const MAX_CACHED_TIME: Duration = Duration::from_secs(10);
 
 /// The error for a second read that contradicts the first. Only a loss of data causes that.
 pub(super) const HISTORY_CHANGED: RequestError =
-    RequestError::new(FailureCode::Unavailable, AttemptFailure::InvalidResponse);
+    RequestError::new(ProblemCode::Unavailable, AttemptFailure::InvalidResponse);
 
 /// Values by their key and the revision that wrote them.
 type Table<T> = Mutex<HashMap<(Key, Revision), Weak<T>>>;
@@ -243,7 +244,7 @@ impl ValueRead {
             let memory = self.values.reserve(self.len).await;
             match self.read(timeout).await {
                 Err(error)
-                    if error.code != FailureCode::Compacted && timeout < MAX_DEADLINE / 2 =>
+                    if error.code != ProblemCode::Compacted && timeout < MAX_DEADLINE / 2 =>
                 {
                     timeout *= 2
                 }

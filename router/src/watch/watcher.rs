@@ -21,7 +21,7 @@ use super::feed::{FeedHandle, Feeds, READ_SLOTS, with_slot};
 use super::inbox::{Batch, Inbox, PAGE_BYTES, UNRESERVED_BYTES, reserve_spare};
 use super::reader::Reader;
 use super::values::{Event, HISTORY_CHANGED, OmittedValue};
-use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
 
 /// Size in bytes up to which the omitted values of consecutive changes are read concurrently.
@@ -53,11 +53,7 @@ impl Consumer {
     }
 
     fn reader(&self, filter: &Arc<WatchFilter>) -> Box<Reader> {
-        Box::new(Reader::new(
-            self.feeds.source.clone(),
-            filter.clone(),
-            self.budget.clone(),
-        ))
+        Box::new(Reader::new(&self.feeds.source, filter, &self.budget))
     }
 
     fn event(&self, item: &FeedChange) -> Event {
@@ -305,10 +301,7 @@ async fn within_a_minute<T>(
             return result;
         }
     }
-    Err(RequestError::new(
-        FailureCode::Unavailable,
-        AttemptFailure::ResponseTimeout,
-    ))
+    Err(AttemptFailure::ResponseTimeout.into())
 }
 
 fn full_size(item: &FeedChange) -> usize {

@@ -39,8 +39,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "router",
-        "config metrics < routing auth < diagnostics < dispatch < kv probe < txn < lease watch \
-         < problem membership < memory < transport < request < http etcd < server testing",
+        "config metrics < routing auth < problem < diagnostics < dispatch < kv probe < txn \
+         < lease watch < membership < memory < transport < request < http etcd < server testing",
     ),
     (
         "placement",

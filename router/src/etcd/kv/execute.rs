@@ -97,7 +97,7 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
 
     // The transport counts a Put as one write.
     if call.method.op != RequestOp::Put {
-        let metrics = call.sender().metrics();
+        let metrics = &call.sender().metrics;
         let reads = txn.comparisons.len() + ops.len() - writes;
         metrics.record_operations(OperationKind::Read, 200, reads);
         metrics.record_operations(OperationKind::Write, 200, writes);
@@ -156,7 +156,7 @@ async fn lock_if_needed(
             .collect();
         _latches = call
             .sender()
-            .txn_manager()
+            .manager
             .latches
             .acquire(swapped, deadline)
             .await;

@@ -34,6 +34,7 @@ pub(super) use self::stream::{CHUNK_BYTES, split};
 use super::call::Call;
 use super::methods::CallResult;
 use super::status;
+use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
 use crate::kv::point::WriteOp;
 
@@ -51,7 +52,7 @@ pub(super) async fn compact(
         return Err(status::compacted());
     }
     let compact = sequencer::Request::CompactNow(Revision(revision.cast_unsigned()));
-    let compacted = sender.sequencer().call(compact, deadline).await;
+    let compacted = sender.sequencer.call(compact, deadline).await;
     let header = call.header(compacted.map_err(RequestError::from)?.current);
     Ok(CompactionResponse { header })
 }
@@ -188,9 +189,9 @@ pub(super) fn key_value(key: Key, record: Record) -> KeyValue {
 /// Checks that a client's revision, which may be negative, is readable.
 fn check_revision(bounds: RevisionBounds, revision: i64) -> Result<(), Status> {
     if revision > bounds.current.0.cast_signed() {
-        Err(RequestError::future_revision(bounds.current).into())
+        Err(RequestError::from(AttemptFailure::FutureRevision(bounds.current)).into())
     } else if revision < compact_revision(bounds) {
-        Err(RequestError::compacted(bounds.compact).into())
+        Err(RequestError::from(AttemptFailure::Compacted(bounds.compact)).into())
     } else {
         Ok(())
     }

@@ -16,12 +16,12 @@ use tonic::Status;
 use super::key_value;
 use super::request::{Range, single_key};
 use super::selection::Selection;
-use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::RequestError;
 use crate::etcd::call::Call;
 use crate::kv::count::{self, RemainingCount};
 use crate::kv::point::{GetOp, ReadConsistency};
 use crate::kv::scan::{ScanOptions, Scanner};
+use crate::problem::ProblemCode;
 
 /// Bytes of keys and values that a request may scan before it needs a scan slot.
 const SMALL_SCAN_BYTES: usize = 64 * 1024;
@@ -199,7 +199,13 @@ impl Reader {
 
     /// Returns the number of keys in `span` at `revision`.
     pub(super) async fn count(&self, span: Span, revision: Revision) -> Result<u64, Status> {
-        let _slot = match self.call.sender().split_by_range(&span, false, 2).len() {
+        let _slot = match self
+            .call
+            .sender()
+            .routing
+            .split_by_range(&span, false, 2)
+            .len()
+        {
             ..=1 => None,
             _ => self.scan_slot().await?,
         };
@@ -304,10 +310,10 @@ impl Reader {
     }
 
     fn read_error(&self, mut error: RequestError) -> Status {
-        if error.code == FailureCode::Compacted && !self.is_historical {
+        if error.code == ProblemCode::Compacted && !self.is_historical {
             // The router chose the revision, so the client's retry gets a newer one and can
             // succeed.
-            error.code = FailureCode::Unavailable;
+            error.code = ProblemCode::Unavailable;
         }
         error.into()
     }

@@ -23,7 +23,6 @@ use http::Response;
 use super::listing::NDJSON;
 use super::revision;
 use crate::dispatch::progress;
-use crate::dispatch::retry;
 use crate::dispatch::sender::RequestError;
 use crate::http::codec::json;
 use crate::kv::point::WriteOp;
@@ -215,9 +214,7 @@ impl BulkOp {
                 }
                 // `OutcomeUnknown` takes precedence, because any other error would claim that
                 // nothing was applied.
-                Err(error) if error.code == retry::FailureCode::OutcomeUnknown => {
-                    failure = Some(error)
-                }
+                Err(error) if error.code == ProblemCode::OutcomeUnknown => failure = Some(error),
                 Err(error) => failure = failure.or(Some(error)),
             }
         }

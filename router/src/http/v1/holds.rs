@@ -28,7 +28,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let query = Query::parse(ctx.head.uri.query(), parameters)?;
     let deadline = ctx.started + query.timeout()?;
 
-    let sequencer = ctx.service.sender.sequencer();
+    let sequencer = &ctx.service.sender.sequencer;
     let result = if ctx.head.method == Method::PUT {
         let ttl = query.number_in("ttl", 1..=MAX_HOLD_TTL_MS / 1_000)?;
         let (Some(revision), Some(ttl)) = (query.revision("revision")?, ttl) else {

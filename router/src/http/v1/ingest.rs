@@ -18,7 +18,6 @@ use serde::Deserialize;
 
 use super::kv;
 use super::operations::{self, at_most, decode_lease, invalid, validate_each};
-use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::http::codec::query::Query;
 use crate::kv::point::WriteOp;
@@ -164,7 +163,7 @@ async fn write_row(
     let mut write = WriteOp::new(sender, row.key, Condition::Absent, mutation);
     let outcome = sender.send(&mut write, deadline).await?;
     sender
-        .metrics()
+        .metrics
         .record_operations(OperationKind::Write, 200, 1);
     Ok(match outcome {
         WriteOutcome::ConditionFailed(existing) => existing == Some(revision),
@@ -208,9 +207,9 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         // operator to fix, such as a full disk, are kept and documented as an exception.
         if matches!(
             error.code,
-            FailureCode::Unavailable | FailureCode::Overloaded
+            ProblemCode::Unavailable | ProblemCode::Overloaded
         ) {
-            error.code = FailureCode::OutcomeUnknown;
+            error.code = ProblemCode::OutcomeUnknown;
         }
         error
     })?;

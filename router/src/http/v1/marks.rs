@@ -33,7 +33,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let previous = previous.ok_or_else(|| invalid("previous must be the mark of a response"))?;
 
     // The check comes second, so that it also covers a rollback between the two calls.
-    let sequencer = ctx.service.sender.sequencer();
+    let sequencer = &ctx.service.sender.sequencer;
     let marked = sequencer.call(Request::Mark, deadline).await;
     let Mark { timeline, index } = marked.map_err(RequestError::from)?.mark;
     let continuity = match sequencer.call(Request::CheckMark(previous), deadline).await {

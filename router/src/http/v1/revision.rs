@@ -81,7 +81,7 @@ async fn advance(
         request_id = ctx.id.as_str(),
         "revision advance"
     );
-    let sequencer = ctx.service.sender.sequencer();
+    let sequencer = &ctx.service.sender.sequencer;
     let advance = match discard_history {
         true => sequencer::Request::DiscardHistory(revision),
         false => sequencer::Request::AdvanceTo(revision),
