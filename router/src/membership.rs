@@ -18,7 +18,7 @@ use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, Lane};
 use holdfast_common::security::acl::hash_token;
-use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::key::Span;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -62,7 +62,7 @@ pub(crate) struct Membership {
     summary: Mutex<Arc<ClusterSummary>>,
     member_id: AtomicU64,
     routing: Arc<RoutingTable>,
-    authorizer: Arc<Authorizer>,
+    pub(crate) authorizer: Arc<Authorizer>,
     /// Consecutive failed probes of each store that holds replicas.
     failed_probes: Mutex<BTreeMap<StoreId, u32>>,
 }
@@ -73,7 +73,6 @@ impl Membership {
         placement: PlacementClient,
         routing: Arc<RoutingTable>,
         authorizer: Arc<Authorizer>,
-        shutdown: CancellationToken,
         scheme: &'static str,
         address: String,
         diagnostics: Diagnostics,
@@ -90,16 +89,11 @@ impl Membership {
             })),
             address,
             placement,
-            shutdown,
+            shutdown: CancellationToken::new(),
             routing,
             authorizer,
             failed_probes: Mutex::default(),
         }
-    }
-
-    /// Returns the cluster ID, which is zero until the router has reached the placement driver.
-    pub(crate) fn cluster_id(&self) -> ClusterId {
-        self.placement.cluster_id()
     }
 
     /// Returns this router's etcd member ID.
@@ -137,11 +131,7 @@ impl Membership {
         } else if !self.routing.is_ready() {
             "the router has no range map yet: check that the placement driver is running"
         } else {
-            return self
-                .authorizer
-                .check_rules()
-                .err()
-                .map(|error| error.to_string());
+            return self.authorizer.fresh_table().err().map(|it| it.to_string());
         };
         Some(reason.to_owned())
     }

@@ -1,6 +1,7 @@
 //! Router metrics. Handles are registered once at startup, so that every series exists from the
 //! start and requests need no registry lookup.
 
+use std::borrow::Borrow;
 use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
@@ -291,14 +292,13 @@ impl RouterMetrics {
     }
 
     /// Counts a client connection until the guard is dropped.
-    pub(crate) fn track_connection(&self) -> GaugeGuard<'_> {
+    pub(crate) fn track_connection(&self) -> GaugeGuard<&Gauge> {
         GaugeGuard::new(&self.connections)
     }
 
     /// Counts a watch until the guard is dropped.
-    pub(crate) fn track_watch(&self) -> WatchGaugeGuard {
-        self.watches.increment(1.0);
-        WatchGaugeGuard(self.watches.clone())
+    pub(crate) fn track_watch(&self) -> GaugeGuard {
+        GaugeGuard::new(self.watches.clone())
     }
 }
 
@@ -336,7 +336,7 @@ impl GrpcMethodMetrics {
 /// [`CLIENT_CLOSED`].
 pub(crate) struct RequestMetricsGuard<'a> {
     metrics: &'a RouterMetrics,
-    _in_flight: GaugeGuard<'a>,
+    _in_flight: GaugeGuard<&'a Gauge>,
     /// Start of the recorded latency, which excludes the wait for the request body.
     pub started: Instant,
     /// Operation type; `Other` until it is known.
@@ -365,27 +365,18 @@ impl Drop for RequestMetricsGuard<'_> {
 }
 
 /// Increments a gauge until dropped.
-pub(crate) struct GaugeGuard<'a>(&'a Gauge);
+pub(crate) struct GaugeGuard<G: Borrow<Gauge> = Gauge>(G);
 
-impl<'a> GaugeGuard<'a> {
-    fn new(gauge: &'a Gauge) -> Self {
-        gauge.increment(1.0);
+impl<G: Borrow<Gauge>> GaugeGuard<G> {
+    fn new(gauge: G) -> Self {
+        gauge.borrow().increment(1.0);
         Self(gauge)
     }
 }
 
-impl Drop for GaugeGuard<'_> {
+impl<G: Borrow<Gauge>> Drop for GaugeGuard<G> {
     fn drop(&mut self) {
-        self.0.decrement(1.0);
-    }
-}
-
-/// Decrements the watch gauge on drop.
-pub(crate) struct WatchGaugeGuard(Gauge);
-
-impl Drop for WatchGaugeGuard {
-    fn drop(&mut self) {
-        self.0.decrement(1.0);
+        self.0.borrow().decrement(1.0);
     }
 }
 

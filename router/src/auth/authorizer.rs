@@ -176,14 +176,6 @@ impl Authorizer {
         self.allows_anonymous.load(Ordering::Acquire) || self.table.read().is_some()
     }
 
-    /// Checks that requests can be authorized.
-    ///
-    /// # Errors
-    /// The rules are missing or stale.
-    pub(crate) fn check_rules(&self) -> Result<(), AuthError> {
-        self.fresh_table().map(drop)
-    }
-
     /// Waits until access rules have been received, at most for `timeout`.
     pub(crate) async fn wait_until_ready(&self, timeout: Duration) {
         // After a timeout, `admit` rejects the request with `RulesNotLoaded`.
@@ -210,10 +202,7 @@ impl Authorizer {
         authorization: Option<&str>,
         identity: Option<&CertIdentity>,
     ) -> Result<(Principal, Option<QuotaGuard>), AuthError> {
-        if authorization.is_none()
-            && identity.is_none()
-            && self.allows_anonymous.load(Ordering::Acquire)
-        {
+        if authorization.is_none() && identity.is_none() && self.allows_anonymous() {
             return Ok((Principal::Anonymous, None));
         }
         let table = self.fresh_table()?;
@@ -247,9 +236,7 @@ impl Authorizer {
     /// # Errors
     /// The credential is no longer valid, or the rules are stale.
     pub(crate) fn revalidate(&self, principal: &Principal) -> Result<(), AuthError> {
-        if matches!(principal, Principal::Anonymous)
-            && self.allows_anonymous.load(Ordering::Acquire)
-        {
+        if matches!(principal, Principal::Anonymous) && self.allows_anonymous() {
             return Ok(());
         }
         Ok(self

@@ -23,26 +23,36 @@ pub(crate) struct QuotaExceeded {
     pub retry_after: Duration,
 }
 
-/// A token bucket that refills at a constant rate.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// A token bucket that refills at a constant rate. A rate of zero is no limit.
+#[derive(Debug)]
 struct TokenBucket {
+    per_second: f64,
     level: f64,
     refilled_at: Instant,
 }
 
 impl TokenBucket {
-    fn refill(&mut self, per_second: f64, now: Instant) {
-        let elapsed = now
-            .saturating_duration_since(self.refilled_at)
-            .as_secs_f64();
-        self.level = (self.level + elapsed * per_second).min(per_second);
-        self.refilled_at = now;
+    fn full(per_second: f64, now: Instant) -> Self {
+        Self {
+            per_second,
+            level: per_second,
+            refilled_at: now,
+        }
     }
 
-    /// Returns the time until the bucket holds `amount` tokens.
-    fn time_until(&self, amount: f64, per_second: f64) -> Duration {
-        Duration::try_from_secs_f64((amount - self.level).max(0.0) / per_second)
-            .unwrap_or(Duration::from_secs(60))
+    /// Returns the level at `now`, or `None` if there is no limit.
+    fn refill(&mut self, now: Instant) -> Option<f64> {
+        let elapsed = now.saturating_duration_since(self.refilled_at);
+        self.level = (self.level + elapsed.as_secs_f64() * self.per_second).min(self.per_second);
+        self.refilled_at = now;
+        (self.per_second > 0.0).then_some(self.level)
+    }
+
+    /// Returns the error for `limit`, with the time until the bucket holds a token.
+    fn exceeded(&self, limit: &'static str) -> QuotaExceeded {
+        let seconds = (1.0 - self.level) / self.per_second;
+        let retry_after = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::from_secs(60));
+        QuotaExceeded { limit, retry_after }
     }
 }
 
@@ -58,14 +68,8 @@ impl QuotaUsage {
     fn new(limits: RateLimits, now: Instant) -> Self {
         Self {
             limits,
-            requests: TokenBucket {
-                level: f64::from(limits.requests_per_second),
-                refilled_at: now,
-            },
-            bytes: TokenBucket {
-                level: limits.bytes_per_second as f64,
-                refilled_at: now,
-            },
+            requests: TokenBucket::full(limits.requests_per_second.into(), now),
+            bytes: TokenBucket::full(limits.bytes_per_second as f64, now),
             in_flight: 0,
         }
     }
@@ -84,31 +88,13 @@ impl QuotaUsage {
     }
 
     fn charge_request(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
-        let (requests, bytes) = (
-            self.limits.requests_per_second,
-            self.limits.bytes_per_second,
-        );
-        if bytes > 0 {
-            let per_second = bytes as f64;
-            self.bytes.refill(per_second, now);
-            if self.bytes.level <= 0.0 {
-                return Err(QuotaExceeded {
-                    limit: "bytes per second",
-                    retry_after: self.bytes.time_until(1.0, per_second),
-                });
-            }
+        if self.bytes.refill(now).is_some_and(|level| level <= 0.0) {
+            return Err(self.bytes.exceeded("bytes per second"));
         }
-        if requests > 0 {
-            let per_second = f64::from(requests);
-            self.requests.refill(per_second, now);
-            if self.requests.level < 1.0 {
-                return Err(QuotaExceeded {
-                    limit: "requests per second",
-                    retry_after: self.requests.time_until(1.0, per_second),
-                });
-            }
-            self.requests.level -= 1.0;
+        if self.requests.refill(now).is_some_and(|level| level < 1.0) {
+            return Err(self.requests.exceeded("requests per second"));
         }
+        self.requests.level -= 1.0;
         Ok(())
     }
 }
@@ -170,8 +156,7 @@ impl QuotaGuard {
     /// Charges bytes received or sent.
     pub(crate) fn charge_bytes(&self, bytes: usize) {
         let mut usage = self.0.lock();
-        let per_second = usage.limits.bytes_per_second as f64;
-        usage.bytes.refill(per_second, clock::now());
+        usage.bytes.refill(clock::now());
         usage.bytes.level -= bytes as f64;
     }
 }

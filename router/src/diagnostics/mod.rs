@@ -42,7 +42,7 @@ pub(crate) struct Diagnostics {
 
 /// The diagnostic state of an in-flight request.
 pub(crate) struct Recording {
-    timeline: Arc<Timeline>,
+    pub(crate) timeline: Arc<Timeline>,
     /// Set if the request is sampled.
     trace: Option<Box<TraceContext>>,
     /// The method, if the request is a gRPC or JSON gateway call.
@@ -51,13 +51,6 @@ pub(crate) struct Recording {
     pub(crate) is_long_lived: bool,
     /// True once the request has passed authentication. Other recordings are discarded.
     pub(crate) is_authenticated: bool,
-}
-
-impl Recording {
-    /// Returns the timeline, for [`timeline::scope`].
-    pub(crate) fn timeline(&self) -> Arc<Timeline> {
-        self.timeline.clone()
-    }
 }
 
 /// A slow or sampled request that has ended.

@@ -37,7 +37,7 @@ async fn call(ms: u32) {
 async fn request(diagnostics: &Diagnostics, handler: impl Future) {
     let mut recording = diagnostics.begin(&HeaderMap::new(), clock::now()).unwrap();
     recording.is_authenticated = true;
-    let handler = timeline::scope(Some(recording.timeline()), handler);
+    let handler = timeline::scope(Some(recording.timeline.clone()), handler);
     let result = clock::timeout(Duration::from_secs(10), handler).await;
     let status = result.ok().map(|_| StatusCode::OK);
     diagnostics.end(

@@ -88,7 +88,7 @@ impl CallState {
         let has_leader = ctx.head.headers.get("hasleader");
         let host = || ctx.head.headers.get("host")?.as_bytes().try_into().ok();
         let authorization = ctx.head.headers.get(AUTHORIZATION);
-        let identity = conn_state.client().identity.as_ref();
+        let identity = conn_state.identity.as_ref();
         Arc::new(Self {
             requester: Requester {
                 grpc_path: Some(method.path),
@@ -140,7 +140,7 @@ impl CallState {
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
         let membership = &self.service.membership;
         Some(ResponseHeader {
-            cluster_id: membership.cluster_id().0,
+            cluster_id: membership.placement.cluster_id().0,
             member_id: membership.member_id(),
             revision: revision.0.cast_signed(),
             raft_term: RAFT_TERM,

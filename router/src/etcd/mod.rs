@@ -266,7 +266,7 @@ async fn admit(
     if method.kind != Kind::Public {
         let is_open = || {
             let table = ctx.service.authorizer.fresh_table();
-            table.is_ok_and(|it| it.is_open_to(conn_state.client().identity.as_ref()))
+            table.is_ok_and(|it| it.is_open_to(conn_state.identity.as_ref()))
         };
         normalize_token(&mut ctx.head.headers, is_open);
         ctx.admit(conn_state, DEFAULT_DEADLINE).await?;

@@ -195,7 +195,7 @@ async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
 
 /// Returns this router's view of the ranges and stores, and the health of the cluster.
 async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    let mut json = ctx.service.routing.overview();
+    let mut json = ctx.service.sender.routing.overview();
     let (membership, deadline) = (&ctx.service.membership, clock::now() + HEALTH_TIMEOUT);
     let call = membership
         .placement

@@ -99,7 +99,7 @@ impl<'a> RequestContext<'a> {
                 principal: Principal::Anonymous,
                 method: head.method.clone(),
                 grpc_path: None,
-                remote_addr: conn_state.client().addr,
+                remote_addr: conn_state.addr,
                 id: service.request_ids.id_for(&head.headers),
                 response_memory: Arc::new(ResponseMemory::new(
                     service.memory.clone(),
@@ -132,7 +132,7 @@ impl<'a> RequestContext<'a> {
 
         let header = self.head.headers.get(AUTHORIZATION);
         let header = header.map(|value| value.to_str().unwrap_or_default());
-        let identity = conn_state.client().identity.as_ref();
+        let identity = conn_state.identity.as_ref();
         let admitted = self.service.authorizer.admit(header, identity);
         if let Some(recording) = &mut self.recording {
             recording.is_authenticated =
@@ -141,7 +141,7 @@ impl<'a> RequestContext<'a> {
 
         match admitted {
             Ok((principal, quota_guard)) => {
-                if let Err(exceeded) = conn_state.owner().assign(principal.id()) {
+                if let Err(exceeded) = conn_state.owner.assign(principal.id()) {
                     self.close_connection = true;
                     return Err(AuthError::from(exceeded).into());
                 }

@@ -22,7 +22,6 @@ use crate::membership::Membership;
 use crate::memory::MemoryPools;
 use crate::metrics::{RejectionReason, RouterMetrics};
 use crate::problem::{Problem, ProblemCode};
-use crate::routing::directory::RoutingTable;
 use crate::transport::upload::BodyReadLimits;
 use crate::txn::MAX_IN_FLIGHT_TXNS;
 use crate::txn::TxnSender;
@@ -43,15 +42,15 @@ const MAX_SNAPSHOTS: usize = 2;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// State shared by all requests on one worker.
+#[derive(Clone)]
 pub(crate) struct Service {
     pub sender: TxnSender,
-    pub routing: Arc<RoutingTable>,
     pub metrics: Arc<RouterMetrics>,
     pub process: Process,
     pub authorizer: Arc<Authorizer>,
     pub login_ttl: Duration,
     pub conn_quota: Arc<ConnQuota>,
-    pub request_ids: RequestIdGenerator,
+    pub request_ids: Arc<RequestIdGenerator>,
     pub read_limits: BodyReadLimits,
     pub memory: Arc<MemoryPools>,
     pub operations: Budget,
@@ -77,13 +76,11 @@ impl Service {
     /// Creates the service.
     pub(crate) fn new(
         sender: TxnSender,
-        routing: Arc<RoutingTable>,
-        metrics: Arc<RouterMetrics>,
         process: Process,
-        authorizer: Arc<Authorizer>,
         limits: &Limits,
         membership: Arc<Membership>,
     ) -> Self {
+        let metrics = sender.metrics.clone();
         let memory = MemoryPools::new(
             limits.max_body_bytes_in_flight,
             metrics.memory_waits.clone(),
@@ -92,16 +89,15 @@ impl Service {
         Self {
             feeds: Feeds::new(&sender, &memory.watches, progress_interval),
             sender,
-            routing,
             metrics,
             process,
-            authorizer,
+            authorizer: membership.authorizer.clone(),
             login_ttl: Duration::from_secs(limits.login_ttl_seconds.max(1)),
             conn_quota: ConnQuota::new(
                 limits.max_connections,
                 limits.max_connections_per_principal,
             ),
-            request_ids: RequestIdGenerator::new(),
+            request_ids: Arc::new(RequestIdGenerator::new()),
             read_limits: BodyReadLimits {
                 bytes: limits.max_value_bytes,
                 idle: Duration::from_millis(limits.body_idle_timeout_ms),
@@ -133,29 +129,9 @@ impl Service {
         Self {
             feeds: self.feeds.for_worker(&sender),
             sender,
-            routing: self.routing.clone(),
-            metrics: self.metrics.clone(),
-            process: self.process.clone(),
-            authorizer: self.authorizer.clone(),
-            login_ttl: self.login_ttl,
-            conn_quota: self.conn_quota.clone(),
-            request_ids: RequestIdGenerator::new(),
-            read_limits: self.read_limits,
+            request_ids: Arc::new(RequestIdGenerator::new()),
             memory: Arc::new(MemoryPools::clone(&self.memory)),
-            operations: self.operations.clone(),
-            txns: self.txns.clone(),
-            scans: self.scans.clone(),
-            etcd_scans: self.etcd_scans.clone(),
-            remaining_counts: self.remaining_counts.clone(),
-            foreground_load: self.foreground_load.clone(),
-            exports: self.exports.clone(),
-            snapshots: self.snapshots.clone(),
-            watches: self.watches.clone(),
-            keepalive_interval: self.keepalive_interval,
-            idempotency_window_ms: self.idempotency_window_ms,
-            max_txn_ops: self.max_txn_ops,
-            shutdown: self.shutdown.clone(),
-            membership: self.membership.clone(),
+            ..self.clone()
         }
     }
 

@@ -6,7 +6,7 @@ use holdfast_common::env::clock::Instant;
 use http::Response;
 use http::request::Parts;
 
-use crate::diagnostics::{Recording, timeline};
+use crate::diagnostics::timeline;
 use crate::dispatch::progress;
 use crate::etcd;
 use crate::http::resource::Resource;
@@ -28,7 +28,7 @@ pub(super) fn serve<'a>(
     let response_guard = conn_state.begin_request();
     let mut ctx = RequestContext::new(service, head, body, conn_state, started);
     progress::scope(started, async move {
-        let timeline = ctx.recording.as_ref().map(Recording::timeline);
+        let timeline = ctx.recording.as_ref().map(|it| it.timeline.clone());
         let result = timeline::scope(timeline, dispatch(&mut ctx, conn_state)).await;
         ctx.drain_small_body().await;
         // A short response counts as written immediately. With a long one, the request stays in

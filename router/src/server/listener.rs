@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use holdfast_common::env::clock;
-use holdfast_common::http::listener::{AcceptedConn, IncomingConn, Listener};
-use holdfast_common::security::tls::socket::{Socket, set_tcp_options};
+use holdfast_common::http::listener::{IncomingConn, Listener};
+use holdfast_common::security::tls::socket::set_tcp_options;
 use http::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -20,13 +20,15 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::workers::Workers;
 use super::{handler, http2};
 use crate::auth::conn_quota::ConnOwner;
+use crate::config::Limits;
 use crate::memory::HeldResource;
 use crate::metrics::RejectionReason;
 use crate::request::Service;
 use crate::transport::incoming_body::IncomingBody;
-use crate::transport::timeout_io::{ClientInfo, ConnState, ConnTimeouts, TimeoutSocket};
+use crate::transport::timeout_io::{ConnState, ConnTimeouts, TimeoutSocket};
 use crate::transport::{ConnError, MAX_HEAD_BYTES};
 
 /// Maximum bytes that an HTTP/1 connection buffers in each direction.
@@ -36,37 +38,29 @@ const MAX_BUFFER_BYTES: usize = 128 * 1024;
 const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\n\
         retry-after: 1\r\ncontent-length: 0\r\n\r\n";
 
-/// Options for client connections.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ConnConfig {
-    /// Maximum number of concurrent connections. Further ones get a 503 with `Retry-After`.
-    pub max_connections: usize,
-    /// Slow-client timeouts.
-    pub timeouts: ConnTimeouts,
-    /// Time that in-flight requests have to finish after shutdown begins.
-    pub grace: Duration,
-}
+/// Maximum time spent reading and discarding data from a rejected client.
+const LINGER: Duration = Duration::from_secs(2);
 
-/// Serves clients until `shutdown` is cancelled, then drains the in-flight requests and returns.
-/// `services` has one entry per worker: its runtime and its service.
+/// Serves clients until the router shuts down, then drains the in-flight requests and returns.
 pub(crate) async fn serve(
     listener: Listener,
-    services: impl IntoIterator<Item = (Handle, Service)>,
-    config: ConnConfig,
-    shutdown: CancellationToken,
+    workers: &Workers,
+    service: &Service,
+    limits: &Limits,
 ) {
-    let abort = CancellationToken::new();
-    let worker = |(runtime, service)| HttpWorker {
+    let (shutdown, abort) = (&service.shutdown, CancellationToken::new());
+    let worker = |(index, runtime)| HttpWorker {
         runtime,
         connections: TaskTracker::new(),
-        shared: ListenerShared {
-            service: Arc::new(service),
-            timeouts: config.timeouts,
-            shutdown: shutdown.clone(),
-            abort: abort.clone(),
+        service: Arc::new(service.for_worker(index)),
+        timeouts: ConnTimeouts {
+            idle: Duration::from_millis(limits.idle_timeout_ms),
+            headers: Duration::from_millis(limits.header_timeout_ms),
+            linger: LINGER,
         },
+        abort: abort.clone(),
     };
-    let workers: Vec<HttpWorker> = services.into_iter().map(worker).collect();
+    let workers = Vec::from_iter(workers.runtimes().enumerate().map(worker));
 
     loop {
         let incoming = tokio::select! {
@@ -75,7 +69,7 @@ pub(crate) async fn serve(
             incoming = listener.accept() => incoming,
         };
         match incoming {
-            Ok(incoming) => dispatch_connection(incoming, &workers, config.max_connections),
+            Ok(incoming) => dispatch_connection(incoming, &workers, limits.max_connections),
             Err(error) => back_off_after_accept_error(&error).await,
         }
     }
@@ -88,7 +82,8 @@ pub(crate) async fn serve(
             worker.connections.wait().await;
         }
     };
-    if clock::timeout(config.grace, drained()).await.is_err() {
+    let grace = limits.shutdown_grace();
+    if clock::timeout(grace, drained()).await.is_err() {
         tracing::warn!(
             connections = open_connections(&workers),
             "shutdown grace period expired: closing the remaining connections"
@@ -102,7 +97,10 @@ pub(crate) async fn serve(
 struct HttpWorker {
     runtime: Handle,
     connections: TaskTracker,
-    shared: ListenerShared,
+    service: Arc<Service>,
+    timeouts: ConnTimeouts,
+    /// Closes connections immediately.
+    abort: CancellationToken,
 }
 
 /// Returns the number of open connections across all workers.
@@ -113,93 +111,64 @@ fn open_connections(workers: &[HttpWorker]) -> usize {
 /// Assigns a connection to the least loaded worker, or rejects it if `max_connections` are already
 /// open. If credentials are required, it first tries to evict a connection that has presented none.
 fn dispatch_connection(incoming: IncomingConn, workers: &[HttpWorker], max_connections: usize) {
-    let Some(least_loaded) = workers.iter().min_by_key(|worker| worker.connections.len()) else {
+    let Some(worker) = workers.iter().min_by_key(|worker| worker.connections.len()) else {
         return;
     };
-    let mut shared = least_loaded.shared.clone();
-    let service = &least_loaded.shared.service;
+    let service = worker.service.clone();
     if open_connections(workers) >= max_connections
         && (service.authorizer.allows_anonymous() || !service.conn_quota.evict_unauthenticated())
     {
-        shared.service.metrics.rejections[RejectionReason::Connections].increment(1);
+        service.metrics.rejections[RejectionReason::Connections].increment(1);
         return incoming.reject(TOO_MANY_CONNECTIONS);
     }
-    // A connection polls these tokens on every wake-up, which takes their locks. Per-connection
+    // A connection polls its tokens on every wake-up, which takes their locks. Per-connection
     // child tokens avoid contention between workers.
-    shared.shutdown = shared.shutdown.child_token();
-    let abort = shared.abort.child_token();
+    let abort = worker.abort.child_token();
     let owner = service.conn_quota.register(abort.clone());
-    let serving = abort.run_until_cancelled_owned(async move {
-        let _connection_gauge = shared.service.metrics.track_connection();
-        accept_connection(incoming, owner, &shared).await;
-    });
-    least_loaded
-        .connections
-        .spawn_on(serving, &least_loaded.runtime);
+    let serving = serve_connection(incoming, owner, service, worker.timeouts);
+    let serving = abort.run_until_cancelled_owned(serving);
+    worker.connections.spawn_on(serving, &worker.runtime);
 }
 
-/// State shared by the connections of one worker.
-#[derive(Clone)]
-struct ListenerShared {
+async fn serve_connection(
+    incoming: IncomingConn,
+    owner: ConnOwner,
     service: Arc<Service>,
     timeouts: ConnTimeouts,
-    /// Closes connections gracefully after their in-flight responses.
-    shutdown: CancellationToken,
-    /// Closes connections immediately.
-    abort: CancellationToken,
-}
-
-async fn accept_connection(incoming: IncomingConn, owner: ConnOwner, shared: &ListenerShared) {
+) {
+    let _connection_gauge = service.metrics.track_connection();
+    let shutdown = service.shutdown.child_token();
     let incoming = match incoming.adopt() {
         Ok(incoming) => incoming,
         Err(error) => return tracing::warn!(%error, "cannot move connection to its worker"),
     };
-    let accepted = shared
-        .shutdown
-        .run_until_cancelled(incoming.handshake())
-        .await;
-    if let Some(Some(AcceptedConn {
-        socket,
-        addr,
-        identity,
-    })) = accepted
-    {
-        serve_connection(socket, ClientInfo { addr, identity }, owner, shared).await;
-    }
-}
-
-async fn serve_connection(
-    socket: Socket,
-    client: ClientInfo,
-    owner: ConnOwner,
-    shared: &ListenerShared,
-) {
+    let Some(Some(accepted)) = shutdown.run_until_cancelled(incoming.handshake()).await else {
+        return;
+    };
+    let (socket, addr, identity) = (accepted.socket, accepted.addr, accepted.identity);
     if let Err(error) = set_tcp_options(&socket) {
         return tracing::debug!(%error, "client disconnected before it was served");
     }
 
-    let conn_state = Arc::new(ConnState::new(client, owner, shared.shutdown.child_token()));
-    let mut socket = TimeoutSocket::new(socket, conn_state.clone(), shared.timeouts);
+    let conn_state = ConnState::new(addr, identity, owner, shutdown.child_token());
+    let conn_state = Arc::new(conn_state);
+    let mut socket = TimeoutSocket::new(socket, conn_state.clone(), timeouts);
     // A client that has sent nothing awaits no response, so shutdown does not wait for it.
-    let Some(is_http2) = shared
-        .shutdown
-        .run_until_cancelled(socket.detect_http2())
-        .await
-    else {
+    let Some(is_http2) = shutdown.run_until_cancelled(socket.detect_http2()).await else {
         return;
     };
 
     let result = match is_http2 {
         Ok(true) => {
             let connection = http2::Http2Connection {
-                service: &shared.service,
+                service: &service,
                 conn_state: &conn_state,
-                write_timeout: shared.timeouts.idle,
+                write_timeout: timeouts.idle,
             };
             // Boxed to keep the future of HTTP/1 connections small.
             Box::pin(connection.serve(socket)).await
         }
-        Ok(false) => serve_http1(socket, &conn_state, shared)
+        Ok(false) => serve_http1(socket, &conn_state, &service, &shutdown)
             .await
             .map_err(ConnError::from),
         Err(error) => return tracing::debug!(%error, "client sent no request"),
@@ -212,17 +181,13 @@ async fn serve_connection(
 async fn serve_http1(
     socket: TimeoutSocket,
     conn_state: &Arc<ConnState>,
-    shared: &ListenerShared,
+    service: &Arc<Service>,
+    shutdown: &CancellationToken,
 ) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| {
         let (head, body) = request.into_parts();
-        let serving = handler::serve(
-            &shared.service,
-            head,
-            IncomingBody::from_http1(body),
-            conn_state,
-            clock::now(),
-        );
+        let body = IncomingBody::from_http1(body);
+        let serving = handler::serve(service, head, body, conn_state, clock::now());
         serving.map(|mut response| {
             if let Some(held) = response.extensions_mut().remove::<HeldResource>() {
                 response = response.map(|body| body.with_guard(conn_state.enforce_pace(held)));
@@ -243,7 +208,7 @@ async fn serve_http1(
     tokio::select! {
         biased;
         result = connection.as_mut() => result,
-        () = shared.shutdown.cancelled() => {
+        () = shutdown.cancelled() => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }

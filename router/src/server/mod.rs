@@ -25,9 +25,9 @@ use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::role::Role;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::listener::ConnConfig;
 use self::workers::Workers;
 use crate::auth::authorizer::Authorizer;
 use crate::config::{self, Config, Limits};
@@ -40,11 +40,7 @@ use crate::probe;
 use crate::request::Service;
 use crate::routing::directory::RoutingTable;
 use crate::routing::map_feed;
-use crate::transport::timeout_io::ConnTimeouts;
 use crate::txn::{self, TxnSender};
-
-/// Maximum time spent reading and discarding data from a rejected client.
-const LINGER: Duration = Duration::from_secs(2);
 
 /// Router startup error.
 #[derive(Debug, thiserror::Error)]
@@ -75,17 +71,10 @@ pub struct Router {
     limits: Limits,
     workers: Workers,
     client: Client,
-    placement: PlacementClient,
-    scheme: &'static str,
-    registered_address: String,
-    diagnostics: Diagnostics,
-    routing: Arc<RoutingTable>,
-    metrics: Arc<RouterMetrics>,
-    process: Process,
+    /// The service from which those of the workers are derived.
+    service: Service,
     events: BoxStream<'static, MapEvent>,
     access: BoxStream<'static, AccessUpdate>,
-    requires_auth: bool,
-    names: AllowedHosts,
     /// True if the router probes the data path and polls for ended leases and rollbacks. Tests that
     /// count requests turn this off.
     pub(crate) sends_own_requests: bool,
@@ -153,25 +142,33 @@ impl Router {
         let routing = Arc::new(RoutingTable::new(clients.collect(), metrics.clone()));
         tracing::info!(%address, advertise, name = config.name, "router listening for HTTP");
 
-        let requires_auth = config.requires_auth();
-        let names = AllowedHosts::new(address, tls.is_some(), advertise.unwrap_or_default());
+        let limits = &config.limits;
+        let stale_after = Some(Duration::from_millis(limits.access_stale_ms));
+        let stale_after = stale_after.filter(|it| !it.is_zero());
+        let hosts = AllowedHosts::new(address, tls.is_some(), advertise.unwrap_or_default());
+        let authorizer = Authorizer::new(config.requires_auth(), stale_after);
+        let membership = Membership::new(
+            placement,
+            routing.clone(),
+            Arc::new(authorizer.with_allowed_hosts(hosts)),
+            if tls.is_some() { "https" } else { "http" },
+            registered_address,
+            diagnostics,
+        );
+
+        // A request should wait less for an abandoned lock than for an unresponsive store.
+        let attempt_timeout = Duration::from_millis(limits.attempt_timeout_ms);
+        let on_lock_conflict = txn::conflict_handler(attempt_timeout / 2);
+        let sender = RequestSender::new(routing, metrics, attempt_timeout, on_lock_conflict);
         Ok(Self {
-            scheme: if tls.is_some() { "https" } else { "http" },
+            service: Service::new(TxnSender::new(sender), process, limits, membership.into()),
             listener: Listener::public(listener, tls),
             address,
             limits: config.limits,
             workers,
             client,
-            placement,
-            registered_address,
-            diagnostics,
-            routing,
-            metrics,
-            process,
             events,
             access,
-            requires_auth,
-            names,
             sends_own_requests: true,
         })
     }
@@ -185,76 +182,37 @@ impl Router {
     /// requests and transactions finish within the grace period, and closes the connections to the
     /// stores.
     pub async fn serve(mut self, shutdown: CancellationToken) {
-        let limits = &self.limits;
-        let stale_after = Duration::from_millis(limits.access_stale_ms);
-        let authorizer = Authorizer::new(
-            self.requires_auth,
-            (!stale_after.is_zero()).then_some(stale_after),
-        );
-        let authorizer = Arc::new(authorizer.with_allowed_hosts(self.names));
+        let (service, limits) = (&self.service, &self.limits);
+        let (sender, membership) = (&service.sender, &service.membership);
+        let authorizer = service.authorizer.clone();
         while let Some(Some(update)) = self.access.next().now_or_never() {
             authorizer.apply_update(update);
         }
 
-        let attempt_timeout = Duration::from_millis(limits.attempt_timeout_ms);
-        let sender = RequestSender::new(
-            self.routing.clone(),
-            self.metrics.clone(),
-            attempt_timeout,
-            // A request should wait less for an abandoned lock than for an unresponsive store.
-            txn::conflict_handler(attempt_timeout / 2),
-        );
-        let sender = TxnSender::new(sender);
-        let background_sender = sender.clone();
-        let membership = Arc::new(Membership::new(
-            self.placement,
-            self.routing.clone(),
-            authorizer.clone(),
-            shutdown.clone(),
-            self.scheme,
-            self.registered_address,
-            self.diagnostics,
-        ));
-        let front = Service::new(
-            sender,
-            self.routing.clone(),
-            self.metrics,
-            self.process,
-            authorizer.clone(),
-            limits,
-            membership.clone(),
-        );
-        let fronts = (0..).map(|worker| front.for_worker(worker));
-        let workers = self.workers.runtimes().zip(fronts);
+        let (mut tasks, mut until_shutdown) = (JoinSet::new(), JoinSet::new());
+        tasks.spawn(authorizer.follow_updates(self.access));
+        tasks.spawn(map_feed::apply_events(self.events, sender.routing.clone()));
+        if self.sends_own_requests {
+            let (detector, prober) = (sender.clone(), sender.clone());
+            let result = membership.data_path.clone();
+            until_shutdown.spawn(lease::clean_up_ended_leases(sender.clone()));
+            until_shutdown.spawn(async move { detector.detect_rollbacks().await });
+            tasks.spawn(async move { match probe::run(&prober, &result).await {} });
+        }
 
-        let access_task = tokio::spawn(authorizer.follow_updates(self.access));
-        let map_task = tokio::spawn(map_feed::apply_events(self.events, self.routing));
-        let lease_task = self.sends_own_requests.then(|| {
-            let sender = background_sender.clone();
-            let cleanup = lease::clean_up_ended_leases(sender.clone());
-            tokio::spawn(async move { tokio::join!(biased; cleanup, sender.detect_rollbacks()) })
-        });
-        let probe_task = self.sends_own_requests.then(|| {
-            let (sender, result) = (background_sender.clone(), membership.data_path.clone());
-            tokio::spawn(async move { probe::run(&sender, &result).await })
-        });
-
-        let (stopping, grace) = (shutdown.clone(), limits.shutdown_grace());
         let grace_deadline = async move {
-            stopping.cancelled().await;
-            if let Some(task) = lease_task {
-                task.abort();
-            }
-            clock::now() + grace
+            shutdown.cancelled().await;
+            membership.shutdown.cancel();
+            drop(until_shutdown);
+            clock::now() + limits.shutdown_grace()
         };
-        let serving = listener::serve(self.listener, workers, conn_config(limits), shutdown);
-        let registered = membership.run(&self.client, &background_sender);
+        let serving = listener::serve(self.listener, &self.workers, service, limits);
+        let registered = membership.run(&self.client, sender);
         let ((), (), grace_deadline) = tokio::join!(serving, registered, grace_deadline);
 
         // Transactions may still hold locks after their clients have disconnected or received a
         // response, and those locks would block other requests.
-        let drained =
-            clock::timeout_at(grace_deadline, background_sender.manager.wait_idle()).await;
+        let drained = clock::timeout_at(grace_deadline, sender.manager.wait_idle()).await;
         if drained.is_err() {
             tracing::warn!(
                 "grace period ended with unfinished transactions; their locks will be resolved on \
@@ -263,11 +221,7 @@ impl Router {
         }
 
         membership.diagnostics.shutdown().await;
-        if let Some(task) = probe_task {
-            task.abort();
-        }
-        map_task.abort();
-        access_task.abort();
+        drop(tasks);
         self.client.close();
         self.workers.shutdown_and_join();
         tracing::info!("router stopped");
@@ -282,16 +236,4 @@ pub fn load_tls(config: &Config) -> Result<Option<Tls>, Error> {
     let tls = Tls::load_for_process(config.tls_files()?, Role::Router, None)?;
     let files = config.client_tls_files()?;
     Ok(tls.map(|tls| tls.with_client_files(files)).transpose()?)
-}
-
-fn conn_config(limits: &Limits) -> ConnConfig {
-    ConnConfig {
-        max_connections: limits.max_connections,
-        timeouts: ConnTimeouts {
-            idle: Duration::from_millis(limits.idle_timeout_ms),
-            headers: Duration::from_millis(limits.header_timeout_ms),
-            linger: LINGER,
-        },
-        grace: limits.shutdown_grace(),
-    }
 }

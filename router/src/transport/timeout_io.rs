@@ -49,20 +49,14 @@ const PING_BYTES: usize = 17;
 /// Maximum bytes of a rejected request that are discarded before the connection is closed.
 const LINGER_BYTES: usize = 64 << 20;
 
-/// The client at the other end of a connection.
-#[derive(Debug)]
-pub(crate) struct ClientInfo {
-    /// Remote address.
-    pub addr: SocketAddr,
-    /// Identity from the client certificate, if one was presented.
-    pub identity: Option<CertIdentity>,
-}
-
 /// State shared between a connection's socket and its requests.
 #[derive(Debug)]
 pub(crate) struct ConnState {
-    client: ClientInfo,
-    owner: ConnOwner,
+    /// The client's address.
+    pub addr: SocketAddr,
+    /// Identity from the client certificate, if one was presented.
+    pub identity: Option<CertIdentity>,
+    pub owner: ConnOwner,
     /// Number of requests whose headers have arrived.
     started: AtomicU64,
     /// Number of completed requests. A short response counts when it is built, a long one when it
@@ -84,12 +78,14 @@ impl ConnState {
     /// Creates the state of a new connection, which closes gracefully once `close_token` is
     /// cancelled.
     pub(crate) fn new(
-        client: ClientInfo,
+        addr: SocketAddr,
+        identity: Option<CertIdentity>,
         owner: ConnOwner,
         close_token: CancellationToken,
     ) -> Self {
         Self {
-            client,
+            addr,
+            identity,
             owner,
             started: AtomicU64::new(0),
             completed: AtomicU64::new(0),
@@ -99,16 +95,6 @@ impl ConnState {
             memory_queue: ConnQueue::default(),
             pace: Mutex::default(),
         }
-    }
-
-    /// Returns the client's address and identity.
-    pub(crate) fn client(&self) -> &ClientInfo {
-        &self.client
-    }
-
-    /// Returns the credential to which the connection is charged.
-    pub(crate) fn owner(&self) -> &ConnOwner {
-        &self.owner
     }
 
     /// Records that the headers of a request have arrived.
@@ -265,7 +251,7 @@ impl TimeoutSocket {
     }
 
     /// Called when the socket returns `Pending`. Fails with `TimedOut` once a timeout has expired.
-    fn poll_timeouts(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+    fn poll_timeouts<T>(&mut self, context: &mut Context<'_>) -> Poll<io::Result<T>> {
         while self.timer.as_mut().poll(context).is_ready() {
             let now = clock::now();
             let started = self.conn_state.started.load(Ordering::Relaxed);
@@ -285,7 +271,7 @@ impl TimeoutSocket {
 
             if deadline <= now {
                 if self.http2.is_none() || self.conn_state.close_token.is_cancelled() {
-                    return Err(io::ErrorKind::TimedOut.into());
+                    return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
                 }
                 // Send GOAWAY first. gRPC clients keep idle connections, and a write that one sends
                 // just now would otherwise have an unknown outcome.
@@ -299,7 +285,7 @@ impl TimeoutSocket {
                 .as_mut()
                 .reset(deadline.min(now + self.timeouts.headers));
         }
-        Ok(())
+        Poll::Pending
     }
 
     /// Reads and discards input until the client closes or a linger limit is reached. Closing a
@@ -344,10 +330,7 @@ impl AsyncRead for TimeoutSocket {
                 }
                 Poll::Ready(result)
             }
-            Poll::Pending => match self.poll_timeouts(context) {
-                Ok(()) => Poll::Pending,
-                Err(error) => Poll::Ready(Err(error)),
-            },
+            Poll::Pending => self.poll_timeouts(context),
         }
     }
 }
@@ -373,10 +356,7 @@ impl TimeoutSocket {
                     return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
                 }
                 self.write_blocked_since.get_or_insert_with(clock::now);
-                match self.poll_timeouts(context) {
-                    Ok(()) => Poll::Pending,
-                    Err(error) => Poll::Ready(Err(error)),
-                }
+                self.poll_timeouts(context)
             }
         }
     }
@@ -408,10 +388,7 @@ impl AsyncWrite for TimeoutSocket {
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.socket).poll_flush(context) {
             Poll::Ready(result) => Poll::Ready(result),
-            Poll::Pending => match self.poll_timeouts(context) {
-                Ok(()) => Poll::Pending,
-                Err(error) => Poll::Ready(Err(error)),
-            },
+            Poll::Pending => self.poll_timeouts(context),
         }
     }
 

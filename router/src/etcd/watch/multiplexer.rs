@@ -29,7 +29,7 @@ use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
 use crate::etcd::call::Call;
 use crate::etcd::{kv, status};
-use crate::metrics::WatchGaugeGuard;
+use crate::metrics::GaugeGuard;
 use crate::problem::Problem;
 use crate::watch::{Consumer, FeedHandle, WatchFilter, Watcher};
 
@@ -95,7 +95,7 @@ struct WatchState {
     feed: Arc<FeedHandle>,
     wait: Option<AbortHandle>,
     _permit: Reservation,
-    _gauge: WatchGaugeGuard,
+    _gauge: GaugeGuard,
 }
 
 impl WatchState {

@@ -53,7 +53,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     };
     let json = format!("{{\"revision\":\"{current}\",\"compact_revision\":\"{compact}\"}}\n");
     let mut response = with_header(Body::full(json).respond(JSON), Some(current));
-    let cluster = HeaderValue::try_from(ctx.service.membership.cluster_id().to_string());
+    let cluster = HeaderValue::try_from(ctx.service.membership.placement.cluster_id().to_string());
     let headers = response.headers_mut();
     headers.extend(cluster.ok().map(|cluster| (CLUSTER, cluster)));
     headers.insert(TIME, clock::wall_ms().into());

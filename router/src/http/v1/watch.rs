@@ -23,7 +23,7 @@ use super::sse::EVENT_STREAM;
 use super::{scan, sse};
 use crate::dispatch::sender::RequestError;
 use crate::http::codec::query::{Query, invalid};
-use crate::metrics::{RequestOp, WatchGaugeGuard};
+use crate::metrics::{GaugeGuard, RequestOp};
 use crate::problem::{Problem, ProblemCode};
 use crate::request::{RequestContext, Requester};
 use crate::transport::body::Body;
@@ -130,7 +130,7 @@ struct WatchResponder {
     /// Time at which an idle watch looks for progress.
     next_check_at: Instant,
     _permit: Reservation,
-    _watch_gauge: WatchGaugeGuard,
+    _watch_gauge: GaugeGuard,
 }
 
 impl WatchResponder {
