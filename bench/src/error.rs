@@ -2,15 +2,12 @@
 
 use std::io;
 
-use crate::http::HttpError;
-use crate::workload::InvalidWorkload;
-
 /// An error that prevents a run from producing a report.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The workload's parameters are inconsistent or out of bounds.
-    #[error(transparent)]
-    InvalidWorkload(#[from] InvalidWorkload),
+    #[error("{0}")]
+    InvalidWorkload(&'static str),
     /// The target's address is invalid.
     #[error("invalid target {target:?}: {reason}")]
     InvalidTarget {
@@ -64,25 +61,26 @@ pub enum Failure {
     /// A socket error.
     #[error("socket: {0}")]
     Io(io::ErrorKind),
-    /// The client library ran out of retries. Nothing was applied.
-    #[error("unavailable")]
-    Unavailable,
-    /// The client library ran out of retries for a write that may have been applied.
-    #[error("outcome unknown")]
-    OutcomeUnknown,
     /// The response could not be parsed.
     #[error("malformed response")]
     Malformed,
 }
 
-impl From<HttpError> for Failure {
-    fn from(error: HttpError) -> Self {
-        match error {
-            HttpError::Closed | HttpError::NotSent => Self::Closed,
-            HttpError::Io(error) => Self::Io(error.kind()),
-            HttpError::Malformed(_) | HttpError::Http2(_) | HttpError::InvalidRequest => {
-                Self::Malformed
-            }
+impl From<h2::Error> for Failure {
+    fn from(error: h2::Error) -> Self {
+        match error.get_io() {
+            Some(cause) => Self::Io(cause.kind()),
+            None if error.is_go_away() => Self::Closed,
+            None => Self::Malformed,
+        }
+    }
+}
+
+impl From<hyper::Error> for Failure {
+    fn from(error: hyper::Error) -> Self {
+        match error.is_parse() {
+            true => Self::Malformed,
+            false => Self::Closed,
         }
     }
 }

@@ -7,13 +7,13 @@
 //! # Design
 //! ```text
 //! workload ─▶ generator (seed → operations) ─▶ runner ─▶ session ─▶ HTTP/1.1 │ HTTP/2 │ etcd gRPC
-//!                keys, zipf                      │
+//!                keys                            │
 //!                                                └─▶ recorder ─▶ report
 //! ```
 //! * **Low client overhead.** The generator and the cluster usually share a machine, so CPU time
 //!   spent here is taken from the cluster. Each client thread runs one `current_thread` runtime. A
 //!   client either owns an HTTP/1.1 keep-alive connection or shares an HTTP/2 connection with other
-//!   clients, as gRPC clients do (see [`http`]).
+//!   clients, as gRPC clients do.
 //! * **Closed and open loop.** In a closed loop, each client sends its next request when the
 //!   previous one completes, which measures capacity. In an open loop (`rate`), requests are
 //!   scheduled at fixed times regardless of the server, and latency is measured from the
@@ -24,9 +24,8 @@
 
 #![forbid(unsafe_code)]
 
-mod args;
 mod error;
-pub mod http;
+mod http;
 mod pacing;
 mod preload;
 mod recorder;
@@ -34,22 +33,14 @@ mod report;
 mod runner;
 mod session;
 mod streams;
-mod watch;
 mod workload;
 
-pub use args::LoadArgs;
 pub use error::{Error, Failure};
-pub use http::Credentials;
+pub use http::endpoint::Credentials;
 pub use pacing::{OpenLoopSchedule, Pacer};
 pub use preload::load;
 pub use report::{Latency, LoadReport, OperationReport, RunReport};
 pub use runner::run;
-pub use session::Target;
-pub use session::etcd::{EtcdSession, EtcdTarget, MemberStatus};
-pub use session::holdfast::HttpTarget;
-pub use session::library::LibraryTarget;
-pub use watch::{WatchReport, measure_watch};
+pub use session::{Session, Target};
 pub use workload::keys::{Key, KeySpace};
-pub use workload::{
-    Consistency, Distribution, InvalidWorkload, StreamKind, Workload, WorkloadKind, Ycsb,
-};
+pub use workload::{Consistency, StreamKind, Workload, WorkloadKind};

@@ -121,22 +121,11 @@ impl PreciseTimer {
         if remaining.is_zero() {
             return Ok(());
         }
-        let no_repeat = Timespec {
-            tv_sec: 0,
-            tv_nsec: 0,
+        let once = Itimerspec {
+            it_interval: Timespec::default(),
+            it_value: remaining.try_into().map_err(io::Error::other)?,
         };
-        let remaining = Timespec {
-            tv_sec: remaining.as_secs() as i64,
-            tv_nsec: remaining.subsec_nanos().into(),
-        };
-        timerfd_settime(
-            &self.timer,
-            TimerfdTimerFlags::empty(),
-            &Itimerspec {
-                it_interval: no_repeat,
-                it_value: remaining,
-            },
-        )?;
+        timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &once)?;
         // On expiry, the read returns the number of expirations as eight bytes.
         self.timer.read_exact(&mut [0; 8]).await?;
         Ok(())

@@ -1,15 +1,13 @@
 //! Load phase: writes every key of the key set once, with bounded retries.
 
 use std::cell::Cell;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::runtime;
 use tokio::time::timeout;
 
-use crate::session::{Session, Target, connect};
+use crate::session::{Session, Target};
 use crate::workload::Workload;
-use crate::workload::generator::{OperationGenerator, WorkloadPlan};
+use crate::workload::generator::OperationGenerator;
 use crate::workload::keys::{Key, KeySpace};
 use crate::{Error, LoadReport};
 
@@ -20,44 +18,27 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Writes every key of the workload's key set once, using the workload's clients, and blocks until
 /// done. Failed writes are retried. Returns an error if one key fails 50 times.
-pub fn load(workload: &Workload, target: &Target) -> Result<LoadReport, Error> {
+#[tokio::main(flavor = "current_thread")]
+pub async fn load(workload: &Workload, target: &Target) -> Result<LoadReport, Error> {
     workload.validate()?;
-    let body = || {
-        let runtime = runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        runtime.block_on(load_keys(workload, target))
-    };
-    // Use a separate thread, because the caller may be inside a runtime.
-    std::thread::scope(|scope| {
-        scope
-            .spawn(body)
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
-}
-
-async fn load_keys(workload: &Workload, target: &Target) -> Result<LoadReport, Error> {
-    let sessions = connect(target, 0..workload.clients, workload.consistency).await?;
+    let sessions = target.connect(0..workload.clients).await?;
     let keys = KeySpace::new(workload.keys);
-    let plan = Arc::new(WorkloadPlan::new(workload));
 
     // Each client takes the next unclaimed key until none are left.
     let (start, next_index) = (Instant::now(), Cell::new(0));
-    let loader = async |(client, mut session): (usize, Session)| {
-        let mut generator = OperationGenerator::new(plan.clone(), client);
+    let loader = async |(mut generator, mut session): (OperationGenerator, Session)| {
         let mut retries = 0;
-        while next_index.get() < keys.count() {
+        while next_index.get() < workload.keys {
             let key = keys.key(next_index.replace(next_index.get() + 1));
             retries += put(&mut session, key, generator.next_value(), workload.timeout).await?;
         }
         Ok::<_, Error>(retries)
     };
-    let loaders = sessions.into_iter().enumerate().map(&loader);
-    let retries = futures::future::try_join_all(loaders).await?;
+    let loaders = OperationGenerator::for_clients(*workload).zip(sessions);
+    let retries = futures::future::try_join_all(loaders.map(&loader)).await?;
 
     Ok(LoadReport {
-        keys: keys.count(),
+        keys: workload.keys,
         seconds: start.elapsed().as_secs_f64(),
         retries: retries.iter().sum(),
     })

@@ -22,9 +22,7 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 pub(crate) enum OperationKind {
     Read,
     Update,
-    Insert,
     Scan,
-    ReadModifyWrite,
     StreamMessage,
 }
 
@@ -32,7 +30,7 @@ pub(crate) enum OperationKind {
 #[derive(Debug, Default)]
 pub(crate) struct LatencyRecorder {
     /// Latencies of successful operations scheduled in the measurement window.
-    latencies: BTreeMap<OperationKind, Histogram<u64>>,
+    pub(crate) latencies: BTreeMap<OperationKind, Histogram<u64>>,
     /// Number of those operations that did not find their key.
     pub(crate) not_found: u64,
     /// Failed operations scheduled in the measurement window.
@@ -49,9 +47,7 @@ impl OperationKind {
         match self {
             Self::Read => "read",
             Self::Update => "update",
-            Self::Insert => "insert",
             Self::Scan => "scan",
-            Self::ReadModifyWrite => "read-modify-write",
             Self::StreamMessage => "stream message",
         }
     }
@@ -62,9 +58,7 @@ impl From<Operation> for OperationKind {
         match operation {
             Operation::Read(_) => Self::Read,
             Operation::Update(_) => Self::Update,
-            Operation::Insert(_) => Self::Insert,
             Operation::Scan { .. } => Self::Scan,
-            Operation::ReadModifyWrite(_) => Self::ReadModifyWrite,
         }
     }
 }
@@ -101,10 +95,7 @@ impl LatencyRecorder {
     /// Merges another thread's recorder into this one.
     pub(crate) fn merge(&mut self, other: Self) {
         for (op_kind, histogram) in other.latencies {
-            add(
-                self.latencies.entry(op_kind).or_insert_with(new_histogram),
-                &histogram,
-            );
+            *self.latencies.entry(op_kind).or_insert_with(new_histogram) += histogram;
         }
         for (failure, count) in other.failures {
             *self.failures.entry(failure).or_default() += count;
@@ -114,30 +105,16 @@ impl LatencyRecorder {
         self.total_operations += other.total_operations;
     }
 
-    /// Returns the latency histogram of each kind of operation.
-    pub(crate) fn by_kind(&self) -> impl Iterator<Item = (OperationKind, &Histogram<u64>)> {
-        self.latencies
-            .iter()
-            .map(|(op_kind, histogram)| (*op_kind, histogram))
-    }
-
     /// Returns the combined latency histogram of all operations.
     pub(crate) fn total(&self) -> Histogram<u64> {
-        let mut total = new_histogram();
-        self.latencies
-            .values()
-            .for_each(|histogram| add(&mut total, histogram));
-        total
+        let histograms = self.latencies.values();
+        histograms.fold(new_histogram(), |total, histogram| total + histogram)
     }
 }
 
-pub(crate) fn new_histogram() -> Histogram<u64> {
+fn new_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, SIGNIFICANT_DIGITS)
         .expect("constant histogram bounds are valid")
-}
-
-fn add(to: &mut Histogram<u64>, from: &Histogram<u64>) {
-    to.add(from).expect("all histograms have the same bounds");
 }
 
 #[cfg(test)]

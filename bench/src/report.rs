@@ -29,13 +29,10 @@ pub struct RunReport {
     pub keys: u64,
     /// Length of the measurement window, in seconds.
     pub seconds: f64,
-    /// Successful operations scheduled within the window.
-    pub operations: u64,
-    /// Successful operations per second.
-    pub operations_per_second: f64,
-    /// Latency of successful operations.
-    pub latency: Latency,
-    /// Results for each kind of operation: `read`, `update`, `insert`, `scan`, `read-modify-write`.
+    /// The successful operations that were scheduled within the window.
+    #[serde(flatten)]
+    pub total: OperationReport,
+    /// Results for each kind of operation: `read`, `update` or `scan`.
     pub by_operation: BTreeMap<&'static str, OperationReport>,
     /// Successful reads of missing keys. Included in `operations`.
     pub not_found: u64,
@@ -47,12 +44,12 @@ pub struct RunReport {
     pub total_operations: u64,
 }
 
-/// Results for one kind of operation.
+/// Results for a set of successful operations.
 #[derive(Clone, Debug, Serialize)]
 pub struct OperationReport {
-    /// Successful operations of this kind.
+    /// Number of operations.
     pub operations: u64,
-    /// Successful operations of this kind per second.
+    /// Operations per second.
     pub operations_per_second: f64,
     /// Latency of those operations.
     pub latency: Latency,
@@ -88,15 +85,14 @@ pub struct LoadReport {
 
 impl RunReport {
     pub(crate) fn new(workload: &Workload, target: &Target, recorder: &LatencyRecorder) -> Self {
-        let (seconds, total) = (workload.duration.as_secs_f64(), recorder.total());
-        let by_operation = recorder.by_kind().map(|(op_kind, histogram)| {
-            let report = OperationReport {
-                operations: histogram.len(),
-                operations_per_second: histogram.len() as f64 / seconds,
-                latency: Latency::from_histogram(histogram),
-            };
-            (op_kind.name(), report)
-        });
+        let seconds = workload.duration.as_secs_f64();
+        let summarize = |histogram: &Histogram<u64>| OperationReport {
+            operations: histogram.len(),
+            operations_per_second: histogram.len() as f64 / seconds,
+            latency: Latency::from_histogram(histogram),
+        };
+        let latencies = recorder.latencies.iter();
+        let by_operation = latencies.map(|(kind, histogram)| (kind.name(), summarize(histogram)));
 
         Self {
             target: target.name(),
@@ -106,9 +102,7 @@ impl RunReport {
             value_bytes: workload.value_bytes,
             keys: workload.keys,
             seconds,
-            operations: total.len(),
-            operations_per_second: total.len() as f64 / seconds,
-            latency: Latency::from_histogram(&total),
+            total: summarize(&recorder.total()),
             by_operation: by_operation.collect(),
             not_found: recorder.not_found,
             errors: recorder
@@ -127,7 +121,7 @@ impl RunReport {
     }
 
     /// Formats the report as a table, with a row for each kind of operation and one for the total.
-    pub fn table(&self) -> Table {
+    fn table(&self) -> Table {
         let mut table = Table::new();
         table.load_preset(UTF8_FULL_CONDENSED);
         table.set_header([
@@ -147,20 +141,10 @@ impl RunReport {
 
         if self.by_operation.len() > 1 {
             for (name, operation) in &self.by_operation {
-                table.add_row(row(
-                    name,
-                    operation.operations,
-                    operation.operations_per_second,
-                    &operation.latency,
-                ));
+                table.add_row(row(name, operation));
             }
         }
-        table.add_row(row(
-            &self.workload,
-            self.operations,
-            self.operations_per_second,
-            &self.latency,
-        ));
+        table.add_row(row(&self.workload, &self.total));
         table
     }
 }
@@ -171,19 +155,10 @@ impl fmt::Display for RunReport {
             Some(rate) => format!("open loop, target {rate} ops/s"),
             None => "closed loop".to_owned(),
         };
-        let Self {
-            target,
-            workload,
-            clients,
-            keys,
-            value_bytes,
-            seconds,
-            ..
-        } = self;
         writeln!(
             formatter,
-            "{target}: {workload}, {clients} clients, {mode}, {keys} keys of {value_bytes} bytes, \
-             {seconds} s"
+            "{}: {}, {} clients, {mode}, {} keys of {} bytes, {} s",
+            self.target, self.workload, self.clients, self.keys, self.value_bytes, self.seconds
         )?;
         writeln!(formatter, "{}", self.table())?;
 
@@ -205,7 +180,7 @@ impl fmt::Display for RunReport {
 }
 
 impl Latency {
-    pub(crate) fn from_histogram(histogram: &Histogram<u64>) -> Self {
+    fn from_histogram(histogram: &Histogram<u64>) -> Self {
         Self {
             mean_us: histogram.mean(),
             p50_us: histogram.value_at_quantile(0.5),
@@ -217,12 +192,13 @@ impl Latency {
     }
 }
 
-fn row(name: &str, count: u64, rate: f64, latency: &Latency) -> [String; 8] {
+fn row(name: &str, report: &OperationReport) -> [String; 8] {
+    let latency = report.latency;
     let millis = |micros: u64| format!("{:.2}", micros as f64 / 1000.0);
     [
         name.to_owned(),
-        count.to_string(),
-        format!("{rate:.0}"),
+        report.operations.to_string(),
+        format!("{:.0}", report.operations_per_second),
         millis(latency.p50_us),
         millis(latency.p90_us),
         millis(latency.p99_us),
@@ -236,17 +212,18 @@ mod tests {
     use std::time::Duration;
 
     fn target() -> Target {
-        Target::holdfast(["127.0.0.1:1"]).expect("valid address")
+        Target::etcd("127.0.0.1:1").expect("valid address")
     }
+
+    use clap::Parser;
 
     use super::*;
     use crate::error::Failure;
     use crate::recorder::OperationKind;
     use crate::session::OpOutcome;
-    use crate::workload::WorkloadKind;
 
     fn report() -> RunReport {
-        let mut workload = Workload::new(WorkloadKind::Mixed { read_percent: 50 });
+        let mut workload = Workload::parse_from(["bench"]);
         workload.duration = Duration::from_secs(2);
         let mut recorder = LatencyRecorder::default();
         for micros in 1..=100 {
@@ -277,8 +254,8 @@ mod tests {
         let report = report();
         assert_eq!(
             (
-                report.operations,
-                report.operations_per_second,
+                report.total.operations,
+                report.total.operations_per_second,
                 report.error_count()
             ),
             (200, 100.0, 1)
@@ -303,6 +280,7 @@ mod tests {
     #[test]
     fn json_field_names_include_units() {
         let json = serde_json::to_value(report()).expect("serializable");
+        assert_eq!(json["operations"], 200);
         assert_eq!(json["workload"], "mixed");
         assert_eq!(json["errors"]["status 503"], 1);
         assert_eq!(json["by_operation"]["read"]["latency"]["p99_us"], 99);
@@ -326,15 +304,15 @@ mod tests {
     #[test]
     fn empty_run_reports_zeroes() {
         let report = RunReport::new(
-            &Workload::new(WorkloadKind::Get),
+            &Workload::parse_from(["bench"]),
             &target(),
             &LatencyRecorder::default(),
         );
         assert_eq!(
             (
-                report.operations,
-                report.latency.p99_us,
-                report.latency.mean_us
+                report.total.operations,
+                report.total.latency.p99_us,
+                report.total.latency.mean_us
             ),
             (0, 0, 0.0)
         );

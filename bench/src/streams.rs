@@ -24,8 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::pacing::Pacer;
 use crate::recorder::{LatencyRecorder, OperationKind};
-use crate::session::OpOutcome;
-use crate::session::etcd::{self, EtcdTarget};
+use crate::session::{Api, OpOutcome};
 use crate::{Error, KeySpace, StreamKind, Target, Workload};
 
 /// Number of watchers that share a stream and its connection.
@@ -45,12 +44,12 @@ pub(crate) async fn run(
     workload: &Workload,
     target: &Target,
 ) -> Result<LatencyRecorder, Error> {
-    let Target::Etcd(target) = target else {
+    if target.api != Api::Etcd {
         return Err(Error::InvalidTarget {
             target: target.name().to_owned(),
             reason: format!("{} requires the etcd API", workload.kind),
         });
-    };
+    }
     let run = StreamRun {
         workload,
         target,
@@ -69,7 +68,7 @@ pub(crate) async fn run(
 
 struct StreamRun<'a> {
     workload: &'a Workload,
-    target: &'a EtcdTarget,
+    target: &'a Target,
     count: usize,
     keys: KeySpace,
     recorder: RefCell<LatencyRecorder>,
@@ -82,12 +81,7 @@ impl StreamRun<'_> {
         for first in (0..self.count).step_by(WATCHERS_PER_STREAM) {
             streams.push(self.open_watches(first, is_fanout).await?);
         }
-        let sessions = etcd::connect(
-            self.target,
-            self.workload.clients,
-            self.workload.consistency,
-        )
-        .await?;
+        let sessions = self.target.connect(0..self.workload.clients).await?;
 
         // Each value starts with the scheduled time of its write, from which the watcher computes
         // the latency.
@@ -149,7 +143,7 @@ impl StreamRun<'_> {
         let requests = watchers.clone().map(|index| {
             let (key, range_end) = match is_fanout {
                 true => ("k0".into(), "k:".into()),
-                false => (self.keys.key(index as u64).to_string().into(), Bytes::new()),
+                false => (self.keys.key(index as u64).into(), Bytes::new()),
             };
             let create = WatchCreateRequest {
                 key,
@@ -258,7 +252,7 @@ impl StreamRun<'_> {
         mut request: impl AsyncFnMut(Duration) -> Result<()>,
     ) -> Result<()> {
         let workload = self.workload;
-        let window = start + workload.warm_up..start + workload.warm_up + workload.duration;
+        let window = workload.window(start);
         let mut pacer = Pacer::new(workload.rate, client, workload.clients, start)?;
         loop {
             let due = pacer.next_due().await?;
@@ -283,7 +277,7 @@ impl StreamRun<'_> {
     }
 
     async fn connect(&self) -> Result<Channel> {
-        let url = format!("http://{}", self.target.member.address);
+        let url = self.target.endpoints[0].origin.clone();
         Ok(Endpoint::from_shared(url)?.connect().await?)
     }
 }

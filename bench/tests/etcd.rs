@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use clap::Parser;
 use futures::stream;
-use holdfast_bench::{EtcdTarget, Target, Workload, run};
+use holdfast_bench::{Target, Workload, run};
+use holdfast_grpc::etcdserverpb::{StatusRequest, StatusResponse};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::header::HeaderValue;
@@ -69,20 +71,31 @@ async fn serve() -> SocketAddr {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_succeeds_and_grpc_errors_are_counted() {
-    let member = EtcdTarget::new(&serve().await.to_string()).expect("valid address");
-    let status = member.status().await.expect("query status");
-    assert_eq!((status.member, status.leader), (42, 42));
+    let member = Target::etcd(&serve().await.to_string()).expect("valid address");
+    let mut sessions = member.connect(0..1).await.expect("connect");
+    let status: StatusResponse = sessions[0]
+        .unary("/etcdserverpb.Maintenance/Status", &StatusRequest {})
+        .await
+        .expect("query status");
+    assert_eq!(
+        (status.header.expect("header").member_id, status.leader),
+        (42, 42)
+    );
 
     let workload = Workload {
         clients: 4,
         warm_up: Duration::ZERO,
         duration: Duration::from_millis(100),
-        ..Workload::new("get".parse().expect("valid workload name"))
+        ..Workload::parse_from(["bench", "get"])
     };
-    let report = tokio::task::spawn_blocking(move || run(&workload, &Target::Etcd(member)))
+    let report = tokio::task::spawn_blocking(move || run(&workload, &member))
         .await
         .expect("run does not panic")
         .expect("connect to the test server");
     assert!(report.errors["grpc code 14"] > 0, "{report}");
-    assert_eq!((report.operations, report.errors.len()), (0, 1), "{report}");
+    assert_eq!(
+        (report.total.operations, report.errors.len()),
+        (0, 1),
+        "{report}"
+    );
 }

@@ -63,8 +63,8 @@ def record(sandbox):
     start, scenes = time.time(), {}
     cli("range", "split", *(f"--key={bench_key(index, 4)}" for index in (1, 2, 3)))
     cli("backup", "create", (sandbox.directory / "backup").as_uri())
-    load = ["--clients=8", "--rate=30", "--keys=500", "--seconds=600", "--via=client"]
-    for workload, target in zip(("ycsb-e", "ycsb-b", "ycsb-a"), targets):
+    load = ["--clients=8", "--rate=30", "--keys=500", "--seconds=600"]
+    for workload, target in zip(("scan", "mixed:95", "mixed"), targets):
         sandbox.spawn(
             workload, HOLDFAST, "bench", workload, *load, f"--router=https://{target}", env=env
         )

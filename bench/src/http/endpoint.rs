@@ -1,11 +1,12 @@
 //! A server's address, TLS settings and bearer token.
 
-use std::net::SocketAddr;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
-use http::HeaderValue;
+use anyhow::Context;
+use http::{HeaderValue, Request, header, request};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -13,6 +14,8 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
+
+use crate::error::Failure;
 
 /// A plaintext or TLS connection.
 type MaybeTlsStream = Either<TcpStream, TlsStream<TcpStream>>;
@@ -29,96 +32,89 @@ pub struct Credentials {
     pub token: Option<String>,
 }
 
-// Omits the token, which is a secret.
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials")
-            .field("tls", &self.tls.is_some())
-            .finish_non_exhaustive()
-    }
-}
-
 /// A server to connect to.
-#[derive(Clone)]
-pub struct Endpoint {
-    /// The server's socket address.
-    pub address: SocketAddr,
+pub(crate) struct Endpoint {
+    pub(crate) address: SocketAddr,
     tls: Option<(TlsConnector, ServerName<'static>)>,
-    /// URI prefix for HTTP/2 requests: `http://HOST:PORT`.
-    origin: String,
-    /// The token as an `Authorization` header value.
+    /// The URI prefix of HTTP/2 requests, such as `http://HOST:PORT`.
+    pub(crate) origin: String,
+    /// The `Host` header of HTTP/1.1 requests.
+    pub(super) host: HeaderValue,
     authorization: Option<HeaderValue>,
 }
 
-impl fmt::Debug for Endpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Endpoint({})", self.address)
-    }
-}
-
 impl Endpoint {
-    /// Creates a plaintext endpoint without credentials.
-    pub fn plain(address: SocketAddr) -> Self {
-        Self {
-            address,
-            tls: None,
-            origin: format!("http://{address}"),
-            authorization: None,
-        }
-    }
+    /// Parses and resolves `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`.
+    pub(crate) fn resolve(server: &str, credentials: &Credentials) -> anyhow::Result<Self> {
+        let (scheme, authority) = server.split_once("://").unwrap_or(("http", server));
+        let address = authority.trim_end_matches('/').to_socket_addrs()?.next();
+        let address = address.context("host name resolves to no address")?;
 
-    /// Creates a TLS endpoint for a server whose certificate is issued to `name`.
-    ///
-    /// # Errors
-    /// Fails if there is no TLS configuration or `name` is not a valid server name.
-    pub fn with_tls(
-        address: SocketAddr,
-        name: &str,
-        credentials: &Credentials,
-    ) -> Result<Self, String> {
-        let config = credentials
-            .tls
-            .clone()
-            .ok_or("https requires the CA certificate that signed the router's certificate")?;
-        let name = ServerName::try_from(name.to_owned()).map_err(|error| error.to_string())?;
-        let tls = Some((TlsConnector::from(config), name));
+        let tls = match scheme {
+            "http" => None,
+            "https" => {
+                let config = credentials.tls.clone().context(
+                    "https requires the CA certificate that signed the router's certificate",
+                )?;
+                let (name, _) = authority.rsplit_once(':').unwrap_or_default();
+                let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
+                Some((TlsConnector::from(config), name))
+            }
+            _ => anyhow::bail!("the scheme must be http or https"),
+        };
+
+        let bearer = |token| HeaderValue::try_from(format!("Bearer {token}"));
+        let authorization = credentials.token.as_ref().map(bearer).transpose();
         Ok(Self {
+            address,
             tls,
-            origin: format!("https://{address}"),
-            ..Self::plain(address)
+            origin: format!("{scheme}://{address}"),
+            host: address.to_string().try_into()?,
+            authorization: authorization.context("token contains invalid characters")?,
         })
     }
 
-    /// Adds the bearer token from `credentials`, if there is one.
-    #[must_use]
-    pub fn with_token(mut self, credentials: &Credentials) -> Self {
-        if let Some(token) = &credentials.token {
-            self.authorization = HeaderValue::try_from(format!("Bearer {token}")).ok();
+    /// Completes a request, with the bearer token if there is one.
+    pub(super) fn build<B>(
+        &self,
+        mut request: request::Builder,
+        body: B,
+    ) -> Result<Request<B>, Failure> {
+        if let Some(token) = &self.authorization {
+            request = request.header(header::AUTHORIZATION, token.clone());
         }
-        self
+        request.body(body).map_err(|_| Failure::Malformed)
     }
 
-    pub(super) fn origin(&self) -> &str {
-        &self.origin
+    /// Connects, and offers `protocol` by ALPN if the endpoint uses TLS.
+    pub(super) async fn dial(&self, protocol: &str) -> Result<MaybeTlsStream, Failure> {
+        let connect = async {
+            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await??;
+            stream.set_nodelay(true)?;
+            let Some((connector, name)) = &self.tls else {
+                return Ok(Either::Left(stream));
+            };
+            let connector = connector.with_alpn(vec![protocol.into()]);
+            Ok(Either::Right(
+                connector.connect(name.clone(), stream).await?,
+            ))
+        };
+        connect
+            .await
+            .map_err(|error: io::Error| Failure::Connect(error.kind()))
     }
+}
 
-    pub(super) fn authorization(&self) -> Option<&HeaderValue> {
-        self.authorization.as_ref()
-    }
+/// One or more servers, and the position of a connection among them.
+#[derive(Clone)]
+pub(crate) struct Servers {
+    pub(crate) endpoints: Arc<[Endpoint]>,
+    /// Increases with each failover, and wraps around the endpoints.
+    pub(crate) position: usize,
+}
 
-    /// Connects, and offers `protocols` by ALPN if the endpoint uses TLS.
-    pub(super) async fn dial(&self, protocols: Option<Vec<Vec<u8>>>) -> io::Result<MaybeTlsStream> {
-        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await??;
-        stream.set_nodelay(true)?;
-        match &self.tls {
-            None => Ok(MaybeTlsStream::Left(stream)),
-            Some((connector, name)) => {
-                let connecting = match protocols {
-                    None => connector.connect(name.clone(), stream),
-                    Some(protocols) => connector.with_alpn(protocols).connect(name.clone(), stream),
-                };
-                Ok(MaybeTlsStream::Right(connecting.await?))
-            }
-        }
+impl Servers {
+    pub(crate) fn current(&self) -> &Endpoint {
+        &self.endpoints[self.position % self.endpoints.len()]
     }
 }

@@ -1,13 +1,11 @@
-//! HTTP clients for load generation.
+//! HTTP clients for load generation. After a failure, they connect to the next server.
 //!
-//! * [`connection`]: an HTTP/1.1 keep-alive connection with one request in flight.
+//! * [`dedicated`]: an HTTP/1.1 keep-alive connection with one request in flight.
 //! * [`shared`]: an HTTP/2 connection that several clients share.
 //! * [`endpoint`]: a server's address, TLS settings and bearer token.
+//! * [`grpc`]: the encoding of unary gRPC calls.
 
-mod connection;
-mod endpoint;
-mod shared;
-
-pub use connection::{Connection, HttpError};
-pub use endpoint::{Credentials, Endpoint};
-pub use shared::{Http2Sender, SharedConnection};
+pub(crate) mod dedicated;
+pub(crate) mod endpoint;
+pub(crate) mod grpc;
+pub(crate) mod shared;

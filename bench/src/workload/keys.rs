@@ -2,9 +2,9 @@
 //!
 //! A key is `k` followed by 15 decimal digits, 16 bytes in total. With `count` keys, key `i` has
 //! the number `i · ⌊10¹⁵ / count⌋`. Splitting at evenly spaced numbers ([`KeySpace::split_points`])
-//! therefore gives every range the same share of the keys and of a uniform load. Keys inserted
-//! during a run fall into the gaps between loaded keys. Consecutive inserts are about 0.618 of the
-//! key space apart (the golden ratio), so they also load all ranges evenly.
+//! therefore gives every range the same share of the keys and of a uniform load.
+
+use bytes::Bytes;
 
 /// Number of values that 15 decimal digits can represent.
 const KEY_NUMBERS: u64 = 1_000_000_000_000_000;
@@ -16,15 +16,11 @@ const KEY_BYTES: usize = 16;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Key([u8; KEY_BYTES]);
 
-/// Maps indexes to keys. Indexes below `count` are the loaded key set; the rest are inserted keys.
+/// Maps indexes to keys.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySpace {
-    count: u64,
     /// Distance between adjacent loaded keys.
     stride: u64,
-    /// Number of loaded keys between consecutive inserts. Coprime with `count`, so every gap is
-    /// used.
-    insert_step: u64,
 }
 
 impl Key {
@@ -38,15 +34,16 @@ impl Key {
         Self(bytes)
     }
 
-    /// Returns the key as bytes.
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
     /// Returns the key as text.
     pub fn as_str(&self) -> &str {
         // A key is ASCII by construction, so the fallback is never taken.
         std::str::from_utf8(&self.0).unwrap_or_default()
+    }
+}
+
+impl From<Key> for Bytes {
+    fn from(key: Key) -> Self {
+        Self::copy_from_slice(&key.0)
     }
 }
 
@@ -59,31 +56,13 @@ impl std::fmt::Display for Key {
 impl KeySpace {
     /// Creates a key set of `count` keys. `count` is clamped to between 1 and 10¹².
     pub fn new(count: u64) -> Self {
-        let count = count.clamp(1, KEY_NUMBERS / 1000);
-        Self {
-            count,
-            stride: KEY_NUMBERS / count,
-            insert_step: coprime_near(count, count * 618 / 1000),
-        }
-    }
-
-    /// Returns the number of loaded keys.
-    pub fn count(&self) -> u64 {
-        self.count
+        let stride = KEY_NUMBERS / count.clamp(1, KEY_NUMBERS / 1000);
+        Self { stride }
     }
 
     /// Returns the key for `index`. The module documentation describes the layout.
     pub fn key(&self, index: u64) -> Key {
-        if index < self.count {
-            return Key::from_number(index * self.stride);
-        }
-        let insertion = index - self.count;
-        let (lap, offset) = (insertion / self.count, insertion % self.count);
-        let gap =
-            (u128::from(offset) * u128::from(self.insert_step) % u128::from(self.count)) as u64;
-        // The offset wraps within the gap. After `stride - 1` laps, inserts overwrite earlier
-        // inserts instead of colliding with loaded keys.
-        Key::from_number(gap * self.stride + 1 + lap % (self.stride - 1))
+        Key::from_number(index * self.stride)
     }
 
     /// Returns, in order, the `ranges - 1` split keys that divide the key space into `ranges` equal
@@ -96,24 +75,8 @@ impl KeySpace {
     }
 }
 
-/// Returns the smallest number at or above `start` that is coprime with `count`.
-fn coprime_near(count: u64, start: u64) -> u64 {
-    (start.max(1)..)
-        .find(|step| greatest_common_divisor(*step, count) == 1)
-        .unwrap_or(1)
-}
-
-fn greatest_common_divisor(a: u64, b: u64) -> u64 {
-    if b == 0 {
-        a
-    } else {
-        greatest_common_divisor(b, a % b)
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use proptest::prelude::*;
 
@@ -126,21 +89,6 @@ mod tests {
         assert_eq!(keys.key(1).to_string(), "k000020000000000");
         assert_eq!(keys.key(49_999).to_string(), "k999980000000000");
         assert!((1..50_000).all(|index| keys.key(index - 1) < keys.key(index)));
-    }
-
-    #[test]
-    fn inserted_keys_are_new_and_spread_over_ranges() {
-        let keys = KeySpace::new(1000);
-        let unique_keys: BTreeSet<_> = (0..3000).map(|index| keys.key(index).0).collect();
-        assert_eq!(unique_keys.len(), 3000, "inserted keys must be unique");
-
-        let mut counts = [0; 8];
-        let split_keys = keys.split_points(8);
-        (1000..1080).for_each(|index| counts[range_of(&split_keys, keys.key(index))] += 1);
-        assert!(
-            counts.iter().all(|share| (8..=12).contains(share)),
-            "{counts:?}"
-        );
     }
 
     fn range_of(split_keys: &[Key], key: Key) -> usize {

@@ -2,11 +2,15 @@
 
 pub(crate) mod generator;
 pub(crate) mod keys;
-pub(crate) mod zipf;
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use holdfast_common::text::units::{self, Unit};
+
+use crate::error::Error;
 
 /// Maximum number of concurrent clients. Each holds a connection and one or two file descriptors.
 const MAX_CLIENTS: usize = 10_000;
@@ -17,57 +21,62 @@ const MAX_SCAN_ITEMS: u32 = 10_000;
 /// Number of items per scan if `scan` has no parameter.
 const DEFAULT_SCAN_ITEMS: u32 = 100;
 
-/// The parameters of one run. [`Workload::new`] sets the defaults and [`Workload::validate`] checks
-/// the bounds.
-#[derive(Clone, Debug)]
+/// The parameters of one run, which are also arguments of `holdfast bench`.
+#[derive(Clone, Copy, Debug, clap::Parser)]
 pub struct Workload {
-    /// The operation mix.
+    /// put, get, mixed or scan; mixed:READ% sets the read percentage, scan:ITEMS the scan length;
+    /// with --etcd, also watch:WATCHERS, fanout:WATCHERS and leases:LEASES
+    #[arg(value_name = "WORKLOAD", default_value = "mixed")]
     pub kind: WorkloadKind,
-    /// Number of concurrent clients, each with at most one request in flight.
+    /// Number of concurrent clients, each with one request in flight
+    #[arg(long, default_value_t = 64)]
     pub clients: usize,
-    /// Number of client threads.
+    /// Number of client threads
+    #[arg(long, default_value_t = 1)]
     pub threads: usize,
-    /// Length of the measurement window, which follows the warm-up.
+    /// Measurement duration, in seconds or with a unit
+    #[arg(id = "SECONDS", long = "seconds", default_value = "10", value_parser = parse_seconds)]
     pub duration: Duration,
-    /// Length of the warm-up.
+    /// Warm-up duration before the measurement, in seconds or with a unit
+    #[arg(long, default_value = "2", value_parser = parse_seconds)]
     pub warm_up: Duration,
-    /// Value size, in bytes.
+    /// Value size, in bytes or with a unit
+    #[arg(
+        long = "value-size",
+        default_value_t = 128,
+        value_parser = |text: &str| Unit::Bytes.parse::<usize>(text),
+    )]
     pub value_bytes: usize,
-    /// Number of keys in the key set.
+    /// Number of keys, starting at k000000000000000 and spread evenly over the key space
+    #[arg(long, default_value_t = 50_000)]
     pub keys: u64,
-    /// Key distribution. `None` selects Zipfian for YCSB and uniform for other workloads.
-    pub distribution: Option<Distribution>,
-    /// Read consistency.
+    /// Read consistency
+    #[arg(long, value_enum, default_value = "linearizable")]
     pub consistency: Consistency,
-    /// Total open-loop rate, in requests per second. Latency is measured from each request's
-    /// scheduled time. `None` selects a closed loop.
+    /// Run an open loop at this total rate, in operations per second; latency is measured from each
+    /// request's scheduled time
+    #[arg(long)]
     pub rate: Option<f64>,
-    /// Time after which a request is cancelled and counted as a timeout.
+    /// Request timeout, in seconds or with a unit
+    #[arg(long, default_value = "10", value_parser = parse_seconds)]
     pub timeout: Duration,
-    /// Random seed.
+    /// Random seed
+    #[arg(long, default_value_t = 1)]
     pub seed: u64,
 }
 
 /// The operation mix of a workload. Text form: `put`, `get`, `mixed` or `mixed:READ%`, `scan` or
-/// `scan:ITEMS`, `ycsb-a` to `ycsb-f`.
+/// `scan:ITEMS`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WorkloadKind {
     /// Overwrite keys.
     Put,
     /// Read keys.
     Get,
-    /// A mix of reads and overwrites.
-    Mixed {
-        /// Percentage of reads, 0 to 100.
-        read_percent: u8,
-    },
-    /// Scan in key order from a random start key.
-    Scan {
-        /// Number of items per scan.
-        limit: u32,
-    },
-    /// One of YCSB's core workloads.
-    Ycsb(Ycsb),
+    /// A mix of reads and overwrites, with the percentage of reads.
+    Mixed(u32),
+    /// Scan this number of items from a random start key.
+    Scan(u32),
     /// Streaming calls of the etcd API, with the number of watchers or leases. Text form:
     /// `watch:N`, `fanout:N` or `leases:N`.
     Stream(StreamKind, u32),
@@ -84,32 +93,6 @@ pub enum StreamKind {
     Leases,
 }
 
-/// YCSB's core workloads.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ycsb {
-    /// Half reads, half updates.
-    A,
-    /// 95% reads, 5% updates.
-    B,
-    /// Reads only.
-    C,
-    /// 95% reads of recently inserted keys, 5% inserts.
-    D,
-    /// 95% scans of 1 to 100 items, 5% inserts.
-    E,
-    /// Half reads, half read-modify-writes.
-    F,
-}
-
-/// Key distribution.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub enum Distribution {
-    /// All keys are equally likely.
-    Uniform,
-    /// YCSB's scrambled Zipfian, θ = 0.99.
-    Zipfian,
-}
-
 /// Read consistency.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Consistency {
@@ -119,134 +102,67 @@ pub enum Consistency {
     Stale,
 }
 
-/// A workload validation error.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct InvalidWorkload(String);
-
 impl Workload {
-    /// Creates a workload with the defaults: 64 clients on one thread, 2 s of warm-up, 10 s of
-    /// measurement, 128-byte values, 50,000 keys, closed loop, linearizable reads.
-    pub fn new(kind: WorkloadKind) -> Self {
-        Self {
-            kind,
-            clients: 64,
-            threads: 1,
-            duration: Duration::from_secs(10),
-            warm_up: Duration::from_secs(2),
-            value_bytes: 128,
-            keys: 50_000,
-            distribution: None,
-            consistency: Consistency::Linearizable,
-            rate: None,
-            timeout: Duration::from_secs(10),
-            seed: 1,
-        }
+    /// Returns the measurement window of a run that begins at `start`.
+    pub(crate) fn window(&self, start: Instant) -> Range<Instant> {
+        start + self.warm_up..start + self.warm_up + self.duration
     }
 
     /// Checks that every parameter is within its bounds.
-    pub fn validate(&self) -> Result<(), InvalidWorkload> {
-        let bounds = [
-            (
-                (1..=MAX_CLIENTS).contains(&self.clients),
-                "clients must be between 1 and 10,000",
-            ),
-            (
-                (1..=self.clients).contains(&self.threads),
-                "threads must be between 1 and the number of clients",
-            ),
-            (
-                !self.duration.is_zero(),
-                "measurement duration must not be zero",
-            ),
-            (
-                self.value_bytes <= MAX_VALUE_BYTES,
-                "value size must be at most 8 MiB",
-            ),
-            (
-                (1..=1_000_000_000).contains(&self.keys),
-                "keys must be between 1 and 1,000,000,000",
-            ),
-            (
-                self.rate.is_none_or(|rate| rate.is_finite() && rate > 0.0),
-                "rate must be greater than zero",
-            ),
-            (!self.timeout.is_zero(), "timeout must not be zero"),
-        ];
+    pub(crate) fn validate(&self) -> Result<(), Error> {
+        let problem = if !(1..=MAX_CLIENTS).contains(&self.clients) {
+            "clients must be between 1 and 10,000"
+        } else if !(1..=self.clients).contains(&self.threads) {
+            "threads must be between 1 and the number of clients"
+        } else if self.duration.is_zero() {
+            "measurement duration must not be zero"
+        } else if self.value_bytes > MAX_VALUE_BYTES {
+            "value size must be at most 8 MiB"
+        } else if !(1..=1_000_000_000).contains(&self.keys) {
+            "keys must be between 1 and 1,000,000,000"
+        } else if !self.rate.is_none_or(|rate| rate.is_finite() && rate > 0.0) {
+            "rate must be greater than zero"
+        } else if self.timeout.is_zero() {
+            "timeout must not be zero"
+        } else {
+            return Ok(());
+        };
+        Err(Error::InvalidWorkload(problem))
+    }
+}
 
-        match bounds.iter().find(|(valid, _)| !valid) {
-            Some((_, message)) => Err(InvalidWorkload((*message).to_owned())),
-            None => Ok(()),
+fn parse_seconds(text: &str) -> Result<Duration, String> {
+    let with_unit = units::parse_duration(text).map(|duration| duration.as_secs_f64());
+    match text.parse().ok().or(with_unit) {
+        Some(seconds) if (0.0..=86_400.0).contains(&seconds) => {
+            Ok(Duration::from_secs_f64(seconds))
         }
+        _ => Err("expected a duration of at most a day, such as 500ms or 10s".to_owned()),
     }
 }
 
 impl FromStr for WorkloadKind {
-    type Err = InvalidWorkload;
+    type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (name, number) = match text.split_once(':') {
-            Some((name, number)) => (name, Some(number)),
-            None => (text, None),
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (name, number) = text.split_once(':').unwrap_or((text, ""));
+        let parameter = |low: u32, high: u32| match number.parse() {
+            Ok(value) if (low..=high).contains(&value) => Ok(value),
+            _ => Err(format!("the parameter must be between {low} and {high}")),
         };
         if let Ok(kind) = clap::ValueEnum::from_str(name, false) {
-            let count = parse_bounded(text, number.unwrap_or_default(), 1, 100_000)?;
-            return Ok(Self::Stream(kind, count));
+            return Ok(Self::Stream(kind, parameter(1, 100_000)?));
         }
 
-        match (name, number) {
-            ("put", None) => Ok(Self::Put),
-            ("get", None) => Ok(Self::Get),
-            ("mixed", None) => Ok(Self::Mixed { read_percent: 50 }),
-            ("mixed", Some(number)) => Ok(Self::Mixed {
-                read_percent: parse_bounded(text, number, 0, 100)? as u8,
-            }),
-            ("scan", None) => Ok(Self::Scan {
-                limit: DEFAULT_SCAN_ITEMS,
-            }),
-            ("scan", Some(number)) => Ok(Self::Scan {
-                limit: parse_bounded(text, number, 1, MAX_SCAN_ITEMS)?,
-            }),
-            (name, None) => name
-                .strip_prefix("ycsb-")
-                .and_then(Ycsb::from_letter)
-                .map(Self::Ycsb)
-                .ok_or_else(|| {
-                    InvalidWorkload(format!(
-                        "unknown workload {text:?}: expected put, get, mixed[:READ%], scan[:ITEMS] \
-                         or ycsb-a to ycsb-f"
-                    ))
-                }),
-            (name, Some(_)) => Err(InvalidWorkload(format!(
-                "workload {name:?} takes no \
-                parameter"
-            ))),
-        }
-    }
-}
-
-fn parse_bounded(text: &str, number: &str, low: u32, high: u32) -> Result<u32, InvalidWorkload> {
-    let parsed = number
-        .parse()
-        .ok()
-        .filter(|value| (low..=high).contains(value));
-    parsed.ok_or_else(|| {
-        InvalidWorkload(format!(
-            "invalid workload {text:?}: the parameter must be between {low} and {high}"
-        ))
-    })
-}
-
-impl Ycsb {
-    fn from_letter(letter: &str) -> Option<Self> {
-        match letter {
-            "a" => Some(Self::A),
-            "b" => Some(Self::B),
-            "c" => Some(Self::C),
-            "d" => Some(Self::D),
-            "e" => Some(Self::E),
-            "f" => Some(Self::F),
-            _ => None,
+        match (name, text.contains(':')) {
+            ("put", false) => Ok(Self::Put),
+            ("get", false) => Ok(Self::Get),
+            ("put" | "get", true) => Err(format!("workload {name:?} takes no parameter")),
+            ("mixed", false) => Ok(Self::Mixed(50)),
+            ("mixed", true) => parameter(0, 100).map(Self::Mixed),
+            ("scan", false) => Ok(Self::Scan(DEFAULT_SCAN_ITEMS)),
+            ("scan", true) => parameter(1, MAX_SCAN_ITEMS).map(Self::Scan),
+            _ => Err("unknown workload: expected put, get, mixed[:READ%] or scan[:ITEMS]".into()),
         }
     }
 }
@@ -256,17 +172,12 @@ impl fmt::Display for WorkloadKind {
         match self {
             Self::Put => formatter.write_str("put"),
             Self::Get => formatter.write_str("get"),
-            Self::Mixed { read_percent: 50 } => formatter.write_str("mixed"),
-            Self::Mixed { read_percent } => write!(formatter, "mixed:{read_percent}"),
-            Self::Scan {
-                limit: DEFAULT_SCAN_ITEMS,
-            } => formatter.write_str("scan"),
-            Self::Scan { limit } => write!(formatter, "scan:{limit}"),
+            Self::Mixed(50) => formatter.write_str("mixed"),
+            Self::Mixed(read_percent) => write!(formatter, "mixed:{read_percent}"),
+            Self::Scan(DEFAULT_SCAN_ITEMS) => formatter.write_str("scan"),
+            Self::Scan(limit) => write!(formatter, "scan:{limit}"),
             Self::Stream(kind, count) => {
                 formatter.write_str(&format!("{kind:?}:{count}").to_lowercase())
-            }
-            Self::Ycsb(letter) => {
-                write!(formatter, "ycsb-{}", format!("{letter:?}").to_lowercase())
             }
         }
     }
@@ -274,13 +185,13 @@ impl fmt::Display for WorkloadKind {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
 
     #[test]
     fn workload_kind_round_trips_through_text() {
-        for text in [
-            "put", "get", "mixed", "mixed:95", "scan", "scan:10", "ycsb-a", "ycsb-f",
-        ] {
+        for text in ["put", "get", "mixed", "mixed:95", "scan", "scan:10"] {
             assert_eq!(
                 text.parse::<WorkloadKind>().map(|kind| kind.to_string()),
                 Ok(text.to_owned())
@@ -290,17 +201,7 @@ mod tests {
 
     #[test]
     fn invalid_workload_names_are_rejected() {
-        for text in [
-            "",
-            "puts",
-            "put:1",
-            "mixed:101",
-            "mixed:x",
-            "scan:0",
-            "ycsb-g",
-            "ycsb-",
-            "ycsb-a:2",
-        ] {
+        for text in ["", "puts", "put:1", "mixed:101", "mixed:x", "scan:0"] {
             assert!(text.parse::<WorkloadKind>().is_err(), "{text:?}");
         }
     }
@@ -308,11 +209,13 @@ mod tests {
     #[test]
     fn bounds_are_checked() {
         let is_valid = |change: fn(&mut Workload)| {
-            let mut workload = Workload::new(WorkloadKind::Put);
+            let mut workload = Workload::parse_from(["bench"]);
             change(&mut workload);
             workload.validate().is_ok()
         };
         assert!(is_valid(|_| ()));
+        assert!(Workload::try_parse_from(["bench", "--seconds=-1"]).is_err());
+        assert!(!is_valid(|workload| workload.rate = Some(0.0)));
         assert!(!is_valid(|workload| workload.clients = 0));
         assert!(!is_valid(|workload| workload.threads = 65));
         assert!(!is_valid(|workload| workload.duration = Duration::ZERO));

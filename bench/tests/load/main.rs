@@ -7,14 +7,15 @@ mod shared_connections;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use holdfast_bench::{Error, RunReport, Target, Workload, WorkloadKind, load, run};
+use clap::Parser;
+use holdfast_bench::{Credentials, Error, RunReport, Target, Workload, load, run};
 use server::{MockServer, ServerFault};
 
 /// No server listens on this port, and the OS never assigns it to another test.
 const UNREACHABLE_ADDRESS: &str = "127.0.0.1:1";
 
 fn workload(kind: &str) -> Workload {
-    let mut workload = Workload::new(kind.parse::<WorkloadKind>().expect("valid workload name"));
+    let mut workload = Workload::parse_from(["bench", kind]);
     workload.clients = 4;
     workload.keys = 200;
     workload.warm_up = Duration::from_millis(20);
@@ -27,7 +28,11 @@ fn run_on(server: &MockServer, workload: &Workload) -> RunReport {
 }
 
 fn target(server: &MockServer) -> Target {
-    Target::holdfast([format!("http://{}", server.address)]).expect("valid address")
+    Target::holdfast(
+        &[format!("http://{}", server.address)],
+        &Credentials::default(),
+    )
+    .expect("valid address")
 }
 
 #[test]
@@ -46,12 +51,10 @@ fn loading_writes_every_key_once() {
 fn every_workload_runs_without_errors() {
     let server = MockServer::start(ServerFault::None);
     load(&workload("put"), &target(&server)).expect("connect to the test server");
-    for kind in [
-        "put", "get", "mixed:80", "scan:10", "ycsb-a", "ycsb-b", "ycsb-c", "ycsb-e", "ycsb-f",
-    ] {
+    for kind in ["put", "get", "mixed:80", "scan:10"] {
         let report = run_on(&server, &workload(kind));
         assert!(
-            report.operations > 0 && report.total_operations >= report.operations,
+            report.total.operations > 0 && report.total_operations >= report.total.operations,
             "{report}"
         );
         assert_eq!(
@@ -63,22 +66,13 @@ fn every_workload_runs_without_errors() {
 }
 
 #[test]
-fn inserts_add_keys() {
-    let server = MockServer::start(ServerFault::None);
-    load(&workload("put"), &target(&server)).expect("connect to the test server");
-    let report = run_on(&server, &workload("ycsb-d"));
-    assert_eq!(report.error_count(), 0, "{report}");
-    assert!(server.values().len() > 200);
-}
-
-#[test]
 fn missing_keys_are_not_counted_as_errors() {
     let server = MockServer::start(ServerFault::None);
     let report = run_on(&server, &workload("get"));
     assert!(report.not_found > 0);
     assert_eq!(
         (report.not_found, report.error_count()),
-        (report.operations, 0)
+        (report.total.operations, 0)
     );
 }
 
@@ -86,7 +80,7 @@ fn missing_keys_are_not_counted_as_errors() {
 fn rejections_are_counted_by_status() {
     let server = MockServer::start(ServerFault::Status(503));
     let report = run_on(&server, &workload("put"));
-    assert_eq!(report.operations, 0);
+    assert_eq!(report.total.operations, 0);
     assert!(report.errors["status 503"] > 0, "{report}");
     assert_eq!(report.errors.len(), 1, "{report}");
 }
@@ -96,7 +90,7 @@ fn clients_reconnect_after_the_server_closes() {
     let server = MockServer::start(ServerFault::CloseAfter(5));
     let report = run_on(&server, &workload("put"));
     assert!(
-        report.operations > 20,
+        report.total.operations > 20,
         "expected more operations than the first connections allow: {report}"
     );
 }
@@ -113,7 +107,7 @@ fn unresponsive_server_causes_timeouts() {
     );
     assert_eq!(
         (
-            report.operations,
+            report.total.operations,
             report.errors.keys().map(String::as_str).collect::<Vec<_>>()
         ),
         (0, vec!["timeout"]),
@@ -132,7 +126,7 @@ fn open_loop_sends_at_the_target_rate() {
         },
     );
     assert_eq!(
-        report.operations + report.error_count() + report.unsent,
+        report.total.operations + report.error_count() + report.unsent,
         100,
         "{report}"
     );
@@ -148,7 +142,7 @@ fn open_loop_counts_unsent_requests_during_a_stall() {
     };
     let report = run_on(&server, &stalled);
     assert!(report.unsent > 0, "{report}");
-    assert_eq!(report.operations, 0, "{report}");
+    assert_eq!(report.total.operations, 0, "{report}");
 }
 
 #[test]
@@ -157,11 +151,11 @@ fn clients_are_spread_over_threads() {
     let report = run_on(
         &server,
         &Workload {
-            threads: 2,
+            threads: 3,
             ..workload("put")
         },
     );
-    assert!(report.operations > 0);
+    assert!(report.total.operations > 0);
     assert_eq!(
         (
             report.error_count(),
@@ -173,7 +167,8 @@ fn clients_are_spread_over_threads() {
 
 #[test]
 fn unreachable_target_is_an_error() {
-    let target = Target::holdfast([UNREACHABLE_ADDRESS]).expect("valid address");
+    let target =
+        Target::holdfast(&[UNREACHABLE_ADDRESS], &Credentials::default()).expect("valid address");
     assert!(matches!(
         run(&workload("get"), &target),
         Err(Error::Connect { .. })

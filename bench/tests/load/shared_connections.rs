@@ -22,11 +22,9 @@ fn one_connection_carries_every_workload() {
     load(&workload("put"), &shared).expect("connect to the test server");
     assert_eq!((server.values().len(), connections(&server)), (200, 1));
     assert!(server.values().values().all(|value| value.len() == 128));
-    for (before, kind) in (1..).zip([
-        "put", "get", "mixed:80", "scan:10", "ycsb-d", "ycsb-e", "ycsb-f",
-    ]) {
+    for (before, kind) in (1..).zip(["put", "get", "mixed:80", "scan:10"]) {
         let report = run_shared(&server, &workload(kind), 64);
-        assert!(report.operations > 0, "{report}");
+        assert!(report.total.operations > 0, "{report}");
         assert_eq!((report.error_count(), report.not_found), (0, 0), "{report}");
         assert_eq!(connections(&server), before + 1, "{report}");
     }
@@ -44,7 +42,7 @@ fn values_larger_than_the_window_arrive_intact() {
     load(&large, &shared).expect("connect to the test server");
     assert!(server.values().values().all(|value| value.len() == 3 << 20));
     let report = run(&large, &shared).expect("connect to the test server");
-    assert!(report.operations > 0, "{report}");
+    assert!(report.total.operations > 0, "{report}");
     assert_eq!((report.error_count(), report.not_found), (0, 0), "{report}");
 }
 
@@ -75,7 +73,7 @@ fn only_the_needed_connections_are_opened() {
 fn clients_share_one_reconnect() {
     let server = MockServer::start(ServerFault::CloseAfter(20));
     let report = run_shared(&server, &workload("put"), 4);
-    assert!(report.operations > 100, "{report}");
+    assert!(report.total.operations > 100, "{report}");
     let connection_count = connections(&server);
     // The first client to notice reconnects for all four, so 20 requests never take four
     // connections.
@@ -109,7 +107,8 @@ fn rejections_are_counted_and_unreachable_target_fails() {
     assert_eq!(report.errors.len(), 1, "{report}");
     drop(server);
 
-    let unreachable = Target::holdfast([UNREACHABLE_ADDRESS]).expect("valid address");
+    let unreachable =
+        Target::holdfast(&[UNREACHABLE_ADDRESS], &Credentials::default()).expect("valid address");
     assert!(matches!(
         run(
             &workload("get"),

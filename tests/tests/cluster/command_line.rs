@@ -243,14 +243,6 @@ async fn commands_read_a_revision_until_it_is_compacted() -> Result<()> {
     cluster.assert_no_errors()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bench_measures_watch_latency() -> Result<()> {
-    let cluster = one_store(&[]).await?;
-    let line = "bench put --watch --rate 100 --clients 2 --warm-up 0 --seconds 200ms";
-    ensure!(run(&cluster, line, 0)?.contains("write to watch event: p50"));
-    Ok(())
-}
-
 /// The `zones` overlay produces this variable in a pod that has no zone label.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_starts_without_a_zone() -> Result<()> {

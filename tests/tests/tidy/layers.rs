@@ -10,7 +10,7 @@ use crate::workspace::crates;
 const DEPENDENCIES: &[(&str, &str)] = &[
     ("api", ""),
     ("backup", "client common"),
-    ("bench", "client common grpc"),
+    ("bench", "common grpc"),
     (
         "cli",
         "backup bench client common grpc placement raft router store",

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use holdfast_bench::EtcdTarget;
+use holdfast_bench::Target;
+use holdfast_grpc::etcdserverpb::{StatusRequest, StatusResponse};
 
 use crate::supervisor::Supervisor;
 use crate::usage::Servers;
@@ -53,10 +54,12 @@ pub(crate) fn start(supervisor: &Supervisor, program: &Path) -> anyhow::Result<S
 pub(crate) async fn agreed_leader(urls: &[String]) -> anyhow::Result<String> {
     let (mut leader_id, mut leader_url) = (None, None);
     for url in urls {
-        let status = EtcdTarget::new(url)?.status().await?;
+        let mut sessions = Target::etcd(url)?.connect(0..1).await?;
+        let path = "/etcdserverpb.Maintenance/Status";
+        let status: StatusResponse = sessions[0].unary(path, &StatusRequest {}).await?;
         let agrees = *leader_id.get_or_insert(status.leader) == status.leader;
         ensure!(agrees, "etcd members report different leaders");
-        if status.leader == status.member {
+        if status.leader == status.header.unwrap_or_default().member_id {
             leader_url = Some(url.clone());
         }
     }

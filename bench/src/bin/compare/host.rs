@@ -53,24 +53,17 @@ impl HostInfo {
 
 impl fmt::Display for HostInfo {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            cpu_model,
-            cores,
-            memory_gib,
-            kernel,
-            sync_p50_us,
-            sync_p99_us,
-            in_memory,
-        } = self;
         write!(
             formatter,
-            "{cores} cores of {cpu_model}, {memory_gib:.1} GiB, Linux {kernel}; "
+            "{} cores of {}, {:.1} GiB, Linux {}; 4 KiB append and fdatasync {} µs (p99 {} µs)",
+            self.cores,
+            self.cpu_model,
+            self.memory_gib,
+            self.kernel,
+            self.sync_p50_us,
+            self.sync_p99_us
         )?;
-        write!(
-            formatter,
-            "4 KiB append and fdatasync {sync_p50_us} µs (p99 {sync_p99_us} µs)"
-        )?;
-        if *in_memory {
+        if self.in_memory {
             write!(
                 formatter,
                 "\nwarning: data is on tmpfs, where fsync is free; use --dir to select a disk"

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use holdfast_bench::{EtcdSession, KeySpace};
+use holdfast_bench::{KeySpace, Session};
 use holdfast_common::types::key::Span;
 use holdfast_grpc::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use holdfast_grpc::etcdserverpb::request_op::Request;
@@ -61,7 +61,7 @@ pub(crate) fn list(prefix: String) -> RangeRequest {
 }
 
 /// One client of the etcd API.
-pub(crate) struct Api(pub(crate) EtcdSession);
+pub(crate) struct Api(pub(crate) Session);
 
 impl Api {
     pub(crate) async fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse> {

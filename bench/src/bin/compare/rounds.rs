@@ -10,7 +10,7 @@ use bytes::Buf;
 use futures::stream::{self, FuturesUnordered};
 use futures::{StreamExt, TryStreamExt};
 use hdrhistogram::Histogram;
-use holdfast_bench::{EtcdTarget, Pacer};
+use holdfast_bench::{Pacer, Target};
 use holdfast_grpc::etcdserverpb::watch_client::WatchClient;
 use holdfast_grpc::etcdserverpb::watch_request::RequestUnion;
 use holdfast_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -63,8 +63,8 @@ pub(crate) struct Measurement {
 pub(crate) async fn connect(urls: &[String], clients: usize) -> Result<Vec<Api>> {
     let (share, mut apis) = (clients.div_ceil(CONNECTIONS), Vec::new());
     for (first, url) in (0..clients).step_by(share).zip(urls.iter().cycle()) {
-        let target = EtcdTarget::new(url)?.with_clients_per_connection(share);
-        let sessions = target.sessions(share.min(clients - first)).await?;
+        let target = Target::etcd(url)?.with_clients_per_connection(share);
+        let sessions = target.connect(0..share.min(clients - first)).await?;
         apis.extend(sessions.into_iter().map(Api));
     }
     Ok(apis)

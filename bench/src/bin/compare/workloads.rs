@@ -27,9 +27,8 @@ const KEYS_PER_LEASE: usize = 1_000;
 /// The kind of operation that the clients of a row repeat.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Workload {
-    Get {
-        serializable: bool,
-    },
+    Get,
+    GetSerializable,
     List,
     ListKeys,
     Count,
@@ -53,21 +52,9 @@ pub(crate) enum Workload {
 
 /// The name, workload and number of clients of each row, in the order in which they run.
 pub(crate) const ROWS: [(&str, Workload, usize); 20] = [
-    (
-        "get-1",
-        Workload::Get {
-            serializable: false,
-        },
-        1,
-    ),
-    (
-        "get",
-        Workload::Get {
-            serializable: false,
-        },
-        64,
-    ),
-    ("get-serializable", Workload::Get { serializable: true }, 64),
+    ("get-1", Workload::Get, 1),
+    ("get", Workload::Get, 64),
+    ("get-serializable", Workload::GetSerializable, 64),
     ("list", Workload::List, 4),
     ("list-keys", Workload::ListKeys, 4),
     ("count", Workload::Count, 4),
@@ -199,7 +186,8 @@ impl Run {
         let object = self.pick(client, self.objects);
         let Client { api, rng, .. } = client;
         match self.workload {
-            Workload::Get { serializable } => {
+            Workload::Get | Workload::GetSerializable => {
+                let serializable = self.workload == Workload::GetSerializable;
                 let kv = api.get(key(OBJECTS, object), serializable).await?;
                 ensure!(kv.value.len() == OBJECT_BYTES, "wrong value");
             }
@@ -207,13 +195,13 @@ impl Run {
                 self.list(client, object).await?
             }
             Workload::Put => {
-                let key = Bytes::copy_from_slice(self.small_keys.key(object as u64).as_bytes());
+                let key = self.small_keys.key(object as u64).into();
                 client.put(key, SMALL_BYTES).await?;
             }
             Workload::HttpPut => {
                 let (key, value) = (self.small_keys.key(object as u64), value(rng, SMALL_BYTES));
                 api.0.put_over_http(key, &value).await?;
-                client.last_put = Some(put(Bytes::copy_from_slice(key.as_bytes()), value, 0));
+                client.last_put = Some(put(key.into(), value, 0));
             }
             Workload::PutLarge => {
                 let key = key("large", self.pick(client, self.clients.max(500)));

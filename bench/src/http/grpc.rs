@@ -1,90 +1,43 @@
-//! Unary gRPC calls over the same HTTP/2 code that the Holdfast client uses.
+//! The encoding of unary gRPC calls. A general-purpose gRPC library used twice the CPU per call,
+//! which the servers on the same machine then lacked.
 //!
 //! Each message has a five-byte prefix: a compression flag (always 0, as no compression is
 //! negotiated) and the length. The call's status is in the trailers, or in the headers if the
 //! response has no body.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use h2::RecvStream;
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, request};
 use prost::Message;
 
 use crate::error::Failure;
-use crate::http::{Http2Sender, HttpError};
-use crate::session::connection_handle::ConnectionHandle;
 
 /// Success, from `google.rpc.Code`.
 const OK: i32 = 0;
 /// The server is unreachable or has no leader. A retry may succeed.
-pub(super) const UNAVAILABLE: i32 = 14;
+pub(crate) const UNAVAILABLE: i32 = 14;
 /// Used when a response has no valid status.
 const UNKNOWN: i32 = 2;
 
 const PREFIX_BYTES: usize = 5;
 
-/// A raw gRPC response.
-struct GrpcResponse {
-    http: StatusCode,
-    code: i32,
-    body: Bytes,
+/// Starts building a request.
+pub(crate) fn request() -> request::Builder {
+    let content_type = HeaderValue::from_static("application/grpc");
+    Request::builder()
+        .method(Method::POST)
+        .header(header::CONTENT_TYPE, content_type)
+        .header(header::TE, HeaderValue::from_static("trailers"))
 }
 
-/// Calls `path` (`/package.Service/Method`) and returns the encoded response message.
-pub(super) async fn call(
-    handle: &mut ConnectionHandle,
-    path: &'static str,
-    message: &impl Message,
-) -> Result<Bytes, Failure> {
-    let message = frame(message);
-    let response = handle
-        .request(|sender| round_trip(sender, path, message.clone()))
-        .await?;
-    match (response.http, response.code) {
-        (StatusCode::OK, OK) => unframe(response.body).ok_or(Failure::Malformed),
+/// Decodes the message of a response.
+pub(crate) fn decode<R: Message + Default>(response: Response<Bytes>) -> Result<R, Failure> {
+    match (response.status(), status_code(response.headers())) {
+        (StatusCode::OK, OK) => unframe(response.into_body())
+            .and_then(|message| R::decode(message).ok())
+            .ok_or(Failure::Malformed),
         (StatusCode::OK, code) => Err(Failure::Grpc(code)),
         (status, _) => Err(Failure::Status(status.as_u16())),
     }
-}
-
-async fn round_trip(
-    sender: Http2Sender,
-    path: &str,
-    message: Bytes,
-) -> Result<GrpcResponse, HttpError> {
-    let request = sender
-        .request_builder(&Method::POST, &[path])
-        .header(
-            header::CONTENT_TYPE,
-            HeaderValue::from_static("application/grpc"),
-        )
-        .header(header::TE, HeaderValue::from_static("trailers"));
-    read_response(sender.send(request, Some(message)).await?).await
-}
-
-async fn read_response(response: Response<RecvStream>) -> Result<GrpcResponse, HttpError> {
-    let (head, mut stream) = response.into_parts();
-    let mut body = Bytes::new();
-    while let Some(bytes) = stream.data().await {
-        let bytes = bytes?;
-        stream.flow_control().release_capacity(bytes.len())?;
-        body = append_chunk(body, bytes);
-    }
-    let trailers = stream.trailers().await?;
-    Ok(GrpcResponse {
-        http: head.status,
-        code: status_code(trailers.as_ref().unwrap_or(&head.headers)),
-        body,
-    })
-}
-
-/// Appends a chunk to the body. Most responses are a single chunk, which is not copied.
-fn append_chunk(body: Bytes, chunk: Bytes) -> Bytes {
-    if body.is_empty() {
-        return chunk;
-    }
-    let mut joined = BytesMut::from(body);
-    joined.extend_from_slice(&chunk);
-    joined.freeze()
 }
 
 fn status_code(headers: &HeaderMap) -> i32 {
@@ -94,7 +47,8 @@ fn status_code(headers: &HeaderMap) -> i32 {
     code.and_then(|code| code.parse().ok()).unwrap_or(UNKNOWN)
 }
 
-fn frame(message: &impl Message) -> Bytes {
+/// Encodes the body of a request.
+pub(crate) fn frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX_BYTES + length);
     framed.put_u8(0);
@@ -151,14 +105,5 @@ mod tests {
         assert_eq!(status_code(&headers), UNAVAILABLE);
         headers.insert("grpc-status", HeaderValue::from_static("0"));
         assert_eq!(status_code(&headers), OK);
-    }
-
-    #[test]
-    fn response_chunks_are_concatenated() {
-        let chunks = [&b"ab"[..], b"c", b"", b"de"].map(Bytes::from_static);
-        assert_eq!(
-            &chunks.into_iter().fold(Bytes::new(), append_chunk)[..],
-            b"abcde"
-        );
     }
 }
