@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use reqwest::ClientBuilder;
+use reqwest::header::{AUTHORIZATION, HeaderMap};
 use reqwest::redirect::Policy;
 
 use crate::error::Error;
 use crate::idempotency::KeyGenerator;
 use crate::routers::RouterSet;
-use crate::security::{HTTP1, HTTP2, TlsOptions, Token, apply_security};
+use crate::security::{HTTP1, HTTP2, TlsOptions, Token};
 
 /// Interval and timeout of HTTP/2 keepalive pings.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -161,13 +162,13 @@ pub(crate) fn build_http_client(
     // Routers never redirect. A redirect from a proxy could turn a DELETE into a GET, whose success
     // would be mistaken for the delete's.
     let http = http.redirect(Policy::none());
-    let http = http.connect_timeout(options.connect_timeout).no_proxy();
-    let http = apply_security(
-        http,
-        options.tls.as_ref(),
-        options.token.as_ref(),
-        protocols,
-    )?;
+    let mut http = http.connect_timeout(options.connect_timeout).no_proxy();
+    if let Some(Token(value)) = &options.token {
+        http = http.default_headers(HeaderMap::from_iter([(AUTHORIZATION, value.clone())]));
+    }
+    if let Some(tls) = &options.tls {
+        http = http.use_preconfigured_tls(tls.client_config(protocols)?);
+    }
     http.build()
         .map_err(|error| Error::InvalidCredentials(error.to_string()))
 }

@@ -159,11 +159,7 @@ impl DeleteRangeState {
 
     /// Records a progress line and returns the total number of deleted keys.
     fn record_progress(&mut self, line: &Value) -> Result<u64, Error> {
-        let deleted = line["deleted"].as_u64();
-        let deleted = deleted.ok_or_else(|| {
-            Error::InvalidResponse("progress line has no `deleted` count".to_owned())
-        })?;
-        self.deleted = self.deleted_earlier + deleted;
+        self.deleted = self.deleted_earlier + encoding::number(line, "deleted")?;
         self.finished = line.get("next_cursor").is_some_and(Value::is_null);
         Ok(self.deleted)
     }

@@ -88,13 +88,7 @@ impl Error {
 
     /// Builds a 412 error for a failed condition that the client detected itself.
     pub(crate) fn precondition_failed(reason: String) -> Self {
-        Self::Rejected(Problem {
-            status: 412,
-            code: "precondition_failed".to_owned(),
-            detail: reason,
-            request_id: String::new(),
-            current_revision: None,
-        })
+        Self::Rejected(Problem::new(412, "precondition_failed", reason))
     }
 }
 
@@ -113,4 +107,17 @@ pub struct Problem {
     /// The key's current revision, if the key exists and a revision or existence condition failed.
     #[serde(skip)]
     pub current_revision: Option<u64>,
+}
+
+impl Problem {
+    /// Creates a problem for which no server has sent a document.
+    pub(crate) fn new(status: u16, code: &str, detail: String) -> Self {
+        Self {
+            status,
+            code: code.to_owned(),
+            detail,
+            request_id: String::new(),
+            current_revision: None,
+        }
+    }
 }

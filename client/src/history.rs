@@ -1,7 +1,7 @@
 //! Revisions and the history of a key.
 
 use bytes::Bytes;
-use futures::stream::{self, Stream, StreamExt, TryStreamExt};
+use futures::Stream;
 use reqwest::Method;
 use reqwest::header::HeaderMap;
 use serde_json::{Value, json};
@@ -173,10 +173,7 @@ impl Client {
     pub async fn mark(&self, previous: Option<&str>) -> Result<(String, Continuity), Error> {
         let body = json!({"previous": previous}).to_string();
         // A mark that the caller does not receive has no effect.
-        let response = match self.post_repeatable("/v1/marks", body.into()).await {
-            Err(Error::OutcomeUnknown(reason)) => return Err(Error::Unavailable(reason)),
-            response => response?,
-        };
+        let response = self.post_repeatable("/v1/marks", body.into()).await?;
         let continuity = match response["continuity"].as_str() {
             Some("uninterrupted") => Continuity::Uninterrupted,
             Some("extends") => Continuity::Extends,
@@ -218,37 +215,22 @@ impl Client {
         key: K,
         through: Option<ReadAt>,
     ) -> impl Stream<Item = Result<Change, Error>> + Send + use<K> {
-        let (client, path) = (self.clone(), key_path("history", key.as_ref()));
+        let path = key_path("history", key.as_ref());
         let first = match through {
             Some(at) => append_query(&path, &at.to_query()),
             None => path.clone(),
         };
 
-        let pages = stream::try_unfold(Some(first), move |request| {
-            let (client, path) = (client.clone(), path.clone());
-            async move {
-                let Some(request) = request else {
-                    return Ok::<_, Error>(None);
-                };
-                let page = client.get_json(&request).await?;
-                let cursor = page["next_cursor"].as_str();
-                let next = cursor.map(|cursor| append_query(&path, &format!("cursor={cursor}")));
-
-                let items = page["items"].as_array();
-                let changes: Vec<_> = items
-                    .ok_or_else(|| encoding::missing("items"))?
-                    .iter()
-                    .map(|item| Change::parse(item["type"].as_str().unwrap_or_default(), item))
-                    .collect::<Result<_, _>>()?;
-                Ok(Some((stream::iter(changes).map(Ok), next)))
-            }
-        });
-        pages.try_flatten()
+        self.list(path, first, |item| {
+            Change::parse(item["type"].as_str().unwrap_or_default(), item)
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::TryStreamExt;
+
     use super::*;
     use crate::mock_router::{MockRouter, item, record, reply};
 

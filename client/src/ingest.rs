@@ -36,9 +36,7 @@ impl Client {
         let items = Value::from_iter(items.iter().map(item_json));
         let body = Value::from_iter([("items", items), ("leases", leases.collect())]).to_string();
         let response = self.post_repeatable("/v1/ingest", body.into()).await?;
-        response["conflicts"]
-            .as_u64()
-            .ok_or_else(|| encoding::missing("conflicts"))
+        encoding::number(&response, "conflicts")
     }
 
     /// Makes the compact revision exceed `revision`, and returns the current revision. If the

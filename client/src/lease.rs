@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::{self, Stream, StreamExt, TryStreamExt};
+use futures::Stream;
 use reqwest::Method;
 use reqwest::header::HeaderMap;
 use serde_json::{Value, json};
@@ -28,11 +28,10 @@ pub struct Lease {
 
 impl Lease {
     fn parse(lease: &Value) -> Result<Self, Error> {
-        let number = |name: &str| lease[name].as_u64().ok_or_else(|| encoding::missing(name));
         Ok(Self {
             id: encoding::decimal(lease, "id")?,
-            ttl: number("ttl")?,
-            remaining: Duration::from_millis(number("remaining_ms")?),
+            ttl: encoding::number(lease, "ttl")?,
+            remaining: Duration::from_millis(encoding::number(lease, "remaining_ms")?),
             owner: lease["owner"].as_u64(),
         })
     }
@@ -111,39 +110,13 @@ impl Client {
     /// See [`Error`] and [`Error::is_lease_not_found`].
     pub async fn lease_with_keys(&self, id: u64) -> Result<(Lease, Vec<Bytes>), Error> {
         let lease = self.get_json(&format!("/v1/leases/{id}")).await?;
-        Ok((
-            Lease::parse(&lease)?,
-            parse_list(&lease, "keys", encoding::key)?,
-        ))
+        let keys = encoding::array(&lease, "keys")?.iter().map(encoding::key);
+        Ok((Lease::parse(&lease)?, keys.collect::<Result<_, _>>()?))
     }
 
     /// Streams the leases whose keys the user may read, in ID order. The stream is not a snapshot,
     /// and ends after the first error.
     pub fn leases(&self) -> impl Stream<Item = Result<Lease, Error>> + Send + use<> {
-        let first = (self.clone(), Some("/v1/leases".to_owned()));
-        let pages = stream::try_unfold(first, |(client, path)| async move {
-            let Some(path) = path else {
-                return Ok::<_, Error>(None);
-            };
-            let page = client.get_json(&path).await?;
-            let cursor = page["next_cursor"].as_str();
-            let next = cursor.map(|cursor| format!("/v1/leases?cursor={cursor}"));
-            let leases = parse_list(&page, "items", Lease::parse)?;
-            Ok(Some((stream::iter(leases).map(Ok), (client, next))))
-        });
-        pages.try_flatten()
+        self.list("/v1/leases".into(), "/v1/leases".into(), Lease::parse)
     }
-}
-
-fn parse_list<T>(
-    object: &Value,
-    name: &str,
-    parse: fn(&Value) -> Result<T, Error>,
-) -> Result<Vec<T>, Error> {
-    let items = object[name].as_array();
-    items
-        .ok_or_else(|| encoding::missing(name))?
-        .iter()
-        .map(parse)
-        .collect()
 }

@@ -247,12 +247,7 @@ impl Txn {
             encoding::put_bytes(&mut json, "key", key);
             Value::Object(json)
         });
-        let branch = |operations: &[Operation]| {
-            operations
-                .iter()
-                .map(Operation::to_json)
-                .collect::<Vec<_>>()
-        };
+        let branch = |ops: &[Operation]| Value::from_iter(ops.iter().map(Operation::to_json));
         json!({
             "if": conditions.collect::<Vec<_>>(),
             "then": branch(&self.then),
@@ -355,8 +350,7 @@ impl Client {
         let response = self
             .send(Method::POST, path, headers, json.to_string().into())
             .await?;
-        let json = serde_json::from_slice(&response.body);
-        let json = json.map_err(|error| Error::InvalidResponse(error.to_string()).for_write())?;
+        let json = encoding::json(&response.body).map_err(Error::for_write)?;
         Ok((json, response.maybe_applied))
     }
 }
@@ -366,10 +360,7 @@ fn parse_results(
     response: &Value,
     maybe_applied: bool,
 ) -> Result<Vec<OperationResult>, Error> {
-    let results = response["results"]
-        .as_array()
-        .map(Vec::as_slice)
-        .unwrap_or_default();
+    let results = encoding::array(response, "results")?;
     if results.len() != operations.len() {
         return Err(Error::InvalidResponse(
             "number of results does not match number of operations".to_owned(),

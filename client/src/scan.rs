@@ -63,11 +63,7 @@ impl Scan {
 
     /// Selects the keys from `start` (inclusive) to `end` (exclusive).
     pub fn between(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
-        Self {
-            start: Some(start.into()),
-            end: Some(end.into()),
-            ..Self::default()
-        }
+        Self::all().bounds(Some(start.into()), Some(end.into()))
     }
 
     /// Scans, counts or exports as of a revision or time, instead of the current revision.
@@ -139,20 +135,14 @@ impl Scan {
 
     /// Encodes the key range and the options as query parameters, each preceded by `&`.
     fn query_params(&self) -> String {
-        let flag = |name: &str, set: bool| {
-            if set {
-                format!("&{name}=true")
-            } else {
-                String::new()
-            }
-        };
-        [
-            self.span_params(),
-            self.snapshot_param(),
-            flag("reverse", self.reverse),
-            flag("keys_only", self.keys_only),
-        ]
-        .concat()
+        let mut params = self.span_params() + &self.snapshot_param();
+        if self.reverse {
+            params += "&reverse=true";
+        }
+        if self.keys_only {
+            params += "&keys_only=true";
+        }
+        params
     }
 
     /// Returns the part of the scan that remains after the key `last`.
@@ -216,9 +206,7 @@ impl Client {
         let (mut keys, mut query) = (0, scan.span_query() + &scan.snapshot_param());
         loop {
             let page = self.get_json(&format!("/v1/kv?count=true&{query}")).await?;
-            keys += page["count"]
-                .as_u64()
-                .ok_or_else(|| encoding::missing("count"))?;
+            keys += encoding::number(&page, "count")?;
             let Some(cursor) = page["next_cursor"].as_str() else {
                 let revision = encoding::revision(&page)?;
                 return Ok(Count { keys, revision });

@@ -3,8 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use reqwest::ClientBuilder;
-use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use reqwest::header::HeaderValue;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -40,6 +39,15 @@ impl TlsOptions {
     pub fn with_identity(mut self, certificate: &[u8], key: &[u8]) -> Self {
         self.identity = Some([certificate, b"\n", key].concat());
         self
+    }
+
+    /// Builds a rustls configuration that offers `protocols` by ALPN.
+    ///
+    /// # Errors
+    /// Returns [`Error::InvalidCredentials`] if a certificate or the key is invalid.
+    pub fn client_config(&self, protocols: &[&str]) -> Result<ClientConfig, Error> {
+        self.config(protocols)
+            .map_err(|error| Error::InvalidCredentials(format!("invalid certificates: {error}")))
     }
 
     fn config(&self, protocols: &[&str]) -> Result<ClientConfig, Box<dyn std::error::Error>> {
@@ -108,25 +116,6 @@ impl Token {
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token")
-    }
-}
-
-/// Applies the TLS options and the token to an HTTP client builder.
-pub(crate) fn apply_security(
-    mut builder: ClientBuilder,
-    tls: Option<&TlsOptions>,
-    token: Option<&Token>,
-    protocols: &[&str],
-) -> Result<ClientBuilder, Error> {
-    if let Some(Token(value)) = token {
-        builder = builder.default_headers(HeaderMap::from_iter([(AUTHORIZATION, value.clone())]));
-    }
-    match tls {
-        Some(tls) => tls
-            .config(protocols)
-            .map(|config| builder.use_preconfigured_tls(config))
-            .map_err(|error| Error::InvalidCredentials(format!("invalid certificates: {error}"))),
-        None => Ok(builder),
     }
 }
 

@@ -14,7 +14,6 @@ use crate::error::{Error, Problem};
 use crate::history::Revisions;
 use crate::operations::{Condition, Operation, Txn};
 use crate::transport::retry;
-use crate::transport::retry::{AttemptOutcome, BackoffDecision};
 
 /// Maximum number of attempts, regardless of the time remaining.
 const MAX_ATTEMPTS: u32 = 50;
@@ -54,7 +53,7 @@ impl Client {
     /// `body` is discarded and it is rerun as after a conflict, within the client's timeout.
     ///
     /// A transaction that writes is subject to `limits.max_txn_ops` and the other limits of a
-    /// [`Txn`] apply. A transaction is cheapest if all its keys are in one range.
+    /// [`Txn`]. A transaction is cheapest if all its keys are in one range.
     ///
     /// # Errors
     /// Returns the error from `body`, or an [`Error`] if a read or the commit fails.
@@ -109,16 +108,7 @@ impl Client {
 
 /// Returns the backoff after `attempts` conflicts, or `None` to stop retrying.
 fn retry_delay(attempts: u32, remaining: Duration) -> Option<Duration> {
-    match retry::decide(
-        AttemptOutcome::ResponseLost,
-        attempts,
-        None,
-        remaining,
-        false,
-    ) {
-        BackoffDecision::Retry(delay) if attempts < MAX_ATTEMPTS => Some(delay),
-        _ => None,
-    }
+    retry::backoff(attempts, None, remaining).filter(|_| attempts < MAX_ATTEMPTS)
 }
 
 /// Handle for one attempt of [`Client::transact`]. Calls made after the attempt has ended have no
@@ -238,15 +228,11 @@ impl ReadWriteSet {
         if self.writes.is_empty() {
             return None;
         }
-        let txn = self
-            .reads
-            .into_iter()
-            .fold(Txn::new(), |txn, (key, record)| {
-                let condition = record.map_or(Condition::Absent, |record| {
-                    Condition::Revision(record.revision)
-                });
-                txn.when(key, condition)
-            });
+        let mut txn = Txn::new();
+        for (key, record) in self.reads {
+            let unchanged = record.map(|record| Condition::Revision(record.revision));
+            txn = txn.when(key, unchanged.unwrap_or(Condition::Absent));
+        }
         let operations = self.writes.into_values().map(|(_, operation)| operation);
         Some(operations.fold(txn, Txn::then))
     }

@@ -149,28 +149,11 @@ impl PutBuilder<'_> {
         self
     }
 
-    /// Sends no idempotency key, which saves the range from storing one. If a response is lost, the
-    /// write may be applied twice. Use this only if no other client writes the key concurrently, or
-    /// all write the same value.
-    ///
-    /// A conditional write gets a key regardless, because its retry would fail the condition
-    /// against its own first attempt.
-    pub fn without_idempotency_key(mut self) -> Self {
-        self.idempotency = IdempotencyMode::Disabled;
-        self
-    }
-
     /// Executes the put.
     ///
     /// # Errors
     /// See [`Error`]. [`Error::is_precondition_failed`] is true if the condition did not hold.
-    pub async fn send(mut self) -> Result<PutResponse, Error> {
-        // Without an idempotency key, a retry after a lost response could fail its condition
-        // because of its own write.
-        if matches!(self.idempotency, IdempotencyMode::Disabled) && self.condition.is_some() {
-            self.idempotency = IdempotencyMode::Generated;
-        }
-
+    pub async fn send(self) -> Result<PutResponse, Error> {
         let condition = match &self.condition {
             None => None,
             Some(Condition::Absent) => Some((IF_NONE_MATCH, "*".to_owned())),

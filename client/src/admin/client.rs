@@ -307,15 +307,12 @@ impl AdminClient {
 /// Parses an error response. Proxies and `/ready` do not send problem documents, so the start of
 /// any other body becomes the detail.
 fn parse_problem(status: StatusCode, body: &[u8]) -> Problem {
-    let mut problem = serde_json::from_slice(body).unwrap_or_else(|_| Problem {
-        status: status.as_u16(),
-        code: NO_CODE.to_owned(),
-        detail: match String::from_utf8_lossy(body).trim_end() {
+    let mut problem = serde_json::from_slice(body).unwrap_or_else(|_| {
+        let detail = match String::from_utf8_lossy(body).trim_end() {
             "" => status.to_string(),
             text => text.chars().take(500).collect(),
-        },
-        request_id: String::new(),
-        current_revision: None,
+        };
+        Problem::new(status.as_u16(), NO_CODE, detail)
     });
     if matches!(problem.status, 404 | 405) && problem.code != "not_found" {
         problem.code = NOT_ADMIN_API.to_owned();

@@ -82,15 +82,23 @@ pub(crate) fn decimal(object: &Value, name: &str) -> Result<u64, Error> {
     number.ok_or_else(|| missing(name))
 }
 
+/// Parses a required field that holds a number.
+pub(crate) fn number(object: &Value, name: &str) -> Result<u64, Error> {
+    object[name].as_u64().ok_or_else(|| missing(name))
+}
+
+/// Returns a required field that holds an array.
+pub(crate) fn array<'a>(object: &'a Value, name: &str) -> Result<&'a Vec<Value>, Error> {
+    object[name].as_array().ok_or_else(|| missing(name))
+}
+
 /// Parses the fields of a record. A keys-only response has no value.
 pub(crate) fn record(object: &Value) -> Result<Record, Error> {
     Ok(Record {
         value: get_bytes(object, "value")?.unwrap_or_default(),
         revision: revision(object)?,
         create_revision: decimal(object, "create_revision")?,
-        version: object["version"]
-            .as_u64()
-            .ok_or_else(|| missing("version"))?,
+        version: number(object, "version")?,
         expires_ms: object["expires_ms"].as_u64(),
         lease: object["lease"].as_str().and_then(|id| id.parse().ok()),
     })

@@ -67,15 +67,21 @@ pub(crate) fn decide(
         AttemptOutcome::Status(_) if maybe_applied => return BackoffDecision::GiveUp,
         AttemptOutcome::Status(_) => return BackoffDecision::Return,
     }
+    backoff(attempts, retry_after, remaining)
+        .map_or(BackoffDecision::GiveUp, BackoffDecision::Retry)
+}
+
+/// Returns the delay after attempt number `attempts`, or `None` if there is no time for another.
+pub(crate) fn backoff(
+    attempts: u32,
+    retry_after: Option<Duration>,
+    remaining: Duration,
+) -> Option<Duration> {
     let doubled = INITIAL_BACKOFF * (1 << attempts.saturating_sub(1).min(10));
     let delay = doubled
         .min(MAX_BACKOFF)
         .max(retry_after.unwrap_or_default());
-    if delay.saturating_add(MIN_ATTEMPT_TIME) <= remaining {
-        BackoffDecision::Retry(delay)
-    } else {
-        BackoffDecision::GiveUp
-    }
+    (delay.saturating_add(MIN_ATTEMPT_TIME) <= remaining).then_some(delay)
 }
 
 /// Returns true if the status indicates a transient error.
@@ -149,19 +155,9 @@ impl StreamBackoff {
         self.failures += 1;
         let since = self.failing_since.get_or_insert_with(Instant::now);
         let remaining = self.timeout.saturating_sub(since.elapsed());
-        match decide(
-            AttemptOutcome::ResponseLost,
-            self.failures,
-            None,
-            remaining,
-            false,
-        ) {
-            BackoffDecision::Retry(delay) => {
-                sleep_with_jitter(delay, remaining).await;
-                Ok(())
-            }
-            BackoffDecision::Return | BackoffDecision::GiveUp => Err(error),
-        }
+        let delay = backoff(self.failures, None, remaining).ok_or(error)?;
+        sleep_with_jitter(delay, remaining).await;
+        Ok(())
     }
 }
 

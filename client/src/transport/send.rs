@@ -4,8 +4,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use reqwest::header::{ACCEPT, ETAG, HeaderMap, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use super::body_stream::BodyStream;
@@ -77,18 +79,36 @@ impl BufferedResponse {
 
 impl Client {
     /// Sends a GET with retries and parses its JSON response.
-    pub(crate) async fn get_json(&self, path: &str) -> Result<serde_json::Value, Error> {
+    pub(crate) async fn get_json(&self, path: &str) -> Result<Value, Error> {
         let response = self.send(Method::GET, path, HeaderMap::new(), Bytes::new());
         encoding::json(&response.await?.body)
     }
 
+    /// Streams the items of a paged list. `first` is `path` with the query of the first request.
+    pub(crate) fn list<T: Send>(
+        &self,
+        path: String,
+        first: String,
+        parse: fn(&Value) -> Result<T, Error>,
+    ) -> impl Stream<Item = Result<T, Error>> + Send + use<T> {
+        let state = (self.clone(), path, Some(first));
+        let pages = stream::try_unfold(state, move |(client, path, request)| async move {
+            let Some(request) = request else {
+                return Ok::<_, Error>(None);
+            };
+            let page = client.get_json(&request).await?;
+            let cursor = page["next_cursor"].as_str();
+            let next = cursor.map(|it| encoding::append_query(&path, &format!("cursor={it}")));
+            let items = encoding::array(&page, "items")?.iter().map(parse);
+            let items = items.collect::<Result<Vec<_>, _>>()?;
+            Ok(Some((stream::iter(items).map(Ok), (client, path, next))))
+        });
+        pages.try_flatten()
+    }
+
     /// Sends a POST that is safe to repeat, and parses the JSON response. Errors are never reported
     /// as an unknown outcome, although the request may have taken effect.
-    pub(crate) async fn post_repeatable(
-        &self,
-        path: &str,
-        body: Bytes,
-    ) -> Result<serde_json::Value, Error> {
+    pub(crate) async fn post_repeatable(&self, path: &str, body: Bytes) -> Result<Value, Error> {
         let response = self.send_with_retries(Method::POST, path, HeaderMap::new(), body, false);
         encoding::json(&response.await?.body)
     }
@@ -389,21 +409,13 @@ async fn parse_rejection(response: Response) -> AttemptError {
     // A proxy also returns 503 when it loses a router that may have received the request. A
     // router's 503 has a problem document or an empty body.
     let from_proxy = status == 503 && parsed.is_err() && !text.is_empty();
-    let problem = parsed.unwrap_or_else(|_| Problem {
-        status,
-        code: "unknown".to_owned(),
-        detail: format!("status {status}"),
-        request_id: String::new(),
+    let unknown = |_| Problem::new(status, "unknown", format!("status {status}"));
+    let problem = Problem {
+        status: if from_proxy { 502 } else { status },
         current_revision,
-    });
-    AttemptError::Rejected(
-        Problem {
-            status: if from_proxy { 502 } else { status },
-            current_revision,
-            ..problem
-        },
-        retry_delay,
-    )
+        ..parsed.unwrap_or_else(unknown)
+    };
+    AttemptError::Rejected(problem, retry_delay)
 }
 
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
