@@ -2,15 +2,11 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use holdfast_client::admin::AdminClient;
 use holdfast_client::{ClientOptions, TlsOptions, Token};
-use holdfast_common::security::tls;
-use rustls::ClientConfig;
-use rustls::crypto::ring;
 
 use crate::exit::{CliError, CliResult};
 
@@ -149,49 +145,25 @@ impl AuthArgs {
     /// Builds the options for a router client.
     pub(crate) fn client_options(&self) -> CliResult<ClientOptions> {
         let token = self.token()?.map(|token| Token::new(&token)).transpose()?;
-        let tls = self
-            .ca
-            .as_deref()
-            .map(read_bytes)
-            .transpose()?
-            .map(TlsOptions::from_ca);
-        let tls = match (tls, &self.cert, &self.key) {
-            (Some(tls), Some(cert), Some(key)) => {
-                Some(tls.with_identity(&read_bytes(cert)?, &read_bytes(key)?))
-            }
-            (tls, ..) => tls,
-        };
         Ok(ClientOptions {
             timeout: DEFAULT_TIMEOUT,
             unreachable_timeout: UNREACHABLE_TIMEOUT,
             token,
-            tls,
+            tls: self.tls()?,
             ..ClientOptions::default()
         })
     }
 
-    /// Builds the TLS client configuration: the trusted CA and an optional client certificate.
-    pub(crate) fn tls_config(&self) -> CliResult<Option<ClientConfig>> {
+    /// Reads the trusted CA and the client certificate, if there are any.
+    pub(crate) fn tls(&self) -> CliResult<Option<TlsOptions>> {
         let Some(ca) = &self.ca else {
             return Ok(None);
         };
-        let roots = tls::read_roots(ca).map_err(CliError::usage)?;
-        let provider = Arc::new(ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(anyhow::Error::from)?
-            .with_root_certificates(roots);
-        let config = match (&self.cert, &self.key) {
-            (Some(cert), Some(key)) => {
-                let chain = tls::read_chain(cert).map_err(CliError::usage)?;
-                let key = tls::read_key(key).map_err(CliError::usage)?;
-                builder
-                    .with_client_auth_cert(chain, key)
-                    .map_err(CliError::usage)?
-            }
-            _ => builder.with_no_client_auth(),
-        };
-        Ok(Some(config))
+        let mut tls = TlsOptions::from_ca(read_bytes(ca)?);
+        if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
+            tls = tls.with_identity(&read_bytes(cert)?, &read_bytes(key)?);
+        }
+        Ok(Some(tls))
     }
 
     /// Prepends a scheme to the addresses that have none. It is `https` if there is a CA or any

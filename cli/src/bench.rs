@@ -94,8 +94,9 @@ impl BenchArgs {
         if routers.len() > 1 {
             skip_unreachable(&mut routers);
         }
+        let tls = self.auth.tls()?.map(|tls| tls.client_config(&[]));
         let credentials = Credentials {
-            tls: self.auth.tls_config()?.map(Arc::new),
+            tls: tls.transpose()?.map(Arc::new),
             token: self.auth.token()?,
         };
         let target = Target::holdfast(&routers, &credentials).map_err(to_cli_error)?;

@@ -8,6 +8,10 @@ use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
+use crate::admin::placement::PlacementCommand;
+use crate::admin::router::RouterCommand;
+use crate::admin::server::ServerCommand;
+use crate::admin::store::StoreCommand;
 use crate::exit::{self, CliResult};
 use crate::{admin, backup, bench, cert, kv, lease, lock, output, probe, roles, up};
 
@@ -76,18 +80,18 @@ fn may_be_empty(command: &[&str], argument: &str) -> bool {
 pub(crate) enum Command {
     /// Run a server (a placement member, a store and a router in one process), or manage servers
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-    Server(ServerArgs),
+    Server(RunOrManage<roles::server::ServerRoleArgs, ServerCommand>),
     /// Run a local cluster (placement driver, stores and routers) as separate processes
     Up(up::UpArgs),
     /// Run a placement driver member, or manage the members
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-    Placement(PlacementArgs),
+    Placement(RunOrManage<roles::placement::PlacementRoleArgs, PlacementCommand>),
     /// Run a store, or manage stores
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-    Store(StoreArgs),
+    Store(RunOrManage<roles::store::StoreRoleArgs, StoreCommand>),
     /// Run a router, or manage routers
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-    Router(RouterArgs),
+    Router(RunOrManage<roles::router::RouterRoleArgs, RouterCommand>),
     /// Read, write and watch keys
     ///
     /// Text output escapes bytes that are not printable, as in `\xff`. These escapes are for
@@ -156,56 +160,24 @@ pub(crate) enum Command {
     },
 }
 
-impl Default for Command {
-    fn default() -> Self {
-        Self::Up(up::UpArgs::default())
-    }
-}
-
-/// Arguments of `holdfast server`: the server, or an admin subcommand.
+/// Arguments of a command that either runs a process or has an admin subcommand.
 #[derive(Debug, Args)]
-pub(crate) struct ServerArgs {
+pub(crate) struct RunOrManage<R: Args, C: Subcommand> {
     #[command(subcommand)]
-    pub(crate) command: Option<admin::server::ServerCommand>,
+    pub(crate) command: Option<C>,
     #[command(flatten)]
-    pub(crate) role: roles::server::ServerRoleArgs,
-}
-
-/// Arguments of `holdfast placement`: the role, or an admin subcommand.
-#[derive(Debug, Args)]
-pub(crate) struct PlacementArgs {
-    #[command(subcommand)]
-    pub(crate) command: Option<admin::placement::PlacementCommand>,
-    #[command(flatten)]
-    pub(crate) role: roles::placement::PlacementRoleArgs,
-}
-
-/// Arguments of `holdfast store`: the role, or an admin subcommand.
-#[derive(Debug, Args)]
-pub(crate) struct StoreArgs {
-    #[command(subcommand)]
-    pub(crate) command: Option<admin::store::StoreCommand>,
-    #[command(flatten)]
-    pub(crate) role: roles::store::StoreRoleArgs,
-}
-
-/// Arguments of `holdfast router`: the role, or an admin subcommand.
-#[derive(Debug, Args)]
-pub(crate) struct RouterArgs {
-    #[command(subcommand)]
-    pub(crate) command: Option<admin::router::RouterCommand>,
-    #[command(flatten)]
-    pub(crate) role: roles::router::RouterRoleArgs,
+    pub(crate) role: R,
 }
 
 /// Runs a parsed command line.
 pub(crate) fn run(cli: Cli) -> CliResult {
-    match cli.command.unwrap_or_default() {
+    let default = || Command::Up(up::UpArgs::default());
+    match cli.command.unwrap_or_else(default) {
         Command::Server(args) => match args.command {
             Some(command) => run_client(admin::server::run(command)),
             None => roles::server::run(args.role),
         },
-        Command::Up(args) => up::run(args),
+        Command::Up(args) => run_client(up::run(args)),
         Command::Placement(args) => match args.command {
             Some(command) => run_client(admin::placement::run(command)),
             None => roles::placement::run(args.role),
@@ -240,12 +212,11 @@ pub(crate) fn run(cli: Cli) -> CliResult {
     }
 }
 
-/// Runs a client command to completion on a single-threaded runtime.
+/// Runs a client command to completion on the calling thread.
 fn run_client(command: impl Future<Output = CliResult>) -> CliResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build()
-        .map_err(anyhow::Error::from)?;
+        .build()?;
     runtime.block_on(command)
 }
 

@@ -99,6 +99,12 @@ impl From<std::io::Error> for CliError {
     }
 }
 
+impl From<rcgen::Error> for CliError {
+    fn from(error: rcgen::Error) -> Self {
+        Self::new(ExitKind::Other, error)
+    }
+}
+
 impl From<holdfast_client::Error> for CliError {
     fn from(error: holdfast_client::Error) -> Self {
         use holdfast_client::Error;

@@ -3,6 +3,7 @@
 //! Every function here escapes control characters, so callers can pass keys, names and server
 //! messages as they are. Commands must not print in any other way.
 
+use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 
 use comfy_table::{Table, presets};
@@ -35,6 +36,18 @@ pub(crate) fn print<T: Serialize>(
     }
 }
 
+/// Prints `value` as JSON, or `text` on one line.
+pub(crate) fn summary(
+    format: OutputFormat,
+    value: &impl Serialize,
+    text: impl Display,
+) -> CliResult {
+    match format {
+        OutputFormat::Json => json(value),
+        OutputFormat::Table => line(text),
+    }
+}
+
 /// Prints `value` as indented JSON.
 pub(crate) fn json<T: Serialize>(value: &T) -> CliResult {
     let document = serde_json::to_string_pretty(value).map_err(anyhow::Error::from)?;
@@ -47,7 +60,7 @@ pub(crate) fn json_line(value: &serde_json::Value) -> CliResult {
 }
 
 /// Prints one line, which may contain tabs. Newlines are escaped.
-pub(crate) fn line(text: impl std::fmt::Display) -> CliResult {
+pub(crate) fn line(text: impl Display) -> CliResult {
     multiline(text.to_string().replace('\n', "\\n"))
 }
 
@@ -66,7 +79,7 @@ pub(crate) fn value(value: &[u8]) -> CliResult {
 }
 
 /// Prints a message to stderr. Unlike `eprintln!`, it does not panic if stderr is closed.
-pub(crate) fn note(text: impl std::fmt::Display) {
+pub(crate) fn note(text: impl Display) {
     let _ = writeln!(std::io::stderr(), "{}", escape::multiline(text.to_string()));
 }
 
@@ -107,6 +120,7 @@ pub(crate) fn spinner() -> ProgressBar {
     ProgressBar::new_spinner().with_style(style("{spinner} {msg} {elapsed}"))
 }
 
-fn style(template: &'static str) -> ProgressStyle {
+/// Parses a constant progress template.
+pub(crate) fn style(template: &'static str) -> ProgressStyle {
     ProgressStyle::with_template(template).expect("the template is valid")
 }

@@ -11,10 +11,7 @@ use crate::output;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
     /// Show the live settings
-    Show {
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    Show(AdminArgs),
     /// Change live settings
     Set {
         /// Settings to change, such as split_bytes=64MiB, merge_after_ms=10m or
@@ -29,7 +26,7 @@ pub(crate) enum ConfigCommand {
 /// Runs a config command.
 pub(crate) async fn run(command: ConfigCommand) -> CliResult {
     let (settings, admin) = match command {
-        ConfigCommand::Show { admin } => (admin.api()?.config().await?, admin),
+        ConfigCommand::Show(admin) => (admin.api()?.config().await?, admin),
         ConfigCommand::Set { settings, admin } => {
             check_unique(&settings)?;
             let patch = Value::from_iter(settings);

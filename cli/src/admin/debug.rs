@@ -27,7 +27,7 @@ use tempfile::NamedTempFile;
 
 use crate::args::AdminArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output::{self, OutputFormat};
+use crate::output;
 
 /// Resources of the admin API that are single documents.
 const DOCUMENTS: [&str; 5] = ["cluster", "config", "auth", "heatmap", "stats"];
@@ -133,10 +133,7 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
         bundle.errors.len()
     );
     let manifest = bundle.finish(&args.file).with_context(name)?;
-    match args.admin.output {
-        OutputFormat::Json => output::json(&manifest),
-        OutputFormat::Table => output::line(summary),
-    }
+    output::summary(args.admin.output, &manifest, summary)
 }
 
 /// Adds the resources of the admin API. Returns the role of each process, by HTTP address.
@@ -249,7 +246,7 @@ fn add_logs(bundle: &mut Bundle, dir: &Path) -> io::Result<()> {
 }
 
 /// Reads the end of a file. Skips a partial first line, in which a secret might not be recognized.
-fn tail(path: &Path, max_bytes: u64) -> io::Result<String> {
+pub(crate) fn tail(path: &Path, max_bytes: u64) -> io::Result<String> {
     let (mut file, mut bytes) = (File::open(path)?, Vec::new());
     let start = file.metadata()?.len().saturating_sub(max_bytes);
     file.seek(SeekFrom::Start(start))?;

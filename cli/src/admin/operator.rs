@@ -10,10 +10,7 @@ use crate::exit::CliResult;
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperatorCommand {
     /// List running and recently finished operators
-    Ls {
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    Ls(AdminArgs),
     /// Show an operator and its steps as JSON
     Show {
         /// Operator ID
@@ -33,7 +30,7 @@ pub(crate) enum OperatorCommand {
 /// Runs an operator command.
 pub(crate) async fn run(command: OperatorCommand) -> CliResult {
     match command {
-        OperatorCommand::Ls { admin } => {
+        OperatorCommand::Ls(admin) => {
             let header = [
                 "OPERATOR", "KIND", "RANGE", "STATE", "STEP", "TRIGGER", "REASON",
             ];

@@ -19,10 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Subcommand)]
 pub(crate) enum PlacementCommand {
     /// List placement driver members
-    Ls {
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    Ls(AdminArgs),
     /// Transfer placement leadership to another member
     TransferLeader {
         /// Name of the new leader
@@ -59,7 +56,7 @@ pub(crate) enum PlacementCommand {
 /// Runs a placement command.
 pub(crate) async fn run(command: PlacementCommand) -> CliResult {
     match command {
-        PlacementCommand::Ls { admin } => {
+        PlacementCommand::Ls(admin) => {
             let header = ["NAME", "ROLE", "REACHABLE", "HTTP", "RPC"];
             print::table(&admin, &admin.api()?.cluster().await?.members, &header, row)
         }

@@ -9,10 +9,7 @@ use crate::exit::CliResult;
 #[derive(Debug, Subcommand)]
 pub(crate) enum RouterCommand {
     /// List registered routers
-    Ls {
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    Ls(AdminArgs),
     /// Remove a router that is permanently down; one that shuts down cleanly removes itself
     Remove {
         /// Address of the router, as shown by `holdfast router ls`
@@ -25,7 +22,7 @@ pub(crate) enum RouterCommand {
 /// Runs a router command.
 pub(crate) async fn run(command: RouterCommand) -> CliResult {
     match command {
-        RouterCommand::Ls { admin } => {
+        RouterCommand::Ls(admin) => {
             let routers = admin.api()?.cluster().await?.routers;
             print::table(&admin, &routers, &["ADDRESS", "STATE", "NAME"], |router| {
                 cells![router.address, router.state, router.name]

@@ -19,10 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Subcommand)]
 pub(crate) enum RuleCommand {
     /// List placement rules and their status
-    Ls {
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    Ls(AdminArgs),
     /// Create or replace a placement rule, and wait until it is satisfied
     Set(SetArgs),
     /// Delete a placement rule
@@ -96,7 +93,7 @@ impl RuleArgs {
 /// Runs a rule command.
 pub(crate) async fn run(command: RuleCommand) -> CliResult {
     match command {
-        RuleCommand::Ls { admin } => print(&admin, &admin.api()?.rules().await?),
+        RuleCommand::Ls(admin) => print(&admin, &admin.api()?.rules().await?),
         RuleCommand::Set(args) => set(args).await,
         RuleCommand::Delete { name, admin } => {
             let deleted = admin.api()?.delete_rule(&name).await?;

@@ -16,10 +16,7 @@ use crate::output::{self, OutputFormat};
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
     /// List stores
-    Ls {
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    Ls(AdminArgs),
     /// Show a store
     Show {
         /// Store name or ID
@@ -78,7 +75,7 @@ pub(crate) enum StoreCommand {
 /// Runs a store command.
 pub(crate) async fn run(command: StoreCommand) -> CliResult {
     match command {
-        StoreCommand::Ls { admin } => print(&admin, &admin.api()?.stores().await?),
+        StoreCommand::Ls(admin) => print(&admin, &admin.api()?.stores().await?),
         StoreCommand::Show { store, admin } => {
             let api = admin.api()?;
             let id = StoreNames::fetch(&api).await?.id(&store)?;

@@ -21,10 +21,7 @@ pub(crate) enum TokenCommand {
     Create(CreateArgs),
     /// List tokens and certificate grants
     #[command(alias = "list")]
-    Ls {
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    Ls(AdminArgs),
     /// Revoke a token or certificate grant; takes effect cluster-wide within seconds
     Revoke {
         /// Credential ID, as shown by `holdfast token ls`
@@ -97,7 +94,7 @@ pub(crate) enum Switch {
 pub(crate) async fn run(command: TokenCommand) -> CliResult {
     match command {
         TokenCommand::Create(args) => create(args).await,
-        TokenCommand::Ls { admin } => {
+        TokenCommand::Ls(admin) => {
             print::table(&admin, &admin.api()?.tokens().await?, &HEADER, row)
         }
         TokenCommand::Revoke { id, admin } => {

@@ -51,10 +51,7 @@ pub(super) async fn run(args: RestoreArgs) -> CliResult {
         None => restore.whole().await?,
     };
 
-    match args.output {
-        OutputFormat::Json => output::json(&summary)?,
-        OutputFormat::Table => output::line(describe(&summary))?,
-    }
+    output::summary(args.output, &summary, describe(&summary))?;
     if summary.keys.conflicts > 0 {
         let message = "the restore has finished, except for keys that a client wrote meanwhile: \
                        to replace them, restore them with --prefix and --overwrite";

@@ -30,29 +30,22 @@ const CLOCK_SKEW_ALLOWANCE: Duration = Duration::minutes(5);
 
 /// A CA and its signing key.
 pub(super) struct CertAuthority {
-    cluster: ClusterId,
-    subject: String,
+    pub(super) cluster: ClusterId,
+    /// The distinguished name, which all CAs of the cluster share.
+    pub(super) subject: String,
     not_after: OffsetDateTime,
     issuer: Issuer<'static, KeyPair>,
-}
-
-/// Parameters of a certificate to issue.
-pub(super) struct CertRequest<'a> {
-    pub(super) identity: &'a CertIdentity,
-    /// Host names and IP addresses.
-    pub(super) hosts: Vec<String>,
-    pub(super) days: i64,
 }
 
 impl CertAuthority {
     /// Generates a self-signed CA certificate and its key.
     pub(super) fn create(cluster: ClusterId, days: i64) -> CliResult<PemPair> {
-        let mut params = base_params(&format!("Holdfast cluster {cluster}"), days)?;
+        let mut params = base_params(&format!("Holdfast cluster {cluster}"), days);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.subject_alt_names = vec![uri_san(&format!("{CLUSTER_SCHEME}{cluster}"))?];
-        let key = KeyPair::generate().map_err(anyhow::Error::from)?;
-        let certificate = params.self_signed(&key).map_err(anyhow::Error::from)?;
+        let key = KeyPair::generate()?;
+        let certificate = params.self_signed(&key)?;
         Ok(PemPair {
             certificate: certificate.pem(),
             key: key.serialize_pem(),
@@ -83,11 +76,6 @@ impl CertAuthority {
         })
     }
 
-    /// Returns the CA's distinguished name, which all CAs of its cluster share.
-    pub(super) fn subject(&self) -> &str {
-        &self.subject
-    }
-
     /// Returns a PEM revocation list with these serial numbers and revocation times.
     pub(super) fn sign_crl(
         &self,
@@ -99,7 +87,7 @@ impl CertAuthority {
             reason_code: None,
             invalidity_date: None,
         });
-        let now = now()?;
+        let now = now();
         let params = CertificateRevocationListParams {
             this_update: now.saturating_sub(CLOCK_SKEW_ALLOWANCE),
             next_update: self.not_after.max(now),
@@ -108,23 +96,17 @@ impl CertAuthority {
             revoked_certs: entries.collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let pem = params.signed_by(&self.issuer).and_then(|crl| crl.pem());
-        Ok(pem.map_err(anyhow::Error::from)?)
+        Ok(params.signed_by(&self.issuer)?.pem()?)
     }
 
-    /// Returns the ID of the CA's cluster.
-    pub(super) fn cluster(&self) -> ClusterId {
-        self.cluster
-    }
-
-    /// Issues a certificate with a newly generated key.
-    pub(super) fn sign(&self, request: &CertRequest<'_>) -> CliResult<PemPair> {
-        let CertRequest {
-            identity,
-            hosts,
-            days,
-        } = request;
-        let mut params = base_params(&identity.name, *days)?;
+    /// Issues a certificate with a newly generated key. `hosts` are names or IP addresses.
+    pub(super) fn sign(
+        &self,
+        identity: &CertIdentity,
+        hosts: &[String],
+        days: i64,
+    ) -> CliResult<PemPair> {
+        let mut params = base_params(&identity.name, days);
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -137,10 +119,8 @@ impl CertAuthority {
         for host in hosts {
             params.subject_alt_names.push(host_san(host)?);
         }
-        let key = KeyPair::generate().map_err(anyhow::Error::from)?;
-        let certificate = params
-            .signed_by(&key, &self.issuer)
-            .map_err(anyhow::Error::from)?;
+        let key = KeyPair::generate()?;
+        let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(PemPair {
             certificate: certificate.pem(),
             key: key.serialize_pem(),
@@ -149,13 +129,12 @@ impl CertAuthority {
 }
 
 /// Returns the current time in whole seconds.
-pub(super) fn now() -> CliResult<OffsetDateTime> {
-    let now = i64::try_from(clock::wall_ms() / 1000).map_err(anyhow::Error::from)?;
-    Ok(OffsetDateTime::from_unix_timestamp(now).map_err(anyhow::Error::from)?)
+pub(super) fn now() -> OffsetDateTime {
+    OffsetDateTime::UNIX_EPOCH + std::time::Duration::from_secs(clock::wall_ms() / 1000)
 }
 
-fn base_params(common_name: &str, days: i64) -> CliResult<CertificateParams> {
-    let now = now()?;
+fn base_params(common_name: &str, days: i64) -> CertificateParams {
+    let now = now();
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params
@@ -163,33 +142,22 @@ fn base_params(common_name: &str, days: i64) -> CliResult<CertificateParams> {
         .push(DnType::CommonName, common_name);
     params.not_before = now.saturating_sub(CLOCK_SKEW_ALLOWANCE);
     params.not_after = now.saturating_add(Duration::days(days));
-    Ok(params)
+    params
 }
 
 fn uri_san(text: &str) -> CliResult<SanType> {
-    Ok(SanType::URI(text.try_into().map_err(anyhow::Error::from)?))
+    Ok(SanType::URI(text.try_into()?))
 }
 
 fn host_san(host: &str) -> CliResult<SanType> {
     if let Ok(address) = host.parse() {
         return Ok(SanType::IpAddress(address));
     }
-    if !is_host_name(host) {
+    if super::parse_host(host).is_err() {
         let message = format!("{host:?} is not a valid host name or IP address");
         return Err(CliError::usage(message));
     }
-    Ok(SanType::DnsName(
-        host.try_into().map_err(anyhow::Error::from)?,
-    ))
-}
-
-/// Returns true for a valid DNS SAN: dot-separated labels, of which the first may be `*`.
-fn is_host_name(text: &str) -> bool {
-    let is_label_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    text.strip_prefix("*.")
-        .unwrap_or(text)
-        .split('.')
-        .all(|label| !label.is_empty() && label.bytes().all(is_label_byte))
+    Ok(SanType::DnsName(host.try_into()?))
 }
 
 /// Extracts the cluster ID from a CA certificate.
@@ -230,12 +198,10 @@ mod tests {
         let authority = CertAuthority::read(dir.path()).expect("load the CA");
         let identity = CertIdentity::new(ClusterId(7), IdentityKind::Node(Role::Store), "s1")
             .expect("name is valid");
-        let request = CertRequest {
-            identity: &identity,
-            hosts: vec!["localhost".into(), "10.0.0.1".into()],
-            days: 1,
-        };
-        let pair = authority.sign(&request).expect("issue a certificate");
+        let hosts = ["localhost".into(), "10.0.0.1".into()];
+        let pair = authority
+            .sign(&identity, &hosts, 1)
+            .expect("issue a certificate");
         files::write(dir.path(), "s1", &pair, false).expect("write the certificate files");
         let (cert, key) = files::paths(dir.path(), "s1");
         let ca = dir.path().join("ca.pem");
@@ -278,7 +244,7 @@ mod tests {
         let read = |certificate| {
             let key = new.key.clone();
             files::write(dir.path(), "ca", &PemPair { certificate, key }, true).unwrap();
-            CertAuthority::read(dir.path()).ok().map(|ca| ca.cluster())
+            CertAuthority::read(dir.path()).ok().map(|ca| ca.cluster)
         };
         assert_eq!(read(old.certificate.clone()), None);
         assert_eq!(read(old.certificate + &new.certificate), Some(ClusterId(8)));

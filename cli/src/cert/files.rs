@@ -1,8 +1,8 @@
 //! Certificate files: `NAME.pem`, and `NAME-key.pem`, which only its owner can read.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, Permissions};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -46,18 +46,11 @@ pub(super) fn write(dir: &Path, name: &str, pair: &PemPair, overwrite: bool) -> 
 
 /// Replaces a file atomically.
 pub(super) fn write_atomic(path: &Path, text: &str, mode: u32) -> CliResult {
-    let temp_path = path.with_extension("pem.new");
-    // A file left by an earlier attempt may have the wrong permissions.
-    match fs::remove_file(&temp_path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
-        _ => {}
-    }
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(&temp_path)?;
+    let mut file = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(mode))
+        .tempfile_in(path.parent().unwrap_or(path))?;
     file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    Ok(fs::rename(&temp_path, path)?)
+    file.as_file().sync_all()?;
+    file.persist(path).map_err(std::io::Error::from)?;
+    Ok(())
 }

@@ -19,7 +19,7 @@ use holdfast_common::types::ids::ClusterId;
 use holdfast_common::types::role::Role;
 use rustls::pki_types::ServerName;
 
-use self::authority::{CertAuthority, CertRequest};
+use self::authority::CertAuthority;
 pub(crate) use self::files::paths;
 use crate::exit::{CliError, CliResult};
 use crate::output::{self, OutputFormat};
@@ -243,21 +243,15 @@ fn sign(
     if kind == IdentityKind::Server && !hosts.iter().any(|host| host == name) {
         hosts.extend(parse_host(name));
     }
+    let mut default_days = CLIENT_DAYS;
     if kind.is_process() {
+        default_days = NODE_DAYS;
         hosts.splice(..0, ["localhost", "127.0.0.1", "::1"].map(str::to_owned));
     }
 
     let authority = CertAuthority::read(ca_dir)?;
-    let identity = CertIdentity::new(authority.cluster(), kind, name).map_err(CliError::usage)?;
-    let pair = authority.sign(&CertRequest {
-        identity: &identity,
-        hosts,
-        days: days.unwrap_or(if kind.is_process() {
-            NODE_DAYS
-        } else {
-            CLIENT_DAYS
-        }),
-    })?;
+    let identity = CertIdentity::new(authority.cluster, kind, name).map_err(CliError::usage)?;
+    let pair = authority.sign(&identity, &hosts, days.unwrap_or(default_days))?;
     Ok((identity, pair))
 }
 

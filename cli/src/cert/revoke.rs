@@ -48,7 +48,7 @@ pub(super) fn run(args: RevokeArgs) -> CliResult {
     let path = args.ca.join(tls::CRL_FILE);
     let (mut revoked, mut has_other_issuer) = (BTreeMap::new(), false);
     tls::read_crls(&path, |crl| {
-        has_other_issuer |= crl.issuer().to_string() != authority.subject();
+        has_other_issuer |= crl.issuer().to_string() != authority.subject;
         for entry in crl.iter_revoked_certificates() {
             revoked.insert(entry.serial().clone(), entry.revocation_date.to_datetime());
         }
@@ -61,7 +61,7 @@ pub(super) fn run(args: RevokeArgs) -> CliResult {
         )));
     }
 
-    let now = authority::now()?;
+    let now = authority::now();
     for serial in serials {
         revoked.entry(serial).or_insert(now);
     }
@@ -87,7 +87,7 @@ fn serial_of(file: &Path, authority: &CertAuthority) -> CliResult<BigUint> {
             "a CA cannot be revoked: remove it from every ca.pem",
         ));
     }
-    if certificate.issuer().to_string() != authority.subject() {
+    if certificate.issuer().to_string() != authority.subject {
         return Err(invalid(
             "issued by another CA: pass that CA's directory to --ca",
         ));
@@ -130,12 +130,10 @@ mod tests {
         let pair = CertAuthority::create(ClusterId(8), 1).unwrap();
         files::write(&other, "ca", &pair, false).unwrap();
         let identity = "holdfast://8/store/s".parse().unwrap();
-        let request = authority::CertRequest {
-            identity: &identity,
-            hosts: Vec::new(),
-            days: 1,
-        };
-        let pair = CertAuthority::read(&other).unwrap().sign(&request).unwrap();
+        let pair = CertAuthority::read(&other)
+            .unwrap()
+            .sign(&identity, &[], 1)
+            .unwrap();
         files::write(&other, "s", &pair, false).unwrap();
         let revoke_with = |ca: &Path| {
             run(RevokeArgs {

@@ -12,7 +12,7 @@ use super::arg_bytes;
 use super::selection::KeySpanArgs;
 use crate::args::DataArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output::{self, OutputFormat};
+use crate::output;
 
 #[derive(Debug, Args)]
 #[command(
@@ -109,10 +109,8 @@ async fn delete_range(client: &Client, args: DeleteArgs) -> CliResult {
 
     progress.finish_and_clear();
     result?;
-    match output {
-        OutputFormat::Json => output::json(&json!({"deleted": deleted})),
-        OutputFormat::Table => output::line(format!("{deleted} keys deleted")),
-    }
+    let text = format!("{deleted} keys deleted");
+    output::summary(output, &json!({"deleted": deleted}), text)
 }
 
 #[cfg(test)]
@@ -126,6 +124,7 @@ mod tests {
     use super::*;
     use crate::args::ConnectionArgs;
     use crate::auth::{AuthArgs, DEFAULT_TIMEOUT};
+    use crate::output::OutputFormat;
 
     /// Returns the exit code against a mock router that sends `responses` in order and then repeats
     /// the last one.

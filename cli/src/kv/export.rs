@@ -46,8 +46,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
         ))
     })?;
 
-    let progress =
-        indicatif::ProgressBar::new_spinner().with_style(super::import::spinner_style()?);
+    let progress = indicatif::ProgressBar::new_spinner().with_style(super::import::spinner_style());
     let file = Some(args.file.as_path()).filter(|file| *file != Path::new("-"));
     let partial = file.map(create_partial).transpose();
     let partial =

@@ -72,11 +72,6 @@ fn to_text(change: &Change) -> String {
 /// Prints the current revision. Text output has only the number, for use in scripts.
 pub(crate) async fn revision(args: DataArgs) -> CliResult {
     let Revisions { current, compact } = args.conn.client()?.revision().await?;
-    match args.output {
-        OutputFormat::Json => output::json(&json!({
-            "revision": current.to_string(),
-            "compact_revision": compact.to_string(),
-        })),
-        OutputFormat::Table => output::line(current),
-    }
+    let json = json!({"revision": current.to_string(), "compact_revision": compact.to_string()});
+    output::summary(args.output, &json, current)
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::arg_bytes;
 use crate::args::DataArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output::{self, OutputFormat};
+use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
@@ -75,13 +75,8 @@ pub(crate) async fn run(args: PutArgs) -> CliResult {
             _ => error.into(),
         })?;
 
-    match args.data.output {
-        OutputFormat::Json => {
-            output::json(&json!({"created": created, "revision": revision.to_string()}))
-        }
-        OutputFormat::Table => output::line(format!(
-            "{} at revision {revision}",
-            if created { "created" } else { "replaced" }
-        )),
-    }
+    let verb = if created { "created" } else { "replaced" };
+    let text = format!("{verb} at revision {revision}");
+    let json = json!({"created": created, "revision": revision.to_string()});
+    output::summary(args.data.output, &json, text)
 }

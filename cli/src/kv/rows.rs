@@ -76,14 +76,11 @@ pub(crate) struct JsonRow {
 impl JsonRow {
     /// Encodes a key and a value.
     pub(crate) fn new(key: Vec<u8>, value: Vec<u8>) -> Self {
-        let (key, key_base64) = text_or_base64(key);
         let (value, value_base64) = text_or_base64(value);
         Self {
-            key,
-            key_base64,
             value,
             value_base64,
-            ..Self::default()
+            ..Self::key(key)
         }
     }
 
@@ -176,23 +173,17 @@ pub(crate) fn parse(format: LineFormat, line: &[u8]) -> Result<RawRow, Error> {
 
 /// Appends one line, including its newline, to `out`.
 pub(crate) fn format(format: LineFormat, raw: RawRow, out: &mut Vec<u8>) {
-    let RawRow {
-        key,
-        value,
-        expires_ms,
-        lease,
-    } = raw;
     match format {
         LineFormat::Ndjson => {
-            let row = JsonRow::new(key, value).with_lifetime(expires_ms, lease);
+            let row = JsonRow::new(raw.key, raw.value).with_lifetime(raw.expires_ms, raw.lease);
             // Strings, base64 and numbers always serialize.
             let row = serde_json::to_string(&row).unwrap_or_default();
             out.extend_from_slice(escape::json(&row).as_bytes());
         }
         LineFormat::Tsv => {
-            out.extend_from_slice(escape::field(key).as_bytes());
+            out.extend_from_slice(escape::field(raw.key).as_bytes());
             out.push(b'\t');
-            out.extend_from_slice(escape::field(value).as_bytes());
+            out.extend_from_slice(escape::field(raw.value).as_bytes());
         }
     }
     out.push(b'\n');

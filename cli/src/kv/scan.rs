@@ -74,12 +74,8 @@ pub(crate) async fn run(args: ScanArgs) -> CliResult {
 pub(crate) async fn count(args: CountArgs) -> CliResult {
     let client = args.data.conn.client()?;
     let Count { keys, revision } = client.count(args.selection.to_scan()).await?;
-    match args.data.output {
-        OutputFormat::Json => {
-            output::json(&json!({"count": keys, "revision": revision.to_string()}))
-        }
-        OutputFormat::Table => output::line(keys),
-    }
+    let json = json!({"count": keys, "revision": revision.to_string()});
+    output::summary(args.data.output, &json, keys)
 }
 
 /// Formats a row as TSV that `kv import` can read. Control characters are escaped.

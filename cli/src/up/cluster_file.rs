@@ -73,13 +73,13 @@ impl ClusterFile {
         Ok(())
     }
 
+    fn with_role(&self, role: MemberRole) -> impl Iterator<Item = &MemberEntry> {
+        self.members.iter().filter(move |it| it.role == role)
+    }
+
     /// Returns the number and name of each store.
     pub(super) fn stores(&self) -> Vec<(u16, String)> {
-        let stores = self
-            .members
-            .iter()
-            .filter(|member| member.role == MemberRole::Store);
-        stores
+        self.with_role(MemberRole::Store)
             .map(|member| (member.number, member.name.clone()))
             .collect()
     }
@@ -92,13 +92,7 @@ impl ClusterFile {
 
     /// Returns the number of members with this role.
     pub(super) fn count(&self, role: MemberRole) -> u16 {
-        u16::try_from(
-            self.members
-                .iter()
-                .filter(|member| member.role == role)
-                .count(),
-        )
-        .unwrap_or(u16::MAX)
+        u16::try_from(self.with_role(role).count()).unwrap_or(u16::MAX)
     }
 }
 

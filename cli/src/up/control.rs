@@ -18,8 +18,8 @@ use holdfast_common::security::csrf;
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls::{IdentityKind, Tls};
 use holdfast_common::types::role::Role;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde::Deserialize;
+use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -51,6 +51,8 @@ pub(super) enum ControlError {
     Conflict(String),
     #[error("invalid name {0:?}: use 1 to 40 letters, digits, '-' or '_'")]
     InvalidName(String),
+    #[error("{}", .0.body_text())]
+    InvalidBody(#[from] JsonRejection),
     #[error("{0}")]
     Failed(String),
 }
@@ -61,30 +63,6 @@ pub(super) struct ControlRequest {
     pub(super) reply: oneshot::Sender<Result<Vec<MemberEntry>, ControlError>>,
 }
 
-/// A member as the control API returns it.
-#[derive(Serialize)]
-struct NodeJson {
-    #[serde(flatten)]
-    entry: MemberEntry,
-    node_id: String,
-    status: &'static str,
-}
-
-impl From<MemberEntry> for NodeJson {
-    fn from(entry: MemberEntry) -> Self {
-        let status = if entry.state == MemberState::Running {
-            "online"
-        } else {
-            "offline"
-        };
-        Self {
-            node_id: entry.name.clone(),
-            status,
-            entry,
-        }
-    }
-}
-
 /// Request body of `POST /api/control/add`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -92,6 +70,7 @@ struct AddRequest {
     node_id: String,
 }
 
+type Reply = Result<Json<Value>, ControlError>;
 type LauncherHandle = State<mpsc::Sender<ControlRequest>>;
 
 /// Serves the API on the loopback address until the launcher exits.
@@ -158,38 +137,25 @@ async fn reject_cross_site(
     next.run(request).await
 }
 
-async fn nodes(State(launcher): LauncherHandle) -> Response {
-    match submit(&launcher, ControlAction::List).await {
-        Ok(entries) => {
-            Json(json!({"nodes": entries.into_iter().map(NodeJson::from).collect::<Vec<_>>()}))
-                .into_response()
-        }
-        Err(error) => error_response(&error),
-    }
+async fn nodes(State(launcher): LauncherHandle) -> Reply {
+    let entries = submit(&launcher, ControlAction::List).await?;
+    let nodes = Vec::from_iter(entries.iter().map(node_json));
+    Ok(Json(json!({"nodes": nodes})))
 }
 
 async fn add(
     State(launcher): LauncherHandle,
     body: Result<Json<AddRequest>, JsonRejection>,
-) -> Response {
-    match body {
-        Ok(Json(AddRequest { node_id })) => {
-            submit_and_respond(&launcher, ControlAction::Add(node_id)).await
-        }
-        Err(rejection) => (
-            rejection.status(),
-            Json(json!({"error": rejection.body_text()})),
-        )
-            .into_response(),
-    }
+) -> Reply {
+    member_reply(submit(&launcher, ControlAction::Add(body?.0.node_id)).await)
 }
 
-async fn stop(State(launcher): LauncherHandle, Path(id): Path<String>) -> Response {
-    submit_and_respond(&launcher, ControlAction::Stop(id)).await
+async fn stop(State(launcher): LauncherHandle, Path(id): Path<String>) -> Reply {
+    member_reply(submit(&launcher, ControlAction::Stop(id)).await)
 }
 
-async fn start(State(launcher): LauncherHandle, Path(id): Path<String>) -> Response {
-    submit_and_respond(&launcher, ControlAction::Start(id)).await
+async fn start(State(launcher): LauncherHandle, Path(id): Path<String>) -> Reply {
+    member_reply(submit(&launcher, ControlAction::Start(id)).await)
 }
 
 /// Runs in its own task so that it survives a client disconnect. Otherwise the store could be
@@ -198,23 +164,24 @@ async fn delete(
     State(launcher): LauncherHandle,
     Extension(probe): Extension<ReadinessProbe>,
     Path(id): Path<String>,
-) -> Response {
+) -> Reply {
     let result = tokio::spawn(async move { delete_store(&launcher, &probe, &id).await }).await;
-    member_response(result.unwrap_or_else(|error| Err(ControlError::Failed(error.to_string()))))
+    member_reply(result.unwrap_or_else(|error| Err(ControlError::Failed(error.to_string()))))
 }
 
-async fn submit_and_respond(
-    launcher: &mpsc::Sender<ControlRequest>,
-    action: ControlAction,
-) -> Response {
-    member_response(submit(launcher, action).await)
+fn member_reply(result: Result<Vec<MemberEntry>, ControlError>) -> Reply {
+    Ok(Json(result?.first().map(node_json).into()))
 }
 
-fn member_response(result: Result<Vec<MemberEntry>, ControlError>) -> Response {
-    match result {
-        Ok(entries) => Json(entries.into_iter().map(NodeJson::from).next()).into_response(),
-        Err(error) => error_response(&error),
-    }
+/// Returns a member's entry in `cluster.json`, with the control API's additional fields.
+fn node_json(entry: &MemberEntry) -> Value {
+    let mut node = json!(entry);
+    node["node_id"] = json!(entry.name);
+    node["status"] = match entry.state {
+        MemberState::Running => "online".into(),
+        _ => "offline".into(),
+    };
+    node
 }
 
 /// Sends an action to the launcher and waits for the result.
@@ -231,14 +198,17 @@ pub(super) async fn submit(
     receiver.await.map_err(|_| stopping())?
 }
 
-fn error_response(error: &ControlError) -> Response {
-    let status = match error {
-        ControlError::NotFound(_) => StatusCode::NOT_FOUND,
-        ControlError::Conflict(_) => StatusCode::CONFLICT,
-        ControlError::InvalidName(_) => StatusCode::BAD_REQUEST,
-        ControlError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
-    };
-    (status, Json(json!({"error": error.to_string()}))).into_response()
+impl IntoResponse for ControlError {
+    fn into_response(self) -> Response {
+        let status = match &self {
+            ControlError::InvalidBody(rejection) => rejection.status(),
+            ControlError::NotFound(_) => StatusCode::NOT_FOUND,
+            ControlError::Conflict(_) => StatusCode::CONFLICT,
+            ControlError::InvalidName(_) => StatusCode::BAD_REQUEST,
+            ControlError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        (status, Json(json!({"error": self.to_string()}))).into_response()
+    }
 }
 
 /// Validates a new member's name, which is used as a directory name.

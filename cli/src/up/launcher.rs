@@ -14,7 +14,6 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::text::escape;
 use holdfast_store::server::identity::DataDir;
 use tempfile::TempDir;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::bootstrap::{check_formats, is_bootstrapped, is_unregistered};
@@ -27,6 +26,7 @@ use super::ready::ReadinessProbe;
 use super::{UpArgs, log, pki};
 use crate::auth::AuthArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
+use crate::signals::StopSignals;
 
 /// Maximum time for the cluster to start accepting writes.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -68,14 +68,15 @@ pub(super) struct Launcher {
 }
 
 /// Runs the cluster until SIGINT or SIGTERM.
-pub(super) async fn run(args: UpArgs) -> CliResult {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
+///
+/// The future must stay on the main thread, because the parent-death signal fires when the thread
+/// that spawned a child exits.
+pub(crate) async fn run(args: UpArgs) -> CliResult {
+    let mut signals = StopSignals::install()?;
     let mut launcher = Launcher::new(args, std::env::current_exe()?)?;
     let result = tokio::select! {
         result = launcher.supervise() => result,
-        _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Ok(()),
+        _ = signals.next() => Ok(()),
     };
     log("stopping");
     let stopped = launcher.stop().await;
@@ -183,10 +184,11 @@ impl Launcher {
             let Err(error) = self.start_members().await else {
                 return Ok(());
             };
-            if !self
-                .drop_removed_stores(STARTUP_REMOVAL_CHECK_TIMEOUT)
-                .await?
-            {
+            let (timeout, mut any_removed) = (STARTUP_REMOVAL_CHECK_TIMEOUT, false);
+            for store in self.members.with_role(MemberRole::Store) {
+                any_removed |= self.drop_if_removed(&store, timeout).await?;
+            }
+            if !any_removed {
                 return Err(error);
             }
         }
@@ -223,9 +225,7 @@ impl Launcher {
                 .unless_member_exits(probe.wait_serving(&router.http))
                 .await?;
         }
-        let placement = self.members.with_role(MemberRole::Placement)[0]
-            .http
-            .clone();
+        let placement = self.placement_url();
         let replicated = clock::timeout(
             REPLICATION_TIMEOUT,
             probe.wait_replicated(
@@ -241,11 +241,13 @@ impl Launcher {
         Ok(())
     }
 
+    fn placement_url(&self) -> String {
+        self.members.with_role(MemberRole::Placement).remove(0).http
+    }
+
     /// Records the store IDs that the placement driver assigned.
     async fn note_store_ids(&mut self) {
-        let placement = self.members.with_role(MemberRole::Placement)[0]
-            .http
-            .clone();
+        let placement = self.placement_url();
         let ids = self.probe.store_ids(&placement).await.unwrap_or_default();
         self.members.record_store_ids(&ids);
     }
@@ -332,8 +334,13 @@ impl Launcher {
                 .map_err(|error| ControlError::Conflict(error.to_string()))?;
         }
         self.members.add(spec.clone());
-        self.members.start(&spec).map_err(internal_error)?;
-        self.wait_for_store_id(&spec).await;
+        self.members.start(&spec)?;
+
+        // After a timeout, the store is listed without an ID.
+        let registered = clock::timeout(REGISTER_TIMEOUT, self.probe.wait_ready(&spec.http));
+        if registered.await.is_ok() {
+            self.note_store_ids().await;
+        }
         Ok(name)
     }
 
@@ -342,8 +349,7 @@ impl Launcher {
         if !is_running && !self.members.has_exited(&name) {
             return Err(ControlError::Conflict(format!("{name} is not running")));
         }
-        let stopped = self.members.stop(std::slice::from_ref(&name)).await;
-        stopped.map_err(internal_error)?;
+        self.members.stop(std::slice::from_ref(&name)).await?;
         // Keep an exited member down, whether its restart is already scheduled or its exit has not
         // been reported yet.
         self.restarts.cancel(&name);
@@ -357,7 +363,7 @@ impl Launcher {
         }
         let spec = self.members.spec(&name).cloned();
         let spec = spec.ok_or_else(|| ControlError::NotFound(name.clone()))?;
-        self.members.start(&spec).map_err(internal_error)?;
+        self.members.start(&spec)?;
         Ok(name)
     }
 
@@ -365,9 +371,8 @@ impl Launcher {
     /// entry.
     async fn remove_store(&mut self, name: String) -> Result<Vec<MemberEntry>, ControlError> {
         self.entry(&name)?;
-        let stopped = self.members.stop(std::slice::from_ref(&name)).await;
-        stopped.map_err(internal_error)?;
-        let removed = self.members.remove_store(&name).map_err(internal_error)?;
+        self.members.stop(std::slice::from_ref(&name)).await?;
+        let removed = self.members.remove_store(&name)?;
         Ok(removed.into_iter().collect())
     }
 
@@ -396,17 +401,6 @@ impl Launcher {
             ))
         })?;
         Ok(plan::store(&self.args, self.members.dir(), number, name))
-    }
-
-    /// Waits for a new store to register and records its ID. On timeout, the store is listed
-    /// without an ID.
-    async fn wait_for_store_id(&mut self, spec: &MemberSpec) {
-        if clock::timeout(REGISTER_TIMEOUT, self.probe.wait_ready(&spec.http))
-            .await
-            .is_ok()
-        {
-            self.note_store_ids().await;
-        }
     }
 
     fn entry(&self, name: &str) -> Result<&MemberEntry, ControlError> {
@@ -458,19 +452,6 @@ impl Launcher {
         Ok(())
     }
 
-    /// Permanently drops every exited store that was removed from the cluster. Returns true if
-    /// there was any. `timeout` applies to each placement driver lookup.
-    ///
-    /// A store that was decommissioned without the launcher, with `holdfast store decommission` or
-    /// in the console, refuses to start again.
-    async fn drop_removed_stores(&mut self, timeout: Duration) -> CliResult<bool> {
-        let mut any_removed = false;
-        for store in self.members.with_role(MemberRole::Store) {
-            any_removed |= self.drop_if_removed(&store, timeout).await?;
-        }
-        Ok(any_removed)
-    }
-
     /// Drops one store if it has exited and was removed from the cluster. Returns true if it was
     /// dropped.
     async fn drop_if_removed(&mut self, store: &MemberSpec, timeout: Duration) -> CliResult<bool> {
@@ -478,9 +459,7 @@ impl Launcher {
         let Some(id) = has_exited.then(|| persisted_store_id(store)).flatten() else {
             return Ok(false);
         };
-        let placement = self.members.with_role(MemberRole::Placement)[0]
-            .http
-            .clone();
+        let placement = self.placement_url();
         let is_removed = clock::timeout(timeout, self.probe.is_removed(&placement, id)).await;
         if !is_removed.unwrap_or(false) {
             return Ok(false);
@@ -539,8 +518,10 @@ fn resolve_placement_count(requested: u16, previous: u16) -> CliResult<u16> {
     }
 }
 
-fn internal_error(error: CliError) -> ControlError {
-    ControlError::Failed(error.to_string())
+impl From<CliError> for ControlError {
+    fn from(error: CliError) -> Self {
+        Self::Failed(error.to_string())
+    }
 }
 
 /// Members that are due for a restart (`--restart`), with their deadlines. The delay does not block

@@ -1,7 +1,7 @@
 //! Spawns and signals a member's process.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::fs::OpenOptions;
+use std::io;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 
@@ -86,17 +86,8 @@ pub(super) fn signal(pid: u32, signal: Signal) {
 
 /// Returns the last lines of a member's log, for an error message.
 pub(super) fn log_tail(dir: &Path, name: &str) -> String {
-    let tail = read_tail(&dir.join("logs").join(format!("{name}.log"))).unwrap_or_default();
-    let text = String::from_utf8_lossy(&tail);
+    let path = dir.join("logs").join(format!("{name}.log"));
+    let text = crate::admin::debug::tail(&path, TAIL_BYTES).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(8)..].join("\n")
-}
-
-fn read_tail(path: &Path) -> io::Result<Vec<u8>> {
-    let mut file = File::open(path)?;
-    let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
-    let mut tail = Vec::new();
-    file.take(TAIL_BYTES).read_to_end(&mut tail)?;
-    Ok(tail)
 }

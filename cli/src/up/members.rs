@@ -129,14 +129,10 @@ impl MemberSet {
     /// Excludes a stopped store from this and all later runs, but keeps its data directory. Returns
     /// the removed entry.
     pub(super) fn drop_store(&mut self, name: &str) -> CliResult<Option<MemberEntry>> {
-        let entry = self
-            .file
-            .members
-            .iter()
-            .position(|entry| entry.name == name);
-        let Some(entry) = entry.map(|i| self.file.members.remove(i)) else {
+        let Some(entry) = self.entry(name).cloned() else {
             return Ok(None);
         };
+        self.file.members.retain(|entry| entry.name != name);
         self.specs.retain(|spec| spec.name != name);
         self.file.removed_stores.insert(entry.number);
         self.file.write(&self.dir)?;
@@ -250,16 +246,7 @@ impl MemberSet {
 
     /// Sends SIGTERM to all of these members, then kills those that do not stop in time.
     pub(super) async fn stop(&mut self, names: &[String]) -> CliResult {
-        let running = |file: &ClusterFile| -> Vec<(String, u32)> {
-            let selected = file
-                .members
-                .iter()
-                .filter(|entry| names.contains(&entry.name));
-            selected
-                .filter_map(|entry| Some((entry.name.clone(), entry.pid?)))
-                .collect()
-        };
-        let signaled = running(&self.file);
+        let signaled = self.running(names);
         for (_, pid) in &signaled {
             member::signal(*pid, Signal::TERM);
         }
@@ -267,7 +254,7 @@ impl MemberSet {
             .await
             .is_err()
         {
-            for (name, pid) in running(&self.file) {
+            for (name, pid) in self.running(names) {
                 log(format_args!(
                     "{name} did not stop within {STOP_TIMEOUT:?}, killing it"
                 ));
@@ -281,15 +268,16 @@ impl MemberSet {
         Ok(())
     }
 
+    /// Returns the name and PID of each of these members that is running.
+    fn running(&self, names: &[String]) -> Vec<(String, u32)> {
+        let with_pid = |name: &String| Some((name.clone(), self.entry(name)?.pid?));
+        names.iter().filter_map(with_pid).collect()
+    }
+
     /// Waits until none of these members is running. Exits of other members are queued for
     /// [`Self::next_exit`].
     async fn wait_for_exits(&mut self, names: &[String]) -> CliResult {
-        while self
-            .file
-            .members
-            .iter()
-            .any(|entry| names.contains(&entry.name) && entry.pid.is_some())
-        {
+        while !self.running(names).is_empty() {
             let exit = self.recv_exit().await?;
             let is_queued = self
                 .pending_exits

@@ -22,11 +22,11 @@ mod ready;
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::Parser;
 
-use crate::exit::CliResult;
+pub(crate) use self::launcher::run;
 
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Parser)]
 pub(crate) struct UpArgs {
     /// Directory for the data and logs of all processes
     #[arg(long, value_name = "DIR", default_value = "holdfast-data")]
@@ -71,17 +71,7 @@ pub(crate) struct UpArgs {
 
 impl Default for UpArgs {
     fn default() -> Self {
-        Self {
-            data_dir: PathBuf::from("holdfast-data"),
-            stores: 3,
-            zones: Vec::new(),
-            placements: 1,
-            routers: 1,
-            base_port: 7400,
-            tls: false,
-            ephemeral: false,
-            restart: false,
-        }
+        Self::parse_from(["up"])
     }
 }
 
@@ -101,17 +91,6 @@ fn parse_placement_count(text: &str) -> Result<u16, String> {
     }
 }
 
-/// Runs the cluster until SIGINT or SIGTERM.
-pub(crate) fn run(args: UpArgs) -> CliResult {
-    // The parent-death signal fires when the thread that spawned a child exits, so the launcher
-    // must stay on this thread.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(anyhow::Error::from)?;
-    runtime.block_on(launcher::run(args))
-}
-
 /// Prints a launcher message to stderr.
 fn log(text: impl Display) {
     crate::output::note(format!("holdfast: {text}"));
@@ -119,20 +98,11 @@ fn log(text: impl Display) {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
 
-    #[derive(Parser)]
-    struct TestCli {
-        #[command(flatten)]
-        up: UpArgs,
-    }
-
     #[test]
-    fn default_args_match_parsed_defaults() {
-        let parsed = TestCli::parse_from(["up"]).up;
-        assert_eq!(format!("{parsed:?}"), format!("{:?}", UpArgs::default()));
-        assert!(TestCli::try_parse_from(["up", "--placements", "2"]).is_err());
+    fn even_number_of_placement_members_is_rejected() {
+        assert!(UpArgs::try_parse_from(["up", "--placements", "3"]).is_ok());
+        assert!(UpArgs::try_parse_from(["up", "--placements", "2"]).is_err());
     }
 }

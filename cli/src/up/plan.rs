@@ -37,25 +37,56 @@ pub(super) struct MemberSpec {
 }
 
 impl MemberSpec {
-    /// Adds the flags for TLS and authentication, if the cluster uses them.
-    fn with_tls(mut self, args: &UpArgs, dir: &Path) -> Self {
-        if !args.tls {
-            return self;
+    /// Creates a spec with the flags for the member's addresses, data directory and certificate.
+    fn new(args: &UpArgs, dir: &Path, role: MemberRole, number: u16, name: &str) -> Self {
+        let (subcommand, http_offset, rpc_offset) = match role {
+            MemberRole::Router => ("router", 0, None),
+            MemberRole::Placement => ("placement", 10, Some(PLACEMENT_RPC_OFFSET)),
+            MemberRole::Store => ("store", 20, Some(60)),
+        };
+        let own_address = |offset| address(args.base_port + offset + number - 1);
+        let (http, rpc) = (own_address(http_offset), rpc_offset.map(own_address));
+        let mut spec = Self {
+            role,
+            name: name.to_owned(),
+            number,
+            http: format!("{}://{http}", if args.tls { "https" } else { "http" }),
+            rpc: rpc.clone(),
+            data_dir: None,
+            command: vec![subcommand.into()],
+        };
+
+        spec.flag("--http", http);
+        if let Some(rpc) = rpc {
+            spec.flag("--name", name);
+            spec.flag("--rpc", rpc);
+            spec.flag("--data-dir", dir.join(name));
+            spec.data_dir = Some(dir.join(name));
+        }
+        if role != MemberRole::Placement {
+            spec.flag("--placement", placement_rpc(args).join(","));
         }
 
-        let pki = dir.join(PKI_DIR);
-        let (ca, _) = cert::paths(&pki, "ca");
-        let (cert, key) = cert::paths(&pki, &self.name);
-        for (flag, file) in [("--tls-ca", ca), ("--tls-cert", cert), ("--tls-key", key)] {
-            self.command.extend([flag.into(), file.into()]);
+        if args.tls {
+            let pki = dir.join(PKI_DIR);
+            let (cert, key) = cert::paths(&pki, name);
+            spec.flag("--tls-ca", cert::paths(&pki, "ca").0);
+            spec.flag("--tls-cert", cert);
+            spec.flag("--tls-key", key);
+            if role != MemberRole::Store {
+                spec.command.push("--auth".into());
+            }
         }
-        if self.role != MemberRole::Store {
-            self.command.push("--auth".into());
-        }
-        self.http = self.http.replacen("http", "https", 1);
-        self
+        spec
+    }
+
+    fn flag(&mut self, flag: &str, value: impl Into<OsString>) {
+        self.command.extend([flag.into(), value.into()]);
     }
 }
+
+/// Offset of the first placement member's RPC port from the base port.
+const PLACEMENT_RPC_OFFSET: u16 = 50;
 
 /// Flag that makes a placement member bootstrap the cluster.
 pub(super) const BOOTSTRAP_FLAG: &str = "--bootstrap";
@@ -84,9 +115,7 @@ pub(super) fn members(
     existing: &[(u16, String)],
     removed: &BTreeSet<u16>,
 ) -> Vec<MemberSpec> {
-    let placement_rpc = placement_rpc(args);
-    let placements =
-        (1..=args.placements).map(|n| placement(args, dir, n, &placement_rpc, bootstrap));
+    let placements = (1..=args.placements).map(|n| placement(args, dir, n, bootstrap));
     let defaults = (1..=args.stores).filter(|number| !removed.contains(number));
     let defaults = defaults.map(|number| (number, format!("store-{number}")));
     let mut stores: Vec<(u16, String)> = Vec::new();
@@ -102,118 +131,43 @@ pub(super) fn members(
     let stores = stores
         .into_iter()
         .map(|(number, name)| store(args, dir, number, &name));
-    let routers = (1..=args.routers).map(|n| router(args, dir, n, &placement_rpc));
+    let routers = (1..=args.routers)
+        .map(|n| MemberSpec::new(args, dir, MemberRole::Router, n, &format!("router-{n}")));
     placements.chain(stores).chain(routers).collect()
 }
 
 fn placement_rpc(args: &UpArgs) -> Vec<String> {
     (1..=args.placements)
-        .map(|n| address(args.base_port + 49 + n))
+        .map(|n| address(args.base_port + PLACEMENT_RPC_OFFSET + n - 1))
         .collect()
 }
 
-fn placement(
-    args: &UpArgs,
-    dir: &Path,
-    number: u16,
-    rpc: &[String],
-    bootstrap: bool,
-) -> MemberSpec {
+fn placement(args: &UpArgs, dir: &Path, number: u16, bootstrap: bool) -> MemberSpec {
     let name = format!("placement-{number}");
-    let members: Vec<String> = rpc
-        .iter()
-        .enumerate()
-        .map(|(i, rpc)| format!("placement-{}={rpc}", i + 1))
-        .collect();
-    let http = address(args.base_port + 9 + number);
-    let own_rpc = address(args.base_port + 49 + number);
-    let data_dir = dir.join(&name);
-
-    let mut command = role_command("placement", &name, &data_dir, &http, &own_rpc);
-    command.extend(["--members".into(), members.join(",").into()]);
-    command.extend([
-        "--control".into(),
-        address(args.base_port + CONTROL_PORT_OFFSET).into(),
-    ]);
+    let mut spec = MemberSpec::new(args, dir, MemberRole::Placement, number, &name);
+    let members = (1..).zip(placement_rpc(args));
+    let members = Vec::from_iter(members.map(|(n, rpc)| format!("placement-{n}={rpc}")));
+    spec.flag("--members", members.join(","));
+    spec.flag("--control", address(args.base_port + CONTROL_PORT_OFFSET));
     if bootstrap && number == 1 {
-        command.push(BOOTSTRAP_FLAG.into());
+        spec.command.push(BOOTSTRAP_FLAG.into());
     }
-
-    MemberSpec {
-        role: MemberRole::Placement,
-        name,
-        number,
-        http: url(&http),
-        rpc: Some(own_rpc),
-        data_dir: Some(data_dir),
-        command,
-    }
-    .with_tls(args, dir)
+    spec
 }
 
 /// Returns the spec of a store. `number` determines its ports and `name` its directory.
 pub(super) fn store(args: &UpArgs, dir: &Path, number: u16, name: &str) -> MemberSpec {
-    let http = address(args.base_port + 19 + number);
-    let rpc = address(args.base_port + 59 + number);
-    let data_dir = dir.join(name);
-    let mut command = role_command("store", name, &data_dir, &http, &rpc);
-    command.extend(["--placement".into(), placement_rpc(args).join(",").into()]);
-    command.push("--rebuild-corrupt".into());
+    let mut spec = MemberSpec::new(args, dir, MemberRole::Store, number, name);
+    spec.command.push("--rebuild-corrupt".into());
     let index = usize::from(number).saturating_sub(1);
     if let Some(zone) = args.zones.iter().cycle().nth(index) {
-        command.extend(["--label".into(), format!("zone={zone}").into()]);
+        spec.flag("--label", format!("zone={zone}"));
     }
-
-    MemberSpec {
-        role: MemberRole::Store,
-        name: name.to_owned(),
-        number,
-        http: url(&http),
-        rpc: Some(rpc),
-        data_dir: Some(data_dir),
-        command,
-    }
-    .with_tls(args, dir)
-}
-
-fn router(args: &UpArgs, dir: &Path, number: u16, placement: &[String]) -> MemberSpec {
-    let http = address(args.base_port + number - 1);
-    let argv = [
-        "router",
-        "--http",
-        &http,
-        "--placement",
-        &placement.join(","),
-    ];
-    let command = argv.iter().map(OsString::from).collect();
-
-    MemberSpec {
-        role: MemberRole::Router,
-        name: format!("router-{number}"),
-        number,
-        http: url(&http),
-        rpc: None,
-        data_dir: None,
-        command,
-    }
-    .with_tls(args, dir)
-}
-
-fn role_command(role: &str, name: &str, data_dir: &Path, http: &str, rpc: &str) -> Vec<OsString> {
-    let mut command: Vec<OsString> = [role, "--name", name, "--http", http, "--rpc", rpc]
-        .iter()
-        .map(OsString::from)
-        .collect();
-    command.extend(["--data-dir".into(), data_dir.into()]);
-    command
+    spec
 }
 
 fn address(port: u16) -> String {
     format!("127.0.0.1:{port}")
-}
-
-fn url(address: &str) -> String {
-    format!("http://{address}")
 }
 
 #[cfg(test)]

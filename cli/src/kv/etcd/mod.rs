@@ -179,7 +179,7 @@ pub(super) async fn run(
         cutover: args.follow.then(|| cutover.clone()),
         advanced_to: 0,
         passes: 0,
-        progress: ProgressBar::new_spinner().with_style(super::import::spinner_style()?),
+        progress: ProgressBar::new_spinner().with_style(super::import::spinner_style()),
     };
 
     let (mut signals, progress) = (StopSignals::install()?, import.progress.clone());
@@ -395,11 +395,16 @@ impl Import<'_> {
         mut applied: Position,
         cutover: &CancellationToken,
     ) -> PassResult<Position> {
-        let mut watch = self
-            .source
-            .watch(applied.revision)
-            .await?
-            .ready_chunks(RESPONSES_PER_STEP);
+        let source = self.source;
+        let open = async |revision| {
+            PassResult::Ok(
+                source
+                    .watch(revision)
+                    .await?
+                    .ready_chunks(RESPONSES_PER_STEP),
+            )
+        };
+        let mut watch = open(applied.revision).await?;
         let (started, mut leases_due) = (Instant::now(), Instant::now());
         let (mut goal, mut last_put) = (None, None::<Position>);
         loop {
@@ -443,11 +448,7 @@ impl Import<'_> {
                 (Ok(None), _) => {
                     self.note("the watch on etcd was interrupted; reconnecting".to_owned());
                     sleep(IDLE_INTERVAL).await;
-                    watch = self
-                        .source
-                        .watch(applied.revision)
-                        .await?
-                        .ready_chunks(RESPONSES_PER_STEP);
+                    watch = open(applied.revision).await?;
                 }
                 (Err(_), Some(goal)) if last_put.is_none() => {
                     last_put = Some(find_last_put(self.source.pages(goal, true)).await?)

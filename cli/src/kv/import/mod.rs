@@ -31,7 +31,7 @@ use super::etcd::{self, EtcdArgs};
 use super::file_format::FileFormat;
 use crate::args::ConnectionArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output::{self, OutputFormat};
+use crate::output::{self, OutputFormat, style};
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
@@ -74,9 +74,9 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     let verified = verified.map_err(|error| failure(&Counts::default(), &error))?;
     let progress = if let Some((Totals { rows, keys }, _)) = verified {
         let template = "{bar:40} {human_pos}/{human_len} rows, {per_sec:0}, ETA {eta}";
-        ProgressBar::new(if args.if_absent { rows } else { keys }).with_style(style(template)?)
+        ProgressBar::new(if args.if_absent { rows } else { keys }).with_style(style(template))
     } else {
-        ProgressBar::new_spinner().with_style(spinner_style()?)
+        ProgressBar::new_spinner().with_style(spinner_style())
     };
 
     let source = open(&file)?;
@@ -152,7 +152,7 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
 
 /// Parses a whole file without writing anything.
 fn verify(file: &Path, parser: &ParseArgs, prefix: &[u8]) -> CliResult<(Totals, Superseded)> {
-    let style = style("{bar:40} {bytes}/{total_bytes} verified, ETA {eta}")?;
+    let style = style("{bar:40} {bytes}/{total_bytes} verified, ETA {eta}");
     let progress = ProgressBar::new(file.metadata()?.len()).with_style(style);
     let mut seen = SeenKeys::default();
     parser.read(progress.wrap_read(open(file)?), prefix, &mut |_, row| {
@@ -195,10 +195,6 @@ fn open(file: &Path) -> CliResult<Box<dyn Read + Send>> {
 }
 
 /// Returns the progress style for a transfer of unknown length.
-pub(super) fn spinner_style() -> CliResult<ProgressStyle> {
+pub(super) fn spinner_style() -> ProgressStyle {
     style("{spinner} {human_pos} rows, {per_sec:0} {msg} {elapsed}")
-}
-
-fn style(template: &str) -> CliResult<ProgressStyle> {
-    Ok(ProgressStyle::with_template(template).map_err(anyhow::Error::from)?)
 }
