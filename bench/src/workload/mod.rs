@@ -120,8 +120,11 @@ impl Workload {
             "value size must be at most 8 MiB"
         } else if !(1..=1_000_000_000).contains(&self.keys) {
             "keys must be between 1 and 1,000,000,000"
-        } else if !self.rate.is_none_or(|rate| rate.is_finite() && rate > 0.0) {
-            "rate must be greater than zero"
+        } else if !self
+            .rate
+            .is_none_or(|rate| rate.is_finite() && rate >= 0.001)
+        {
+            "rate must be at least 0.001"
         } else if self.timeout.is_zero() {
             "timeout must not be zero"
         } else {
@@ -216,6 +219,8 @@ mod tests {
         assert!(is_valid(|_| ()));
         assert!(Workload::try_parse_from(["bench", "--seconds=-1"]).is_err());
         assert!(!is_valid(|workload| workload.rate = Some(0.0)));
+        // The interval between requests would overflow a `Duration`.
+        assert!(!is_valid(|workload| workload.rate = Some(1e-30)));
         assert!(!is_valid(|workload| workload.clients = 0));
         assert!(!is_valid(|workload| workload.threads = 65));
         assert!(!is_valid(|workload| workload.duration = Duration::ZERO));
