@@ -52,11 +52,8 @@ pub struct Config {
     pub tls_cert: Option<PathBuf>,
     /// Private key of the certificate (PEM).
     pub tls_key: Option<PathBuf>,
-    /// Interval between Raft heartbeats to the other members, in milliseconds.
-    pub raft_heartbeat_ms: u64,
-    /// Minimum Raft election timeout, in milliseconds.
-    pub raft_election_min_ms: u64,
-    /// Maximum Raft election timeout, in milliseconds.
+    /// Maximum Raft election timeout, in milliseconds. The heartbeat interval is a sixth of it, and
+    /// the minimum election timeout 7/12. At least 100.
     pub raft_election_max_ms: u64,
     /// Set if the member is part of a server. It then replaces `members` and `bootstrap`.
     #[serde(skip)]
@@ -104,8 +101,6 @@ impl Default for Config {
             tls_ca: None,
             tls_cert: None,
             tls_key: None,
-            raft_heartbeat_ms: 200,
-            raft_election_min_ms: 700,
             raft_election_max_ms: 1_200,
             server: None,
         }
@@ -149,9 +144,9 @@ pub enum ConfigError {
     /// The member list is invalid.
     #[error("members: {0}")]
     Members(String),
-    /// The Raft timings are inconsistent.
-    #[error("raft timings: {0}")]
-    Timings(String),
+    /// The election timeout is too short.
+    #[error("raft_election_max_ms = {0} is below the minimum of 100")]
+    ElectionTimeout(u64),
 }
 
 /// Names and RPC addresses of the members in `--members`, in order.
@@ -257,9 +252,9 @@ impl Config {
         if let Some(address) = &self.control {
             check_host_port("control", address)?;
         }
-        self.timings()
-            .config()
-            .map_err(|error| ConfigError::Timings(error.to_string()))?;
+        if self.raft_election_max_ms < 100 {
+            return Err(ConfigError::ElectionTimeout(self.raft_election_max_ms));
+        }
         Ok(peers)
     }
 
@@ -325,10 +320,11 @@ impl Config {
 
     /// Returns the Raft timings.
     pub fn timings(&self) -> RaftTimings {
+        let election_max = Duration::from_millis(self.raft_election_max_ms);
         RaftTimings {
-            heartbeat: Duration::from_millis(self.raft_heartbeat_ms),
-            election_min: Duration::from_millis(self.raft_election_min_ms),
-            election_max: Duration::from_millis(self.raft_election_max_ms),
+            heartbeat: election_max / 6,
+            election_min: election_max * 7 / 12,
+            election_max,
             ..RaftTimings::default()
         }
     }
@@ -506,11 +502,11 @@ mod tests {
     fn bad_timings_and_unknown_settings_are_rejected() {
         assert!(matches!(
             Config {
-                raft_heartbeat_ms: 9_000,
+                raft_election_max_ms: 99,
                 ..valid()
             }
             .validate(),
-            Err(ConfigError::Timings(_))
+            Err(ConfigError::ElectionTimeout(99))
         ));
         assert!(serde_json::from_str::<Config>(r#"{"nmae": "a"}"#).is_err());
     }

@@ -105,11 +105,9 @@ fn default_name() -> String {
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
     /// Maximum number of client connections. Further connections get a 503 and are closed. If
-    /// credentials are required, the router first closes connections that have presented none.
+    /// credentials are required, the router first closes connections that have presented none. One
+    /// credential can use at most half.
     pub max_connections: usize,
-    /// Maximum number of connections per credential. A request on a further connection gets a 429,
-    /// and the connection is closed.
-    pub max_connections_per_principal: usize,
     /// Maximum size of a value in bytes, at most [`MAX_VALUE_BYTES`].
     pub max_value_bytes: usize,
     /// Maximum number of conditions in a transaction, and of operations in each branch, like etcd's
@@ -142,9 +140,6 @@ pub struct Limits {
     /// closed. A response that an HTTP/2 client leaves unread for this long is reset. Must exceed
     /// the maximum request deadline.
     pub idle_timeout_ms: u64,
-    /// Time, in milliseconds, that a store has to respond to the first attempt before the router
-    /// tries another replica. It doubles after each attempt without a response.
-    pub attempt_timeout_ms: u64,
     /// Time, in milliseconds, for which ranges remember an `Idempotency-Key`. At least 120000.
     pub idempotency_window_ms: u64,
     /// Time, in milliseconds, without an update from the placement driver after which a router that
@@ -153,15 +148,20 @@ pub struct Limits {
     pub access_stale_ms: u64,
     /// Time, in seconds, without use after which a login expires, like etcd's `--auth-token-ttl`.
     pub login_ttl_seconds: u64,
+    // The remaining fields are not settings. Only tests change them.
     /// Time, in milliseconds, that in-flight requests have to finish at shutdown.
+    #[serde(skip)]
     pub shutdown_grace_ms: u64,
+    /// Time, in milliseconds, that a store has to respond to the first attempt before the router
+    /// tries another replica. It doubles after each attempt without a response.
+    #[serde(skip)]
+    pub attempt_timeout_ms: u64,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
             max_connections: 10_000,
-            max_connections_per_principal: 5_000,
             max_value_bytes: MAX_VALUE_BYTES,
             max_body_bytes_in_flight: 0,
             max_txn_ops: 1_024,
@@ -270,17 +270,12 @@ impl Config {
         let limits = &self.limits;
         let must_be_positive = [
             ("max_connections", limits.max_connections as u64),
-            (
-                "max_connections_per_principal",
-                limits.max_connections_per_principal as u64,
-            ),
             ("max_value_bytes", limits.max_value_bytes as u64),
             ("max_scans", limits.max_scans as u64),
             ("max_watches", limits.max_watches as u64),
             ("header_timeout_ms", limits.header_timeout_ms),
             ("body_idle_timeout_ms", limits.body_idle_timeout_ms),
             ("body_timeout_ms", limits.body_timeout_ms),
-            ("attempt_timeout_ms", limits.attempt_timeout_ms),
         ];
         for (name, value) in must_be_positive {
             check_limit(name, value, value > 0, || "greater than 0".to_owned())?;

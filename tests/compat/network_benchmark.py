@@ -180,7 +180,7 @@ def measure_failover(cluster, fault):
             return send(connection, "PUT", f"/v1/kv/{key}", VALUE) in (201, 204)
 
     cluster.spread_leaders()
-    # With the warm-up, this exceeds `hibernate_after_ms`, so each trial starts in the steady state.
+    # With the warm-up, this exceeds the hibernation delay, so each trial starts in the steady state.
     cluster.bench("put", "--clients=4", "--seconds=5", "--no-load")
     store = cluster.sequencer_leader()
     started = time.monotonic()

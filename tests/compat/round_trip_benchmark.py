@@ -9,7 +9,7 @@ from harness import log, wait_for
 from network_benchmark import RANGE_STARTS, VALUE, ZonedCluster, send
 
 RTT_MS = 30
-# Longer than `hibernate_after_ms` and than a leader's lease.
+# Longer than the hibernation delay and than a leader's lease.
 IDLE_SECONDS = 8
 
 

@@ -93,10 +93,7 @@ impl Service {
             process,
             authorizer: membership.authorizer.clone(),
             login_ttl: Duration::from_secs(limits.login_ttl_seconds.max(1)),
-            conn_quota: ConnQuota::new(
-                limits.max_connections,
-                limits.max_connections_per_principal,
-            ),
+            conn_quota: ConnQuota::new(limits.max_connections, (limits.max_connections / 2).max(1)),
             request_ids: Arc::new(RequestIdGenerator::new()),
             read_limits: BodyReadLimits {
                 bytes: limits.max_value_bytes,

@@ -525,7 +525,7 @@ async fn responses_never_echo_a_token() {
 #[tokio::test]
 async fn connections_are_limited_per_principal() {
     let limits = crate::Limits {
-        max_connections_per_principal: 2,
+        max_connections: 5,
         ..crate::Limits::default()
     };
     let (_cluster, router, mut first) = start_with_auth_and_limits(limits).await;
@@ -572,7 +572,7 @@ async fn connections_are_limited_per_principal() {
 #[tokio::test]
 async fn excess_http2_connection_is_closed() {
     let limits = crate::Limits {
-        max_connections_per_principal: 1,
+        max_connections: 3,
         ..crate::Limits::default()
     };
     let (_cluster, router, mut first) = start_with_auth_and_limits(limits).await;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use holdfast_common::proto::placement::RegisterRequest;
 use holdfast_common::security::tls::TlsFiles;
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_raft::network::RaftTimings;
 use serde::{Deserialize, Serialize};
 
 use super::memory;
@@ -44,19 +45,11 @@ pub struct Config {
     pub tls_cert: Option<PathBuf>,
     /// Private key of this store (PEM).
     pub tls_key: Option<PathBuf>,
-    /// Interval between Raft leader heartbeats, in milliseconds.
-    pub raft_heartbeat_ms: u64,
-    /// Minimum election timeout, in milliseconds: how long a replica waits after its leader's lease
-    /// expires before it campaigns.
-    pub raft_election_min_ms: u64,
     /// Maximum election timeout, in milliseconds; also the duration of the leader lease. A leader
     /// whose store stops responding is replaced as soon as its lease expires. Any other failed
-    /// leader is replaced within twice this value (1.5 s by default).
+    /// leader is replaced within twice this value (1.5 s by default). The heartbeat interval is a
+    /// fifth of it, and the minimum election timeout three fifths. At least 100.
     pub raft_election_max_ms: u64,
-    /// Time, in milliseconds, for which leadership must be stable before a range hibernates.
-    /// Hibernated replicas stop their Raft timers but keep serving requests. 0 disables
-    /// hibernation.
-    pub hibernate_after_ms: u64,
     /// Number of active (not hibernated) replicas above which the store hibernates ranges as early
     /// as possible and followers tolerate late heartbeats. This prevents the timers of thousands of
     /// replicas from consuming all CPU time.
@@ -98,9 +91,17 @@ pub struct Config {
     pub consistency_check_interval_ms: u64,
     /// Read rate limit for consistency checks, in bytes per second.
     pub consistency_check_bytes_per_second: u64,
+    // The remaining fields are not settings. Only tests change them.
     /// Time, in milliseconds, that in-flight requests are given to complete at shutdown. Leaders
     /// are transferred away before that, within ten seconds.
+    #[serde(skip)]
     pub shutdown_grace_ms: u64,
+    /// Time, in milliseconds, for which leadership must be stable before a range hibernates.
+    #[serde(skip)]
+    pub hibernate_after_ms: u64,
+    /// Replaces the timings that follow from [`Config::raft_election_max_ms`].
+    #[serde(skip)]
+    pub raft_timings: Option<RaftTimings>,
 }
 
 impl Default for Config {
@@ -118,8 +119,7 @@ impl Default for Config {
             tls_ca: None,
             tls_cert: None,
             tls_key: None,
-            raft_heartbeat_ms: 150,
-            raft_election_min_ms: 450,
+            raft_timings: None,
             raft_election_max_ms: 750,
             hibernate_after_ms: 5_000,
             hibernate_max_active_replicas: 256,
@@ -166,12 +166,9 @@ pub enum ConfigError {
     /// Only some of the TLS files are set.
     #[error("--tls-ca, --tls-cert and --tls-key must be set together")]
     Tls,
-    /// The Raft heartbeat interval and election timeouts are inconsistent.
-    #[error(
-        "invalid Raft timings ({0}, {1}, {2}): need 0 < raft_heartbeat_ms < raft_election_min_ms / \
-         2 and raft_election_min_ms < raft_election_max_ms"
-    )]
-    Timings(u64, u64, u64),
+    /// The election timeout is too short.
+    #[error("raft_election_max_ms = {0} is below the minimum of 100")]
+    ElectionTimeout(u64),
     /// A limit is zero, which would block all work.
     #[error("{0} must not be zero")]
     Zero(&'static str),
@@ -200,6 +197,17 @@ impl Config {
     /// Returns the RPC address that other processes dial.
     pub(crate) fn rpc_address(&self) -> String {
         self.advertise.as_ref().unwrap_or(&self.rpc).clone()
+    }
+
+    /// Returns the Raft timings.
+    pub(crate) fn timings(&self) -> RaftTimings {
+        let election_max = Duration::from_millis(self.raft_election_max_ms);
+        self.raft_timings.clone().unwrap_or(RaftTimings {
+            heartbeat: election_max / 5,
+            election_min: election_max * 3 / 5,
+            election_max,
+            ..RaftTimings::default()
+        })
     }
 
     /// Returns the TLS files, or `None` if TLS is not configured.
@@ -236,13 +244,8 @@ impl Config {
             }
         }
 
-        let (heartbeat, min, max) = (
-            self.raft_heartbeat_ms,
-            self.raft_election_min_ms,
-            self.raft_election_max_ms,
-        );
-        if heartbeat == 0 || heartbeat >= min / 2 || min >= max {
-            return Err(ConfigError::Timings(heartbeat, min, max));
+        if self.raft_election_max_ms < 100 {
+            return Err(ConfigError::ElectionTimeout(self.raft_election_max_ms));
         }
         if self.consistency_check_bytes_per_second == 0 {
             return Err(ConfigError::Zero("consistency_check_bytes_per_second"));
@@ -360,23 +363,22 @@ mod tests {
     }
 
     #[test]
-    fn inconsistent_timings_are_rejected() {
-        assert!(
-            Config {
-                raft_heartbeat_ms: 500,
-                ..valid()
-            }
-            .validate()
-            .is_err()
+    fn timings_follow_from_the_election_timeout() {
+        let mut config = valid();
+        assert_eq!(config.timings().heartbeat.as_millis(), 150);
+        assert_eq!(config.timings().election_min.as_millis(), 450);
+
+        config.raft_election_max_ms = 99;
+        assert_eq!(config.validate(), Err(ConfigError::ElectionTimeout(99)));
+    }
+
+    #[test]
+    fn fields_for_tests_keep_their_defaults_and_cannot_be_set() {
+        assert_eq!(
+            serde_json::from_str::<Config>("{}").unwrap(),
+            Config::default()
         );
-        assert!(
-            Config {
-                raft_election_max_ms: 450,
-                ..valid()
-            }
-            .validate()
-            .is_err()
-        );
+        assert!(serde_json::from_str::<Config>(r#"{"hibernate_after_ms": 1}"#).is_err());
     }
 
     #[test]

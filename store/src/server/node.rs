@@ -149,7 +149,7 @@ impl Store {
         cluster: ClusterIdCell,
         (client, tls): (Client, Option<Tls>),
     ) -> Result<Self, Error> {
-        let timings = timings(config);
+        let timings = config.timings();
         let MemoryBudget {
             engine,
             log,
@@ -306,7 +306,7 @@ impl Store {
             .await
             .is_err()
         {
-            tracing::warn!("in-flight requests did not complete within shutdown_grace_ms");
+            tracing::warn!("in-flight requests did not complete before shutdown");
         }
         graceful_shutdown::end(&self.host).await;
 
@@ -389,16 +389,6 @@ async fn discard_history(sequencer: &SequencerClient) {
             Err(error) => tracing::warn!(%error, "cannot discard the history yet"),
         }
         clock::sleep_until(deadline).await;
-    }
-}
-
-/// Builds the Raft timings from the configuration.
-fn timings(config: &Config) -> RaftTimings {
-    RaftTimings {
-        heartbeat: Duration::from_millis(config.raft_heartbeat_ms),
-        election_min: Duration::from_millis(config.raft_election_min_ms),
-        election_max: Duration::from_millis(config.raft_election_max_ms),
-        ..RaftTimings::default()
     }
 }
 

@@ -271,12 +271,15 @@ impl Cluster {
         let identity = PeerInfo::new(Role::Store, member.id.0, format!("store-{store}"));
         let client = Client::new(ClientConfig::default(), self.cluster.clone(), identity);
         let config = Config {
-            raft_heartbeat_ms: self.timers.heartbeat,
             hibernate_after_ms: self.timers.hibernate_after,
             hibernate_renewed_leases: self.timers.renewed_leases,
             hibernate_max_active_replicas: self.timers.max_active_replicas,
-            raft_election_min_ms: self.timers.election.0,
-            raft_election_max_ms: self.timers.election.1,
+            raft_timings: Some(holdfast_raft::network::RaftTimings {
+                heartbeat: Duration::from_millis(self.timers.heartbeat),
+                election_min: Duration::from_millis(self.timers.election.0),
+                election_max: Duration::from_millis(self.timers.election.1),
+                ..Default::default()
+            }),
             memory_bytes: self.memory_bytes,
             ..config(member.id)
         };

@@ -7,7 +7,7 @@ use openraft::{Config, ConfigError, SnapshotPolicy};
 
 /// Raft intervals and timeouts. The defaults suit stores in one region, with round-trip times well
 /// below 50 ms.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct RaftTimings {
     /// Interval between a leader's heartbeats. Failover takes at least a few intervals.
     pub heartbeat: Duration,

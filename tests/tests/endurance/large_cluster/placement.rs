@@ -28,10 +28,8 @@ const WORK_METRIC: &str = "holdfast_placement_work_duration_seconds";
 const WORK_KINDS: [&str; 3] = ["heartbeat", "schedule", "stats"];
 
 /// The settings that `docs/operations/sizing.md` requires above 50,000 ranges.
-const LONG_ELECTION_TIMEOUT: [(&str, &str); 2] = [
-    ("HOLDFAST_PLACEMENT_RAFT_ELECTION_MIN_MS", "3000"),
-    ("HOLDFAST_PLACEMENT_RAFT_ELECTION_MAX_MS", "4000"),
-];
+const LONG_ELECTION_TIMEOUT: [(&str, &str); 1] =
+    [("HOLDFAST_PLACEMENT_RAFT_ELECTION_MAX_MS", "5000")];
 
 /// Cumulative usage of all placement members, which stays valid across a leader change.
 #[derive(Default)]
