@@ -152,7 +152,7 @@ pub enum ConfigError {
 /// Names and RPC addresses of the members in `--members`, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfiguredMembers {
-    list: Vec<(String, String)>,
+    pub(crate) list: Vec<(String, String)>,
 }
 
 impl ConfiguredMembers {
@@ -197,29 +197,10 @@ impl ConfiguredMembers {
         Some(address)
     }
 
-    /// Returns the RPC address of the named member.
-    pub fn address_of(&self, name: &str) -> Option<&str> {
-        self.list
-            .iter()
-            .find(|(other, _)| other == name)
-            .map(|(_, address)| address.as_str())
-    }
-
-    /// Returns the name and RPC address of every member except `me`.
-    pub fn others(&self, me: &str) -> Vec<(String, String)> {
-        self.list
-            .iter()
-            .filter(|(name, _)| name != me)
-            .cloned()
-            .collect()
-    }
-
     /// Returns the first member ID of the named member's slot.
     pub fn initial_member_id(&self, name: &str) -> Option<MemberId> {
         let position = self.list.iter().position(|(other, _)| other == name)?;
-        u64::try_from(position)
-            .ok()
-            .map(|position| MemberId(position + 1))
+        Some(MemberId(position as u64 + 1))
     }
 }
 
@@ -263,8 +244,8 @@ impl Config {
             return Err(ConfigError::Missing("members"));
         }
         let peers = ConfiguredMembers::parse(&self.members)?;
-        let listed = peers.address_of(&self.name);
-        let listed = listed
+        let listed = peers.list.iter().find(|(name, _)| *name == self.name);
+        let (_, listed) = listed
             .ok_or_else(|| ConfigError::Members(format!("{} is not in the list", self.name)))?;
         let own_address = self.advertise.as_ref().unwrap_or(&self.rpc);
         if listed != own_address {

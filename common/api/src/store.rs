@@ -86,7 +86,7 @@ pub struct DrainProgress {
 }
 
 /// The response of a drain, decommission or resume with `dry_run`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EvacuationPlan {
     /// True if there are no `problems`.

@@ -42,7 +42,7 @@ use self::auth::session::resolve_session;
 use self::extract::{MAX_BODY_BYTES, REQUEST_ID};
 use self::problem::Problem;
 use self::proxy::relay::Proxied;
-pub(crate) use self::proxy::relay::fetch_text;
+pub(crate) use self::proxy::relay::fetch;
 use self::proxy::upstream::reject_cross_site;
 pub use self::state::AdminState;
 use self::state::LeaderContext;

@@ -2,8 +2,7 @@
 
 use holdfast_api::cluster::{Sequencer, SequencerReplica};
 use holdfast_api::operator::{
-    Change, DecisionVerdict, LogPosition, Progress, ReplicaMove, Step, StepDetail, StepState,
-    StoreScore,
+    DecisionVerdict, LogPosition, Progress, Step, StepDetail, StepState, StoreScore,
 };
 use holdfast_api::range::{Epoch, HotKey, LoadSplit, Range, Replica, ReplicaRole};
 use holdfast_api::store::{Capacity, DrainProgress, Store, Utilization};
@@ -11,15 +10,15 @@ use holdfast_api::{auth, key, operator as api};
 use holdfast_common::proto::access::{AccessRules, KeyRange, ROOT};
 use holdfast_common::proto::recovery::LogEnd;
 use holdfast_common::security::acl::Rights;
-use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::key::Span;
 use holdfast_common::types::range as descriptor;
 use holdfast_common::types::range::{Descriptor, Role};
 
 use crate::cluster::view::{ClusterView, StoreHealth, store_state};
-use crate::fsm::state::{StoreIntent, StoreRecord};
-use crate::operator::{Operator, OperatorKind, OperatorStatus, OperatorStep};
+use crate::coordinator::leader_state::SchedulingState;
+use crate::fsm::state::StoreRecord;
+use crate::operator::{Operator, OperatorKind, OperatorStatus, OperatorStep, split_key};
 use crate::schedule::decision::{Decision, DecisionOutcome};
-use crate::schedule::drain_progress::DrainEstimate;
 use crate::schedule::precheck::plan_evacuation;
 
 /// Renders a range with its latest reported statistics.
@@ -136,27 +135,22 @@ pub(super) fn span(span: &Span) -> key::Span {
     key::Span::new(span.start(), span.end())
 }
 
-/// Returns the `key` and `key_base64` fields of a split.
-fn split_key(at: Option<&Key>) -> (Option<String>, Option<String>) {
-    let (text, base64) = at.map(|at| key::encode(at.as_bytes())).unzip();
-    (text, base64.flatten())
-}
-
 /// Renders a store with its leader count and drain progress.
 pub(super) fn store(
     store: &StoreRecord,
     leaders: usize,
-    estimate: Option<DrainEstimate>,
+    scheduling: &SchedulingState,
     view: &ClusterView<'_>,
 ) -> Store {
     let report = view.reports.store(store.id);
     let replicas = report.iter().flat_map(|report| report.replicas.values());
     let user_replicas = replicas.filter(|replica| !view.state.map.is_system(replica.descriptor.id));
     let system = view.state.map.system();
-    let system_leader = system.and_then(|range| view.leader(range.id));
 
-    let is_leaving = [StoreIntent::Draining, StoreIntent::Decommissioning].contains(&store.intent);
-    let remaining = is_leaving.then(|| plan_evacuation(store, store.intent, view));
+    let estimate = scheduling.drain_progress.estimate(store.id);
+    let remaining = store
+        .is_evacuating()
+        .then(|| plan_evacuation(store, store.intent, view));
 
     Store {
         id: store.id.0,
@@ -182,14 +176,14 @@ pub(super) fn store(
         },
         leaders,
         sequencer_replica: system.is_some_and(|range| range.replica_on(store.id).is_some()),
-        sequencer_leader: system_leader.is_some_and(|leader| leader.store == store.id),
+        sequencer_leader: view.sequencer_store() == Some(store.id),
         operators: view.move_count(store.id),
         last_heartbeat_age_ms: report.map(|_| view.heartbeat_age(store.id)),
         incarnation: report.map(|report| report.incarnation.to_string()),
         drain: remaining.map(|remaining| DrainProgress {
-            leaders_left: remaining.leaders_left(),
-            ranges_left: remaining.replicas_left(),
-            bytes_left: remaining.bytes,
+            leaders_left: remaining.leaders + usize::from(remaining.sequencer_leader),
+            ranges_left: remaining.ranges + usize::from(remaining.sequencer_replica),
+            bytes_left: remaining.size_bytes,
             bytes_per_second: estimate.map_or(0.0, |estimate| estimate.bytes_per_second),
             seconds_left: estimate.and_then(|estimate| estimate.seconds_left),
             problems: remaining.problems,
@@ -213,7 +207,7 @@ pub(super) fn operator(operator: &Operator) -> api::Operator {
     api::Operator {
         id: operator.id.0,
         kind: operator.intent.kind.change_kind(),
-        change: change(&operator.intent.kind),
+        change: operator.intent.kind.change(),
         range_id: operator.range().0,
         source: operator.intent.source.clone(),
         why: operator.intent.reason.clone(),
@@ -262,41 +256,10 @@ fn step_detail(step: &OperatorStep) -> StepDetail {
     detail
 }
 
-/// Renders the parameters of an operator's change.
-pub(super) fn change(kind: &OperatorKind) -> Change {
-    let mut change = Change::default();
-
-    match kind {
-        OperatorKind::CreateFirst { on } => change.on_store = Some(on.0),
-        OperatorKind::Split { at } => (change.key, change.key_base64) = split_key(at.as_ref()),
-        OperatorKind::MoveReplica { from, to } => {
-            change.from_store = Some(from.0);
-            change.to_store = Some(to.0);
-        }
-        OperatorKind::AddReplica { to } | OperatorKind::TransferLeader { to } => {
-            change.to_store = Some(to.0);
-        }
-        OperatorKind::RemoveReplica { replica } => change.replica_id = Some(replica.0),
-        OperatorKind::Merge { into } => change.into_range_id = Some(into.0),
-        OperatorKind::Scatter { moves, leader } => {
-            let moves = moves.iter().map(|relocation| ReplicaMove {
-                from_store: relocation.from.0,
-                to_store: relocation.to.0,
-            });
-            change.moves = Some(moves.collect());
-            change.to_leader = Some(leader.0);
-        }
-        OperatorKind::Recover(recovery) => {
-            change.from_store = Some(recovery.survivor.store.0);
-            change.lost_stores = Some(recovery.lost_stores.iter().map(|id| id.0).collect());
-        }
-    }
-    change
-}
-
 /// Renders a scheduler decision.
 pub(super) fn decision(decision: &Decision) -> api::Decision {
-    let scores = decision.scores.iter().map(|score| StoreScore {
+    let proposal = &decision.proposal;
+    let scores = proposal.scores.iter().map(|score| StoreScore {
         store_id: score.store.0,
         score: score.score,
     });
@@ -310,10 +273,10 @@ pub(super) fn decision(decision: &Decision) -> api::Decision {
         at_ms: decision.at_ms,
         count: decision.count,
         scheduler: decision.scheduler.to_owned(),
-        range_id: decision.range.0,
-        kind: decision.change.as_ref().map(OperatorKind::change_kind),
-        change: decision.change.as_ref().map(change),
-        why: decision.reason.clone(),
+        range_id: proposal.range.0,
+        kind: proposal.change.as_ref().map(OperatorKind::change_kind),
+        change: proposal.change.as_ref().map(OperatorKind::change),
+        why: proposal.reason.clone(),
         scores: scores.collect(),
         verdict,
         operator_id,

@@ -6,6 +6,7 @@ use axum::http::HeaderMap;
 use holdfast_api::auth::{AddUserRequest, AuthSwitch, LoginRequest};
 use holdfast_api::cluster::{RemoveMemberRequest, TransferLeaderRequest};
 use holdfast_api::operator::ReplicaMove;
+use holdfast_api::plan::PlanRequest;
 use holdfast_api::range::{SplitRequest, TransferRangeLeaderRequest};
 use holdfast_api::recovery::RecoveryRequest;
 use holdfast_api::settings::Settings;
@@ -15,8 +16,9 @@ use serde_json::Value;
 
 use super::auth::session::cookie;
 use super::problem::Problem;
-use super::v1::{plan, ranges, roles, tokens, users};
+use super::v1::{ranges, roles, tokens, users};
 use crate::api::extract::{decode_cursor, parse_body};
+use crate::fsm::rules::Rule;
 use crate::fsm::settings::patched;
 use crate::stats::scrape::sample::ScrapedMetrics;
 
@@ -46,8 +48,10 @@ pub const BODY_PARSERS: [(&str, BodyParser); 14] = [
     ("range-leader", parses_as::<TransferRangeLeaderRequest>),
     ("recover", parses_as::<RecoveryRequest>),
     ("plan", |body| {
-        let request = parse_body(body);
-        request.and_then(plan::scenario).is_ok()
+        parse_body::<PlanRequest>(body).is_ok_and(|request| {
+            let mut rules = request.set_rules.into_iter();
+            rules.all(|(name, spec)| Rule::new(&name, spec).is_ok())
+        })
     }),
     ("placement-leader", parses_as::<TransferLeaderRequest>),
     ("placement-remove", parses_as::<RemoveMemberRequest>),

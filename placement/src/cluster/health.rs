@@ -24,49 +24,33 @@ const MAX_LISTED: usize = 8;
 /// A health check. Returns the reason if it fails.
 type Check = fn(&ClusterView<'_>) -> Option<String>;
 
-/// The checks of a view, most severe first, with their names in the admin API and in metrics.
-const CHECKS: &[(&str, HealthStatus, Check)] = &[
-    ("no_range_map", HealthStatus::Critical, no_range_map),
-    (
-        "sequencer_unavailable",
-        HealthStatus::Critical,
-        sequencer_unavailable,
-    ),
-    (
-        "ranges_unavailable",
-        HealthStatus::Critical,
-        ranges_unavailable,
-    ),
-    (
-        "replicas_diverged",
-        HealthStatus::Critical,
-        replicas_diverged,
-    ),
-    ("puts_rejected", HealthStatus::Critical, puts_rejected),
-    ("no_router", HealthStatus::Critical, no_router),
-    ("server_not_up", HealthStatus::Degraded, server_not_up),
-    ("store_not_up", HealthStatus::Degraded, store_not_up),
-    ("no_redundancy", HealthStatus::Degraded, no_redundancy),
-    ("not_settled", HealthStatus::Degraded, not_settled),
-    ("unknown_spans", HealthStatus::Degraded, unknown_spans),
-    ("under_replicated", HealthStatus::Degraded, under_replicated),
-    (
-        "sequencer_under_replicated",
-        HealthStatus::Degraded,
-        sequencer_under_replicated,
-    ),
-    ("rule_violated", HealthStatus::Degraded, rule_violated),
-    ("replicas_lagging", HealthStatus::Degraded, replicas_lagging),
-    ("disk_full", HealthStatus::Degraded, disk_full),
-    ("disk_slow", HealthStatus::Degraded, disk_slow),
-    ("link_broken", HealthStatus::Degraded, link_broken),
-    ("router_not_up", HealthStatus::Degraded, router_not_up),
-    (
-        "restore_unfinished",
-        HealthStatus::Degraded,
-        restore_unfinished,
-    ),
-    ("repair_disabled", HealthStatus::Degraded, repair_disabled),
+/// The critical checks, most severe first, with their names in the admin API and in metrics.
+const CRITICAL: &[(&str, Check)] = &[
+    ("no_range_map", no_range_map),
+    ("sequencer_unavailable", sequencer_unavailable),
+    ("ranges_unavailable", ranges_unavailable),
+    ("replicas_diverged", replicas_diverged),
+    ("puts_rejected", puts_rejected),
+    ("no_router", no_router),
+];
+
+/// The checks whose failure only degrades the cluster.
+const DEGRADED: &[(&str, Check)] = &[
+    ("server_not_up", server_not_up),
+    ("store_not_up", store_not_up),
+    ("no_redundancy", no_redundancy),
+    ("not_settled", not_settled),
+    ("unknown_spans", unknown_spans),
+    ("under_replicated", under_replicated),
+    ("sequencer_under_replicated", sequencer_under_replicated),
+    ("rule_violated", rule_violated),
+    ("replicas_lagging", replicas_lagging),
+    ("disk_full", disk_full),
+    ("disk_slow", disk_slow),
+    ("link_broken", link_broken),
+    ("router_not_up", router_not_up),
+    ("restore_unfinished", restore_unfinished),
+    ("repair_disabled", repair_disabled),
 ];
 
 /// Name of the check of the placement members, whose Raft state is not part of the view.
@@ -74,7 +58,8 @@ const MEMBER_CHECK: &str = "placement_member_not_up";
 
 /// Returns the names of all checks.
 pub(crate) fn check_names() -> impl Iterator<Item = &'static str> {
-    CHECKS.iter().map(|(name, ..)| *name).chain([MEMBER_CHECK])
+    let checks = CRITICAL.iter().chain(DEGRADED);
+    checks.map(|(name, _)| *name).chain([MEMBER_CHECK])
 }
 
 /// A problem of the placement group.
@@ -93,15 +78,12 @@ pub(crate) struct ClusterHealth {
 impl ClusterHealth {
     /// Evaluates the leader's view of the cluster and the problems of the placement members.
     pub(crate) fn evaluate(view: &ClusterView<'_>, mut members: Vec<MemberProblem>) -> Self {
-        members.retain(|it| {
-            !it.name
-                .as_ref()
-                .is_some_and(|name| is_server_affected(name, view))
-        });
+        members.retain(|it| !it.name.iter().any(|name| is_server_affected(name, view)));
         let members = join_truncated(members.into_iter().map(|it| it.reason));
-        let problems = CHECKS
-            .iter()
-            .map(|(name, severity, check)| (*name, *severity, check(view)))
+        let run = |severity| move |(name, check): &(_, Check)| (*name, severity, check(view));
+        let critical = CRITICAL.iter().map(run(HealthStatus::Critical));
+        let problems = critical
+            .chain(DEGRADED.iter().map(run(HealthStatus::Degraded)))
             .chain([(MEMBER_CHECK, HealthStatus::Degraded, members)])
             .filter_map(|(check, severity, reason)| {
                 Some(HealthProblem {

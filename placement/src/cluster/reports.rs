@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
-    Capacity, LeaderStats, PeerProgress, ReplicaReport, StoreHeartbeat, StoreStopping, Utilization,
+    Capacity, LeaderStats, ReplicaReport, StoreHeartbeat, StoreStopping, Utilization,
 };
 use holdfast_common::proto::router::RouterHeartbeat;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
@@ -22,7 +22,7 @@ use super::links::BrokenLinks;
 use super::load_history::LoadHistory;
 use super::range_load::RangeLoads;
 use super::unknown_stores::UnknownStores;
-use super::view::Millis;
+use super::view::{Millis, count_by_store};
 
 /// Number of stale bounds entries tolerated before they are pruned.
 const MAX_STALE_BOUNDS: usize = 256;
@@ -66,7 +66,7 @@ pub struct StoreReports {
 }
 
 /// The latest report of one store.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct StoreReport {
     /// Identifies the store's process; changes on restart.
     pub incarnation: u64,
@@ -133,20 +133,21 @@ impl StoreReports {
         self.count_served(heartbeat);
 
         // Collect the ranges that the store may no longer lead, before updating its replicas.
-        let previous = self.reset_unless_incremental(heartbeat, expected.is_some());
-        let led_by_removed = self.led_by(heartbeat.store, &heartbeat.removed_replicas);
-        let store = self
-            .stores
-            .entry(heartbeat.store)
-            .or_insert_with(|| StoreReport {
-                incarnation: heartbeat.incarnation,
-                sequence: 0,
-                complete: false,
-                last_heartbeat: now,
-                capacity: Capacity::default(),
-                utilization: Utilization::default(),
-                replicas: BTreeMap::new(),
+        // The checks for a previous report and for removals save a scan of all leaders.
+        let is_incremental = expected.is_some() && !heartbeat.full;
+        let is_replaced = !is_incremental && self.stores.remove(&heartbeat.store).is_some();
+        let removed = &heartbeat.removed_replicas;
+        let mut claims: BTreeMap<RangeId, Option<RangeLeader>> = BTreeMap::new();
+        if is_replaced || !removed.is_empty() {
+            let unclaimed = self.leaders.iter().filter(|(_, leader)| {
+                leader.store == heartbeat.store
+                    && (is_replaced || removed.contains(&leader.replica))
             });
+            claims.extend(unclaimed.map(|(range, _)| (*range, None)));
+        }
+
+        let store = self.stores.entry(heartbeat.store).or_default();
+        store.incarnation = heartbeat.incarnation;
 
         // A gap in the sequence may hide a new or removed replica. Only a full heartbeat makes the
         // report complete again.
@@ -165,11 +166,6 @@ impl StoreReports {
 
         // Derive one claim per range before applying any. A leader that a full heartbeat confirms
         // then does not appear to change.
-        let unclaimed = previous
-            .into_iter()
-            .chain(led_by_removed)
-            .map(|range| (range, None));
-        let mut claims: BTreeMap<RangeId, Option<RangeLeader>> = unclaimed.collect();
         for report in &heartbeat.replicas {
             let claim = claims.entry(report.descriptor.id).or_default();
             if report.leader_stats.is_some() {
@@ -237,38 +233,6 @@ impl StoreReports {
                 *sum = sum.plus(&added);
             }
         }
-    }
-
-    /// Drops the store's previous report if this heartbeat replaces it. In that case, returns the
-    /// ranges that the store led.
-    fn reset_unless_incremental(
-        &mut self,
-        heartbeat: &StoreHeartbeat,
-        same_incarnation: bool,
-    ) -> Vec<RangeId> {
-        if same_incarnation && !heartbeat.full {
-            return Vec::new();
-        }
-        if self.stores.remove(&heartbeat.store).is_none() {
-            // After a failover, this saves a scan of all leaders for every store.
-            return Vec::new();
-        }
-        self.leaders
-            .iter()
-            .filter(|(_, leader)| leader.store == heartbeat.store)
-            .map(|(range, _)| *range)
-            .collect()
-    }
-
-    fn led_by(&self, store: StoreId, replicas: &[ReplicaId]) -> Vec<RangeId> {
-        if replicas.is_empty() {
-            return Vec::new();
-        }
-        let led = self
-            .leaders
-            .iter()
-            .filter(|(_, leader)| leader.store == store && replicas.contains(&leader.replica));
-        led.map(|(range, _)| *range).collect()
     }
 
     /// Applies the claim of `store` to lead `range`, or not to. Returns true if the leader changed.
@@ -437,15 +401,6 @@ impl StoreReports {
         self.leaders.retain(|_, leader| is_member(leader.store));
     }
 
-    /// Returns a replica's replication progress, as reported by its leader.
-    pub fn progress(&self, range: RangeId, replica: ReplicaId) -> Option<PeerProgress> {
-        self.leader_stats(range)?
-            .peers
-            .iter()
-            .find(|peer| peer.replica == replica)
-            .copied()
-    }
-
     /// Records that a store is shutting down.
     pub fn record_stopping(&mut self, report: StoreStopping) {
         self.stopping.insert(report.store, report.incarnation);
@@ -505,16 +460,14 @@ impl StoreReports {
 
     /// Returns the number of user range leaders on each store.
     pub fn leader_counts(&self) -> BTreeMap<StoreId, usize> {
-        let mut counts = BTreeMap::new();
-        for leader in self.leaders.values().filter(|leader| !leader.is_system) {
-            *counts.entry(leader.store).or_default() += 1;
-        }
-        counts
+        let leaders = self.leaders.values().filter(|leader| !leader.is_system);
+        count_by_store(leaders.map(|leader| leader.store))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::proto::placement::PeerProgress;
     use holdfast_common::types::key::Span;
     use holdfast_common::types::range::{Descriptor, Epoch};
 

@@ -30,6 +30,10 @@ pub const FREE_SPACE_DIVISOR: u64 = 20;
 /// Lifetime of a slow-disk report. A store repeats the report three times within this period.
 const SLOW_DISK_TTL_MS: Millis = 30_000;
 
+/// The reason for rejecting a request until [`ClusterView::has_all_reports`].
+pub(crate) const AWAITING_HEARTBEATS: &str =
+    "the new placement leader has not received heartbeats from all stores yet";
+
 /// Liveness of a store, derived from its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StoreHealth {
@@ -181,10 +185,27 @@ impl<'a> ClusterView<'a> {
             .filter(|leader| self.store_health(leader.store) != StoreHealth::Down)
     }
 
+    /// Returns the store of a range's [leader](Self::leader).
+    pub fn leader_store(&self, range: RangeId) -> Option<StoreId> {
+        Some(self.leader(range)?.store)
+    }
+
+    /// Returns the zone label of a store.
+    pub fn zone(&self, store: StoreId) -> Option<&'a String> {
+        self.state.stores.get(&store)?.zone()
+    }
+
+    /// Returns the approximate size of a range without its history, or 0 if it is unknown.
+    pub fn size_bytes(&self, range: RangeId) -> u64 {
+        let stats = self.reports.leader_stats(range);
+        stats.map_or(0, |stats| stats.size_bytes)
+    }
+
     /// Returns a replica's replication progress, as reported by its leader.
     pub fn progress(&self, range: RangeId, replica: ReplicaId) -> Option<PeerProgress> {
         self.leader(range)?;
-        self.reports.progress(range, replica)
+        let peers = &self.reports.leader_stats(range)?.peers;
+        peers.iter().find(|peer| peer.replica == replica).copied()
     }
 
     /// Returns true if the leader reaches a replica, and it lags by at most `max_lag` log entries.
@@ -349,7 +370,7 @@ impl<'a> ClusterView<'a> {
 
     /// Returns true if a store has the same zone label as the store that leads the sequencer.
     pub(crate) fn is_in_sequencer_zone(&self, store: StoreId) -> bool {
-        let zone = |store| self.state.stores.get(&store)?.zone();
+        let zone = |store| self.zone(store);
         zone(store).is_some() && zone(store) == self.sequencer_store().and_then(zone)
     }
 
@@ -474,7 +495,8 @@ impl<'a> ClusterView<'a> {
     }
 }
 
-fn count_by_store(stores: impl Iterator<Item = StoreId>) -> BTreeMap<StoreId, usize> {
+/// Counts how often each store occurs.
+pub(crate) fn count_by_store(stores: impl Iterator<Item = StoreId>) -> BTreeMap<StoreId, usize> {
     let mut counts = BTreeMap::new();
     for store in stores {
         *counts.entry(store).or_default() += 1;

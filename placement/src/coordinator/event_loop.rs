@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +14,6 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::{Error, Step, StepError};
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::Lane;
 use holdfast_common::telemetry::scoped::GaugeGuard;
 use holdfast_common::testing::failpoint;
 use holdfast_common::types::ids::{OperatorId, StoreId};
@@ -150,7 +150,7 @@ async fn wait_for_quorum_loss(member: &Member) {
 /// during the pause have not been read yet, and will not all be read at the same time.
 async fn coordinate(member: &Arc<Member>) {
     let leader = Arc::new(LeaderState::new(member.now()));
-    member.group.shared().hub().restart();
+    member.hub().restart();
     member.with_view(&leader, |view| member.update_rollback_check(view));
     member.set_leader_state(Some(leader.clone()));
     METRICS.leader.set(1);
@@ -214,10 +214,10 @@ async fn update_stats(
     let lag = scans
         .run(|| member.with_view(leader, LagTracker::observe))
         .await;
-    leader.reports().lag = lag;
+    leader.reports.lock().lag = lag;
     let observe_load = |view: &ClusterView<'_>| LoadHistory::observe(view, clock::wall_ms());
     let history = scans.run(|| member.with_view(leader, observe_load)).await;
-    leader.reports().history = history;
+    leader.reports.lock().history = history;
 
     let health = scans.run(|| member.health(leader)).await;
     observe::health(&health);
@@ -231,10 +231,11 @@ async fn update_stats(
 }
 
 fn update_loads(member: &Member, leader: &LeaderState, elapsed: Duration) {
-    let served = std::mem::take(&mut leader.reports().served);
+    let served = std::mem::take(&mut leader.reports.lock().served);
     let seconds = elapsed.as_secs_f64().max(0.001);
     let loads: Vec<(Bytes, Load)> = member.with_view(leader, |view| {
-        leader.set_sample_threshold(store_load::sampling_threshold(view));
+        let threshold = store_load::sampling_threshold(view);
+        leader.sample_above.store(threshold, Ordering::Relaxed);
         let load = |range| {
             served
                 .get(&range)
@@ -246,14 +247,15 @@ fn update_loads(member: &Member, leader: &LeaderState, elapsed: Duration) {
             .collect()
     });
     leader
-        .heatmap()
+        .heatmap
+        .lock()
         .observe(clock::wall_ms() / 1_000, seconds, loads.into_iter());
 }
 
 fn reconcile_reports(member: &Member, leader: &LeaderState) {
     leader.mark_dirty(member.with_view(leader, replica_checker::reports_filling_holes));
     let state = member.state();
-    let mut reports = leader.reports();
+    let mut reports = leader.reports.lock();
     reports
         .routers
         .retain(|address, _| state.routers.contains_key(address));
@@ -306,7 +308,18 @@ async fn advance_operators(member: &Member, leader: &LeaderState) -> Result<(), 
             return Ok(());
         }
         for (operator, step_status) in statuses {
-            apply_step_status(member, leader, &operator, step_status).await?;
+            if let OperatorProgress::End(status) = step_status {
+                end_operator(member, leader, &operator, status).await?;
+                continue;
+            }
+
+            let (id, step, now_ms) = (operator.id, operator.current, clock::wall_ms());
+            let command = Command::AdvanceOperator { id, step, now_ms };
+            member.group.propose(&command).await?;
+            failpoint::reached(failpoint::CrashPoint::OperatorAdvanced);
+            if step + 1 == operator.steps.len() {
+                on_operator_ended(member, leader, &operator, &OperatorStatus::Done);
+            }
         }
     }
     Ok(())
@@ -317,7 +330,7 @@ fn check_operators(
     leader: &LeaderState,
     view: &ClusterView<'_>,
 ) -> Vec<(Operator, OperatorProgress)> {
-    let mut scheduling = leader.scheduling();
+    let mut scheduling = leader.scheduling.lock();
     let is_running = |id: &OperatorId| view.state.operators.get_running(*id).is_some();
     scheduling.step_started.retain(|id, _| is_running(id));
     scheduling.sent_steps.retain(|id, _| is_running(id));
@@ -337,29 +350,6 @@ fn check_operators(
         }
     }
     statuses
-}
-
-async fn apply_step_status(
-    member: &Member,
-    leader: &LeaderState,
-    operator: &Operator,
-    step_status: OperatorProgress,
-) -> Result<(), Error> {
-    let (id, now_ms) = (operator.id, clock::wall_ms());
-    match step_status {
-        OperatorProgress::Wait => Ok(()),
-        OperatorProgress::Advance => {
-            let step = operator.current;
-            let command = Command::AdvanceOperator { id, step, now_ms };
-            member.group.propose(&command).await?;
-            failpoint::reached(failpoint::CrashPoint::OperatorAdvanced);
-            if operator.current + 1 == operator.steps.len() {
-                on_operator_ended(member, leader, operator, &OperatorStatus::Done);
-            }
-            Ok(())
-        }
-        OperatorProgress::End(status) => end_operator(member, leader, operator, status).await,
-    }
 }
 
 /// Ends an operator with `status`.
@@ -391,10 +381,6 @@ fn on_operator_ended(
 ) {
     let duration = Duration::from_millis(clock::wall_ms().saturating_sub(operator.created_ms));
     observe::operator_ended(operator, status, duration);
-    leader
-        .scheduling()
-        .controller
-        .on_operator_finished(operator, status, member.now());
     let (id, range, kind) = (operator.id, operator.range(), operator.intent.kind.name());
     match status.reason() {
         None => tracing::info!(operator = %id, %range, kind, "operator finished"),
@@ -409,6 +395,9 @@ fn on_operator_ended(
             )
         }
     }
+
+    let controller = &mut leader.scheduling.lock().controller;
+    controller.on_operator_finished(operator, status, member.now());
     leader.wake();
 }
 
@@ -432,7 +421,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
     reassign_initial_range(member, leader).await?;
     let mut scans = ScanPacer::default();
     let check = |view: &ClusterView<'_>| {
-        let mut scheduling = leader.scheduling();
+        let mut scheduling = leader.scheduling.lock();
         scheduling.replica_checker.check(view);
         scheduling.drain_progress.observe(view);
     };
@@ -440,8 +429,10 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
 
     let settings_version = member.state().settings_version;
     let mut pass = SchedulerPass::default();
-    let mut run_next =
-        |view: &ClusterView<'_>| leader.scheduling().controller.run_next(&mut pass, view);
+    let mut run_next = |view: &ClusterView<'_>| {
+        let controller = &mut leader.scheduling.lock().controller;
+        controller.run_next(&mut pass, view)
+    };
     while scans.run(|| member.with_view(leader, &mut run_next)).await {}
     let proposals = pass.reviewed;
     METRICS.work_duration[WorkKind::Schedule].record(scans.busy);
@@ -465,7 +456,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
             Ok(intent) => start_operator(member, intent, settings_version).await?,
             Err(reason) => DecisionOutcome::Rejected(reason),
         };
-        let (decisions, now_ms) = (&mut leader.scheduling().decisions, clock::wall_ms());
+        let (decisions, now_ms) = (&mut leader.scheduling.lock().decisions, clock::wall_ms());
         decisions.record(reviewed.scheduler, reviewed.proposal, outcome, now_ms);
     }
     Ok(schedule_interval)
@@ -495,11 +486,7 @@ async fn start_operator(
 /// Returns the decommissioning or lost stores that can be removed: the map has no replica on them,
 /// and they are either down or report no replicas.
 fn removable_stores(view: &ClusterView<'_>) -> Vec<StoreId> {
-    let leaving = view
-        .state
-        .stores
-        .values()
-        .filter(|store| store.is_leaving());
+    let leaving = view.state.stores.values().filter(|it| it.is_leaving());
     let is_empty = |store: &StoreId| {
         !view.state.map.has_replica_on(*store)
             && (view.store_health(*store) == StoreHealth::Down
@@ -514,9 +501,8 @@ fn removable_stores(view: &ClusterView<'_>) -> Vec<StoreId> {
 /// Sends the operator steps that were not sent yet or need a retry. Heartbeat responses also repeat
 /// them.
 fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
-    let due: Vec<(OperatorId, usize, String, StoreId, Step)> = member.with_view(leader, |view| {
-        let mut scheduling = leader.scheduling();
-        let mut due = Vec::new();
+    member.with_view(leader, |view| {
+        let mut scheduling = leader.scheduling.lock();
         for operator in view.state.operators.running() {
             // The address may now belong to another store, which would execute such a step as its
             // own.
@@ -536,22 +522,13 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
 
             let sent = (store, step.clone());
             if scheduling.sent_steps.insert(operator.id, sent.clone()) != Some(sent) {
-                let address = record.rpc_address.clone();
-                due.push((operator.id, operator.current, address, store, step));
+                let at = (operator.id, operator.current);
+                let to = (store, record.rpc_address.clone());
+                let sending = execute_step(member.clone(), leader.clone(), at, to, step);
+                tokio::spawn(leader.ended.clone().run_until_cancelled_owned(sending));
             }
         }
-        due
     });
-
-    for (id, current, address, store, step) in due {
-        let (member, leader) = (member.clone(), leader.clone());
-        tokio::spawn(async move {
-            tokio::select! {
-                () = execute_step(&member, &leader, (id, current), (store, &address), &step) => {}
-                () = leader.ended() => {}
-            }
-        });
-    }
 }
 
 /// Sends a step to a store and handles the response.
@@ -560,44 +537,35 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
 /// cannot report the rejection of a step that arrived in a heartbeat response, so the step is sent
 /// again if the store was busy.
 async fn execute_step(
-    member: &Member,
-    leader: &LeaderState,
+    member: Arc<Member>,
+    leader: Arc<LeaderState>,
     operator: (OperatorId, usize),
-    (store, address): (StoreId, &str),
-    step: &Step,
+    (store, address): (StoreId, String),
+    step: Step,
 ) {
-    match send_step(member, address, step).await {
+    let call = member.call(&address, method::STORE_STEP, &step, STEP_TIMEOUT);
+    let response = match call.await {
+        Ok(body) => {
+            failpoint::reached(failpoint::CrashPoint::OperatorStepDone);
+            proto::decode(&body).unwrap_or(Ok(()))
+        }
+        Err(error) => Err(StepError::Busy(format!("no response: {error}"))),
+    };
+
+    match response {
         Ok(()) => {}
         Err(StepError::Rejected(reason)) => {
-            on_step_rejected(member, leader, operator, store, reason).await
+            on_step_rejected(&member, &leader, operator, store, reason).await
         }
         Err(error) => {
             tracing::debug!(%error, ?step, "store did not accept step; will retry");
             clock::sleep(STEP_RETRY_DELAY).await;
-            let mut scheduling = leader.scheduling();
+            let mut scheduling = leader.scheduling.lock();
             let last = scheduling.sent_steps.get(&operator.0);
-            if last.is_some_and(|(to, last)| *to == store && last == step) {
+            if last.is_some_and(|(to, last)| *to == store && *last == step) {
                 scheduling.sent_steps.remove(&operator.0);
             }
         }
-    }
-}
-
-/// Sends the step RPC. A transport error is reported as busy.
-async fn send_step(member: &Member, address: &str, step: &Step) -> Result<(), StepError> {
-    let call = member.client.call(
-        address,
-        Lane::Fast,
-        method::STORE_STEP,
-        proto::encode(step),
-        clock::now() + STEP_TIMEOUT,
-    );
-    match call.await {
-        Ok(body) => {
-            failpoint::reached(failpoint::CrashPoint::OperatorStepDone);
-            proto::decode::<Result<(), StepError>>(&body).unwrap_or(Ok(()))
-        }
-        Err(error) => Err(StepError::Busy(format!("no response: {error}"))),
     }
 }
 
@@ -620,6 +588,6 @@ async fn on_step_rejected(
     let status = OperatorStatus::Failed(format!("{step}: rejected by store {store}: {reason}"));
     if let Err(error) = end_operator(member, leader, &operator, status).await {
         tracing::debug!(%error, "failed to record step rejection; will resend the step");
-        leader.scheduling().sent_steps.remove(&id);
+        leader.scheduling.lock().sent_steps.remove(&id);
     }
 }

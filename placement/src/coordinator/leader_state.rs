@@ -11,7 +11,7 @@ use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{Error, Step, StoreHeartbeat, StoreHeartbeatResponse};
 use holdfast_common::proto::rollback::ConfigVersion;
 use holdfast_common::types::ids::{OperatorId, ReplicaId, StoreId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -42,31 +42,35 @@ const MIN_PAUSE: Duration = Duration::from_millis(500);
 ///
 /// Lock order: the replicated state, `reports`, `scheduling`. The `heatmap` and `heartbeat_chunks`
 /// locks are taken on their own.
+#[derive(Default)]
 pub struct LeaderState {
     /// Start of this leadership, on the member's monotonic clock.
     pub since: Millis,
-    reports: Mutex<StoreReports>,
+    pub(crate) reports: Mutex<StoreReports>,
     /// Chunks of heartbeats that are not complete yet.
     heartbeat_chunks: Mutex<HeartbeatChunks>,
-    scheduling: Mutex<SchedulingState>,
+    pub(crate) scheduling: Mutex<SchedulingState>,
     /// Load per range since this leadership began.
-    heatmap: Mutex<Heatmap>,
+    pub(crate) heatmap: Mutex<Heatmap>,
     /// Replicas whose latest report may be newer than the range map.
     dirty_replicas: Mutex<BTreeSet<(StoreId, ReplicaId)>>,
     /// See [`StoreHeartbeatResponse::sample_threshold`].
-    sample_above: AtomicU64,
+    pub(crate) sample_above: AtomicU64,
     /// Presplit jobs.
-    presplits: Mutex<PresplitJobs>,
+    pub(crate) presplits: Mutex<PresplitJobs>,
     /// Queue for large heartbeats and range map pages, which arrive in a burst after a failover.
     pub(crate) bulk_work: WorkQueue,
     wake: Notify,
     /// Number of clients subscribed to the live event stream.
     pub watchers: AtomicUsize,
-    stats_history: Mutex<StatsHistory>,
-    stats_samples: watch::Sender<u64>,
+    /// No other lock is taken with this one.
+    pub(crate) stats_history: Mutex<StatsHistory>,
+    /// Notifies of each new statistics sample.
+    pub(crate) stats_samples: watch::Sender<()>,
     /// The slow-request log. No other lock is taken with this one.
     pub(crate) slow_requests: Mutex<SlowRequests>,
-    ended: CancellationToken,
+    /// Cancelled when this leadership ends.
+    pub(crate) ended: CancellationToken,
 }
 
 /// The leader's in-memory scheduling state.
@@ -91,62 +95,11 @@ impl LeaderState {
     pub fn new(now: Millis) -> Self {
         Self {
             since: now,
-            reports: Mutex::default(),
-            heartbeat_chunks: Mutex::default(),
-            scheduling: Mutex::default(),
-            heatmap: Mutex::default(),
-            dirty_replicas: Mutex::default(),
             sample_above: AtomicU64::new(u64::MAX),
             // Job IDs must not collide with those of the previous leader.
             presplits: Mutex::new(PresplitJobs::starting_after(clock::wall_ms())),
-            bulk_work: WorkQueue::default(),
-            wake: Notify::new(),
-            watchers: AtomicUsize::new(0),
-            stats_history: Mutex::default(),
-            stats_samples: watch::Sender::new(0),
-            slow_requests: Mutex::default(),
-            ended: CancellationToken::new(),
+            ..Self::default()
         }
-    }
-
-    /// Locks the store reports.
-    pub fn reports(&self) -> MutexGuard<'_, StoreReports> {
-        self.reports.lock()
-    }
-
-    /// Locks the scheduling state.
-    pub fn scheduling(&self) -> MutexGuard<'_, SchedulingState> {
-        self.scheduling.lock()
-    }
-
-    /// Locks the heatmap.
-    pub fn heatmap(&self) -> MutexGuard<'_, Heatmap> {
-        self.heatmap.lock()
-    }
-
-    /// Sets the load, in units per second, above which range leaders sample requests.
-    pub fn set_sample_threshold(&self, units_per_second: u64) {
-        self.sample_above.store(units_per_second, Ordering::Relaxed);
-    }
-
-    /// Locks the presplit jobs.
-    pub fn presplits(&self) -> MutexGuard<'_, PresplitJobs> {
-        self.presplits.lock()
-    }
-
-    /// Locks the history of cluster statistics. No other lock may be held.
-    pub fn stats_history(&self) -> MutexGuard<'_, StatsHistory> {
-        self.stats_history.lock()
-    }
-
-    /// Notifies subscribers of a new statistics sample.
-    pub fn notify_stats_sample(&self) {
-        self.stats_samples.send_modify(|count| *count += 1);
-    }
-
-    /// Subscribes to new statistics samples.
-    pub fn subscribe_stats(&self) -> watch::Receiver<u64> {
-        self.stats_samples.subscribe()
     }
 
     /// Wakes the coordinator before its next tick.
@@ -159,16 +112,6 @@ impl LeaderState {
         self.wake.notified().await;
     }
 
-    /// Signals the end of this leadership.
-    pub fn end(&self) {
-        self.ended.cancel();
-    }
-
-    /// Waits until this leadership ends.
-    pub async fn ended(&self) {
-        self.ended.cancelled().await;
-    }
-
     /// Records a store that was rejected with [`Error::UnknownStore`].
     pub fn record_unknown_store(&self, store: StoreId, name: &str, now: Millis) {
         if self.reports.lock().unknown_stores.record(store, name, now) {
@@ -178,11 +121,6 @@ impl LeaderState {
                  state; see HoldfastPlacementStateLost in docs/operations/runbook.md"
             );
         }
-    }
-
-    /// Records a store of another incarnation of the cluster.
-    pub fn record_foreign_store(&self, store: StoreId, name: &str, now: Millis) {
-        self.reports.lock().foreign_stores.record(store, name, now);
     }
 
     /// Buffers a chunk of a registered store's heartbeat until the last chunk arrives.
@@ -253,11 +191,7 @@ impl LeaderState {
             config: needs_backup.then(|| member.backup_key.sign(version, &state.config())),
         };
 
-        member
-            .group
-            .shared()
-            .hub()
-            .publish_leaders(accepted.leader_changes);
+        member.hub().publish_leaders(accepted.leader_changes);
         self.wake();
         response
     }
@@ -274,10 +208,7 @@ impl LeaderState {
     /// Records a store's report of the ranges whose replicas have diverged.
     pub fn handle_consistency_report(&self, member: &Member, divergence: DivergenceReport) {
         let state = member.state();
-        if !state
-            .present_stores()
-            .any(|store| store.id == divergence.store)
-        {
+        if !state.present_stores().any(|it| it.id == divergence.store) {
             return;
         }
         let store = state.store_name(divergence.store);

@@ -9,17 +9,19 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::{Client, Lane};
+use holdfast_common::rpc::{Call, Client, Lane};
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::RwLock;
+use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use super::leader_state::LeaderState;
 use crate::cluster::health::{ClusterHealth, MemberProblem};
 use crate::cluster::view::{ClusterView, Millis};
 use crate::fsm::command::Command;
+use crate::fsm::map_watch::WatchHub;
 use crate::fsm::state::ClusterState;
 use crate::membership::backup_key::BackupKey;
 use crate::membership::bootstrap;
@@ -94,6 +96,17 @@ impl Member {
         self.group.shared().state()
     }
 
+    /// Returns the hub that notifies of changes to the state.
+    pub fn hub(&self) -> &WatchHub {
+        self.group.shared().hub()
+    }
+
+    /// Sends a request to the store or member at the address `to`.
+    pub fn call(&self, to: &str, method: u16, request: &impl Serialize, timeout: Duration) -> Call {
+        let (body, deadline) = (proto::encode(request), clock::now() + timeout);
+        self.client.call(to, Lane::Fast, method, body, deadline)
+    }
+
     /// Returns true if this member is the only voter. Only the stores can then reveal a rollback of
     /// its disk.
     pub fn is_sole_voter(&self) -> bool {
@@ -112,7 +125,7 @@ impl Member {
 
     /// Returns true if this is a sole voter whose state no store has confirmed since it started.
     pub fn may_be_rolled_back(&self) -> bool {
-        let has_report = |leader: Arc<LeaderState>| leader.reports().stores().next().is_some();
+        let has_report = |leader: Arc<LeaderState>| leader.reports.lock().stores().next().is_some();
         !self.state_verified.is_cancelled()
             && self.is_sole_voter()
             && !self.leader_state().is_ok_and(has_report)
@@ -208,17 +221,10 @@ impl Member {
             return Some(true);
         }
         let leader = self.group.address(self.group.leader()?)?;
-        let (body, deadline) = (proto::encode(&self.id), clock::now() + READINESS_TIMEOUT);
-        let call = self.client.call(
-            &leader,
-            Lane::Fast,
-            method::PLACEMENT_IS_MEMBER,
-            body,
-            deadline,
-        );
-        proto::decode::<Result<bool, Error>>(&call.await.ok()?)
-            .ok()?
-            .ok()
+        let method = method::PLACEMENT_IS_MEMBER;
+        let call = self.call(&leader, method, &self.id, READINESS_TIMEOUT);
+        let response: Result<bool, Error> = proto::decode(&call.await.ok()?).ok()?;
+        response.ok()
     }
 
     /// Keeps recording the last contact with a leader.
@@ -303,7 +309,7 @@ impl Member {
     pub fn set_leader_state(&self, leader_state: Option<Arc<LeaderState>>) {
         let previous = std::mem::replace(&mut *self.leader_state.write(), leader_state);
         if let Some(previous) = previous {
-            previous.end();
+            previous.ended.cancel();
         }
     }
 
@@ -315,7 +321,7 @@ impl Member {
         f: impl FnOnce(&ClusterView<'_>) -> T,
     ) -> T {
         let state = self.state();
-        let reports = leader_state.reports();
+        let reports = leader_state.reports.lock();
         let view = ClusterView::new(&state, &reports, self.now(), leader_state.since);
         f(&view)
     }

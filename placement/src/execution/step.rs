@@ -192,33 +192,21 @@ pub(super) fn failure_reason(
         OperatorStep::CreateReplica { replica }
         | OperatorStep::AddLearner { replica }
         | OperatorStep::CatchUp { replica }
-        | OperatorStep::TransferLeader { to: replica }
-            if view.store_health(replica.store) == StoreHealth::Down =>
-        {
-            Some(format!(
-                "store {} is down",
-                view.state.store_name(replica.store)
-            ))
-        }
-        // Repairs of user ranges may be waiting for this operator.
-        OperatorStep::CatchUp { replica }
-            if view.state.map.is_system(range) && view.is_voter_down(range, replica) =>
-        {
-            Some(format!(
-                "the leader cannot reach store {}",
-                view.state.store_name(replica.store)
-            ))
-        }
-        // A full store rejects every snapshot that the leader builds.
-        OperatorStep::CreateReplica { replica }
-        | OperatorStep::AddLearner { replica }
-        | OperatorStep::CatchUp { replica }
-            if view.is_full(replica.store) =>
-        {
-            Some(format!(
-                "the disk of store {} is full",
-                view.state.store_name(replica.store)
-            ))
+        | OperatorStep::TransferLeader { to: replica } => {
+            let name = view.state.store_name(replica.store);
+            let is_catch_up = matches!(step, OperatorStep::CatchUp { .. });
+            if view.store_health(replica.store) == StoreHealth::Down {
+                return Some(format!("store {name} is down"));
+            }
+            // Repairs of user ranges may be waiting for this operator.
+            if is_catch_up && view.state.map.is_system(range) && view.is_voter_down(range, replica)
+            {
+                return Some(format!("the leader cannot reach store {name}"));
+            }
+            // A full store rejects every snapshot that the leader builds.
+            let needs_space = !matches!(step, OperatorStep::TransferLeader { .. });
+            (needs_space && view.is_full(replica.store))
+                .then(|| format!("the disk of store {name} is full"))
         }
         OperatorStep::Split { bounds, right, .. } => {
             split_failure_reason(range, *bounds, *right, view)
@@ -286,21 +274,13 @@ fn pick_successor(
     leaving: &[ReplicaId],
     view: &ClusterView<'_>,
 ) -> Option<ReplicaId> {
-    let remaining = descriptor
-        .replicas
-        .iter()
-        .filter(|replica| replica.role == Role::Voter && !leaving.contains(&replica.id));
+    let voters = descriptor.staying_voters();
+    let remaining = voters.filter(|voter| !leaving.contains(&voter.id));
     let healthy = remaining.filter(|replica| view.store_health(replica.store) == StoreHealth::Up);
     let lag = |replica: &&Replica| {
-        let progress = view
-            .progress(descriptor.id, replica.id)
-            .filter(|progress| progress.live);
-        (
-            progress
-                .and_then(|progress| progress.lag_entries)
-                .unwrap_or(u64::MAX),
-            replica.id,
-        )
+        let progress = view.progress(descriptor.id, replica.id);
+        let lag = progress.filter(|it| it.live).and_then(|it| it.lag_entries);
+        (lag.unwrap_or(u64::MAX), replica.id)
     };
     healthy.min_by_key(lag).map(|replica| replica.id)
 }

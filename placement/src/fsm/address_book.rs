@@ -37,8 +37,7 @@ impl AddressBook {
             }) => self.record(*member_id, rpc_address),
             Command::Bootstrap {
                 member_id, member, ..
-            }
-            | Command::Adopt(_, member_id, member) => self.record(*member_id, &member.rpc_address),
+            } => self.record(*member_id, &member.rpc_address),
             _ => {}
         }
     }

@@ -18,12 +18,10 @@
 //!   ([`AccessControl::starting_after`]).
 
 use holdfast_api::settings::Schedulers;
-use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
+use holdfast_common::types::ids::StoreId;
 
 use super::access::AccessControl;
-use super::command::PlacementResult;
-use super::member_slot::MemberSlot;
-use super::state::{ClusterState, IdCounters, MemberRecord};
+use super::state::ClusterState;
 
 /// Lower bound for IDs after adoption, in case the wall clock has not been set.
 const MIN_ADOPTED_ID: u64 = 1 << 40;
@@ -34,27 +32,12 @@ pub(crate) fn generation(now_ms: u64) -> u64 {
 }
 
 impl ClusterState {
-    /// Initializes the state for an existing cluster. ID counters start at the generation of the
-    /// bootstrapping member's ID.
-    pub(crate) fn adopt(
-        &mut self,
-        cluster: ClusterId,
-        member_id: MemberId,
-        bootstrap_member: &MemberRecord,
-    ) -> PlacementResult {
-        if self.cluster.is_none() {
-            let first_id = MemberSlot::generation(member_id);
-            self.cluster = Some(cluster);
-            self.members.insert(member_id, bootstrap_member.clone());
-            self.next_ids = IdCounters {
-                store: first_id,
-                range_or_replica: first_id,
-                operator: 1,
-            };
-            self.settings.schedulers = Schedulers::OFF;
-            self.access = AccessControl::starting_after(first_id);
-        }
-        PlacementResult::Done
+    /// Initializes the state for an existing cluster. ID counters start at `first_id`.
+    pub(super) fn adopt(&mut self, first_id: u64) {
+        self.next_ids.store = first_id;
+        self.next_ids.range_or_replica = first_id;
+        self.settings.schedulers = Schedulers::OFF;
+        self.access = AccessControl::starting_after(first_id);
     }
 
     /// Returns true if this placement driver adopted an existing cluster.
@@ -97,12 +80,14 @@ mod tests {
     use holdfast_common::proto::placement::{
         Error, JoinRequest, RegisterRequest, RegisterResponse,
     };
-    use holdfast_common::types::ids::{RangeId, ReplicaId};
+    use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId};
     use holdfast_common::types::key::Span;
     use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 
     use super::*;
-    use crate::fsm::command::{Command, StateChanges};
+    use crate::fsm::command::{Command, PlacementResult, StateChanges};
+    use crate::fsm::member_slot::MemberSlot;
+    use crate::fsm::state::MemberRecord;
     use crate::tests::mock_cluster::register;
 
     const CLUSTER: ClusterId = ClusterId(7);
@@ -130,7 +115,11 @@ mod tests {
         let member_id = MemberSlot(2).member_id(generation(NOW));
         apply(
             &mut state,
-            Command::Adopt(CLUSTER, member_id, bootstrap_member),
+            Command::Bootstrap {
+                cluster: CLUSTER,
+                member_id,
+                member: bootstrap_member,
+            },
         );
         state
     }

@@ -40,7 +40,8 @@ const MAX_TEXT_BYTES: usize = 255;
 /// A command in the placement driver's Raft log. Commands are the only way to change the state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Command {
-    /// The first command of a cluster. Sets the cluster ID and the first member.
+    /// The first command of a cluster. Sets the cluster ID and the first member. A member ID with
+    /// a nonzero generation adopts an existing cluster that has lost its placement driver.
     Bootstrap {
         /// The new cluster's ID.
         cluster: ClusterId,
@@ -119,9 +120,6 @@ pub enum Command {
         /// The data directory ID that the store registered with.
         directory_id: u64,
     },
-    /// Like `Bootstrap`, for an existing cluster that has lost its placement driver. Holds the
-    /// cluster ID, and the ID and record of the bootstrapping member.
-    Adopt(ClusterId, MemberId, MemberRecord),
     /// Reserves slots, under these member IDs, for placement members that have yet to join.
     ReserveMembers(Vec<(MemberId, MemberRecord)>),
     /// Registers a router, replacing any earlier process at its address.
@@ -182,10 +180,9 @@ pub enum PlacementResult {
     Ids(Result<IdBlock, Error>),
     /// Result of `StartOperator`.
     Started(Result<OperatorId, PlanError>),
-    /// Result of `UpdateSettings`: true if the version matched.
-    SettingsUpdated(bool),
     /// Result of `EndOperator`, `RemoveMember`, `SetStoreIntent` and `MarkStoreLost`: true if the
     /// target exists and the change is allowed. For `ReserveMembers`: true if the slots were free.
+    /// For `UpdateSettings`: true if the version matched.
     /// For `RegisterRouter`: false if there are too many routers.
     Applied(bool),
     /// Result of `ChangeAccess`: the ID of a new user or credential, or else 0.
@@ -232,7 +229,16 @@ impl ClusterState {
                 cluster,
                 member_id,
                 member,
-            } => self.bootstrap(*cluster, *member_id, member),
+            } => {
+                if self.cluster.is_none() {
+                    self.cluster = Some(*cluster);
+                    self.members.insert(*member_id, member.clone());
+                    if let generation @ 1.. = MemberSlot::generation(*member_id) {
+                        self.adopt(generation);
+                    }
+                }
+                PlacementResult::Done
+            }
             Command::AdmitMember(join) => PlacementResult::Joined(self.admit_member(join)),
             Command::RemoveMember { name } => PlacementResult::Applied(self.remove_member(name)),
             Command::RegisterStore { store, now_ms } => {
@@ -284,7 +290,7 @@ impl ClusterState {
                 settings,
             } => {
                 changes.scheduling = true;
-                PlacementResult::SettingsUpdated(self.update_settings(*expected_version, settings))
+                PlacementResult::Applied(self.update_settings(*expected_version, settings))
             }
             Command::SetRule(rule) => {
                 self.update_rules(changes, |rules| rules.set(Rule::clone(rule)))
@@ -315,24 +321,19 @@ impl ClusterState {
                 config,
                 now_ms,
             } => PlacementResult::Applied(self.restore(*ids, config.as_deref(), *now_ms, changes)),
-            Command::Adopt(cluster, member_id, member) => self.adopt(*cluster, *member_id, member),
             Command::ReserveMembers(members) => {
                 PlacementResult::Applied(self.reserve_members(members))
             }
         }
     }
 
-    fn bootstrap(
-        &mut self,
-        cluster: ClusterId,
-        member_id: MemberId,
-        member: &MemberRecord,
-    ) -> PlacementResult {
-        if self.cluster.is_none() {
-            self.cluster = Some(cluster);
-            self.members.insert(member_id, member.clone());
+    /// Returns the cluster ID, unless the sender of a request has `claimed` another.
+    pub(crate) fn check_cluster(&self, claimed: Option<ClusterId>) -> Result<ClusterId, Error> {
+        let local = self.cluster.ok_or(Error::NotBootstrapped)?;
+        match claimed {
+            Some(remote) if remote != local => Err(Error::WrongCluster { local, remote }),
+            _ => Ok(local),
         }
-        PlacementResult::Done
     }
 
     /// Admits a member, or updates a known one.
@@ -341,15 +342,7 @@ impl ClusterState {
     /// lost its votes, so the ID must never vote again. The name is rejected until the member is
     /// removed, and then gets a new ID.
     fn admit_member(&mut self, join: &JoinRequest) -> Result<JoinResponse, Error> {
-        let cluster = self.cluster.ok_or(Error::NotBootstrapped)?;
-        if let Some((actual, _)) = join.identity
-            && actual != cluster
-        {
-            return Err(Error::WrongCluster {
-                local: cluster,
-                remote: actual,
-            });
-        }
+        let cluster = self.check_cluster(join.identity.map(|(cluster, _)| cluster))?;
 
         let member = MemberRecord {
             name: join.name.clone(),
@@ -386,9 +379,7 @@ impl ClusterState {
             (None, Some(_)) if member.is_server && has_store => return Err(Error::MustRejoin),
             (_, Some(_)) if member.is_server => return Err(Error::ServerRemoved(member.name)),
             (Some(_), _) | (None, Some(_)) => {
-                return Err(Error::MemberReplaced {
-                    name: join.name.clone(),
-                });
+                return Err(Error::MemberReplaced { name: member.name });
             }
             (None, None) => {
                 let member_id = self.member_id_for(join)?;
@@ -440,13 +431,10 @@ impl ClusterState {
         else {
             return false;
         };
-        if self
-            .members
-            .remove(&member_id)
-            .is_some_and(|it| it.is_server)
-        {
+        if self.is_server(name) {
             self.routers.retain(|_, router| router.name != name);
         }
+        self.members.remove(&member_id);
         self.removed_members.insert(member_id);
         true
     }
@@ -457,14 +445,8 @@ impl ClusterState {
         now_ms: u64,
         changes: &mut StateChanges,
     ) -> Result<RegisterResponse, Error> {
-        let cluster = self.cluster.ok_or(Error::NotBootstrapped)?;
+        let cluster = self.check_cluster(store.identity.map(|(cluster, _)| cluster))?;
         let id = match store.identity {
-            Some((actual, _)) if actual != cluster => {
-                return Err(Error::WrongCluster {
-                    local: cluster,
-                    remote: actual,
-                });
-            }
             Some((_, id)) => {
                 self.retire_predecessor(id, &store.name, changes);
                 self.check_existing_store(id, store)?
@@ -564,25 +546,19 @@ impl ClusterState {
     /// Marks an earlier store with the name of the adoptable store `id` as lost. A name is reused
     /// only after its store has left the cluster, and a rollback can lose the record of that.
     fn retire_predecessor(&mut self, id: StoreId, name: &str, changes: &mut StateChanges) {
-        let earlier = self
-            .live_stores()
-            .find(|store| store.name == name && store.id < id);
+        let earlier = self.store_named(name).filter(|store| store.id < id);
         if let Some(earlier) = earlier.filter(|_| self.is_adoptable_store(id)) {
             self.mark_store_lost(earlier.id, earlier.directory_id, changes);
         }
     }
 
     fn check_existing_store(&self, id: StoreId, store: &RegisterRequest) -> Result<StoreId, Error> {
-        if self.is_adoptable_store(id) {
-            return self.check_name(&store.name, id).map(|()| id);
-        }
         let is_same = |existing: &StoreRecord| existing.directory_id == store.directory_id;
-        match self.stores.get(&id) {
-            Some(existing) if existing.is_alive() && is_same(existing) => {
-                self.check_name(&store.name, id).map(|()| id)
-            }
-            _ => Err(self.unregistered_store_error(id, is_same)),
+        let is_registered = self.live_stores().any(|it| it.id == id && is_same(it));
+        if !is_registered && !self.is_adoptable_store(id) {
+            return Err(self.unregistered_store_error(id, is_same));
         }
+        self.check_name(&store.name, id).map(|()| id)
     }
 
     fn allocate_store_id(&mut self, store: &RegisterRequest) -> Result<StoreId, Error> {
@@ -602,10 +578,7 @@ impl ClusterState {
     }
 
     fn check_name(&self, name: &str, owner: StoreId) -> Result<(), Error> {
-        match self
-            .live_stores()
-            .find(|existing| existing.name == name && existing.id != owner)
-        {
+        match self.store_named(name).filter(|store| store.id != owner) {
             Some(conflict) => Err(Error::NameTaken {
                 name: name.to_owned(),
                 store: conflict.id,
@@ -1044,14 +1017,14 @@ mod tests {
                 expected_version: 0,
                 settings: settings.clone()
             }),
-            PlacementResult::SettingsUpdated(true)
+            PlacementResult::Applied(true)
         );
         assert_eq!(
             cluster.apply(Command::UpdateSettings {
                 expected_version: 0,
                 settings: Settings::default()
             }),
-            PlacementResult::SettingsUpdated(false)
+            PlacementResult::Applied(false)
         );
         assert_eq!(cluster.state.settings, settings);
     }

@@ -31,12 +31,17 @@ enum MapChange {
 }
 
 /// Buffers recent changes and notifies watchers.
+#[derive(Default)]
 pub struct WatchHub {
     ring: Mutex<ChangeRing>,
-    position: watch::Sender<MapVersion>,
-    scheduling: watch::Sender<u64>,
-    access: watch::Sender<u64>,
-    stores: watch::Sender<()>,
+    /// Notifies of each new position of the stream.
+    pub map: watch::Sender<()>,
+    /// Notifies of changes to operators or settings.
+    pub scheduling: watch::Sender<()>,
+    /// Notifies of changes to the access rules.
+    pub access: watch::Sender<()>,
+    /// Notifies of changes to the store records.
+    pub stores: watch::Sender<()>,
 }
 
 struct ChangeRing {
@@ -44,29 +49,20 @@ struct ChangeRing {
     version: MapVersion,
 }
 
-impl Default for WatchHub {
+impl Default for ChangeRing {
+    /// Starts a new stream. Number 0 is reserved for a partially sent map.
     fn default() -> Self {
-        let version = new_stream_version();
-        let ring = Mutex::new(ChangeRing {
-            changes: VecDeque::new(),
-            version,
-        });
+        let stream = clock::random_id();
         Self {
-            ring,
-            position: watch::Sender::new(version),
-            scheduling: watch::Sender::new(0),
-            access: watch::Sender::new(0),
-            stores: watch::Sender::new(()),
+            changes: VecDeque::new(),
+            version: MapVersion { stream, number: 1 },
         }
     }
 }
 
-/// Returns the first version of a new stream. Number 0 is reserved for a partially sent map.
-fn new_stream_version() -> MapVersion {
-    MapVersion {
-        stream: clock::random_id(),
-        number: 1,
-    }
+/// Checks `condition` now and after each notification, until it holds or the hub is dropped.
+pub async fn wait_until(mut changes: watch::Receiver<()>, condition: impl Fn() -> bool) {
+    while !condition() && changes.changed().await.is_ok() {}
 }
 
 /// The watcher's position is from another stream or has left the ring, so it must start over.
@@ -77,13 +73,13 @@ impl WatchHub {
     /// Publishes the changes made by a command.
     pub fn publish(&self, changes: StateChanges) {
         if changes.scheduling {
-            self.scheduling.send_modify(|count| *count += 1);
+            self.scheduling.send_replace(());
         }
         if !changes.stores.is_empty() {
             self.stores.send_replace(());
         }
         if changes.access {
-            self.access.send_modify(|count| *count += 1);
+            self.access.send_replace(());
         }
         let ranges = changes
             .ranges
@@ -111,38 +107,14 @@ impl WatchHub {
                 ring.changes.pop_front();
             }
         }
-        self.position.send_replace(ring.version);
+        self.map.send_replace(());
     }
 
     /// Starts a new stream, which invalidates all earlier positions.
     pub fn restart(&self) {
-        let mut ring = self.ring.lock();
-        *ring = ChangeRing {
-            changes: VecDeque::new(),
-            version: new_stream_version(),
-        };
-        self.position.send_replace(ring.version);
-        self.access.send_modify(|count| *count += 1);
-    }
-
-    /// Subscribes to the latest position of the stream.
-    pub fn subscribe_map(&self) -> watch::Receiver<MapVersion> {
-        self.position.subscribe()
-    }
-
-    /// Subscribes to changes of operators or settings.
-    pub fn subscribe_scheduling(&self) -> watch::Receiver<u64> {
-        self.scheduling.subscribe()
-    }
-
-    /// Subscribes to changes of the access rules.
-    pub fn subscribe_access(&self) -> watch::Receiver<u64> {
-        self.access.subscribe()
-    }
-
-    /// Subscribes to changes of the store records.
-    pub fn subscribe_stores(&self) -> watch::Receiver<()> {
-        self.stores.subscribe()
+        *self.ring.lock() = ChangeRing::default();
+        self.map.send_replace(());
+        self.access.send_replace(());
     }
 
     /// Returns an event with all stores and no ranges. No watcher can resume from its position.

@@ -35,13 +35,8 @@ impl MemberSlot {
 
     /// Returns this slot's member IDs in allocation order, starting at `first_generation`.
     pub(crate) fn member_ids(self, first_generation: u64) -> impl Iterator<Item = MemberId> {
-        let generations = if (1..MAX_SLOTS).contains(&self.0) {
-            10_000
-        } else {
-            0
-        };
-        (first_generation..first_generation + generations)
-            .map(move |generation| self.member_id(generation))
+        let generations = first_generation..first_generation + 10_000;
+        generations.map(move |generation| self.member_id(generation))
     }
 
     /// Returns the 0-based index in the member list.

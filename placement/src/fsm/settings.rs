@@ -14,13 +14,8 @@ pub enum SettingsError {
     #[error("{0}")]
     Malformed(String),
     /// A value is outside its allowed range.
-    #[error("{name} must be {expected}")]
-    OutOfRange {
-        /// Name of the setting.
-        name: &'static str,
-        /// Description of the allowed values.
-        expected: &'static str,
-    },
+    #[error("{0}")]
+    OutOfRange(&'static str),
 }
 
 /// Returns the settings with a JSON merge patch (RFC 7396) applied. The patch may use dotted
@@ -38,14 +33,6 @@ pub fn patched(current: &Settings, patch: &Value) -> Result<Settings, SettingsEr
             .map_err(|error| SettingsError::Malformed(format!("{name}: {error}")))?;
     }
     validate(&settings)?;
-    // A stored value that already exceeds the limit stays valid, but cannot be raised.
-    if settings.store_down_after_ms > MAX_STORE_DOWN_AFTER_MS.max(current.store_down_after_ms) {
-        return Err(SettingsError::OutOfRange {
-            name: "store_down_after_ms",
-            expected: "at most 600,000; to wait longer before replacing replicas, set \
-                           store_replace_after_ms",
-        });
-    }
     Ok(settings)
 }
 
@@ -73,90 +60,80 @@ fn with_setting(
 /// # Errors
 /// Returns the first setting that is not.
 fn validate(settings: &Settings) -> Result<(), SettingsError> {
-    let check = |condition: bool, name, expected| {
-        if condition {
-            Ok(())
-        } else {
-            Err(SettingsError::OutOfRange { name, expected })
-        }
+    let check = |is_valid: bool, rule| {
+        is_valid
+            .then_some(())
+            .ok_or(SettingsError::OutOfRange(rule))
     };
 
     check(
         (1..=7).contains(&settings.replication_factor),
-        "replication_factor",
-        "1 to 7",
+        "replication_factor must be 1 to 7",
     )?;
     check(
         (1 << 20..=1 << 40).contains(&settings.split_bytes),
-        "split_bytes",
-        "1 MiB to 1 TiB",
+        "split_bytes must be 1 MiB to 1 TiB",
     )?;
     check(
         settings.merge_after_ms <= MAX_DURATION_MS,
-        "merge_after_ms",
-        "at most 30 days",
+        "merge_after_ms must be at most 30 days",
     )?;
 
     check(
         (100..=60_000).contains(&settings.heartbeat_interval_ms),
-        "heartbeat_interval_ms",
-        "100 to 60,000",
+        "heartbeat_interval_ms must be 100 to 60,000",
     )?;
     let covers_two_heartbeats =
         settings.store_suspect_after_ms / 2 >= settings.heartbeat_interval_ms;
     check(
         covers_two_heartbeats,
-        "store_suspect_after_ms",
-        "at least twice heartbeat_interval_ms",
+        "store_suspect_after_ms must be at least twice heartbeat_interval_ms",
     )?;
     let is_ordered = settings.store_down_after_ms > settings.store_suspect_after_ms;
     check(
         is_ordered,
-        "store_down_after_ms",
-        "greater than store_suspect_after_ms",
+        "store_down_after_ms must be greater than store_suspect_after_ms",
+    )?;
+    check(
+        settings.store_down_after_ms <= MAX_STORE_DOWN_AFTER_MS,
+        "store_down_after_ms must be at most 600,000; to wait longer before replacing replicas, \
+         set store_replace_after_ms",
     )?;
     let is_ordered = settings.store_replace_after_ms >= settings.store_down_after_ms
         && settings.store_replace_after_ms <= MAX_DURATION_MS;
     check(
         is_ordered,
-        "store_replace_after_ms",
-        "at least store_down_after_ms and at most 30 days",
+        "store_replace_after_ms must be at least store_down_after_ms and at most 30 days",
     )?;
 
     check(
         (1..=10_000).contains(&settings.max_operators),
-        "max_operators",
-        "1 to 10,000",
+        "max_operators must be 1 to 10,000",
     )?;
     check(
         (1..=1_000).contains(&settings.max_operators_per_store),
-        "max_operators_per_store",
-        "1 to 1,000",
+        "max_operators_per_store must be 1 to 1,000",
     )?;
 
     check(
         settings.split_load_after_ms <= 3_600_000,
-        "split_load_after_ms",
-        "at most an hour",
+        "split_load_after_ms must be at most an hour",
     )?;
     check(
         (64 << 10..=1 << 40).contains(&settings.move_bytes_per_second),
-        "move_bytes_per_second",
-        "64 KiB to 1 TiB",
+        "move_bytes_per_second must be 64 KiB to 1 TiB",
     )?;
     check(
         (MIN_RETENTION_SECONDS..=MAX_DURATION_MS / 1_000)
             .contains(&settings.history_retention_seconds),
-        "history_retention_seconds",
-        "10 seconds to 30 days",
+        "history_retention_seconds must be 10 seconds to 30 days",
     )?;
 
     let is_label = |label: &String| parse_label(label).is_some();
     check(
         settings.leader_preference.len() <= MAX_PREFERENCES
             && settings.leader_preference.iter().all(is_label),
-        "leader_preference",
-        "at most 16 labels such as \"zone=a\"",
+        "leader_preference must be at most 16 labels such as \"zone=a\"",
     )
 }
 
@@ -255,24 +232,21 @@ mod tests {
         ));
         assert!(matches!(
             patch(json!({"replication_factor": 0})),
-            Err(SettingsError::OutOfRange { .. })
+            Err(SettingsError::OutOfRange(_))
         ));
         assert!(matches!(
             patch(json!({"store_down_after_ms": 1})),
-            Err(SettingsError::OutOfRange { .. })
+            Err(SettingsError::OutOfRange(_))
         ));
         assert!(patch(json!({"store_down_after_ms": 600_000})).is_ok());
         assert!(matches!(
             patch(json!({"store_down_after_ms": 600_001, "store_replace_after_ms": 900_000})),
-            Err(SettingsError::OutOfRange {
-                name: "store_down_after_ms",
-                ..
-            })
+            Err(SettingsError::OutOfRange(rule)) if rule.starts_with("store_down_after_ms")
         ));
         for label in [json!(["zone"]), json!(["=a"]), json!(["zone="])] {
             assert!(matches!(
                 patch(json!({"leader_preference": label})),
-                Err(SettingsError::OutOfRange { .. })
+                Err(SettingsError::OutOfRange(_))
             ));
         }
         assert!(patch(json!({"leader_preference": ["zone=a"]})).is_ok());

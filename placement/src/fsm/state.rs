@@ -193,6 +193,11 @@ impl StoreRecord {
         matches!(self.intent, StoreIntent::Active | StoreIntent::Draining)
     }
 
+    /// Returns true if the store is draining or decommissioning.
+    pub fn is_evacuating(&self) -> bool {
+        [StoreIntent::Draining, StoreIntent::Decommissioning].contains(&self.intent)
+    }
+
     /// Returns true if the store is removed as soon as it has no replicas.
     pub fn is_leaving(&self) -> bool {
         matches!(
@@ -279,13 +284,8 @@ impl ClusterState {
     pub fn target_voters(&self, rule: Option<&Rule>) -> usize {
         // A lost store counts until its replicas are replaced, so that a shortage of stores stays
         // visible.
-        let staying = |store: &&StoreRecord| {
-            !matches!(
-                store.intent,
-                StoreIntent::Decommissioning | StoreIntent::Removed
-            )
-        };
-        let stores = self.stores.values().filter(staying);
+        let stores = self.present_stores();
+        let stores = stores.filter(|store| store.intent != StoreIntent::Decommissioning);
         let allowed = stores.filter(|store| rule.is_none_or(|rule| rule.allows(store)));
         allowed.take(self.required_voters(rule)).count()
     }

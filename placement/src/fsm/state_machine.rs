@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
+use holdfast_common::env::blocking;
 use holdfast_common::proto;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
@@ -75,6 +76,7 @@ impl SharedState {
 }
 
 /// The Raft state machine of the placement group.
+#[derive(Clone)]
 pub struct PlacementStateMachine {
     shared: SharedState,
     snapshots: SnapshotStore,
@@ -114,7 +116,6 @@ impl PlacementStateMachine {
                     .map_err(|error| corrupt(&format!("entry {id}: {error}")))?;
                 let result = applied.state.apply(&command, &mut changes);
                 if let Command::Bootstrap { .. }
-                | Command::Adopt(..)
                 | Command::ReserveMembers(_)
                 | Command::AdmitMember(_) = command
                 {
@@ -139,7 +140,7 @@ impl PlacementStateMachine {
 
 impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = PlacementSnapshotBuilder;
+    type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let applied = self.shared.0.applied.read();
@@ -164,11 +165,8 @@ impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> PlacementSnapshotBuilder {
-        PlacementSnapshotBuilder {
-            shared: self.shared.clone(),
-            snapshots: self.snapshots.clone(),
-        }
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
     }
 
     async fn install_snapshot(
@@ -183,7 +181,7 @@ impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
         // Persist the snapshot before using it, because Raft then purges the log that it covers.
         let snapshots = self.snapshots.clone();
         let expected_meta = meta.clone();
-        let state_snapshot = blocking(move || {
+        let state_snapshot = blocking::run(move || {
             let state_snapshot = StateSnapshot::read(&path).map_err(io::Error::other)?;
             if state_snapshot.meta().map_err(|error| corrupt(&error))? != expected_meta {
                 return Err(corrupt("snapshot does not match its announced metadata"));
@@ -192,7 +190,7 @@ impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
             std::fs::remove_file(&path)?;
             Ok(state_snapshot)
         })
-        .await?;
+        .await??;
 
         self.shared.replace(state_snapshot.state, meta.clone());
 
@@ -206,9 +204,9 @@ impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
             return Ok(None);
         }
         let shared = self.shared.clone();
-        let state_snapshot = blocking(move || Ok(shared.to_snapshot())).await?;
-        let meta = state_snapshot.meta().map_err(|error| corrupt(&error))?;
-        Ok(Some(as_snapshot(meta, state_snapshot)))
+        let (meta, state) = blocking::run(move || shared.to_snapshot()).await?;
+        let snapshot = SnapshotData::Local(state);
+        Ok(Some(Snapshot { meta, snapshot }))
     }
 }
 
@@ -222,51 +220,32 @@ impl SharedState {
         };
     }
 
-    fn to_snapshot(&self) -> StateSnapshot {
+    fn to_snapshot(&self) -> (SnapshotMeta, Arc<StateSnapshot>) {
         let applied = self.0.applied.read();
         let meta = SnapshotMeta {
             last_log_id: applied.last_applied,
             last_membership: applied.membership.clone(),
         };
-        StateSnapshot::new(&meta, applied.state.clone())
+        let snapshot = StateSnapshot::new(&meta, applied.state.clone());
+        (meta, Arc::new(snapshot))
     }
 }
 
-/// Builds and persists snapshots.
-pub struct PlacementSnapshotBuilder {
-    shared: SharedState,
-    snapshots: SnapshotStore,
-}
-
-impl RaftSnapshotBuilder<TypeConfig> for PlacementSnapshotBuilder {
+impl RaftSnapshotBuilder<TypeConfig> for PlacementStateMachine {
     type SnapshotData = SnapshotData;
 
     /// Persists the snapshot before returning, because the log may then be purged up to it.
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (shared, snapshots) = (self.shared.clone(), self.snapshots.clone());
-        let (meta, state_snapshot) = blocking(move || {
-            let state_snapshot = shared.to_snapshot();
-            let meta = state_snapshot.meta().map_err(|error| corrupt(&error))?;
-            snapshots.save(&state_snapshot).map_err(io::Error::other)?;
+        let Self { shared, snapshots } = self.clone();
+        blocking::run(move || {
+            let (meta, state) = shared.to_snapshot();
+            snapshots.save(&state).map_err(io::Error::other)?;
             failpoint::reached(CrashPoint::PlacementSnapshotSaved);
-            Ok((meta, state_snapshot))
+            let snapshot = SnapshotData::Local(state);
+            Ok(Snapshot { meta, snapshot })
         })
-        .await?;
-        Ok(as_snapshot(meta, state_snapshot))
+        .await?
     }
-}
-
-fn as_snapshot(meta: SnapshotMeta, state_snapshot: StateSnapshot) -> Snapshot {
-    Snapshot {
-        meta,
-        snapshot: SnapshotData::Local(Arc::new(state_snapshot)),
-    }
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    holdfast_common::env::blocking::run(work).await?
 }
 
 fn corrupt(message: &str) -> io::Error {

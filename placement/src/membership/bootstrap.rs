@@ -63,52 +63,12 @@ const INVITATION_TIME: Duration = Duration::from_millis(1_200);
 /// Reason why a member cannot bootstrap or join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The data directory already belongs to a cluster.
-    #[error(
-        "--bootstrap rejected: {name} already belongs to cluster {cluster}; start it without \
-         --bootstrap"
-    )]
-    AlreadyBootstrapped {
-        /// Name of this member.
-        name: String,
-        /// The cluster it belongs to.
-        cluster: ClusterId,
-    },
-    /// Another member already belongs to a cluster.
-    #[error(
-        "--bootstrap rejected: member {peer} already belongs to cluster {cluster}; to join that \
-         cluster, empty the data directory of {name} and start it without --bootstrap"
-    )]
-    ClusterExists {
-        /// Name of this member.
-        name: String,
-        /// Name of the other member.
-        peer: String,
-        /// The other member's cluster.
-        cluster: ClusterId,
-    },
-    /// Another member was also started with `--bootstrap`.
-    #[error(
-        "--bootstrap rejected: member {peer} is also bootstrapping; empty one of the two data \
-         directories and pass the flag to only one member"
-    )]
-    ConcurrentBootstrap {
-        /// Name of the other member.
-        peer: String,
-    },
+    /// A member may not bootstrap a cluster.
+    #[error("--bootstrap rejected: {0}")]
+    NotBootstrapping(String),
     /// A server may not found or adopt a cluster.
     #[error("not founding a cluster: {0}")]
     NotFounding(String),
-    /// The member at an address has a different name than configured.
-    #[error("the member at {address} is named {actual}, expected {expected}: check --members")]
-    NameMismatch {
-        /// The probed address.
-        address: String,
-        /// The name in `--members`.
-        expected: String,
-        /// The name in the response.
-        actual: String,
-    },
     /// The cluster rejected this member.
     #[error("{0}")]
     Rejected(PlacementError),
@@ -199,19 +159,15 @@ impl Bootstrapper<'_> {
             )));
         }
 
+        if let Some((cluster, _)) = dir.phase().ids().filter(|_| self.config.bootstrap) {
+            return Err(Error::NotBootstrapping(format!(
+                "{} already belongs to cluster {cluster}; start it without --bootstrap",
+                self.config.name
+            )));
+        }
+
         // Persist the flag, so that a member that crashes now resumes the bootstrap without it.
         match (dir.phase(), self.config.bootstrap) {
-            (
-                JoinPhase::Founding { cluster, .. }
-                | JoinPhase::Admitted { cluster, .. }
-                | JoinPhase::RolledBack { cluster, .. },
-                true,
-            ) => {
-                return Err(Error::AlreadyBootstrapped {
-                    name: self.config.name.clone(),
-                    cluster,
-                });
-            }
             (_, true) => dir.set_phase(adopted.map_or(JoinPhase::Bootstrapping, |cluster| {
                 JoinPhase::Adopting { cluster }
             }))?,
@@ -362,8 +318,8 @@ impl Bootstrapper<'_> {
         adopted: Option<ClusterId>,
     ) -> Result<(ClusterId, MemberId), Error> {
         // A majority is not enough: any one member may hold the data of an existing cluster.
-        let mut pending: BTreeMap<String, String> =
-            self.peers.others(&self.config.name).into_iter().collect();
+        let mut pending = BTreeMap::from_iter(self.peers.list.clone());
+        pending.remove(&self.config.name);
         let mut rounds = 0_u32;
         while !pending.is_empty() {
             for (name, address) in pending.clone() {
@@ -409,25 +365,23 @@ impl Bootstrapper<'_> {
     }
 
     fn check_peer(&self, expected: &str, address: &str, status: MemberStatus) -> Result<(), Error> {
-        if status.name != expected {
-            let (address, expected) = (address.to_owned(), expected.to_owned());
-            return Err(Error::NameMismatch {
-                address,
-                expected,
-                actual: status.name,
-            });
-        }
-        if let Some(cluster) = status.cluster {
-            return Err(Error::ClusterExists {
-                name: self.config.name.clone(),
-                peer: status.name,
-                cluster,
-            });
-        }
-        if status.bootstrapping {
-            return Err(Error::ConcurrentBootstrap { peer: status.name });
-        }
-        Ok(())
+        let (name, peer) = (&self.config.name, status.name);
+        let reason = if peer != expected {
+            format!("the member at {address} is named {peer}, expected {expected}: check --members")
+        } else if let Some(cluster) = status.cluster {
+            format!(
+                "member {peer} already belongs to cluster {cluster}; to join that cluster, empty \
+                 the data directory of {name} and start it without --bootstrap"
+            )
+        } else if status.bootstrapping {
+            format!(
+                "member {peer} is also bootstrapping; empty one of the two data directories and \
+                 pass the flag to only one member"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Error::NotBootstrapping(reason))
     }
 
     fn other_addresses(&self, dir: &DataDir) -> Vec<String> {
@@ -458,14 +412,11 @@ impl Bootstrapper<'_> {
             ),
         }
         let placement = PlacementClient::new(others, self.client.clone());
-        let joined = announce(self.config, self.peers, &placement, dir.nonce(), None).await?;
-        dir.create_log_and_set_phase(JoinPhase::Admitted {
-            cluster: joined.cluster,
-            member: joined.member,
-        })?;
-        tracing::info!(cluster = %joined.cluster, member = %joined.member, "joined the placement \
-            group");
-        Ok((joined.cluster, joined.member))
+        let (cluster, member) =
+            announce(self.config, self.peers, &placement, dir.nonce(), None).await?;
+        dir.create_log_and_set_phase(JoinPhase::Admitted { cluster, member })?;
+        tracing::info!(%cluster, %member, "joined the placement group");
+        Ok((cluster, member))
     }
 }
 
@@ -518,7 +469,7 @@ pub async fn announce(
     placement: &PlacementClient,
     directory_id: u64,
     identity: Option<(ClusterId, MemberId)>,
-) -> Result<JoinResponse, Error> {
+) -> Result<(ClusterId, MemberId), Error> {
     let join = JoinRequest {
         name: config.name.clone(),
         members: peers.names(),
@@ -533,7 +484,8 @@ pub async fn announce(
             None => MemberKind::Separate,
         },
     };
-    call_leader(placement, method::PLACEMENT_JOIN, &join).await
+    let joined: JoinResponse = call_leader(placement, method::PLACEMENT_JOIN, &join).await?;
+    Ok((joined.cluster, joined.member))
 }
 
 /// Repeats a call until the leader responds.

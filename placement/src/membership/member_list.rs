@@ -19,11 +19,7 @@ pub struct MemberList(Vec<Option<(String, String)>>);
 impl MemberList {
     /// Combines `--members` with the replicated state, which takes precedence.
     pub fn new(configured: &ConfiguredMembers, state: &ClusterState) -> Self {
-        let entry_for = |name: String| {
-            let address = configured.address_of(&name)?.to_owned();
-            Some((name, address))
-        };
-        let mut entries: Vec<_> = configured.names().into_iter().map(entry_for).collect();
+        let mut entries = Vec::from_iter(configured.list.iter().cloned().map(Some));
         let used = state.members.keys().chain(&state.removed_members);
         let used = used
             .filter_map(|member_id| MemberSlot::of(*member_id).position())
@@ -127,7 +123,7 @@ impl MemberList {
                 .position(|entry| entry.as_ref().is_some_and(|(other, _)| other == name))
                 .or_else(|| entries.iter().position(Option::is_none))
                 .unwrap_or(entries.len());
-            let slot = (1..).map(MemberSlot).nth(position);
+            let slot = MemberSlot::all().nth(position);
             let member_id = slot.and_then(|slot| state.next_member_id(slot));
             let member_id =
                 member_id.ok_or_else(|| invalid(format!("no member ID available for {name}")))?;

@@ -29,7 +29,8 @@ pub mod step;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use holdfast_api::operator::{ChangeKind, OperatorState};
+use holdfast_api::key;
+use holdfast_api::operator::{self as api, Change, ChangeKind, OperatorState};
 use holdfast_common::proto::recovery::LogEnd;
 use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::{Key, Span};
@@ -53,6 +54,9 @@ pub(crate) mod source {
     pub(crate) const ADMIN: &str = "admin";
     pub(crate) const PRESPLIT: &str = "presplit";
     pub(crate) const GATHER: &str = "gather_leaders";
+    pub(crate) const REPAIR: &str = "repair";
+    pub(crate) const EVACUATE: &str = "evacuate";
+    pub(crate) const RULES: &str = "rules";
     pub(crate) const HOT: &str = "hot";
 }
 
@@ -203,6 +207,44 @@ impl OperatorKind {
             Self::Scatter { .. } => ChangeKind::Scatter,
         }
     }
+
+    /// Returns the parameters as the admin API shows them.
+    pub fn change(&self) -> Change {
+        let mut change = Change::default();
+
+        match self {
+            Self::CreateFirst { on } => change.on_store = Some(on.0),
+            Self::Split { at } => (change.key, change.key_base64) = split_key(at.as_ref()),
+            Self::MoveReplica { from, to } => {
+                change.from_store = Some(from.0);
+                change.to_store = Some(to.0);
+            }
+            Self::AddReplica { to } | Self::TransferLeader { to } => {
+                change.to_store = Some(to.0);
+            }
+            Self::RemoveReplica { replica } => change.replica_id = Some(replica.0),
+            Self::Merge { into } => change.into_range_id = Some(into.0),
+            Self::Scatter { moves, leader } => {
+                let moves = moves.iter().map(|relocation| api::ReplicaMove {
+                    from_store: relocation.from.0,
+                    to_store: relocation.to.0,
+                });
+                change.moves = Some(moves.collect());
+                change.to_leader = Some(leader.0);
+            }
+            Self::Recover(recovery) => {
+                change.from_store = Some(recovery.survivor.store.0);
+                change.lost_stores = Some(recovery.lost_stores.iter().map(|id| id.0).collect());
+            }
+        }
+        change
+    }
+}
+
+/// Returns the `key` and `key_base64` fields of a split in the admin API.
+pub(crate) fn split_key(at: Option<&Key>) -> (Option<String>, Option<String>) {
+    let (text, base64) = at.map(|at| key::encode(at.as_bytes())).unzip();
+    (text, base64.flatten())
 }
 
 /// The reason why an operator was not started.
@@ -319,6 +361,15 @@ impl Operator {
             OperatorStep::Recover { store, request } => Some((*store, request.epoch)),
             _ => None,
         })
+    }
+
+    /// Returns the store to which the operator transfers leadership, if that is its purpose.
+    pub(crate) fn next_leader(&self) -> Option<StoreId> {
+        match self.intent.kind {
+            OperatorKind::TransferLeader { to } => Some(to),
+            OperatorKind::Scatter { leader, .. } => Some(leader),
+            _ => None,
+        }
     }
 
     /// Returns the stores that the operator moves data to or from.

@@ -3,6 +3,8 @@
 //! The new process gets new IDs, so Raft is safe whatever becomes of the old one. The checks here
 //! protect the data instead: the old disk may be the last copy of a range, and may yet come back.
 
+use std::sync::Arc;
+
 use holdfast_common::proto::placement::{Error, JoinRequest, MemberKind, RegisterRequest};
 use holdfast_common::proto::recovery::CorruptionReport;
 use holdfast_common::types::ids::{MemberId, StoreId};
@@ -74,7 +76,7 @@ pub(crate) async fn replace_server(member: &Member, new: &JoinRequest) -> Result
 ///
 /// # Errors
 /// Fails without a change while that member runs, because the sender is then a clone of it.
-pub(crate) async fn retire_member(member: &Member, id: MemberId) -> Result<(), Error> {
+pub(crate) async fn retire_member(member: Arc<Member>, id: MemberId) -> Result<(), Error> {
     member.leader_state()?;
     if member.is_reachable(id).await {
         return Err(clone_error(id));

@@ -8,15 +8,14 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use holdfast_common::env::clock;
+use holdfast_common::proto::method;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::recovery::{CorruptionReport, RecoveryStatusRequest};
-use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
-use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica};
 
-use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::cluster::view::{AWAITING_HEARTBEATS, ClusterView, StoreHealth};
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, PlacementResult, unexpected_result};
 use crate::fsm::state::StoreRecord;
@@ -33,12 +32,7 @@ pub(crate) async fn handle_store_lost(
     request: &CorruptionReport,
 ) -> Result<(), Error> {
     let leader = member.leader_state()?;
-    if request.cluster != member.cluster {
-        return Err(Error::WrongCluster {
-            local: member.cluster,
-            remote: request.cluster,
-        });
-    }
+    member.state().check_cluster(Some(request.cluster))?;
 
     // Check and propose in one serialized step. Otherwise two failed stores could each count the
     // other towards a quorum.
@@ -72,15 +66,9 @@ pub(crate) async fn handle_store_lost(
 pub(super) async fn unresponsive_stores(member: &Member) -> Vec<StoreId> {
     let stores: Vec<_> = member.state().live_stores().cloned().collect();
     let probes = stores.iter().map(|store| async move {
-        let body = proto::encode(&RecoveryStatusRequest { ranges: Vec::new() });
-        let (address, deadline) = (&store.rpc_address, clock::now() + PROBE_TIMEOUT);
-        let call = member.client.call(
-            address,
-            Lane::Fast,
-            method::STORE_RECOVERY_STATUS,
-            body,
-            deadline,
-        );
+        let request = RecoveryStatusRequest { ranges: Vec::new() };
+        let (address, method) = (&store.rpc_address, method::STORE_RECOVERY_STATUS);
+        let call = member.call(address, method, &request, PROBE_TIMEOUT);
 
         // The address may belong to another store by now.
         let responder = || member.client.peer(address, Lane::Fast).info();
@@ -108,23 +96,17 @@ pub(super) fn check_can_lose(
         .live_stores()
         .filter(|store| store.id != request.store);
     if others.any(|store| view.awaits_report(store.id)) {
-        let reason = "the new placement leader has not received heartbeats from all stores yet";
-        return Err(Error::Unavailable(reason.to_owned()));
+        return Err(Error::Unavailable(AWAITING_HEARTBEATS.to_owned()));
     }
 
-    let needed: Vec<RangeId> = view
-        .state
-        .map
-        .iter_with_system()
-        .filter(|range| is_needed_for_quorum(range, request.store, unresponsive, view))
-        .map(|range| range.id)
-        .collect();
+    let mut needed = Vec::from_iter(view.state.map.iter_with_system());
+    needed.retain(|range| is_needed_for_quorum(range, request.store, unresponsive, view));
     match needed.first() {
         None => Ok(()),
         Some(example) => Err(Error::WouldLoseQuorum {
             store: request.store,
             ranges: needed.len() as u64,
-            example: *example,
+            example: example.id,
         }),
     }
 }
@@ -154,10 +136,11 @@ mod tests {
     use holdfast_common::proto::placement::{RegisterRequest, RegisterResponse};
     use holdfast_common::types::ids::ClusterId;
 
+    use holdfast_common::types::ids::RangeId;
+
     use super::*;
     use crate::fsm::state::StoreIntent;
-    use crate::schedule::Scheduler;
-    use crate::schedule::repair::RepairReplicas;
+    use crate::schedule::repair;
     use crate::tests::mock_cluster::{MockCluster, register};
 
     fn lost_request(store: u64) -> CorruptionReport {
@@ -313,7 +296,7 @@ mod tests {
         );
         cluster.heartbeats();
 
-        let proposal = RepairReplicas.propose(&cluster.view()).remove(0);
+        let proposal = repair::propose(&cluster.view()).remove(0);
         assert_eq!(proposal.range, RangeId(1), "replaced immediately");
         let started = cluster
             .start(1, proposal.change.expect("a feasible change"))

@@ -23,6 +23,9 @@ use crate::operator::{Operator, RecoverySpec, SYSTEM_RANGE};
 /// generation in which they applied no write.
 const SKIPPED_GENERATIONS: u64 = 16;
 
+/// Reason for leaving a range alone.
+const HAS_QUORUM: &str = "a quorum of its replicas is on stores that are not lost";
+
 /// Reports of the surviving replicas, by store.
 pub type SurvivorReports = BTreeMap<StoreId, Vec<SurvivingReplica>>;
 
@@ -75,21 +78,18 @@ pub fn check_lost_stores(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Re
 
         // A store that is still running would keep serving the ranges that are recovered without
         // it.
+        let name = state.store_name(*store);
         match view.store_health(*store) {
             StoreHealth::Down => {}
             StoreHealth::Up => {
-                return Err(format!(
-                    "store {store} is up, so it cannot be declared lost",
-                    store = view.state.store_name(*store)
-                ));
+                return Err(format!("store {name} is up, so it cannot be declared lost"));
             }
             StoreHealth::Suspect => {
                 return Err(format!(
-                    "store {store} is not down yet (last heartbeat {} ms ago, down after \
+                    "store {name} is not down yet (last heartbeat {} ms ago, down after \
                      {} ms): it may still return",
                     view.heartbeat_age(*store),
-                    view.state.settings.store_down_after_ms,
-                    store = view.state.store_name(*store)
+                    view.state.settings.store_down_after_ms
                 ));
             }
         }
@@ -329,9 +329,7 @@ fn decide(
         };
     };
     if has_quorum_without(best, lost) {
-        return RecoveryDecision::HasQuorum(
-            "a quorum of its replicas is on stores that are not lost".to_owned(),
-        );
+        return RecoveryDecision::HasQuorum(HAS_QUORUM.to_owned());
     }
 
     // A store that has not responded may have a longer log than the best known survivor.
@@ -433,11 +431,7 @@ fn blocked_by_store(store: StoreId, view: &ClusterView<'_>) -> RecoveryDecision 
 /// Returns `HasQuorum` if the map alone shows a quorum outside the lost stores.
 fn quorum_from_map(range: &Descriptor, lost: &BTreeSet<StoreId>) -> Option<RecoveryDecision> {
     let (voters, surviving) = count_voters(range, lost);
-    (2 * surviving > voters).then(|| {
-        RecoveryDecision::HasQuorum(
-            "a quorum of its replicas is on stores that are not lost".to_owned(),
-        )
-    })
+    (2 * surviving > voters).then(|| RecoveryDecision::HasQuorum(HAS_QUORUM.to_owned()))
 }
 
 /// Returns true if every voter configuration known to the survivor has a quorum without the lost

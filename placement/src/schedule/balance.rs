@@ -24,23 +24,16 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
+use super::Proposal;
 use super::capacity::ProjectedSpace;
-use super::selector::{
-    PinnedLeaders, count_zone_peers, is_zone_skewed, ranked, schedulable_stores,
-};
+use super::selector::{PinnedLeaders, is_zone_skewed, ranked, schedulable_stores, zone_gain};
 use super::store_load::{StoreLoads, range_load};
-use super::{Proposal, Scheduler};
 use crate::cluster::view::ClusterView;
 use crate::fsm::state::StoreRecord;
 use crate::operator::OperatorKind;
-
-/// The `balance` scheduler.
-#[derive(Clone, Copy, Debug)]
-pub struct BalanceReplicas;
 
 /// The base weight of every range is `split_bytes` divided by this, up to [`MAX_BASE_WEIGHT`].
 const BASE_WEIGHT_DIVISOR: u64 = 16;
@@ -58,25 +51,16 @@ const MAX_ZONE_MOVES_PER_PASS: usize = MAX_MOVES_PER_PASS / 2;
 /// Two stores are rebalanced only if they differ by more than the mean divided by this.
 const TOLERANCE_DIVISOR: u64 = 20;
 
-impl Scheduler for BalanceReplicas {
-    fn name(&self) -> &'static str {
-        "balance"
+/// See [`Propose`](super::Propose).
+pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    let mut plan = BalancePlan::new(view);
+    let mut proposals = Vec::new();
+    while proposals.len() < MAX_MOVES_PER_PASS
+        && let Some(proposal) = plan.best_move()
+    {
+        proposals.push(proposal);
     }
-
-    fn is_enabled(&self, settings: &Settings) -> bool {
-        settings.schedulers.balance
-    }
-
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        let mut plan = BalancePlan::new(view);
-        let mut proposals = Vec::new();
-        while proposals.len() < MAX_MOVES_PER_PASS
-            && let Some(proposal) = plan.best_move()
-        {
-            proposals.push(proposal);
-        }
-        proposals
-    }
+    proposals
 }
 
 /// Projected state of the stores after the running operators and the moves chosen so far.
@@ -180,11 +164,7 @@ impl<'a> BalancePlan<'a> {
 
     /// Returns the weight of each store, lightest first.
     fn stores_by_weight(&self) -> Vec<(u64, StoreId)> {
-        let mut order: Vec<(u64, StoreId)> = self
-            .weights
-            .iter()
-            .map(|(store, store_weight)| (*store_weight, *store))
-            .collect();
+        let mut order = Vec::from_iter(self.weights.iter().map(|(id, weight)| (*weight, *id)));
         order.sort_unstable();
         order
     }
@@ -218,11 +198,9 @@ impl<'a> BalancePlan<'a> {
             // Ranges led by a full store reject puts until their leader moves, so move those first.
             // If the store is not full yet, move leaders last.
             let is_full = self.view.is_full(from);
-            let (first, rest): (Vec<_>, Vec<_>) = ranges
-                .iter()
-                .copied()
-                .partition(|(_, range)| self.is_leader(from, range) == is_full);
-            let ranges: Vec<_> = first.into_iter().chain(rest).collect();
+            let leads = |range: &Descriptor| self.view.leader_store(range.id) == Some(from);
+            let mut ranges = ranges.clone();
+            ranges.sort_by_key(|(_, range)| leads(range) != is_full);
 
             let candidate = [others, penalized].iter().find_map(|targets| {
                 ranges.iter().find_map(|(weight, range)| {
@@ -274,10 +252,9 @@ impl<'a> BalancePlan<'a> {
                 return None;
             }
             // A store without a zone label could be in any zone.
-            self.view.state.stores.get(&to)?.zone()?;
-            let (at_source, at_target) = self.zone_peer_counts(skewed.range, from, to)?;
-            let gain = at_source.checked_sub(at_target).filter(|gain| *gain > 0)?;
-            let is_follower = !self.is_leader(from, skewed.range);
+            self.view.zone(to)?;
+            let gain = zone_gain(skewed.range, from, to, self.view).filter(|gain| *gain > 0)?;
+            let is_follower = self.view.leader_store(skewed.range.id) != Some(from);
             let (source_weight, target_weight) = (self.weights.get(&from)?, self.weights.get(&to)?);
             Some((
                 (gain, is_follower, source_weight, Reverse(target_weight)),
@@ -335,7 +312,7 @@ impl<'a> BalancePlan<'a> {
     fn eligible_ranges(&self, from: StoreId, to: StoreId) -> Vec<(u64, &'a Descriptor)> {
         let ranges = self.movable.get(&from).into_iter().flatten();
         let eligible = ranges.filter(|(_, range)| {
-            self.view.is_allowed(range, to) && self.keeps_zone_spread(range, from, to)
+            self.view.is_allowed(range, to) && zone_gain(range, from, to, self.view).is_some()
         });
         eligible.copied().collect()
     }
@@ -354,18 +331,13 @@ impl<'a> BalancePlan<'a> {
         let first = ranges.iter().find(fits)?;
         let heavy_enough = |(weight, _): &&(u64, &Descriptor)| *weight >= first.0 / 2;
         let mut others = ranges.iter().filter(fits).take_while(heavy_enough);
-        let follower = others.find(|(_, range)| !self.is_leader(from, range));
+        let follower = others.find(|(_, range)| self.view.leader_store(range.id) != Some(from));
         Some(*follower.unwrap_or(first))
-    }
-
-    fn is_leader(&self, store: StoreId, range: &Descriptor) -> bool {
-        let leader = self.view.leader(range.id);
-        leader.is_some_and(|leader| leader.store == store)
     }
 
     /// Returns true if a replica can move from `from` to `to` without reducing zone spread.
     fn can_move(&self, range: &Descriptor, from: StoreId, to: StoreId) -> bool {
-        self.can_receive(range, to) && self.keeps_zone_spread(range, from, to)
+        self.can_receive(range, to) && zone_gain(range, from, to, self.view).is_some()
     }
 
     /// Returns true if a store can receive a replica of the range, from any source.
@@ -374,26 +346,6 @@ impl<'a> BalancePlan<'a> {
         !self.moved.contains(&range.id)
             && self.space.can_accept(to, self.view.replica_bytes(range.id))
             && new.is_some_and(|new| self.view.is_valid_target(new, range))
-    }
-
-    fn keeps_zone_spread(&self, range: &Descriptor, from: StoreId, to: StoreId) -> bool {
-        let zone_peer_counts = self.zone_peer_counts(range, from, to);
-        zone_peer_counts.is_some_and(|(at_source, at_target)| at_target <= at_source)
-    }
-
-    /// Returns how many of the range's other replicas are in the zone of `from`, and in the zone of
-    /// `to`.
-    fn zone_peer_counts(
-        &self,
-        range: &Descriptor,
-        from: StoreId,
-        to: StoreId,
-    ) -> Option<(usize, usize)> {
-        let stores = &self.view.state.stores;
-        let (old, new) = (stores.get(&from)?, stores.get(&to)?);
-        let leaving = Some(*range.replica_on(from)?);
-        let peers_in_zone = |store| count_zone_peers(range, leaving, store, self.view);
-        Some((peers_in_zone(old), peers_in_zone(new)))
     }
 
     fn propose_move(
@@ -433,7 +385,7 @@ fn source_stores(
 ) -> Vec<StoreId> {
     let is_hot =
         store_loads.is_significant(range_load(range.id, view)) && range.voters().count() > 1;
-    let leader = view.leader(range.id).map(|leader| leader.store);
+    let leader = view.leader_store(range.id);
     let stays =
         |store: StoreId| (is_hot || is_pinned) && leader == Some(store) && !view.is_full(store);
     let stores = range.voters().map(|voter| voter.store);
@@ -442,8 +394,7 @@ fn source_stores(
 
 fn range_weight(range: &Descriptor, view: &ClusterView<'_>) -> u64 {
     // History is left out: it follows the write rate, and would move replicas back and forth.
-    let stats = view.reports.leader_stats(range.id);
-    stats.map_or(0, |stats| stats.size_bytes)
+    view.size_bytes(range.id)
         + MAX_BASE_WEIGHT.min(view.state.settings.split_bytes / BASE_WEIGHT_DIVISOR)
 }
 

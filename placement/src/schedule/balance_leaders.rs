@@ -18,23 +18,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
+use super::Proposal;
 use super::gather_leaders::{MAX_GATHERED, gathered_leaders};
 use super::selector::{
     PinnedLeaders, as_f64, leader_candidates, preference_rank, projected_leader_counts, ranked,
     schedulable_stores,
 };
 use super::store_load::{StoreLoads, range_load};
-use super::{Proposal, Scheduler};
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
-
-/// The `balance_leaders` scheduler.
-#[derive(Clone, Copy, Debug)]
-pub struct BalanceLeaders;
 
 /// Maximum number of leader transfers proposed per pass.
 const MAX_TRANSFERS_PER_PASS: usize = 16;
@@ -42,66 +37,57 @@ const MAX_TRANSFERS_PER_PASS: usize = 16;
 /// Two stores are rebalanced only if they differ by more than the mean divided by this.
 const TOLERANCE_DIVISOR: usize = 20;
 
-impl Scheduler for BalanceLeaders {
-    fn name(&self) -> &'static str {
-        "balance_leaders"
+/// See [`Propose`](super::Propose).
+pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    let mut counts: BTreeMap<StoreId, usize> = schedulable_stores(view);
+    for (store, projected) in projected_leader_counts(view) {
+        counts.entry(store).and_modify(|count| *count = projected);
     }
 
-    fn is_enabled(&self, settings: &Settings) -> bool {
-        settings.schedulers.balance_leaders
+    let mut led_ranges: BTreeMap<StoreId, Vec<&Descriptor>> = BTreeMap::new();
+    let idle = view.idle_ranges();
+    for range in idle.filter(|range| !view.is_backed_off(range.id)) {
+        if let Some(leader) = view.leader(range.id) {
+            led_ranges.entry(leader.store).or_default().push(range);
+        }
     }
 
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        let mut counts: BTreeMap<StoreId, usize> = schedulable_stores(view);
-        for (store, projected) in projected_leader_counts(view) {
-            counts.entry(store).and_modify(|count| *count = projected);
-        }
-
-        let mut led_ranges: BTreeMap<StoreId, Vec<&Descriptor>> = BTreeMap::new();
-        let idle = view.idle_ranges();
-        for range in idle.filter(|range| !view.is_backed_off(range.id)) {
-            if let Some(leader) = view.leader(range.id) {
-                led_ranges.entry(leader.store).or_default().push(range);
-            }
-        }
-
-        // Preferences come first. Counts are balanced with the transfers that remain for this pass.
-        let (mut proposals, mut chosen) = (Vec::new(), BTreeSet::new());
-        if let Some(range) = view.state.map.system().filter(|range| view.is_idle(range))
+    // Preferences come first. Counts are balanced with the transfers that remain for this pass.
+    let (mut proposals, mut chosen) = (Vec::new(), BTreeSet::new());
+    if let Some(range) = view.state.map.system().filter(|range| view.is_idle(range))
+        && let Some((from, to)) = preferred_transfer(range, &counts, view)
+    {
+        proposals.push(preference_proposal(range, from, to, view));
+    }
+    let mut store_loads = StoreLoads::new(view);
+    for range in led_ranges.values().flatten() {
+        if proposals.len() < MAX_TRANSFERS_PER_PASS
             && let Some((from, to)) = preferred_transfer(range, &counts, view)
         {
-            proposals.push(preference_proposal(range, from, to, view));
-        }
-        let mut store_loads = StoreLoads::new(view);
-        for range in led_ranges.values().flatten() {
-            if proposals.len() < MAX_TRANSFERS_PER_PASS
-                && let Some((from, to)) = preferred_transfer(range, &counts, view)
-            {
-                *counts.entry(from).or_default() -= 1;
-                *counts.entry(to).or_default() += 1;
-                store_loads.apply_move(from, to, range_load(range.id, view));
-                chosen.insert(range.id);
-                proposals.push(preference_proposal(range, from, to, view));
-            }
-        }
-
-        chosen.extend(PinnedLeaders::new(view).transferred);
-        chosen.extend(gathered_leaders(view).into_values().flatten());
-        led_ranges
-            .values_mut()
-            .for_each(|ranges| ranges.sort_unstable_by_key(|range| range.id));
-        while proposals.len() < MAX_TRANSFERS_PER_PASS
-            && let Some(proposal) = best_transfer(&counts, &store_loads, &led_ranges, &chosen, view)
-        {
-            let (from, to) = proposal.1;
-            store_loads.apply_move(from, to, range_load(proposal.0.range, view));
             *counts.entry(from).or_default() -= 1;
             *counts.entry(to).or_default() += 1;
-            chosen.insert(proposal.0.range);
-            proposals.push(proposal.0);
+            store_loads.apply_move(from, to, range_load(range.id, view));
+            chosen.insert(range.id);
+            proposals.push(preference_proposal(range, from, to, view));
         }
-        proposals
     }
+
+    chosen.extend(PinnedLeaders::new(view).transferred);
+    chosen.extend(gathered_leaders(view).into_values().flatten());
+    led_ranges
+        .values_mut()
+        .for_each(|ranges| ranges.sort_unstable_by_key(|range| range.id));
+    while proposals.len() < MAX_TRANSFERS_PER_PASS
+        && let Some(proposal) = best_transfer(&counts, &store_loads, &led_ranges, &chosen, view)
+    {
+        let (from, to) = proposal.1;
+        store_loads.apply_move(from, to, range_load(proposal.0.range, view));
+        *counts.entry(from).or_default() -= 1;
+        *counts.entry(to).or_default() += 1;
+        chosen.insert(proposal.0.range);
+        proposals.push(proposal.0);
+    }
+    proposals
 }
 
 /// Returns the source and target of a transfer to a more preferred store, if there is one.
@@ -112,25 +98,14 @@ fn preferred_transfer(
 ) -> Option<(StoreId, StoreId)> {
     let from = view.leader(range.id)?.store;
     let current_rank = preference_rank(range, from, view);
-    if current_rank == 0 {
+    // Stores that are being evacuated are left to `evacuate`.
+    if current_rank == 0 || !counts.contains_key(&from) {
         return None;
     }
-    // Stores that are being evacuated are left to `evacuate`.
-    let better = leader_candidates(range, view)
-        .into_iter()
-        .map(|candidate| candidate.store)
-        .filter(|store| {
-            preference_rank(range, *store, view) < current_rank && counts.contains_key(&from)
-        })
-        .filter(|store| !view.is_full(*store));
-    let leader_count = |store: &StoreId| counts.get(store).copied().unwrap_or(0);
-    let to = better.min_by_key(|store| {
-        (
-            preference_rank(range, *store, view),
-            leader_count(store),
-            *store,
-        )
-    })?;
+    let rank = |store| preference_rank(range, store, view);
+    let candidates = leader_candidates(range, view).into_iter();
+    let better = candidates.filter(|to| rank(*to) < current_rank && !view.is_full(*to));
+    let to = better.min_by_key(|to| (rank(*to), counts.get(to).copied().unwrap_or(0), *to))?;
     Some((from, to))
 }
 
@@ -157,10 +132,7 @@ fn best_transfer(
 ) -> Option<(Proposal, (StoreId, StoreId))> {
     let mean = counts.values().sum::<usize>() / counts.len().max(1);
     let tolerance = (mean / TOLERANCE_DIVISOR).max(1);
-    let mut order: Vec<(usize, StoreId)> = counts
-        .iter()
-        .map(|(store, count)| (*count, *store))
-        .collect();
+    let mut order = Vec::from_iter(counts.iter().map(|(store, count)| (*count, *store)));
     order.sort_unstable_by_key(|(count, store)| (std::cmp::Reverse(*count), *store));
     let min_count = order.last()?.0;
     if view.state.map.system().is_some() {
@@ -178,15 +150,11 @@ fn best_transfer(
             .filter(|range| !chosen.contains(&range.id))
             .filter_map(|range| {
                 let units = range_load(range.id, view);
-                let stores = leader_candidates(range, view)
-                    .into_iter()
-                    .map(|candidate| candidate.store)
-                    .filter(|store| {
-                        store_loads.can_accept_leader(*store, units, view) && !view.is_full(*store)
-                    })
-                    .filter(|store| {
-                        preference_rank(range, *store, view) <= preference_rank(range, from, view)
-                    });
+                let stores = leader_candidates(range, view).into_iter().filter(|to| {
+                    store_loads.can_accept_leader(*to, units, view)
+                        && !view.is_full(*to)
+                        && preference_rank(range, *to, view) <= preference_rank(range, from, view)
+                });
                 let target =
                     stores.min_by_key(|store| (counts.get(store).copied().unwrap_or(0), *store))?;
                 Some((counts.get(&target).copied().unwrap_or(0), *range, target))

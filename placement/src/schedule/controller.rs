@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 
-use super::{EvacuateStores, Proposal, RepairReplicas, Scheduler, all_schedulers};
+use super::{Proposal, schedulers};
 use crate::cluster::view::{ClusterView, Millis, StoreHealth};
-use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, OperatorStep};
+use crate::operator::{
+    Operator, OperatorIntent, OperatorKind, OperatorStatus, OperatorStep, source,
+};
 
 /// Time for which a scheduler backs off from a range after one of its operators there failed or
 /// timed out.
@@ -36,22 +38,12 @@ pub struct ReviewedProposal {
 }
 
 /// Runs the schedulers, and applies limits and backoff to their proposals.
+#[derive(Default)]
 pub struct OperatorController {
-    schedulers: Vec<Box<dyn Scheduler>>,
     /// End of the backoff period, by scheduler and range.
     backoff_until: HashMap<(String, RangeId), Millis>,
     /// End of each store's penalty period.
     penalized_until: HashMap<StoreId, Millis>,
-}
-
-impl Default for OperatorController {
-    fn default() -> Self {
-        Self {
-            schedulers: all_schedulers(),
-            backoff_until: HashMap::new(),
-            penalized_until: HashMap::new(),
-        }
-    }
 }
 
 impl OperatorController {
@@ -69,19 +61,21 @@ impl OperatorController {
         self.backoff_until.retain(|_, until| *until > view.now);
         self.penalized_until.retain(|_, until| *until > view.now);
 
-        let next = self.schedulers.get(pass.next_scheduler);
-        let Some(scheduler) = next.filter(|_| view.has_all_reports()) else {
+        let schedulers = schedulers(&view.state.settings);
+        let next = schedulers.get(pass.next_scheduler);
+        let Some(&(scheduler, is_enabled, propose)) = next.filter(|_| view.has_all_reports())
+        else {
             return false;
         };
         pass.next_scheduler += 1;
-        if !scheduler.is_enabled(&view.state.settings) {
+        if !is_enabled {
             return true;
         }
 
         let view = &view
             .with_penalized(self.penalized_until.keys().copied().collect())
-            .with_backoff(self.backed_off_ranges(scheduler.name()));
-        for proposal in scheduler.propose(view) {
+            .with_backoff(self.backed_off_ranges(scheduler));
+        for proposal in propose(view) {
             let result = match &proposal.change {
                 None => Err("no change is possible".to_owned()),
                 Some(_) if view.is_backed_off(proposal.range) => {
@@ -91,14 +85,14 @@ impl OperatorController {
                     let intent = OperatorIntent {
                         range: proposal.range,
                         kind: kind.clone(),
-                        source: scheduler.name().to_owned(),
+                        source: scheduler.to_owned(),
                         reason: proposal.reason.clone(),
                     };
                     pass.admit(&intent, view).map(|()| intent)
                 }
             };
             pass.reviewed.push(ReviewedProposal {
-                scheduler: scheduler.name(),
+                scheduler,
                 proposal,
                 result,
             });
@@ -125,8 +119,8 @@ impl OperatorController {
         if let OperatorStatus::Failed(_) | OperatorStatus::TimedOut(_) = status {
             let OperatorIntent { kind, source, .. } = &operator.intent;
             let is_urgent = match kind {
-                OperatorKind::TransferLeader { .. } => source == EvacuateStores.name(),
-                _ => source == RepairReplicas.name() && matches!(status, OperatorStatus::Failed(_)),
+                OperatorKind::TransferLeader { .. } => source == source::EVACUATE,
+                _ => source == source::REPAIR && matches!(status, OperatorStatus::Failed(_)),
             };
             let backoff = if is_urgent {
                 URGENT_BACKOFF_MS

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use holdfast_common::types::ids::{OperatorId, RangeId};
+use holdfast_common::types::ids::OperatorId;
 
-use super::{Proposal, StoreScore};
+use super::Proposal;
 use crate::operator::OperatorKind;
 
 /// Maximum number of decisions retained.
@@ -21,14 +21,8 @@ pub struct Decision {
     pub count: u64,
     /// Name of the scheduler.
     pub scheduler: &'static str,
-    /// The range.
-    pub range: RangeId,
-    /// The proposed change, or `None` if none was possible.
-    pub change: Option<OperatorKind>,
-    /// The scheduler's reason.
-    pub reason: String,
-    /// The store scores behind the choice.
-    pub scores: Vec<StoreScore>,
+    /// The latest proposal.
+    pub proposal: Proposal,
     /// The outcome of the proposal.
     pub outcome: DecisionOutcome,
 }
@@ -61,14 +55,13 @@ impl DecisionLog {
     ) {
         let is_same = |existing: &&mut Decision| {
             existing.scheduler == scheduler
-                && existing.range == proposal.range
-                && is_same_change(existing.change.as_ref(), proposal.change.as_ref())
+                && existing.proposal.range == proposal.range
+                && is_same_change(existing.proposal.change.as_ref(), proposal.change.as_ref())
                 && existing.outcome == outcome
         };
         if let Some(existing) = self.entries.iter_mut().rev().find(is_same) {
-            (existing.at_ms, existing.count, existing.reason) =
-                (now_ms, existing.count + 1, proposal.reason);
-            (existing.change, existing.scores) = (proposal.change, proposal.scores);
+            (existing.at_ms, existing.proposal) = (now_ms, proposal);
+            existing.count += 1;
             return;
         }
 
@@ -78,10 +71,7 @@ impl DecisionLog {
             at_ms: now_ms,
             count: 1,
             scheduler,
-            range: proposal.range,
-            change: proposal.change,
-            reason: proposal.reason,
-            scores: proposal.scores,
+            proposal,
             outcome,
         });
         if self.entries.len() > MAX_DECISIONS {

@@ -42,13 +42,7 @@ pub struct DrainEstimate {
 impl DrainTracker {
     /// Updates the progress of every draining or decommissioning store.
     pub fn observe(&mut self, view: &ClusterView<'_>) {
-        let is_evacuating = |store: &&StoreRecord| {
-            matches!(
-                store.intent,
-                StoreIntent::Draining | StoreIntent::Decommissioning
-            )
-        };
-        let stores: Vec<&StoreRecord> = view.state.stores.values().filter(is_evacuating).collect();
+        let stores = Vec::from_iter(view.state.stores.values().filter(|it| it.is_evacuating()));
         self.0
             .retain(|id, _| stores.iter().any(|store| store.id == *id));
         for store in stores {
@@ -104,22 +98,15 @@ impl DrainProgress {
 fn remaining_work(store: &StoreRecord, view: &ClusterView<'_>) -> RemainingWork {
     let mut remaining = RemainingWork::default();
     for range in view.state.map.iter_with_system() {
-        let is_leader = || {
-            view.leader(range.id)
-                .is_some_and(|leader| leader.store == store.id)
-        };
         let is_remaining = match store.intent {
-            StoreIntent::Draining => is_leader(),
+            StoreIntent::Draining => view.leader_store(range.id) == Some(store.id),
             _ => range.replica_on(store.id).is_some(),
         };
         if is_remaining {
             remaining.count += 1;
             // A leader transfer moves no data.
             if store.intent == StoreIntent::Decommissioning {
-                remaining.bytes += view
-                    .reports
-                    .leader_stats(range.id)
-                    .map_or(0, |stats| stats.size_bytes);
+                remaining.bytes += view.size_bytes(range.id);
             }
         }
     }

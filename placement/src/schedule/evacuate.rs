@@ -4,90 +4,63 @@
 use std::collections::BTreeMap;
 
 use holdfast_api::range::RangeHealth;
-use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Role};
 
 use super::selector::{
     as_f64, can_remove_voter, leader_candidates, projected_leader_counts, propose_move, ranked,
 };
-use super::{Proposal, Scheduler, limit_proposals};
+use super::{Proposal, limit_proposals};
 use crate::cluster::links::Process;
 use crate::cluster::view::ClusterView;
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::OperatorKind;
 
-/// The `evacuate` scheduler. It acts only on explicit requests and faults, so no setting disables
-/// it. Resume a store to stop its evacuation.
-#[derive(Clone, Copy, Debug)]
-pub struct EvacuateStores;
-
-impl Scheduler for EvacuateStores {
-    fn name(&self) -> &'static str {
-        "evacuate"
+/// See [`Propose`](super::Propose).
+pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    let with_intent = |intent: StoreIntent| {
+        let stores = view.state.stores.values();
+        stores
+            .filter(move |store| store.intent == intent)
+            .collect::<Vec<_>>()
+    };
+    let mut draining = with_intent(StoreIntent::Active);
+    draining.retain(|store| view.is_behind_relays(&Process::Store(store.id)));
+    draining.extend(with_intent(StoreIntent::Draining));
+    let decommissioning = with_intent(StoreIntent::Decommissioning);
+    if draining.is_empty() && decommissioning.is_empty() {
+        return Vec::new();
     }
 
-    fn is_enabled(&self, _: &Settings) -> bool {
-        true
-    }
+    // Skip ranges without a quorum, for the same reason as `repair`.
+    let idle = view
+        .state
+        .map
+        .iter_with_system()
+        .filter(|range| view.is_idle(range))
+        .filter(|range| view.range_health(range) != RangeHealth::NoLeader);
 
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        let with_intent = |intent: StoreIntent| {
-            let stores = view.state.stores.values();
-            stores
-                .filter(move |store| store.intent == intent)
-                .collect::<Vec<_>>()
-        };
-        let mut draining = with_intent(StoreIntent::Active);
-        draining.retain(|store| view.is_behind_relays(&Process::Store(store.id)));
-        draining.extend(with_intent(StoreIntent::Draining));
-        let decommissioning = with_intent(StoreIntent::Decommissioning);
-        if draining.is_empty() && decommissioning.is_empty() {
-            return Vec::new();
+    // The counts include this pass's choices, so that they do not all go to the same store.
+    let (mut leaders, mut moves) = (projected_leader_counts(view), BTreeMap::new());
+
+    let proposal = |range: &Descriptor| {
+        let replica_move = decommissioning
+            .iter()
+            .find_map(|store| move_replica(range, store, &mut moves, view));
+        if replica_move.as_ref().is_some_and(|it| it.change.is_some()) {
+            return replica_move;
         }
-
-        // Skip ranges without a quorum, for the same reason as `repair`.
-        let idle = view
-            .state
-            .map
-            .iter_with_system()
-            .filter(|range| view.is_idle(range))
-            .filter(|range| view.range_health(range) != RangeHealth::NoLeader);
-        let mut assignments = Assignments {
-            leaders: projected_leader_counts(view),
-            moves: BTreeMap::new(),
-        };
-
-        let proposal = |range: &Descriptor| {
-            let replica_move = decommissioning
-                .iter()
-                .find_map(|store| move_replica(range, store, &mut assignments, view));
-            if replica_move
-                .as_ref()
-                .is_some_and(|replica_move| replica_move.change.is_some())
-            {
-                return replica_move;
-            }
-            let mut draining = draining.iter();
-            let transfer =
-                draining.find_map(|store| transfer_leader(range, store, &mut assignments, view));
-            transfer.or(replica_move)
-        };
-        limit_proposals(idle.filter_map(proposal), view)
-    }
-}
-
-/// Leader and move counts including this pass's choices, so that the choices do not all go to the
-/// same store.
-struct Assignments {
-    leaders: BTreeMap<StoreId, usize>,
-    moves: BTreeMap<StoreId, usize>,
+        let mut draining = draining.iter();
+        let transfer = draining.find_map(|store| transfer_leader(range, store, &mut leaders, view));
+        transfer.or(replica_move)
+    };
+    limit_proposals(idle.filter_map(proposal), view)
 }
 
 fn move_replica(
     range: &Descriptor,
     store: &StoreRecord,
-    assignments: &mut Assignments,
+    assigned: &mut BTreeMap<StoreId, usize>,
     view: &ClusterView<'_>,
 ) -> Option<Proposal> {
     let replica = *range.replica_on(store.id)?;
@@ -106,31 +79,29 @@ fn move_replica(
             .then(|| Proposal::new(range, change, reason, Vec::new()));
     }
 
-    let assigned = &mut assignments.moves;
     Some(propose_move(range, replica, reason, assigned, view))
 }
 
 fn transfer_leader(
     range: &Descriptor,
     store: &StoreRecord,
-    assignments: &mut Assignments,
+    counts: &mut BTreeMap<StoreId, usize>,
     view: &ClusterView<'_>,
 ) -> Option<Proposal> {
     view.leader(range.id)
         .filter(|leader| leader.store == store.id)?;
-    let leaders = |store| as_f64(assignments.leaders.get(&store).copied().unwrap_or(0));
+    let leaders = |store| as_f64(counts.get(&store).copied().unwrap_or(0));
 
     // A leader behind relays still serves requests, so it moves only to a store that does better.
     let is_draining = store.intent == StoreIntent::Draining;
-    let candidates = leader_candidates(range, view).into_iter().filter(|voter| {
-        is_draining
-            || !(view.is_behind_relays(&Process::Store(voter.store)) || view.is_full(voter.store))
+    let candidates = leader_candidates(range, view).into_iter().filter(|&to| {
+        is_draining || !(view.is_behind_relays(&Process::Store(to)) || view.is_full(to))
     });
-    let scores = ranked(candidates.map(|voter| (voter.store, leaders(voter.store))));
+    let scores = ranked(candidates.map(|to| (to, leaders(to))));
 
     let to = scores.first().map(|best| best.store);
     if let Some(to) = to {
-        *assignments.leaders.entry(to).or_default() += 1;
+        *counts.entry(to).or_default() += 1;
     }
     let reason = match is_draining {
         true => format!("store {} is being drained", store.name),

@@ -9,20 +9,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::load::Load;
 use holdfast_common::types::range::Descriptor;
 
 use super::selector::{PinnedLeaders, leader_candidates, measured_stores, preference_rank};
 use super::store_load::{current_store_loads, projected_leader, range_load};
-use super::{MAX_PROPOSALS, Proposal, Scheduler};
+use super::{MAX_PROPOSALS, Proposal};
 use crate::cluster::view::ClusterView;
-use crate::operator::{OperatorKind, source};
-
-/// The `gather_leaders` scheduler.
-#[derive(Clone, Copy, Debug)]
-pub struct GatherLeaders;
+use crate::operator::OperatorKind;
 
 /// Maximum number of leaders gathered on one store. If it fails, they all need elections at once.
 pub(super) const MAX_GATHERED: usize = 64;
@@ -30,77 +25,67 @@ pub(super) const MAX_GATHERED: usize = 64;
 /// Gathering may raise a store's utilization to this percentage.
 const MAX_TARGET_PERCENT: f64 = 65.0;
 
-impl Scheduler for GatherLeaders {
-    fn name(&self) -> &'static str {
-        source::GATHER
-    }
+/// See [`Propose`](super::Propose).
+pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    let history = &view.reports.history;
+    let sequencer = history.stable_sequencer_store(view);
+    let Some(sequencer) = sequencer.filter(|_| !history.is_spreading()) else {
+        return Vec::new();
+    };
 
-    fn is_enabled(&self, settings: &Settings) -> bool {
-        settings.schedulers.balance_leaders
+    // The busiest ranges gain the most.
+    let pinned = PinnedLeaders::new(view);
+    let mut ranges = Vec::from_iter(view.idle_ranges().filter(|range| {
+        history.is_written(range.id)
+            && !view.is_backed_off(range.id)
+            && !pinned.transferred.contains(&range.id)
+            && !pinned.scattered.contains(&range.id)
+    }));
+    if ranges.is_empty() {
+        return Vec::new();
     }
+    ranges.sort_by_cached_key(|range| std::cmp::Reverse(range_load(range.id, view) as u64));
 
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        let history = &view.reports.history;
-        let sequencer = history.stable_sequencer_store(view);
-        let Some(sequencer) = sequencer.filter(|_| !history.is_spreading()) else {
-            return Vec::new();
+    let (loads, measured) = (current_store_loads(view), measured_stores(view));
+    let (mut gathered, mut added) = (gathered_leaders(view), BTreeMap::new());
+    let proposals = ranges.into_iter().filter_map(|range| {
+        let from = view.leader(range.id)?.store;
+        let to = closer_store(range, from, sequencer, view)?;
+        let (gathered, added) = (
+            gathered.entry(to).or_default(),
+            added.entry(to).or_insert(0.0),
+        );
+        let [source, target] = [from, to].map(|store| view.reports.utilization(store));
+        let cost = source.own() * leader_share(view.reports.load(range.id)?, *loads.get(&from)?);
+
+        // A transfer within a CPU pool adds no work to it. If the pool is the bottleneck, the
+        // target's share of it does not matter either.
+        let fits = if source.pool.is_some() && source.pool == target.pool {
+            f64::from(target.pool_percent) > MAX_TARGET_PERCENT
+                && f64::from(target.disk_percent) <= MAX_TARGET_PERCENT
+                || target.own() + *added + cost <= MAX_TARGET_PERCENT
+        } else {
+            target.total() + *added + cost <= MAX_TARGET_PERCENT
         };
-
-        // The busiest ranges gain the most.
-        let pinned = PinnedLeaders::new(view);
-        let mut ranges = Vec::from_iter(view.idle_ranges().filter(|range| {
-            history.is_written(range.id)
-                && !view.is_backed_off(range.id)
-                && !pinned.transferred.contains(&range.id)
-                && !pinned.scattered.contains(&range.id)
-        }));
-        if ranges.is_empty() {
-            return Vec::new();
+        if !fits || !measured.contains(&to) || gathered.len() >= MAX_GATHERED {
+            return None;
         }
-        ranges.sort_by_cached_key(|range| std::cmp::Reverse(range_load(range.id, view) as u64));
 
-        let (loads, measured) = (current_store_loads(view), measured_stores(view));
-        let (mut gathered, mut added) = (gathered_leaders(view), BTreeMap::new());
-        let proposals = ranges.into_iter().filter_map(|range| {
-            let from = view.leader(range.id)?.store;
-            let to = closer_store(range, from, sequencer, view)?;
-            let (gathered, added) = (
-                gathered.entry(to).or_default(),
-                added.entry(to).or_insert(0.0),
-            );
-            let [source, target] = [from, to].map(|store| view.reports.utilization(store));
-            let cost =
-                source.own() * leader_share(view.reports.load(range.id)?, *loads.get(&from)?);
-
-            // A transfer within a CPU pool adds no work to it. If the pool is the bottleneck, the
-            // target's share of it does not matter either.
-            let fits = if source.pool.is_some() && source.pool == target.pool {
-                f64::from(target.pool_percent) > MAX_TARGET_PERCENT
-                    && f64::from(target.disk_percent) <= MAX_TARGET_PERCENT
-                    || target.own() + *added + cost <= MAX_TARGET_PERCENT
-            } else {
-                target.total() + *added + cost <= MAX_TARGET_PERCENT
-            };
-            if !fits || !measured.contains(&to) || gathered.len() >= MAX_GATHERED {
-                return None;
-            }
-
-            *added += cost;
-            gathered.insert(range.id);
-            let reason = format!(
-                "the range is written, store {sequencer} leads the sequencer, and spreading would \
-                 not help: store {to} is {}% utilized and store {from} {}%",
-                target.total(),
-                source.total(),
-                sequencer = view.state.store_name(sequencer),
-                to = view.state.store_name(to),
-                from = view.state.store_name(from)
-            );
-            let change = OperatorKind::TransferLeader { to };
-            Some(Proposal::new(range, change, reason, Vec::new()))
-        });
-        proposals.take(MAX_PROPOSALS).collect()
-    }
+        *added += cost;
+        gathered.insert(range.id);
+        let reason = format!(
+            "the range is written, store {sequencer} leads the sequencer, and spreading would \
+             not help: store {to} is {}% utilized and store {from} {}%",
+            target.total(),
+            source.total(),
+            sequencer = view.state.store_name(sequencer),
+            to = view.state.store_name(to),
+            from = view.state.store_name(from)
+        );
+        let change = OperatorKind::TransferLeader { to };
+        Some(Proposal::new(range, change, reason, Vec::new()))
+    });
+    proposals.take(MAX_PROPOSALS).collect()
 }
 
 /// Returns up to [`MAX_GATHERED`] written ranges that each store near the sequencer leads.
@@ -130,7 +115,7 @@ fn closer_store(
 ) -> Option<StoreId> {
     let distance = |store| (store != sequencer, !view.is_in_sequencer_zone(store));
     let candidates = leader_candidates(range, view).into_iter();
-    let closer = candidates.map(|voter| voter.store).filter(|to| {
+    let closer = candidates.filter(|to| {
         distance(*to) < distance(from)
             && view.can_take_load(*to)
             && view.is_allowed(range, *to)

@@ -20,22 +20,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
+use super::Proposal;
 use super::selector::{
-    PinnedLeaders, count_zone_peers, leader_candidates, measured_stores, preference_rank,
+    PinnedLeaders, leader_candidates, measured_stores, preference_rank, zone_gain,
 };
 use super::store_load::{StoreLoads, projected_leader, range_load};
-use super::{Proposal, Scheduler};
 use crate::cluster::load_history::{BUSY_PERCENT, QUIET_PERCENT};
 use crate::cluster::view::ClusterView;
-use crate::operator::{OperatorKind, ReplicaMove, source};
-
-/// The `hot` scheduler.
-#[derive(Clone, Copy, Debug)]
-pub struct BalanceHotRanges;
+use crate::operator::{OperatorKind, ReplicaMove};
 
 /// A store sheds load only from this utilization, in percent.
 const MIN_SOURCE_PERCENT: f64 = 60.0;
@@ -59,41 +54,32 @@ const MIN_COMBINED_FRACTION: f64 = 0.5;
 /// the mean.
 const MARGIN_RATIO: f64 = 0.1;
 
-impl Scheduler for BalanceHotRanges {
-    fn name(&self) -> &'static str {
-        source::HOT
+/// See [`Propose`](super::Propose).
+pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    if !view.reports.history.is_spreading() {
+        return Vec::new();
     }
 
-    fn is_enabled(&self, settings: &Settings) -> bool {
-        settings.schedulers.hot
-    }
-
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        if !view.reports.history.is_spreading() {
-            return Vec::new();
-        }
-
-        let mut plan = HotPlan::new(view);
-        let (mut proposals, mut blocked) = (Vec::new(), Vec::new());
-        let mut stuck = BTreeSet::new();
-        while proposals.len() < MAX_CHANGES_PER_PASS
-            && let Some((from, load)) = plan.next_source(&stuck)
-        {
-            match plan.find_solution(from, load) {
-                Some(solution) => proposals.push(plan.propose_solution(from, load, &solution)),
-                None => {
-                    stuck.insert(from);
-                    blocked.extend(plan.blocked_proposal(from, load));
-                }
+    let mut plan = HotPlan::new(view);
+    let (mut proposals, mut blocked) = (Vec::new(), Vec::new());
+    let mut stuck = BTreeSet::new();
+    while proposals.len() < MAX_CHANGES_PER_PASS
+        && let Some((from, load)) = plan.next_source(&stuck)
+    {
+        match plan.find_solution(from, load) {
+            Some(solution) => proposals.push(plan.propose_solution(from, load, &solution)),
+            None => {
+                stuck.insert(from);
+                blocked.extend(plan.blocked_proposal(from, load));
             }
         }
-        if proposals.is_empty() {
-            proposals.extend(plan.relieve_saturated_store());
-        }
-        blocked.truncate(MAX_CHANGES_PER_PASS);
-        proposals.append(&mut blocked);
-        proposals
     }
+    if proposals.is_empty() {
+        proposals.extend(plan.relieve_saturated_store());
+    }
+    blocked.truncate(MAX_CHANGES_PER_PASS);
+    proposals.append(&mut blocked);
+    proposals
 }
 
 /// Returns the overloaded stores that no change would relieve.
@@ -252,9 +238,8 @@ impl<'a> HotPlan<'a> {
             *units >= min_load
                 && self.view.reports.is_load_measured(range.id)
                 && !self.chosen.contains(&range.id)
-                && !self.view.has_operator(range.id)
+                && self.view.is_idle(range)
                 && !self.view.is_backed_off(range.id)
-                && !range.is_joint()
         })
     }
 
@@ -286,8 +271,7 @@ impl<'a> HotPlan<'a> {
     ) -> Option<HotSolution<'a>> {
         let solutions = self.movable_ranges(from, load).flat_map(|(units, range)| {
             let candidates = leader_candidates(range, self.view).into_iter();
-            candidates.filter_map(move |candidate| {
-                let to = candidate.store;
+            candidates.filter_map(move |to| {
                 self.is_target(range, from, to).then_some(HotSolution {
                     range,
                     units,
@@ -344,18 +328,9 @@ impl<'a> HotPlan<'a> {
         leader: StoreId,
         to: StoreId,
     ) -> Option<StoreId> {
-        let voters = range.staying_voters();
-        let stores = &self.view.state.stores;
-        let eligible = voters.filter(|replica| {
-            let leaving = Some(**replica);
-            let records = stores.get(&replica.store).zip(stores.get(&to));
-            records.is_some_and(|(old, new)| {
-                count_zone_peers(range, leaving, new, self.view)
-                    <= count_zone_peers(range, leaving, old, self.view)
-            })
-        });
-        eligible
-            .map(|replica| replica.store)
+        let stores = range.staying_voters().map(|voter| voter.store);
+        stores
+            .filter(|from| zone_gain(range, *from, to, self.view).is_some())
             .max_by_key(|store| (*store != leader, self.view.replica_count(*store), *store))
     }
 

@@ -5,74 +5,53 @@
 //! threshold, no load needs them apart, and their bounds have not changed for a while. The delay
 //! gives a pre-split, empty key space time to fill.
 
-use holdfast_api::settings::Settings;
+use holdfast_common::proto::placement::LeaderStats;
 use holdfast_common::types::range::Descriptor;
 
-use super::{MAX_PROPOSALS, Proposal, Scheduler};
+use super::{MAX_PROPOSALS, Proposal};
 use crate::cluster::load_history::QUIET_PERCENT;
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::operator::OperatorKind;
 
-/// The `merge` scheduler.
-#[derive(Clone, Copy, Debug)]
-pub struct MergeSmallRanges;
-
 /// Up to this request rate, a range is merged even on a busy store.
 const IDLE_OPS_PER_SECOND: f64 = 1.0;
 
-impl Scheduler for MergeSmallRanges {
-    fn name(&self) -> &'static str {
-        "merge"
+/// See [`Propose`](super::Propose).
+pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    // A restore creates empty ranges and fills them later.
+    if view.state.unfinished_restore.is_some() || view.state.settings.merge_bytes == 0 {
+        return Vec::new();
     }
 
-    fn is_enabled(&self, settings: &Settings) -> bool {
-        settings.schedulers.merge && settings.merge_bytes > 0
-    }
+    let (mut proposals, mut actionable) = (Vec::new(), 0);
+    // The previous range, if it is eligible and not yet part of a pair.
+    let mut previous: Option<(&Descriptor, &LeaderStats)> = None;
+    for range in view.state.map.iter() {
+        let current = merge_stats(range, view).map(|stats| (range, stats));
+        let pair = previous.take().zip(current);
+        let reason = pair.and_then(|((left, a), (right, b))| {
+            Some((left, merge_reason(left, a, right, b, view)?))
+        });
 
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        // A restore creates empty ranges and fills them later.
-        if view.state.unfinished_restore.is_some() {
-            return Vec::new();
-        }
-
-        let (mut proposals, mut actionable) = (Vec::new(), 0);
-        // The previous range, if it is eligible and not yet part of a pair.
-        let mut previous: Option<(&Descriptor, MergeStats)> = None;
-        for range in view.state.map.iter() {
-            let current = merge_stats(range, view).map(|stats| (range, stats));
-            let pair = previous.take().zip(current);
-            let reason = pair.and_then(|((left, a), (right, b))| {
-                Some((left, merge_reason(left, &a, right, &b, view)?))
-            });
-
-            match reason {
-                Some((left, reason)) => {
-                    let change = OperatorKind::Merge { into: left.id };
-                    let proposal = Proposal::new(range, change, reason, Vec::new());
-                    actionable += usize::from(proposal.is_actionable(view));
-                    proposals.push(proposal);
-                }
-                None => previous = current,
+        match reason {
+            Some((left, reason)) => {
+                let change = OperatorKind::Merge { into: left.id };
+                let proposal = Proposal::new(range, change, reason, Vec::new());
+                actionable += usize::from(proposal.is_actionable(view));
+                proposals.push(proposal);
             }
-            if actionable == MAX_PROPOSALS {
-                break;
-            }
+            None => previous = current,
         }
-        proposals
+        if actionable == MAX_PROPOSALS {
+            break;
+        }
     }
-}
-
-/// Size and apply time of a merge candidate.
-#[derive(Clone, Copy, Debug)]
-struct MergeStats {
-    bytes: u64,
-    keys: u64,
-    apply_percent: f64,
+    proposals
 }
 
 /// Returns a range's stats if it is eligible for a merge: it has no running operator, it is fully
 /// replicated on live stores, its bounds are old enough, and its load does not matter.
-fn merge_stats(range: &Descriptor, view: &ClusterView<'_>) -> Option<MergeStats> {
+fn merge_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a LeaderStats> {
     let voters = range.voters().count();
     let is_replicated = voters == range.replicas.len() && voters == view.target_voters(range);
     let mut replicas = range.replicas.iter();
@@ -95,27 +74,24 @@ fn merge_stats(range: &Descriptor, view: &ClusterView<'_>) -> Option<MergeStats>
         true => is_idle && !history.is_written(range.id),
         false => is_idle || view.reports.utilization(store).own() < QUIET_PERCENT / 2.0,
     };
-    is_cold.then_some(MergeStats {
-        bytes: stats.size_bytes,
-        keys: stats.keys,
-        apply_percent: f64::from(stats.apply_percent),
-    })
+    is_cold.then_some(stats)
 }
 
 /// Returns the reason to merge two neighbors, or `None` if they should not be merged.
 fn merge_reason(
     left: &Descriptor,
-    left_stats: &MergeStats,
+    left_stats: &LeaderStats,
     right: &Descriptor,
-    right_stats: &MergeStats,
+    right_stats: &LeaderStats,
     view: &ClusterView<'_>,
 ) -> Option<String> {
     let settings = &view.state.settings;
-    let bytes = left_stats.bytes.saturating_add(right_stats.bytes);
-    let is_small = left_stats.bytes.min(right_stats.bytes) < settings.merge_bytes
+    let bytes = left_stats.size_bytes.saturating_add(right_stats.size_bytes);
+    let is_small = left_stats.size_bytes.min(right_stats.size_bytes) < settings.merge_bytes
         && bytes < settings.split_bytes / 2
         && left_stats.keys.saturating_add(right_stats.keys) < super::split::max_keys(settings) / 2;
-    let is_cold = left_stats.apply_percent + right_stats.apply_percent < QUIET_PERCENT;
+    let apply_percent = f64::from(left_stats.apply_percent) + f64::from(right_stats.apply_percent);
+    let is_cold = apply_percent < QUIET_PERCENT;
     let has_one_rule = !view.state.rules.has_bound_in(&left.span.join(&right.span)?);
     let same_replica_count = left.replicas.len() == right.replicas.len();
     (has_one_rule && is_small && is_cold && same_replica_count && can_colocate(left, right, view))

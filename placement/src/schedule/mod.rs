@@ -2,7 +2,7 @@
 //!
 //! A scheduler only proposes. The [`OperatorController`] checks the proposals against the limits
 //! and passes the results to the placement leader, which starts the admitted ones. To add a
-//! scheduler, implement [`Scheduler`] in a new module, add it to [`all_schedulers`], and add its
+//! scheduler, write a [`Propose`] function in a new module, list it in `schedulers`, and add its
 //! switch to [`Schedulers`](holdfast_api::settings::Schedulers).
 
 mod balance;
@@ -31,41 +31,22 @@ use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
-pub use self::balance::BalanceReplicas;
-pub use self::balance_leaders::BalanceLeaders;
 pub use self::controller::OperatorController;
-pub use self::evacuate::EvacuateStores;
-pub use self::gather_leaders::GatherLeaders;
-pub use self::hot::BalanceHotRanges;
-pub use self::merge::MergeSmallRanges;
-pub use self::repair::RepairReplicas;
-pub use self::rules::EnforceRules;
 pub use self::scatter::scatter;
-pub use self::split::SplitBySize;
-pub use self::split_by_load::SplitByLoad;
 use crate::cluster::view::ClusterView;
-use crate::operator::OperatorKind;
+use crate::operator::{OperatorKind, source};
 
 /// Maximum number of proposals per scheduler and pass, counted separately for actionable and
 /// blocked ones. The rest are found again in the next pass.
 pub const MAX_PROPOSALS: usize = 64;
 
-/// Proposes changes for one concern.
-pub trait Scheduler: Send + Sync {
-    /// Returns the name used in decisions, operators and settings.
-    fn name(&self) -> &'static str;
-
-    /// Returns true if the settings enable the scheduler.
-    fn is_enabled(&self, settings: &Settings) -> bool;
-
-    /// Returns the actionable proposals, most urgent first, followed by those that are blocked or
-    /// whose range is [backed off](ClusterView::is_backed_off). Each group has at most
-    /// [`MAX_PROPOSALS`].
-    ///
-    /// Ranges with a running operator are skipped. A scheduler whose choices depend on each other
-    /// also skips backed-off ranges.
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal>;
-}
+/// A scheduler. It returns the actionable proposals, most urgent first, followed by those that are
+/// blocked or whose range is [backed off](ClusterView::is_backed_off). Each group has at most
+/// [`MAX_PROPOSALS`].
+///
+/// Ranges with a running operator are skipped. A scheduler whose choices depend on each other also
+/// skips backed-off ranges.
+pub type Propose = fn(&ClusterView<'_>) -> Vec<Proposal>;
 
 /// A scheduler's proposal for one range.
 #[derive(Clone, Debug, PartialEq)]
@@ -141,19 +122,25 @@ pub struct StoreScore {
     pub score: f64,
 }
 
-/// Returns all schedulers, in priority order.
-pub fn all_schedulers() -> Vec<Box<dyn Scheduler>> {
-    vec![
-        Box::new(RepairReplicas),
-        Box::new(EvacuateStores),
-        Box::new(EnforceRules),
-        Box::new(SplitBySize),
-        Box::new(SplitByLoad),
-        Box::new(MergeSmallRanges),
-        Box::new(BalanceHotRanges),
-        Box::new(BalanceReplicas),
-        Box::new(BalanceLeaders),
-        Box::new(GatherLeaders),
+/// Returns the name of each scheduler, whether it is enabled, and its function, in priority order.
+fn schedulers(settings: &Settings) -> [(&'static str, bool, Propose); 10] {
+    let on = &settings.schedulers;
+    [
+        (source::REPAIR, on.repair, repair::propose),
+        // It acts only on explicit requests and faults. Resume a store to stop its evacuation.
+        (source::EVACUATE, true, evacuate::propose),
+        (source::RULES, on.repair, rules::propose),
+        ("split", on.split, split::propose),
+        ("split_by_load", on.split_by_load, split_by_load::propose),
+        ("merge", on.merge, merge::propose),
+        (source::HOT, on.hot, hot::propose),
+        ("balance", on.balance, balance::propose),
+        (
+            "balance_leaders",
+            on.balance_leaders,
+            balance_leaders::propose,
+        ),
+        (source::GATHER, on.balance_leaders, gather_leaders::propose),
     ]
 }
 

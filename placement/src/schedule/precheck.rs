@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_api::store::{EvacuationPlan, PlannedMove};
+use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::StoreScore;
@@ -14,50 +15,6 @@ use crate::operator::OperatorKind;
 
 /// Maximum number of problems listed. Further ones are only counted.
 const MAX_LISTED_PROBLEMS: usize = 8;
-
-/// What remains on a draining or decommissioning store, and where it would go.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct EvacuationPlan {
-    /// Number of user range leaders on the store.
-    pub leaders: usize,
-    /// Number of user replicas on the store.
-    pub ranges: usize,
-    /// Approximate size of those replicas, in bytes.
-    pub bytes: u64,
-    /// True if the store has a replica of the system range.
-    pub has_sequencer_replica: bool,
-    /// True if that replica is the leader.
-    pub has_sequencer_leader: bool,
-    /// The target of each user replica. Empty for a drain.
-    pub moves: Vec<PlannedMove>,
-    /// Number of replicas that would share a zone with another replica of their range.
-    pub shared_zones: usize,
-    /// Reasons why the store cannot be evacuated. Empty if it can.
-    pub problems: Vec<String>,
-}
-
-impl EvacuationPlan {
-    /// Returns the number of leaders on the store, including the sequencer's.
-    pub fn leaders_left(&self) -> usize {
-        self.leaders + usize::from(self.has_sequencer_leader)
-    }
-
-    /// Returns the number of replicas on the store, including the sequencer's.
-    pub fn replicas_left(&self) -> usize {
-        self.ranges + usize::from(self.has_sequencer_replica)
-    }
-}
-
-/// The planned move of one replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PlannedMove {
-    /// The replica's range.
-    pub range: RangeId,
-    /// The target store.
-    pub to: StoreId,
-    /// Approximate size, in bytes.
-    pub bytes: u64,
-}
 
 /// Computes what would happen to a store's replicas and leaders if its intent were `intent`.
 pub fn plan_evacuation(
@@ -86,7 +43,13 @@ pub fn plan_evacuation(
             planner.place_replica(&range, replica);
         }
     }
-    planner.finish()
+
+    let (mut plan, omitted) = (planner.plan, planner.omitted_problems);
+    if omitted > 0 {
+        plan.problems.push(format!("and {omitted} more"));
+    }
+    plan.possible = plan.problems.is_empty();
+    plan
 }
 
 /// Returns a range's descriptor after its running operator or unfinished membership change, or
@@ -148,14 +111,13 @@ impl EvacuationPlanner<'_> {
     }
 
     fn count_replica(&mut self, range: &Descriptor, replica: Replica, intent: StoreIntent) {
-        let leader = self.view.leader(range.id);
-        let is_leader = leader.is_some_and(|leader| leader.store == replica.store);
+        let is_leader = self.view.leader_store(range.id) == Some(replica.store);
         if range.span.is_system() {
-            self.plan.has_sequencer_replica = true;
-            self.plan.has_sequencer_leader = is_leader;
+            self.plan.sequencer_replica = true;
+            self.plan.sequencer_leader = is_leader;
         } else {
             self.plan.ranges += 1;
-            self.plan.bytes += self.view.replica_bytes(range.id);
+            self.plan.size_bytes += self.view.replica_bytes(range.id);
             self.plan.leaders += usize::from(is_leader);
         }
         // A voter that is lagging or briefly unreachable is not a problem: the drain waits for it.
@@ -187,12 +149,13 @@ impl EvacuationPlanner<'_> {
         }
         *self.assigned.entry(to).or_default() += 1;
         *self.assigned_bytes.entry(to).or_default() += bytes;
-        let destination = self.view.state.stores.get(&to);
-        let shares_zone =
-            destination.is_some_and(|to| count_zone_peers(range, Some(replica), to, self.view) > 0);
+        let shares_zone = count_zone_peers(range, Some(replica), to, self.view) > 0;
         self.plan.shared_zones += usize::from(shares_zone);
-        let range = range.id;
-        self.plan.moves.push(PlannedMove { range, to, bytes });
+        self.plan.moves.push(PlannedMove {
+            range_id: range.id.0,
+            to_store: to.0,
+            size_bytes: bytes,
+        });
     }
 
     /// Returns true if a store has space for `bytes` in addition to the replicas already assigned
@@ -208,14 +171,5 @@ impl EvacuationPlanner<'_> {
         } else {
             self.omitted_problems += 1;
         }
-    }
-
-    fn finish(mut self) -> EvacuationPlan {
-        if self.omitted_problems > 0 {
-            self.plan
-                .problems
-                .push(format!("and {} more", self.omitted_problems));
-        }
-        self.plan
     }
 }

@@ -5,14 +5,13 @@
 //! its replicas, so this one also keeps them spread over zones.
 
 use holdfast_api::range::RangeHealth;
-use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::selector::{
     can_remove_voter, count_zone_peers, preference_rank, rank_targets, score_tier,
 };
-use super::{Proposal, Scheduler, StoreScore, limit_proposals};
+use super::{Proposal, StoreScore, limit_proposals};
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::{OperatorKind, SYSTEM_RANGE};
@@ -20,42 +19,29 @@ use crate::operator::{OperatorKind, SYSTEM_RANGE};
 /// The smallest number of voters that tolerates a failure.
 const FAULT_TOLERANT_VOTERS: usize = 3;
 
-/// The `repair` scheduler.
-#[derive(Clone, Copy, Debug)]
-pub struct RepairReplicas;
-
-impl Scheduler for RepairReplicas {
-    fn name(&self) -> &'static str {
-        "repair"
+/// See [`Propose`](super::Propose).
+pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    // Skip ranges without a quorum. They cannot be changed, and there may be enough of them to
+    // starve the others.
+    let idle = view
+        .idle_ranges()
+        .filter(|range| view.range_health(range) != RangeHealth::NoLeader);
+    let mut unhealthy: Vec<(RepairPriority, &Descriptor, RepairAction)> = idle
+        .filter_map(|range| {
+            needed_repair(range, view).map(|(priority, action)| (priority, range, action))
+        })
+        .collect();
+    if waits_for_sequencer(view) {
+        let deferred = RepairPriority::UnderReplicated(FAULT_TOLERANT_VOTERS - 1);
+        unhealthy.retain(|(priority, ..)| *priority != deferred);
     }
-
-    fn is_enabled(&self, settings: &Settings) -> bool {
-        settings.schedulers.repair
-    }
-
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        // Skip ranges without a quorum. They cannot be changed, and there may be enough of them to
-        // starve the others.
-        let idle = view
-            .idle_ranges()
-            .filter(|range| view.range_health(range) != RangeHealth::NoLeader);
-        let mut unhealthy: Vec<(RepairPriority, &Descriptor, RepairAction)> = idle
-            .filter_map(|range| {
-                needed_repair(range, view).map(|(priority, action)| (priority, range, action))
-            })
-            .collect();
-        if waits_for_sequencer(view) {
-            let deferred = RepairPriority::UnderReplicated(FAULT_TOLERANT_VOTERS - 1);
-            unhealthy.retain(|(priority, ..)| *priority != deferred);
-        }
-        unhealthy.sort_by_key(|(priority, range, _)| (*priority, range.id));
-        // The iterator is lazy, so targets are selected only until there are enough proposals.
-        let proposals = unhealthy
-            .into_iter()
-            .filter_map(|(_, range, action)| propose_repair(range, action, view));
-        let proposals = repair_sequencer(view).into_iter().chain(proposals);
-        limit_proposals(proposals, view)
-    }
+    unhealthy.sort_by_key(|(priority, range, _)| (*priority, range.id));
+    // The iterator is lazy, so targets are selected only until there are enough proposals.
+    let proposals = unhealthy
+        .into_iter()
+        .filter_map(|(_, range, action)| propose_repair(range, action, view));
+    let proposals = repair_sequencer(view).into_iter().chain(proposals);
+    limit_proposals(proposals, view)
 }
 
 /// Returns true if the system range is being created or changed, or is about to be repaired.
@@ -94,12 +80,7 @@ fn repair_sequencer(view: &ClusterView<'_>) -> Option<Proposal> {
 /// Proposes to move a follower out of a zone whose failure would cost the range its quorum.
 fn spread_over_zones(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
     let leader = view.leader(range.id)?.replica;
-    let zone_peers = |store: StoreId, leaving: Replica| {
-        let store = view.state.stores.get(&store);
-        store.map_or(0, |store| {
-            count_zone_peers(range, Some(leaving), store, view)
-        })
-    };
+    let zone_peers = |store, leaving| count_zone_peers(range, Some(leaving), store, view);
     let followers = range.voters().filter(|voter| voter.id != leader);
     let voter = *followers.max_by_key(|voter| {
         (
@@ -197,7 +178,11 @@ fn propose_repair(
             let change = OperatorKind::RemoveReplica { replica: stray.id };
             Some(Proposal::new(range, change, reason, Vec::new()))
         }
-        RepairAction::AddVoter => Some(add_voter(range, view)),
+        RepairAction::AddVoter => {
+            let (count, target) = (voters(range).len(), view.target_voters(range));
+            let reason = format!("under-replicated: {count} of {target} voters");
+            Some(add_voter(range, None, reason, view))
+        }
         RepairAction::RemoveVoter => remove_surplus(range, view),
         RepairAction::ReplaceVoter(lost) => Some(replace_voter(range, lost, view)),
     }
@@ -207,51 +192,35 @@ fn voters(range: &Descriptor) -> Vec<Replica> {
     range.staying_voters().copied().collect()
 }
 
-fn is_store_lost(store: StoreId, view: &ClusterView<'_>) -> bool {
-    let record = view.state.stores.get(&store);
-    record.is_some_and(|store| store.intent == StoreIntent::Lost)
-}
-
-fn add_voter(range: &Descriptor, view: &ClusterView<'_>) -> Proposal {
-    let (count, target) = (voters(range).len(), view.target_voters(range));
-    let reason = format!("under-replicated: {count} of {target} voters");
-    let scores = rank_targets(range, None, view);
-    match choose_target(&scores, view) {
-        Some(to) => Proposal::new(range, OperatorKind::AddReplica { to }, reason, scores),
-        None => Proposal::no_target(range, &reason),
-    }
-}
-
 fn replace_voter(range: &Descriptor, lost: Replica, view: &ClusterView<'_>) -> Proposal {
-    let from = lost.store;
-    let reason = if is_store_lost(from, view) {
-        format!(
-            "store {from} has lost its data",
-            from = view.state.store_name(from)
-        )
-    } else if view.store_health(from) == StoreHealth::Down {
-        format!(
-            "store {from} has been down for {} s",
-            view.heartbeat_age(from) / 1_000,
-            from = view.state.store_name(from)
-        )
+    let name = view.state.store_name(lost.store);
+    let record = view.state.stores.get(&lost.store);
+    let reason = if record.is_some_and(|store| store.intent == StoreIntent::Lost) {
+        format!("store {name} has lost its data")
+    } else if view.store_health(lost.store) == StoreHealth::Down {
+        let seconds = view.heartbeat_age(lost.store) / 1_000;
+        format!("store {name} has been down for {seconds} s")
     } else {
         let seconds = view.unreachable_for(range.id, lost.id) / 1_000;
-        format!(
-            "store {from} has been unreachable from the leader for {seconds} s",
-            from = view.state.store_name(from)
-        )
+        format!("store {name} has been unreachable from the leader for {seconds} s")
     };
-    let scores = rank_targets(range, Some(lost), view);
-    match choose_target(&scores, view) {
-        Some(to) => Proposal::new(
-            range,
-            OperatorKind::MoveReplica { from, to },
-            reason,
-            scores,
-        ),
-        None => Proposal::no_target(range, &reason),
-    }
+    add_voter(range, Some(lost), reason, view)
+}
+
+/// Proposes a new voter, which takes the place of `replaced` if there is one.
+fn add_voter(
+    range: &Descriptor,
+    replaced: Option<Replica>,
+    reason: String,
+    view: &ClusterView<'_>,
+) -> Proposal {
+    let scores = rank_targets(range, replaced, view);
+    let change = match (replaced.map(|it| it.store), choose_target(&scores, view)) {
+        (Some(from), Some(to)) => OperatorKind::MoveReplica { from, to },
+        (None, Some(to)) => OperatorKind::AddReplica { to },
+        (_, None) => return Proposal::no_target(range, &reason),
+    };
+    Proposal::new(range, change, reason, scores)
 }
 
 /// Picks the best store in the top tier that is below `max_operators_per_store`, or else the best
@@ -283,9 +252,6 @@ fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal
     let is_leaving = |voter: &Replica| {
         store(voter).is_some_and(StoreRecord::is_leaving) || !view.is_allowed(range, voter.store)
     };
-    let zone_peers = |voter: &Replica| {
-        store(voter).map_or(0, |store| count_zone_peers(range, None, store, view))
-    };
 
     let removable = voters
         .iter()
@@ -298,7 +264,7 @@ fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal
         (
             is_down(voter),
             is_leaving(voter),
-            zone_peers(voter),
+            count_zone_peers(range, None, voter.store, view),
             preference_rank(range, voter.store, view),
             replica_count,
             voter.id,
@@ -325,8 +291,7 @@ mod tests {
     use crate::tests::mock_cluster::MockCluster;
 
     fn changes(cluster: &MockCluster) -> Vec<Option<OperatorKind>> {
-        RepairReplicas
-            .propose(&cluster.view())
+        super::propose(&cluster.view())
             .into_iter()
             .map(|proposal| proposal.change)
             .collect()
@@ -372,8 +337,7 @@ mod tests {
         cluster.replicate(&[2]);
         cluster.start(1, OperatorKind::Split { at: None }).unwrap();
         cluster.run();
-        let scores =
-            |cluster: &MockCluster| RepairReplicas.propose(&cluster.view()).remove(0).scores;
+        let scores = |cluster: &MockCluster| super::propose(&cluster.view()).remove(0).scores;
         assert_eq!(
             scores(&cluster)
                 .iter()
@@ -382,7 +346,7 @@ mod tests {
             [3]
         );
         assert_eq!(
-            RepairReplicas.propose(&cluster.view()).len(),
+            super::propose(&cluster.view()).len(),
             2,
             "both halves lack a voter"
         );
@@ -402,7 +366,7 @@ mod tests {
                 to: StoreId(4)
             })]
         );
-        let reason = &RepairReplicas.propose(&cluster.view())[0].reason;
+        let reason = &super::propose(&cluster.view())[0].reason;
         assert!(
             reason.starts_with("store store-3 has been down for"),
             "{reason}"
@@ -414,7 +378,7 @@ mod tests {
         let mut cluster = MockCluster::new(&["a", "b", "c"]);
         cluster.replicate(&[2, 3]);
         stop_store_for(&mut cluster, 3, 700);
-        let proposals = RepairReplicas.propose(&cluster.view());
+        let proposals = super::propose(&cluster.view());
         assert_eq!(proposals.len(), 1);
         assert_eq!(proposals[0].change, None);
         assert!(
@@ -663,6 +627,6 @@ mod tests {
         }
         cluster.heartbeats();
         let last = RangeId(first + 3 * (RANGES - 1));
-        assert_eq!(RepairReplicas.propose(&cluster.view())[0].range, last);
+        assert_eq!(super::propose(&cluster.view())[0].range, last);
     }
 }

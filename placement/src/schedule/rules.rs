@@ -8,52 +8,35 @@
 use std::collections::BTreeMap;
 
 use holdfast_api::range::RangeHealth;
-use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
 
 use super::selector::propose_move;
-use super::{Proposal, Scheduler, limit_proposals};
+use super::{Proposal, limit_proposals};
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
-/// The `rules` scheduler. The setting `schedulers.repair` also enables it.
-#[derive(Clone, Copy, Debug)]
-pub struct EnforceRules;
-
-/// The scheduler's name.
-pub(super) const NAME: &str = "rules";
-
-impl Scheduler for EnforceRules {
-    fn name(&self) -> &'static str {
-        NAME
+/// See [`Propose`](super::Propose).
+pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    if view.state.rules.is_empty() {
+        return Vec::new();
     }
 
-    fn is_enabled(&self, settings: &Settings) -> bool {
-        settings.schedulers.repair
-    }
+    // The system range comes first, because every write depends on it.
+    let system = view.state.map.system().filter(|range| view.is_idle(range));
 
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        if view.state.rules.is_empty() {
-            return Vec::new();
-        }
-
-        // The system range comes first, because every write depends on it.
-        let system = view.state.map.system().filter(|range| view.is_idle(range));
-
-        // A range without a leader cannot execute an operator.
-        let (unsplit, aligned): (Vec<_>, Vec<_>) = system
-            .into_iter()
-            .chain(view.idle_ranges())
-            .filter(|range| view.range_health(range) != RangeHealth::NoLeader)
-            .partition(|range| view.state.rules.has_bound_in(&range.span));
-        let mut assigned = BTreeMap::new();
-        let splits = unsplit.into_iter().filter_map(|range| split(range, view));
-        let moves = aligned
-            .into_iter()
-            .filter_map(|range| move_replica(range, &mut assigned, view));
-        limit_proposals(splits.chain(moves), view)
-    }
+    // A range without a leader cannot execute an operator.
+    let (unsplit, aligned): (Vec<_>, Vec<_>) = system
+        .into_iter()
+        .chain(view.idle_ranges())
+        .filter(|range| view.range_health(range) != RangeHealth::NoLeader)
+        .partition(|range| view.state.rules.has_bound_in(&range.span));
+    let mut assigned = BTreeMap::new();
+    let splits = unsplit.into_iter().filter_map(|range| split(range, view));
+    let moves = aligned
+        .into_iter()
+        .filter_map(|range| move_replica(range, &mut assigned, view));
+    limit_proposals(splits.chain(moves), view)
 }
 
 /// Proposes a split at the median of the rule bounds in the range, so that both halves can then be

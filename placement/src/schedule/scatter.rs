@@ -70,12 +70,9 @@ fn choose_store(
     let mut scores: Vec<StoreScore> = rank_targets(range, Some(voter), view);
     scores.retain(|score| !placed.contains(&score.store));
     let store = voter.store;
-    if let Some(current) = view.state.stores.get(&store)
-        && is_schedulable(store, view)
-        && view.is_allowed(range, store)
-    {
+    if is_schedulable(store, view) && view.is_allowed(range, store) {
         let others = view.replica_count(store).saturating_sub(1);
-        let score = target_score(count_zone_peers(range, Some(voter), current, view), others);
+        let score = target_score(count_zone_peers(range, Some(voter), store, view), others);
         scores.push(StoreScore { store, score });
     }
 
@@ -94,21 +91,13 @@ fn choose_leader(
 ) -> StoreId {
     let counts: BTreeMap<StoreId, usize> = projected_leader_counts(view);
     let leader_count = |store: &StoreId| counts.get(store).copied().unwrap_or(0);
-    let voters = range.staying_voters();
-    let stores: Vec<StoreId> = voters
-        .map(|voter| voter.store)
-        .filter(|store| is_schedulable(*store, view))
-        .collect();
+    let mut best = Vec::from_iter(range.staying_voters().map(|voter| voter.store));
+    best.retain(|store| is_schedulable(*store, view));
     let rank = |store: &StoreId| (preference_rank(range, *store, view), leader_count(store));
-    let best_rank = stores.iter().map(rank).min();
-    let best: Vec<StoreId> = stores
-        .into_iter()
-        .filter(|store| Some(rank(store)) == best_rank)
-        .collect();
+    let best_rank = best.iter().map(rank).min();
+    best.retain(|store| Some(rank(store)) == best_rank);
     match best.len() {
-        0 => view
-            .leader(range.id)
-            .map_or(StoreId::NONE, |leader| leader.store),
+        0 => view.leader_store(range.id).unwrap_or(StoreId::NONE),
         count => best[pick(count).min(count - 1)],
     }
 }
@@ -122,7 +111,7 @@ mod tests {
 
     use super::*;
     use crate::operator::OperatorStatus;
-    use crate::schedule::{RepairReplicas, Scheduler};
+    use crate::schedule::repair;
     use crate::tests::mock_cluster::MockCluster;
 
     /// Returns a deterministic pseudo-random generator.
@@ -149,7 +138,7 @@ mod tests {
                 .unwrap();
             cluster.run();
         }
-        assert_eq!(RepairReplicas.propose(&cluster.view()), []);
+        assert_eq!(repair::propose(&cluster.view()), []);
         cluster
     }
 

@@ -7,9 +7,9 @@ use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::{Proposal, StoreScore};
 use crate::cluster::links::Process;
-use crate::cluster::view::{ClusterView, StoreHealth};
-use crate::fsm::state::{StoreIntent, StoreRecord};
-use crate::operator::{OperatorKind, source};
+use crate::cluster::view::{ClusterView, StoreHealth, count_by_store};
+use crate::fsm::state::StoreIntent;
+use crate::operator::{Operator, OperatorKind, source};
 
 /// Cost of another replica in the same zone. It exceeds any store's replica count, so zone spread
 /// takes priority.
@@ -33,7 +33,7 @@ pub(super) fn rank_targets(
     view: &ClusterView<'_>,
 ) -> Vec<StoreScore> {
     ranked(view.candidates(range).map(|store| {
-        let zone_peers = count_zone_peers(range, leaving, store, view);
+        let zone_peers = count_zone_peers(range, leaving, store.id, view);
         let score = target_score(zone_peers, view.replica_count(store.id));
         let penalty = f64::from(view.is_penalized(store.id)) * PENALTY_COST;
         (store.id, penalty + score)
@@ -102,20 +102,31 @@ pub(super) fn can_remove_voter(
 pub(super) fn count_zone_peers(
     range: &Descriptor,
     leaving: Option<Replica>,
-    store: &StoreRecord,
+    store: StoreId,
     view: &ClusterView<'_>,
 ) -> usize {
-    let Some(zone) = store.zone() else { return 0 };
-    let remaining = range
-        .replicas
-        .iter()
-        .filter(|replica| leaving.is_none_or(|leaving| leaving.id != replica.id));
-    remaining
-        .filter(|replica| {
-            let other = view.state.stores.get(&replica.store);
-            replica.store != store.id && other.and_then(StoreRecord::zone) == Some(zone)
-        })
+    let Some(zone) = view.zone(store) else {
+        return 0;
+    };
+    let is_other = |it: &&Replica| it.store != store && leaving.is_none_or(|gone| gone.id != it.id);
+    let others = range.replicas.iter().filter(is_other);
+    others
+        .filter(|it| view.zone(it.store) == Some(zone))
         .count()
+}
+
+/// Returns by how many the replica on `from` has fewer peers in its zone after a move to `to`, or
+/// `None` if it has more.
+pub(super) fn zone_gain(
+    range: &Descriptor,
+    from: StoreId,
+    to: StoreId,
+    view: &ClusterView<'_>,
+) -> Option<usize> {
+    view.state.stores.get(&from)?;
+    let leaving = Some(*range.replica_on(from)?);
+    let peers = |store| count_zone_peers(range, leaving, store, view);
+    peers(from).checked_sub(peers(to))
 }
 
 /// Returns true if some zone has at least two more replicas of the range than one of `zones`, where
@@ -125,11 +136,7 @@ pub(super) fn is_zone_skewed(
     zones: &BTreeSet<&String>,
     view: &ClusterView<'_>,
 ) -> bool {
-    let stores = range
-        .replicas
-        .iter()
-        .filter_map(|replica| view.state.stores.get(&replica.store));
-    let replica_zones: Vec<&String> = stores.filter_map(StoreRecord::zone).collect();
+    let replica_zones = Vec::from_iter(range.replicas.iter().filter_map(|it| view.zone(it.store)));
     let count = |zone: &String| replica_zones.iter().filter(|other| **other == zone).count();
     let max_count = replica_zones.iter().map(|zone| count(zone)).max();
     let min_count = zones.iter().map(|zone| count(zone)).min();
@@ -138,10 +145,10 @@ pub(super) fn is_zone_skewed(
         .is_some_and(|(max_count, min_count)| max_count > min_count + 1)
 }
 
-/// Returns the voters that could take over a range's leadership: those that are nearly caught up,
-/// on active stores that are up. A store that has a slow disk or is behind relays qualifies only if
-/// the leader's store has the same problem.
-pub(super) fn leader_candidates(range: &Descriptor, view: &ClusterView<'_>) -> Vec<Replica> {
+/// Returns the stores that could take over a range's leadership: those that are active and up, and
+/// whose voter is nearly caught up. A store that has a slow disk or is behind relays qualifies only
+/// if the leader's store has the same problem.
+pub(super) fn leader_candidates(range: &Descriptor, view: &ClusterView<'_>) -> Vec<StoreId> {
     let Some(leader) = view.leader(range.id) else {
         return Vec::new();
     };
@@ -154,7 +161,8 @@ pub(super) fn leader_candidates(range: &Descriptor, view: &ClusterView<'_>) -> V
             && (!is_relayed(replica.store) || is_relayed(leader.store))
             && view.is_caught_up(range.id, replica.id, MAX_TRANSFER_LAG)
     };
-    range.replicas.iter().filter(is_eligible).copied().collect()
+    let eligible = range.replicas.iter().filter(is_eligible);
+    eligible.map(|replica| replica.store).collect()
 }
 
 /// Returns true if a store takes part in balancing: it is up and is not being evacuated.
@@ -173,20 +181,10 @@ pub(super) fn schedulable_stores<T: Default>(view: &ClusterView<'_>) -> BTreeMap
 
 /// Returns the number of leaders on each store after the running transfers.
 pub(super) fn projected_leader_counts(view: &ClusterView<'_>) -> BTreeMap<StoreId, usize> {
-    let mut counts = BTreeMap::new();
-    for range in view.state.map.iter() {
-        let running = view.operator_on(range.id);
-        let leader = match running.map(|operator| &operator.intent.kind) {
-            Some(
-                OperatorKind::TransferLeader { to } | OperatorKind::Scatter { leader: to, .. },
-            ) => Some(*to),
-            _ => view.leader(range.id).map(|leader| leader.store),
-        };
-        if let Some(store) = leader {
-            *counts.entry(store).or_default() += 1;
-        }
-    }
-    counts
+    count_by_store(view.state.map.iter().filter_map(|range| {
+        let next = view.operator_on(range.id).and_then(Operator::next_leader);
+        next.or_else(|| view.leader_store(range.id))
+    }))
 }
 
 /// Returns the stores whose utilization reflects the leaders that they will have after the running
@@ -224,10 +222,9 @@ impl PinnedLeaders {
                 OperatorKind::Scatter { leader, .. } => (&mut pinned.scattered, leader),
                 _ => continue,
             };
-            let leader = view.leader(operator.range());
             if [source::ADMIN, source::PRESPLIT].contains(&operator.intent.source.as_str())
                 && operator.ended_ms >= Some(cutoff_ms)
-                && leader.is_some_and(|leader| leader.store == store)
+                && view.leader_store(operator.range()) == Some(store)
             {
                 ranges.insert(operator.range());
             }

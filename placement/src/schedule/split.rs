@@ -2,13 +2,9 @@
 
 use holdfast_api::settings::Settings;
 
-use super::{Proposal, Scheduler, limit_proposals};
+use super::{Proposal, limit_proposals};
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
-
-/// The `split` scheduler.
-#[derive(Clone, Copy, Debug)]
-pub struct SplitBySize;
 
 /// Returns the number of keys above which a range is split. Installing a snapshot sorts the range's
 /// index keys in memory, so small records need a limit of their own.
@@ -16,34 +12,24 @@ pub(super) fn max_keys(settings: &Settings) -> u64 {
     (settings.split_bytes / 512).max(1 << 20)
 }
 
-impl Scheduler for SplitBySize {
-    fn name(&self) -> &'static str {
-        "split"
-    }
-
-    fn is_enabled(&self, settings: &Settings) -> bool {
-        settings.schedulers.split
-    }
-
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        let limit = view.state.settings.split_bytes;
-        let max_keys = max_keys(&view.state.settings);
-        let idle = view.idle_ranges();
-        let with_leader = idle.filter(|range| view.leader(range.id).is_some());
-        let sized =
-            with_leader.filter_map(|range| Some((range, view.reports.leader_stats(range.id)?)));
-        let mut oversized: Vec<_> = sized
-            .filter(|(_, stats)| stats.size_bytes > limit || stats.keys > max_keys)
-            .collect();
-        oversized.sort_by_key(|(range, stats)| (std::cmp::Reverse(stats.size_bytes), range.id));
-        let proposals = oversized.into_iter().map(|(range, stats)| {
-            let (size, keys) = (stats.size_bytes, stats.keys);
-            let reason = match size > limit {
-                true => format!("size of {size} bytes exceeds split_bytes ({limit})"),
-                false => format!("{keys} keys exceed the limit of {max_keys}"),
-            };
-            Proposal::new(range, OperatorKind::Split { at: None }, reason, Vec::new())
-        });
-        limit_proposals(proposals, view)
-    }
+/// See [`Propose`](super::Propose).
+pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    let limit = view.state.settings.split_bytes;
+    let max_keys = max_keys(&view.state.settings);
+    let idle = view.idle_ranges();
+    let with_leader = idle.filter(|range| view.leader(range.id).is_some());
+    let sized = with_leader.filter_map(|range| Some((range, view.reports.leader_stats(range.id)?)));
+    let mut oversized: Vec<_> = sized
+        .filter(|(_, stats)| stats.size_bytes > limit || stats.keys > max_keys)
+        .collect();
+    oversized.sort_by_key(|(range, stats)| (std::cmp::Reverse(stats.size_bytes), range.id));
+    let proposals = oversized.into_iter().map(|(range, stats)| {
+        let (size, keys) = (stats.size_bytes, stats.keys);
+        let reason = match size > limit {
+            true => format!("size of {size} bytes exceeds split_bytes ({limit})"),
+            false => format!("{keys} keys exceed the limit of {max_keys}"),
+        };
+        Proposal::new(range, OperatorKind::Split { at: None }, reason, Vec::new())
+    });
+    limit_proposals(proposals, view)
 }

@@ -9,18 +9,13 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_api::settings::Settings;
 use holdfast_common::proto::placement::HotSpot;
 
 use super::store_load::StoreLoads;
-use super::{Proposal, Scheduler, hot, limit_proposals};
+use super::{Proposal, hot, limit_proposals};
 use crate::cluster::load_history::BUSY_PERCENT;
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
-
-/// The `split_by_load` scheduler.
-#[derive(Clone, Copy, Debug)]
-pub struct SplitByLoad;
 
 /// A range with more than this fraction of the mean store load is too hot to balance. Ranges at or
 /// below it can always be placed so that no store exceeds 1.4 times the mean.
@@ -29,68 +24,59 @@ pub(super) const MAX_RANGE_LOAD_RATIO: f64 = 0.4;
 /// A range that spends this share of the time applying writes is close to its limit.
 const BUSY_APPLY_PERCENT: u8 = 70;
 
-impl Scheduler for SplitByLoad {
-    fn name(&self) -> &'static str {
-        "split_by_load"
-    }
+/// See [`Propose`](super::Propose).
+pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    let store_loads = StoreLoads::new(view);
+    let stuck = if view.state.settings.schedulers.hot {
+        hot::stuck_stores(view)
+    } else {
+        BTreeSet::new()
+    };
 
-    fn is_enabled(&self, settings: &Settings) -> bool {
-        settings.schedulers.split_by_load
-    }
-
-    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        let store_loads = StoreLoads::new(view);
-        let stuck = if view.state.settings.schedulers.hot {
-            hot::stuck_stores(view)
-        } else {
-            BTreeSet::new()
+    let mut hot_ranges = Vec::new();
+    for range in view.idle_ranges() {
+        let (Some(leader), Some(stats)) =
+            (view.leader(range.id), view.reports.leader_stats(range.id))
+        else {
+            continue;
+        };
+        let Some(hot_spot) = stats.hot.as_ref().filter(|_| stats.is_measured) else {
+            continue;
         };
 
-        let mut hot_ranges = Vec::new();
-        for range in view.idle_ranges() {
-            let (Some(leader), Some(stats)) =
-                (view.leader(range.id), view.reports.leader_stats(range.id))
-            else {
-                continue;
-            };
-            let Some(hot_spot) = stats.hot.as_ref().filter(|_| stats.is_measured) else {
-                continue;
-            };
-
-            let is_sustained = u64::from(hot_spot.duration_seconds) * 1_000
-                >= view.state.settings.split_load_after_ms;
-            let load = stats.load();
-            let used = view.reports.utilization(leader.store).total();
-            let overload = apply_bottleneck(stats.apply_percent, used).or_else(|| {
-                let (store, ratio) = (leader.store, store_loads.ratio_to_mean(load.units()));
-                let is_too_hot = stuck.contains(&store) && ratio > MAX_RANGE_LOAD_RATIO;
-                is_too_hot.then(|| {
-                    format!(
-                        "store {store} is {used}% utilized and this range accounts for {ratio:.2}x \
-                         the mean store load",
-                        store = view.state.store_name(store)
-                    )
-                })
-            });
-            if let Some(overload) = overload.filter(|_| is_sustained && hot_spot.is_conclusive) {
-                hot_ranges.push((load.units(), range.id, hot_spot, overload));
-            }
+        let is_sustained =
+            u64::from(hot_spot.duration_seconds) * 1_000 >= view.state.settings.split_load_after_ms;
+        let load = stats.load();
+        let used = view.reports.utilization(leader.store).total();
+        let overload = apply_bottleneck(stats.apply_percent, used).or_else(|| {
+            let (store, ratio) = (leader.store, store_loads.ratio_to_mean(load.units()));
+            let is_too_hot = stuck.contains(&store) && ratio > MAX_RANGE_LOAD_RATIO;
+            is_too_hot.then(|| {
+                format!(
+                    "store {store} is {used}% utilized and this range accounts for {ratio:.2}x \
+                     the mean store load",
+                    store = view.state.store_name(store)
+                )
+            })
+        });
+        if let Some(overload) = overload.filter(|_| is_sustained && hot_spot.is_conclusive) {
+            hot_ranges.push((load.units(), range.id, hot_spot, overload));
         }
-
-        hot_ranges.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-        let proposals = hot_ranges
-            .into_iter()
-            .map(|(_, range, hot_spot, overload)| {
-                let (change, detail) = choose_split(hot_spot);
-                Proposal {
-                    range,
-                    change,
-                    reason: format!("{overload}; {detail}"),
-                    scores: store_loads.scores(),
-                }
-            });
-        limit_proposals(proposals, view)
     }
+
+    hot_ranges.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
+    let proposals = hot_ranges
+        .into_iter()
+        .map(|(_, range, hot_spot, overload)| {
+            let (change, detail) = choose_split(hot_spot);
+            Proposal {
+                range,
+                change,
+                reason: format!("{overload}; {detail}"),
+                scores: store_loads.scores(),
+            }
+        });
+    limit_proposals(proposals, view)
 }
 
 /// Returns a description if a range is limited by its apply time and not by its store.

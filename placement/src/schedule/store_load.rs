@@ -162,21 +162,14 @@ pub(super) fn range_load(range: RangeId, view: &ClusterView<'_>) -> f64 {
 
 /// Returns the store that will lead a range after its running operator.
 pub(super) fn projected_leader(range: &Descriptor, view: &ClusterView<'_>) -> Option<StoreId> {
-    let current = view.leader(range.id).map(|leader| leader.store)?;
-    let running = view.operator_on(range.id);
-    match running.map(|operator| &operator.intent) {
-        Some(intent) => match &intent.kind {
-            OperatorKind::TransferLeader { to } | OperatorKind::Scatter { leader: to, .. } => {
-                Some(*to)
-            }
-            OperatorKind::MoveReplica { from, to }
-                if *from == current && range.voters().count() == 1 =>
-            {
-                Some(*to)
-            }
-            _ => Some(current),
-        },
-        None => Some(current),
+    let current = view.leader_store(range.id)?;
+    let Some(operator) = view.operator_on(range.id) else {
+        return Some(current);
+    };
+    let is_sole_voter = range.voters().count() == 1;
+    match operator.intent.kind {
+        OperatorKind::MoveReplica { from, to } if from == current && is_sole_voter => Some(to),
+        _ => operator.next_leader().or(Some(current)),
     }
 }
 

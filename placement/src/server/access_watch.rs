@@ -4,7 +4,6 @@
 //! keepalive every second. Prompt revocation of tokens depends on it, so a member sends only after
 //! confirming its leadership.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -24,12 +23,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// (returns the error to send).
 pub(crate) async fn stream_rules(
     member: &Member,
-    leader: &Arc<LeaderState>,
+    leader: &LeaderState,
     stream: &mut StreamReply,
 ) -> Option<Error> {
     member.wait_for_rollback_check().await;
     let shared = member.group.shared();
-    let mut changed = shared.hub().subscribe_access();
+    let mut changed = shared.hub().access.subscribe();
     let mut sent_version = None;
     let mut keepalives = clock::every(KEEPALIVE_INTERVAL);
 
@@ -56,7 +55,6 @@ pub(crate) async fn stream_rules(
             _ = keepalives.tick() => {}
             result = changed.changed() => if result.is_err() { return None },
             () = stream.closed() => return None,
-            () = leader.ended() => return Some(member.group.not_leader()),
         }
     }
 }

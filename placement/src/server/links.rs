@@ -32,7 +32,7 @@ pub(super) fn record(member: &Member, report: &LinkReport, sender: &PeerInfo) ->
     });
     let Some(client) = client else { return Ok(()) };
 
-    let links = &mut leader.reports().links;
+    let links = &mut leader.reports.lock().links;
     for address in report.to.iter().take(MAX_REPORTED_LINKS) {
         let find = |role| Process::find(role, address, &state);
         let server = find(Role::Store).or_else(|| find(Role::Placement));

@@ -16,7 +16,7 @@ use holdfast_common::proto::relay::REPORT_INTERVAL;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Server, ServerConfig};
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
-use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
 use holdfast_common::types::role::Role;
 use holdfast_raft::log::{LogEngine, LogOptions, OpenError};
 use holdfast_raft::network::{Inbound, Outbound, SnapshotStaging};
@@ -25,8 +25,8 @@ use holdfast_raft::types::{Node, Raft};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
-use super::links;
 use super::service::PlacementService;
+use super::{links, scraper};
 use crate::api::AdminState;
 use crate::config::{Config, ConfigError, ConfiguredMembers};
 use crate::coordinator::event_loop;
@@ -335,7 +335,7 @@ impl MemberParts<'_> {
 
         let running = async {
             if let JoinPhase::Founding { .. } = dir.phase() {
-                self.bootstrap(&group, me, member_id, cluster, dir.nonce())
+                self.bootstrap(&group, member_id, cluster, dir.nonce())
                     .await?;
                 dir.set_phase(JoinPhase::Admitted {
                     cluster,
@@ -355,9 +355,8 @@ impl MemberParts<'_> {
             let _ = self.member.set(member.clone());
             let stop_tasks = shutdown.child_token();
             let _stop_when_dropped = stop_tasks.clone().drop_guard();
-            let scraper =
-                crate::server::scraper::run(member.clone(), self.tls.clone(), stop_tasks.clone());
-            let scraper = tokio::spawn(scraper);
+            let scraper = scraper::run(member.clone(), self.tls.clone());
+            let scraper = tokio::spawn(stop_tasks.clone().run_until_cancelled_owned(scraper));
             let coordinator = tokio::spawn(event_loop::run(member.clone(), stop_tasks.clone()));
 
             let (nonce, seeds) = (dir.nonce(), self.config.seeds());
@@ -402,7 +401,6 @@ impl MemberParts<'_> {
     async fn bootstrap(
         &self,
         group: &PlacementGroup,
-        me: ReplicaId,
         member_id: MemberId,
         cluster: ClusterId,
         nonce: u64,
@@ -410,11 +408,11 @@ impl MemberParts<'_> {
         let raft = group.raft();
         if !raft.is_initialized().await.map_err(group_error)? {
             let store = StoreId(member_id.0);
-            let members = BTreeMap::from([(me, Node { store })]);
+            let members = BTreeMap::from([(replica_id(&member_id), Node { store })]);
             raft.initialize(members).await.map_err(group_error)?;
         }
 
-        let bootstrap_member = state::MemberRecord {
+        let member = state::MemberRecord {
             name: self.config.name.clone(),
             directory_id: nonce,
             rpc_address: self.config.rpc_address(),
@@ -423,14 +421,10 @@ impl MemberParts<'_> {
             is_server: self.config.server.is_some(),
             is_leaving: false,
         };
-        let command = match MemberSlot::generation(member_id) {
-            0 => Command::Bootstrap {
-                cluster,
-                member_id,
-                member: bootstrap_member,
-            },
-            // Only an adopting member starts with a nonzero generation.
-            _ => Command::Adopt(cluster, member_id, bootstrap_member),
+        let command = Command::Bootstrap {
+            cluster,
+            member_id,
+            member,
         };
 
         // Proposals fail until this member has elected itself.
@@ -509,7 +503,7 @@ impl MemberParts<'_> {
                     tracing::warn!(error, "ignoring a server of another cluster");
                     clock::sleep(ANNOUNCE_INTERVAL).await;
                 }
-                result => break result.map(|joined| (joined.cluster, joined.member))?,
+                result => break result?,
             }
         };
         let mismatch = bootstrap::Error::IdentityMismatch { local, actual };

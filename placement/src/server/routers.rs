@@ -2,6 +2,7 @@
 //! changes to users and roles.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::{AccessError, ChangeAccessRequest};
@@ -25,9 +26,9 @@ use crate::schedule::precheck::plan_evacuation;
 
 /// Records a heartbeat that arrived from `sender`, and registers the router if it is new.
 pub(super) async fn heartbeat(
-    member: &Member,
+    member: Arc<Member>,
     mut heartbeat: RouterHeartbeat,
-    sender: &PeerInfo,
+    sender: Arc<PeerInfo>,
 ) -> Result<ClusterSummary, Error> {
     let leader = member.leader_state()?;
     check_text("address", &heartbeat.address)?;
@@ -66,7 +67,8 @@ pub(super) async fn heartbeat(
     let slow_requests = std::mem::take(&mut heartbeat.slow_requests);
     leader.slow_requests.lock().record(&address, slow_requests);
     leader
-        .reports()
+        .reports
+        .lock()
         .routers
         .insert(address.clone(), (member.now(), heartbeat));
     Ok(member.with_view(&leader, |view| summarize(address, view)))
@@ -131,7 +133,7 @@ pub(super) fn qualify(address: &str, source: Option<SocketAddr>) -> String {
 }
 
 /// Removes a router that is shutting down.
-pub(super) async fn deregister(member: &Member, incarnation: u64) -> Result<(), Error> {
+pub(super) async fn deregister(member: Arc<Member>, incarnation: u64) -> Result<(), Error> {
     member.leader_state()?;
     let command = Command::RemoveRouter { incarnation };
     member.group.propose(&command).await.map(drop)
@@ -140,9 +142,8 @@ pub(super) async fn deregister(member: &Member, incarnation: u64) -> Result<(), 
 /// Records a snapshot as the latest backup, unless that would hide a newer one or end the
 /// monitoring of a continuous one.
 pub(super) async fn report_backup(
-    member: &Member,
-    revision: Revision,
-    time_ms: u64,
+    member: Arc<Member>,
+    (revision, time_ms): (Revision, u64),
 ) -> Result<(), Error> {
     member.leader_state()?;
     let last = member.state().backup;
@@ -168,12 +169,8 @@ pub(super) fn health(member: &Member) -> Result<HealthResponse, Error> {
 
 /// Changes the access rules if the router's client is an admin. Returns their version afterwards.
 pub(super) async fn change_access(
-    member: &Member,
-    ChangeAccessRequest {
-        change,
-        nonce,
-        client,
-    }: ChangeAccessRequest,
+    member: Arc<Member>,
+    request: ChangeAccessRequest,
     require_auth: bool,
 ) -> Result<Result<u64, AccessError>, Error> {
     // The router's rules may be old, so decide with those that are certainly current.
@@ -188,19 +185,19 @@ pub(super) async fn change_access(
     let is_allowed = {
         let access = &member.state().access;
         let principal =
-            AccessTable::new(&access.rules, require_auth).resolve(client, clock::wall_ms());
-        access.result_of(nonce).is_some() || principal.is_ok_and(|it| it.rights().is_admin)
+            AccessTable::new(&access.rules, require_auth).resolve(request.client, clock::wall_ms());
+        access.result_of(request.nonce).is_some() || principal.is_ok_and(|it| it.rights().is_admin)
     };
     if !is_allowed {
         return Ok(Err(AccessError::Denied));
     }
-    let result = access::commit(member, &change, nonce).await?;
+    let result = access::commit(&member, &request.change, request.nonce).await?;
     Ok(result.map(|_| member.state().access.rules.version))
 }
 
 /// Decommissions a store if the admin API would accept the client's token.
 pub(super) async fn leave(
-    member: &Member,
+    member: Arc<Member>,
     request: LeaveRequest,
     require_auth: bool,
 ) -> Result<LeaveResponse, Error> {
@@ -208,7 +205,7 @@ pub(super) async fn leave(
     let leader = member.leader_state()?;
     check_text("store", &request.store)?;
     check_text("request_id", &request.request_id)?;
-    if !authorize_leave(member, &request, require_auth) {
+    if !authorize_leave(&member, &request, require_auth) {
         return Ok(LeaveResponse::Denied);
     }
     let Some(store) = member.with_view(&leader, |view| find_store(&request.store, view)) else {
@@ -250,13 +247,9 @@ fn authorize_leave(member: &Member, request: &LeaveRequest, require_auth: bool) 
 
 /// Finds a store by its name or, failing that, by its ID or RPC address.
 fn find_store(text: &str, view: &ClusterView<'_>) -> Option<StoreId> {
-    let stores = || view.state.live_stores();
-    stores()
-        .find(|store| store.name == text)
-        .or_else(|| {
-            stores().find(|store| store.id.to_string() == text || store.rpc_address == text)
-        })
-        .map(|store| store.id)
+    let mut stores = view.state.live_stores();
+    let other = stores.find(|store| store.id.to_string() == text || store.rpc_address == text);
+    Some(view.state.store_named(text).or(other)?.id)
 }
 
 fn decommission_command(store: StoreId, view: &ClusterView<'_>) -> Result<Command, Error> {

@@ -1,6 +1,7 @@
 //! Scrapes the metrics of all processes while this member is the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,9 +10,8 @@ use futures::stream::{self, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::role::Role;
-use tokio_util::sync::CancellationToken;
 
-use crate::api::fetch_text;
+use crate::api::fetch;
 use crate::cluster::routers::RouterState;
 use crate::cluster::view::ClusterView;
 use crate::coordinator::member::Member;
@@ -33,15 +33,12 @@ const MAX_CONCURRENT_SCRAPES: usize = 16;
 /// Maximum size of one process's response.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// Scrapes all processes whenever `member` is the leader, until `shutdown`.
-pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: CancellationToken) {
+/// Scrapes all processes whenever `member` is the leader.
+pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>) -> Infallible {
     let (mut ticks, mut tick_count) = (clock::every(SCRAPE_INTERVAL), 0_u32);
     let mut sampler = Sampler::default();
     loop {
-        tokio::select! {
-            _ = ticks.tick() => {}
-            () = shutdown.cancelled() => return,
-        }
+        ticks.tick().await;
 
         tick_count = tick_count.wrapping_add(1);
         let Ok(leader) = member.leader_state() else {
@@ -53,19 +50,16 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: Cancell
             continue;
         }
 
-        let scraped = tokio::select! {
-            scraped = scrape(member.with_view(&leader, targets), tls.as_ref()) => scraped,
-            () = shutdown.cancelled() => return,
-        };
+        let scraped = scrape(member.with_view(&leader, targets), tls.as_ref()).await;
 
         let at_ms = clock::wall_ms();
         if let Some(sample) = sampler.sample(scraped, clock::now(), at_ms)
             && let Some((seconds, increases)) = sampler.last_interval()
         {
-            let mut history = leader.stats_history();
+            let mut history = leader.stats_history.lock();
             history.push(sample);
             history.rollups.add(increases, *seconds, at_ms);
-            leader.notify_stats_sample();
+            leader.stats_samples.send_replace(());
         }
     }
 }
@@ -108,12 +102,11 @@ async fn scrape(
             ScrapeTarget::Placement(_) => Role::Placement,
         };
         let tls_role = tls.map(|tls| (tls, role));
-        let text = clock::timeout(
-            SCRAPE_TIMEOUT,
-            fetch_text(&address, tls_role, "/metrics", MAX_RESPONSE_BYTES),
-        )
-        .await;
-        Some((source, ScrapedMetrics::parse(&text.ok()??)))
+        let request = fetch(&address, tls_role, "/metrics", MAX_RESPONSE_BYTES);
+        let (status, text) = clock::timeout(SCRAPE_TIMEOUT, request).await.ok()??;
+        status
+            .is_success()
+            .then(|| (source, ScrapedMetrics::parse(&text)))
     };
     let responses = stream::iter(targets)
         .map(scrape_one)

@@ -13,8 +13,8 @@ use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
     AllocateIdsRequest, CatchUpRequest, Error, IdBlock, JoinRequest, JoinResponse, MapEvent,
-    MapVersion, MemberKind, RegisterRequest, RegisterResponse, StoreHeartbeat,
-    StoreHeartbeatResponse, StoreStopping, WatchMapRequest,
+    MapVersion, MemberKind, RegisterRequest, RegisterResponse, StoreHeartbeat, StoreStopping,
+    WatchMapRequest,
 };
 use holdfast_common::proto::rollback::RestoreStateRequest;
 use holdfast_common::proto::{self, method};
@@ -25,17 +25,16 @@ use holdfast_common::types::role::Role;
 use holdfast_raft::network::{Inbound, is_raft};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 
 use super::{access_watch, links, routers};
 use crate::api::backup_config_json;
 use crate::cluster::catch_up;
-use crate::cluster::view::StoreHealth;
+use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 use crate::coordinator::reconcile;
 use crate::fsm::command::{Command, PlacementResult, check_text, unexpected_result};
-use crate::fsm::state::ClusterState;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::bootstrap::SharedStatus;
 use crate::metrics::{METRICS, WorkKind};
@@ -66,8 +65,7 @@ pub struct PlacementService {
     status: Arc<SharedStatus>,
     inbound: Inbound<PlacementStateMachine>,
     member: Arc<OnceLock<Arc<Member>>>,
-    tasks: RequestTasks,
-    watchers: Arc<Semaphore>,
+    limits: Limits,
     /// True if admin requests need a credential even if the access rules do not require one.
     require_auth: bool,
 }
@@ -80,189 +78,107 @@ impl PlacementService {
         member: Arc<OnceLock<Arc<Member>>>,
         require_auth: bool,
     ) -> Self {
-        let tasks = RequestTasks {
+        let limits = Limits {
+            watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
             waiting_for_raft: Arc::new(Semaphore::new(MAX_TASKS)),
             heartbeat_bytes: Arc::new(Semaphore::new(MAX_QUEUED_HEARTBEAT_BYTES)),
         };
-        let watchers = Arc::new(Semaphore::new(MAX_WATCHERS));
         Self {
             status,
             inbound,
             member,
-            tasks,
-            watchers,
+            limits,
             require_auth,
         }
     }
 
-    /// Serves a stream until the watcher disconnects or this member loses leadership.
-    fn watch(&self, member: Arc<Member>, kind: WatchKind, reply: Reply) {
-        let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
-            return reply.fail(ErrorCode::Overloaded, "too many watchers");
-        };
-
-        tokio::spawn(with_permit(permit, async move {
-            let mut stream = reply.into_stream();
-            let end_error = match member.leader_state() {
-                Ok(leader) => kind.stream(&member, &leader, &mut stream).await,
-                Err(error) => Some(error),
-            };
-            if let Some(error) = end_error {
-                // An error has the same encoding for every item type. Sending fails only if the
-                // watcher has disconnected.
-                let _ = stream.send(proto::encode(&Err::<(), Error>(error))).await;
-            }
-            stream.finish();
-        }));
-    }
-
     /// Handles a request. Returns `None` if decoding has rejected it.
-    fn dispatch(&self, member: Arc<Member>, request: &Request, reply: Reply) -> Option<()> {
-        let tasks = &self.tasks;
-        match request.method {
+    fn dispatch(&self, call: Call) -> Option<()> {
+        let (member, sender) = (call.member.clone(), call.request.peer.clone());
+        let require_auth = self.require_auth;
+        match call.request.method {
             // Streams.
             method::PLACEMENT_WATCH_MAP => {
-                let (watch, reply) = decode_request::<WatchMapRequest>(request, reply)?;
-                let kind = match request.peer.role {
+                let (watch, call) = call.decode::<WatchMapRequest>()?;
+                call.watch(match sender.role {
                     Role::Store => WatchKind::Stores,
                     _ => WatchKind::Map(watch.from),
-                };
-                self.watch(member, kind, reply);
+                });
             }
             method::PLACEMENT_WATCH_ACCESS => {
-                let (WatchAccessRequest, reply) = decode_request(request, reply)?;
-                self.watch(member, WatchKind::Access, reply);
+                let (WatchAccessRequest, call) = call.decode()?;
+                call.watch(WatchKind::Access);
             }
 
             // Stores.
             method::PLACEMENT_HEARTBEAT | method::PLACEMENT_HEARTBEAT_CHUNK => {
-                admit_heartbeat(tasks, member, request.clone(), reply)
+                admit_heartbeat(call)
             }
             method::PLACEMENT_REPORT_DIVERGENCE => {
-                let store_of = |report: &DivergenceReport| report.store;
-                let (report, reply) = decode_store_report(&member, request, reply, store_of)?;
-                let leader = member.leader_state();
-                let result = leader.map(|leader| leader.handle_consistency_report(&member, report));
-                respond(reply, &result);
+                let (report, call) = call.decode_report(|it: &DivergenceReport| it.store)?;
+                call.on_leader(|leader| leader.handle_consistency_report(&member, report));
             }
             method::PLACEMENT_REPORT_SLOW_DISK => {
-                let store_of = |report: &SlowDiskReport| report.store;
-                let (report, reply) = decode_store_report(&member, request, reply, store_of)?;
-                let leader = member.leader_state();
-                let result = leader.map(|leader| leader.handle_disk_status(&member, report));
-                respond(reply, &result);
+                let (report, call) = call.decode_report(|it: &SlowDiskReport| it.store)?;
+                call.on_leader(|leader| leader.handle_disk_status(&member, report));
             }
             method::PLACEMENT_STORE_STOPPING => {
-                let store_of = |report: &StoreStopping| report.store;
-                let (report, reply) = decode_store_report(&member, request, reply, store_of)?;
-                let leader = member.leader_state();
-                let result = leader.map(|leader| leader.reports().record_stopping(report));
-                respond(reply, &result);
+                let (report, call) = call.decode_report(|it: &StoreStopping| it.store)?;
+                call.on_leader(|leader| leader.reports.lock().record_stopping(report));
             }
             method::PLACEMENT_REGISTER => {
-                let (store, reply) = decode_request::<RegisterRequest>(request, reply)?;
-                if request.peer.role == Role::Store && request.peer.name != store.name {
-                    reply.fail(ErrorCode::Forbidden, "a store must register its own name");
+                let (store, call) = call.decode::<RegisterRequest>()?;
+                if sender.role == Role::Store && sender.name != store.name {
+                    call.forbid("a store must register its own name");
                     return None;
                 }
-                tasks.spawn(reply, async move { register_store(&member, store).await });
+                call.spawn(async move { register_store(&member, store).await });
             }
-            method::PLACEMENT_ALLOCATE_IDS => {
-                let (allocate, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move { allocate_ids(&member, allocate).await });
-            }
+            method::PLACEMENT_ALLOCATE_IDS => call.handle(allocate_ids),
             method::PLACEMENT_REPORT_CORRUPTION => {
                 // The directory ID in the report proves its sender.
-                let (lost, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move {
-                    store_failure::handle_store_lost(&member, &lost).await
-                });
+                let (lost, call) = call.decode()?;
+                call.spawn(async move { store_failure::handle_store_lost(&member, &lost).await });
             }
             method::PLACEMENT_RESTORE_STATE => {
-                let store_of = |restore: &RestoreStateRequest| restore.store;
-                let (restore, reply) = decode_store_report(&member, request, reply, store_of)?;
-                tasks.spawn(reply, async move {
-                    rollback::restore_state(&member, restore).await
-                });
+                let (restore, call) = call.decode_report(|it: &RestoreStateRequest| it.store)?;
+                call.spawn(async move { rollback::restore_state(&member, restore).await });
             }
-            _ => self.dispatch_membership(member, request, reply)?,
-        }
-        Some(())
-    }
 
-    /// Like `dispatch`, for the requests about which processes are members and are healthy.
-    fn dispatch_membership(
-        &self,
-        member: Arc<Member>,
-        request: &Request,
-        reply: Reply,
-    ) -> Option<()> {
-        let (tasks, require_auth, sender) = (&self.tasks, self.require_auth, request.peer.clone());
-        match request.method {
             // Placement members.
-            method::PLACEMENT_MEMBERS => respond(reply, &Ok(member.group.addresses())),
-            method::PLACEMENT_JOIN => {
-                let (join, reply) = decode_request(request, reply)?;
-                tasks.spawn(
-                    reply,
-                    async move { join_member(&member, join, &sender).await },
-                );
-            }
-            method::PLACEMENT_RETIRE_MEMBER => {
-                let (id, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move {
-                    replacement::retire_member(&member, id).await
-                });
-            }
+            method::PLACEMENT_MEMBERS => call.respond(Ok(member.group.addresses())),
+            method::PLACEMENT_JOIN => call.handle(|member, join| join_member(member, join, sender)),
+            method::PLACEMENT_RETIRE_MEMBER => call.handle(replacement::retire_member),
             method::PLACEMENT_IS_MEMBER => {
-                let (id, reply) = decode_request::<MemberId>(request, reply)?;
-                let is_member = member.state().members.contains_key(&id);
-                respond(reply, &member.leader_state().map(|_| is_member));
+                let (id, call) = call.decode::<MemberId>()?;
+                call.on_leader(|_| member.state().members.contains_key(&id));
             }
 
             // Routers.
             method::PLACEMENT_ROUTER_HEARTBEAT => {
-                let (heartbeat, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move {
-                    routers::heartbeat(&member, heartbeat, &sender).await
-                });
+                call.handle(|member, heartbeat| routers::heartbeat(member, heartbeat, sender))
             }
-            method::PLACEMENT_ROUTER_STOPPING => {
-                let (id, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move { routers::deregister(&member, id).await });
-            }
-            method::PLACEMENT_BACKUP_CONFIG => respond(reply, &backup_config_json(member)),
-            method::PLACEMENT_REPORT_BACKUP => {
-                let ((revision, time_ms), reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move {
-                    routers::report_backup(&member, revision, time_ms).await
-                });
-            }
-            method::PLACEMENT_HEALTH => respond(reply, &routers::health(&member)),
-            method::PLACEMENT_STORES => respond(reply, &routers::stores(&member)),
+            method::PLACEMENT_ROUTER_STOPPING => call.handle(routers::deregister),
+            method::PLACEMENT_BACKUP_CONFIG => call.respond(backup_config_json(member)),
+            method::PLACEMENT_REPORT_BACKUP => call.handle(routers::report_backup),
+            method::PLACEMENT_HEALTH => call.respond(routers::health(&member)),
+            method::PLACEMENT_STORES => call.respond(routers::stores(&member)),
             method::PLACEMENT_CHANGE_ACCESS => {
-                let (change, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move {
-                    routers::change_access(&member, change, require_auth).await
-                });
+                call.handle(|member, change| routers::change_access(member, change, require_auth))
             }
             method::PLACEMENT_LEAVE => {
-                let (leave, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move {
-                    routers::leave(&member, leave, require_auth).await
-                });
+                call.handle(|member, leave| routers::leave(member, leave, require_auth))
             }
 
             // All roles.
-            method::PLACEMENT_HAS_CAUGHT_UP => {
-                let (process, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move { has_caught_up(&member, process).await });
-            }
+            method::PLACEMENT_HAS_CAUGHT_UP => call.handle(has_caught_up),
             method::PLACEMENT_REPORT_LINKS => {
-                let (report, reply) = decode_request(request, reply)?;
-                respond(reply, &links::record(&member, &report, &request.peer));
+                let (report, call) = call.decode()?;
+                call.respond(links::record(&member, &report, &sender));
             }
-            _ => reply.fail(ErrorCode::UnknownMethod, "unknown placement driver method"),
+            _ => call
+                .reply
+                .fail(ErrorCode::UnknownMethod, "unknown placement driver method"),
         }
         Some(())
     }
@@ -277,12 +193,19 @@ impl Service for PlacementService {
                     reply.send(proto::encode(&self.status.handle_probe(probe)));
                 }
             }
-            (_, Some(member)) => _ = self.dispatch(member.clone(), &request, reply),
+            (_, Some(member)) => {
+                self.dispatch(Call {
+                    member: member.clone(),
+                    limits: self.limits.clone(),
+                    request,
+                    reply,
+                });
+            }
             // An error has the same encoding for every response type.
             (method::PLACEMENT_WATCH_MAP | method::PLACEMENT_WATCH_ACCESS, None) => {
                 reply.fail(ErrorCode::Unavailable, &Error::NotBootstrapped.to_string())
             }
-            (_, None) => respond::<()>(reply, &Err(Error::NotBootstrapped)),
+            (_, None) => reply.send(proto::encode(&Err::<(), _>(Error::NotBootstrapped))),
         }
     }
 
@@ -291,9 +214,18 @@ impl Service for PlacementService {
             && let Some(member) = self.member.get()
             && let Ok(leader) = member.leader_state()
         {
-            leader.record_foreign_store(peer.node_id.into(), &peer.name, member.now());
+            let foreign = &mut leader.reports.lock().foreign_stores;
+            foreign.record(peer.node_id.into(), &peer.name, member.now());
         }
     }
+}
+
+/// Limits the requests that run in their own tasks.
+#[derive(Clone)]
+struct Limits {
+    watchers: Arc<Semaphore>,
+    waiting_for_raft: Arc<Semaphore>,
+    heartbeat_bytes: Arc<Semaphore>,
 }
 
 /// The contents of a watch stream.
@@ -303,107 +235,149 @@ enum WatchKind {
     Access,
 }
 
-impl WatchKind {
-    async fn stream(
-        self,
-        member: &Member,
-        leader: &Arc<LeaderState>,
-        stream: &mut StreamReply,
-    ) -> Option<Error> {
-        match self {
-            Self::Map(from) => stream_map_changes(member, leader, from, stream).await,
-            Self::Stores => stream_store_addresses(member, leader, stream).await,
-            Self::Access => access_watch::stream_rules(member, leader, stream).await,
+/// A request to a member that has joined its cluster.
+struct Call {
+    member: Arc<Member>,
+    limits: Limits,
+    request: Request,
+    reply: Reply,
+}
+
+impl Call {
+    /// Decodes the request, or rejects it.
+    fn decode<T: DeserializeOwned>(self) -> Option<(T, Self)> {
+        let (message, reply) = decode_request(&self.request, self.reply)?;
+        Some((message, Self { reply, ..self }))
+    }
+
+    /// Decodes a store's report, and rejects it if it is about a different store.
+    fn decode_report<T: DeserializeOwned>(self, store_of: fn(&T) -> StoreId) -> Option<(T, Self)> {
+        let (report, call) = self.decode()?;
+        if call.is_from(store_of(&report)) == Some(false) {
+            call.forbid("report is for a different store than the sender");
+            return None;
+        }
+        Some((report, call))
+    }
+
+    /// Returns whether the store `id` is the sender, or `None` if it is unknown, removed or lost.
+    ///
+    /// Compares names, because a certificate proves only a store's name. The ID in the handshake is
+    /// self-reported, and a store has none until it registers.
+    fn is_from(&self, id: StoreId) -> Option<bool> {
+        let (state, peer) = (self.member.state(), &self.request.peer);
+        let store = state.stores.get(&id).filter(|store| store.is_alive())?;
+        Some(peer.role == Role::Store && peer.name == store.name)
+    }
+
+    fn forbid(self, reason: &str) {
+        self.reply.fail(ErrorCode::Forbidden, reason);
+    }
+
+    fn overloaded(self, reason: &str) {
+        self.reply.fail(ErrorCode::Overloaded, reason);
+    }
+
+    fn respond<T: Serialize>(self, response: Result<T, Error>) {
+        self.reply.send(proto::encode(&response));
+    }
+
+    /// Responds with the result of `handler` if this member is the leader.
+    fn on_leader<T: Serialize>(self, handler: impl FnOnce(Arc<LeaderState>) -> T) {
+        let response = self.member.leader_state().map(handler);
+        self.respond(response);
+    }
+
+    /// Decodes the request and [spawns](Self::spawn) its handler.
+    fn handle<Q: DeserializeOwned, T: Serialize, F>(self, handler: impl FnOnce(Arc<Member>, Q) -> F)
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        if let Some((request, call)) = self.decode() {
+            let response = handler(call.member.clone(), request);
+            call.spawn(response);
         }
     }
-}
 
-/// Limits the requests that run in their own tasks.
-#[derive(Clone)]
-struct RequestTasks {
-    waiting_for_raft: Arc<Semaphore>,
-    heartbeat_bytes: Arc<Semaphore>,
-}
-
-impl RequestTasks {
     /// Handles a request that waits for Raft in a new task, or rejects it as overloaded.
-    fn spawn<T: Serialize + 'static>(
-        &self,
-        reply: Reply,
-        response: impl Future<Output = Result<T, Error>> + Send + 'static,
-    ) {
-        let Ok(permit) = self.waiting_for_raft.clone().try_acquire_owned() else {
-            return reply.fail(
-                ErrorCode::Overloaded,
-                "too many requests waiting for the placement group",
-            );
+    fn spawn<T: Serialize>(self, work: impl Future<Output = Result<T, Error>> + Send + 'static) {
+        let Ok(permit) = self.limits.waiting_for_raft.clone().try_acquire_owned() else {
+            return self.overloaded("too many requests waiting for the placement group");
         };
-        tokio::spawn(with_permit(permit, async move {
-            respond(reply, &response.await)
-        }));
+        let reply = self.reply;
+        tokio::spawn(async move {
+            let _permit = permit;
+            reply.send(proto::encode(&work.await));
+        });
+    }
+
+    /// Serves a stream until the watcher disconnects or this member loses leadership.
+    fn watch(self, kind: WatchKind) {
+        let Ok(permit) = self.limits.watchers.clone().try_acquire_owned() else {
+            return self.overloaded("too many watchers");
+        };
+
+        let Self { member, reply, .. } = self;
+        tokio::spawn(async move {
+            let (_permit, mut stream) = (permit, reply.into_stream());
+            if let Some(error) = serve_stream(&member, kind, &mut stream).await {
+                // An error has the same encoding for every item type. Sending fails only if the
+                // watcher has disconnected.
+                let _ = stream.send(proto::encode(&Err::<(), Error>(error))).await;
+            }
+            stream.finish();
+        });
     }
 }
 
 /// Handles a small heartbeat immediately, and queues a large one.
-fn admit_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: Request, reply: Reply) {
-    let leader = match member.leader_state() {
-        Ok(leader) if request.body.len() > MAX_INLINE_HEARTBEAT => leader,
-        _ => return handle_heartbeat(tasks, member, &request, reply),
+fn admit_heartbeat(call: Call) {
+    let leader = match call.member.leader_state() {
+        Ok(leader) if call.request.body.len() > MAX_INLINE_HEARTBEAT => leader,
+        _ => return handle_heartbeat(call),
     };
-    let reject = |reply: Reply| reply.fail(ErrorCode::Overloaded, "too many queued heartbeats");
-    let bytes = u32::try_from(request.body.len()).unwrap_or(u32::MAX);
-    let Ok(permit) = tasks.heartbeat_bytes.clone().try_acquire_many_owned(bytes) else {
-        return reject(reply);
+    let reject = |call: Call| call.overloaded("too many queued heartbeats");
+    let bytes = u32::try_from(call.request.body.len()).unwrap_or(u32::MAX);
+    let queue = call.limits.heartbeat_bytes.clone();
+    let Ok(permit) = queue.try_acquire_many_owned(bytes) else {
+        return reject(call);
     };
-    let tasks = tasks.clone();
-    let handle = move || match request.deadline {
-        Some(deadline) if deadline < clock::now() + HEARTBEAT_DEADLINE_MARGIN => reject(reply),
-        _ => handle_heartbeat(&tasks, member, &request, reply),
+
+    let handle = move || match call.request.deadline {
+        Some(deadline) if deadline < clock::now() + HEARTBEAT_DEADLINE_MARGIN => reject(call),
+        _ => handle_heartbeat(call),
     };
-    tokio::spawn(with_permit(permit, async move {
+    tokio::spawn(async move {
+        let _permit = permit;
         leader.bulk_work.run(handle).await
-    }));
+    });
 }
 
-fn handle_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: &Request, reply: Reply) {
+fn handle_heartbeat(call: Call) {
     let started = clock::now();
+    let (member, sender) = (call.member.clone(), call.request.peer.clone());
     let leader = match member.leader_state() {
         Ok(leader) => leader,
-        Err(error) => return respond::<StoreHeartbeatResponse>(reply, &Err(error)),
+        Err(error) => return call.respond::<()>(Err(error)),
     };
-    let Some((heartbeat, reply)) = decode_request::<StoreHeartbeat>(request, reply) else {
+    let Some((heartbeat, call)) = call.decode::<StoreHeartbeat>() else {
         return;
     };
 
-    let is_own = is_peer_store(&request.peer, heartbeat.store, &member.state());
-    match is_own {
-        Some(true) if request.method == method::PLACEMENT_HEARTBEAT_CHUNK => {
-            respond(reply, &leader.handle_heartbeat_chunk(heartbeat));
+    match call.is_from(heartbeat.store) {
+        Some(true) if call.request.method == method::PLACEMENT_HEARTBEAT_CHUNK => {
+            call.respond(leader.handle_heartbeat_chunk(heartbeat));
         }
         Some(true) => {
             let checked = rollback::check_heartbeat(&member, &heartbeat);
-            respond(
-                reply,
-                &checked.map(|()| leader.handle_heartbeat(&member, heartbeat)),
-            );
+            call.respond(checked.map(|()| leader.handle_heartbeat(&member, heartbeat)));
         }
-        Some(false) => reply.fail(
-            ErrorCode::Forbidden,
-            "heartbeat is for a different store than the sender",
-        ),
-        None => {
-            let name = request.peer.name.clone();
-            tasks.spawn::<StoreHeartbeatResponse>(reply, async move {
-                Err(unknown_store_error(&member, &leader, heartbeat.store, &name).await)
-            });
-        }
+        Some(false) => call.forbid("heartbeat is for a different store than the sender"),
+        None => call.spawn::<()>(async move {
+            Err(unknown_store_error(&member, &leader, heartbeat.store, &sender.name).await)
+        }),
     }
     METRICS.work_duration[WorkKind::Heartbeat].record(started.elapsed());
-}
-
-async fn with_permit(permit: OwnedSemaphorePermit, body: impl Future<Output = ()>) {
-    let _permit = permit;
-    body.await;
 }
 
 fn decode_request<T: DeserializeOwned>(request: &Request, reply: Reply) -> Option<(T, Reply)> {
@@ -414,37 +388,6 @@ fn decode_request<T: DeserializeOwned>(request: &Request, reply: Reply) -> Optio
             None
         }
     }
-}
-
-/// Decodes a store's report, and rejects it if it is about a different store.
-fn decode_store_report<T: DeserializeOwned>(
-    member: &Member,
-    request: &Request,
-    reply: Reply,
-    store_of: impl Fn(&T) -> StoreId,
-) -> Option<(T, Reply)> {
-    let (report, reply) = decode_request(request, reply)?;
-    if is_peer_store(&request.peer, store_of(&report), &member.state()) == Some(false) {
-        reply.fail(
-            ErrorCode::Forbidden,
-            "report is for a different store than the sender",
-        );
-        return None;
-    }
-    Some((report, reply))
-}
-
-fn respond<T: Serialize>(reply: Reply, response: &Result<T, Error>) {
-    reply.send(proto::encode(response));
-}
-
-/// Returns whether `peer` is the store `id`, or `None` if that store is unknown, removed or lost.
-///
-/// Compares names, because a certificate proves only a store's name. The ID in the handshake is
-/// self-reported, and a store has none until it registers.
-fn is_peer_store(peer: &PeerInfo, id: StoreId, state: &ClusterState) -> Option<bool> {
-    let store = state.stores.get(&id).filter(|store| store.is_alive())?;
-    Some(peer.role == Role::Store && peer.name == store.name)
 }
 
 /// Returns the error for a heartbeat from a store that this member does not know. The store may
@@ -492,12 +435,10 @@ async fn register_store(
     // A new store gets an ID, which rolled-back counters could allocate a second time.
     if store.identity.is_none() {
         member.wait_for_rollback_check().await;
-    }
-    check_not_running(member, &leader, &store)?;
-    check_no_unknown_stores(member, &leader, &store)?;
-    if store.identity.is_none() {
+        member.with_view(&leader, check_no_unknown_stores)?;
         replacement::replace_store(member, &store).await?;
     }
+    member.with_view(&leader, |view| check_not_running(&store, view))?;
 
     let (name, now_ms) = (store.name.clone(), clock::wall_ms());
     let command = Command::RegisterStore { store, now_ms };
@@ -516,48 +457,33 @@ async fn register_store(
 
 /// Rejects a store that registers from a new address while it still sends heartbeats from the old
 /// one. It may be a copy of the data directory, and must wait until those heartbeats stop.
-fn check_not_running(
-    member: &Member,
-    leader: &LeaderState,
-    store: &RegisterRequest,
-) -> Result<(), Error> {
-    member.with_view(leader, |view| {
-        let existing = store
-            .identity
-            .and_then(|(_, id)| view.state.stores.get(&id));
-        let moved = existing.filter(|existing| existing.rpc_address != store.rpc_address);
-        match moved.filter(|existing| view.store_health(existing.id) == StoreHealth::Up) {
-            Some(existing) => Err(Error::Unavailable(format!(
-                "store {} is still sending heartbeats from {}: is this data directory a copy?",
-                existing.name, existing.rpc_address
-            ))),
-            None => Ok(()),
-        }
-    })
+fn check_not_running(store: &RegisterRequest, view: &ClusterView<'_>) -> Result<(), Error> {
+    let existing = store
+        .identity
+        .and_then(|(_, id)| view.state.stores.get(&id));
+    let moved = existing.filter(|existing| existing.rpc_address != store.rpc_address);
+    match moved.filter(|existing| view.store_health(existing.id) == StoreHealth::Up) {
+        Some(existing) => Err(Error::Unavailable(format!(
+            "store {} is still sending heartbeats from {}: is this data directory a copy?",
+            existing.name, existing.rpc_address
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Rejects new stores while running stores are missing from the state: see
 /// [`crate::cluster::unknown_stores`].
-fn check_no_unknown_stores(
-    member: &Member,
-    leader: &LeaderState,
-    store: &RegisterRequest,
-) -> Result<(), Error> {
-    if store.identity.is_some() {
-        return Ok(());
-    }
-    member.with_view(leader, |view| {
-        match view.reports.unknown_stores.active(view.now).next() {
-            Some((id, name)) => Err(Error::Unavailable(format!(
-                "placement state was lost: store {name} (ID {id}) is running but unknown; no new \
+fn check_no_unknown_stores(view: &ClusterView<'_>) -> Result<(), Error> {
+    match view.reports.unknown_stores.active(view.now).next() {
+        Some((id, name)) => Err(Error::Unavailable(format!(
+            "placement state was lost: store {name} (ID {id}) is running but unknown; no new \
              store can join until this is resolved"
-            ))),
-            None => Ok(()),
-        }
-    })
+        ))),
+        None => Ok(()),
+    }
 }
 
-async fn allocate_ids(member: &Member, request: AllocateIdsRequest) -> Result<IdBlock, Error> {
+async fn allocate_ids(member: Arc<Member>, request: AllocateIdsRequest) -> Result<IdBlock, Error> {
     member.leader_state()?;
     member.wait_for_rollback_check().await;
     let count = request.count;
@@ -568,10 +494,10 @@ async fn allocate_ids(member: &Member, request: AllocateIdsRequest) -> Result<Id
     }
 }
 
-async fn has_caught_up(member: &Member, process: CatchUpRequest) -> Result<bool, Error> {
+async fn has_caught_up(member: Arc<Member>, process: CatchUpRequest) -> Result<bool, Error> {
     let leader = member.leader_state()?;
     Ok(match process {
-        CatchUpRequest::Member(id) => reconcile::has_caught_up(member, &leader, id),
+        CatchUpRequest::Member(id) => reconcile::has_caught_up(&member, &leader, id),
         CatchUpRequest::Store(id, uptime) => {
             let scan =
                 || member.with_view(&leader, |view| catch_up::has_caught_up(id, uptime, view));
@@ -581,16 +507,16 @@ async fn has_caught_up(member: &Member, process: CatchUpRequest) -> Result<bool,
 }
 
 async fn join_member(
-    member: &Member,
+    member: Arc<Member>,
     mut join: JoinRequest,
-    sender: &PeerInfo,
+    sender: Arc<PeerInfo>,
 ) -> Result<JoinResponse, Error> {
     let leader = member.leader_state()?;
     check_text("name", &join.name)?;
     check_text("rpc_address", &join.rpc_address)?;
     check_text("http_address", &join.http_address)?;
     member.group.member_list().check_join(&join)?;
-    replacement::check_not_a_clone(member, &join).await?;
+    replacement::check_not_a_clone(&member, &join).await?;
 
     if join.kind != MemberKind::Separate {
         if sender.name != join.name {
@@ -598,7 +524,7 @@ async fn join_member(
                 "a server must join under its own name".into(),
             ));
         }
-        replacement::replace_server(member, &join).await?;
+        replacement::replace_server(&member, &join).await?;
         // The slots of these members stay free even if they have not joined yet.
         join.members = member.group.configured_names();
     }
@@ -611,24 +537,34 @@ async fn join_member(
     }
 }
 
+/// Returns the error that ended the stream, or `None` if the watcher disconnected.
+async fn serve_stream(member: &Member, kind: WatchKind, stream: &mut StreamReply) -> Option<Error> {
+    let leader = match member.leader_state() {
+        Ok(leader) => leader,
+        Err(error) => return Some(error),
+    };
+    let sending = async {
+        match kind {
+            WatchKind::Map(from) => stream_map_changes(member, &leader, from, stream).await,
+            WatchKind::Stores => stream_store_addresses(member, stream).await,
+            WatchKind::Access => access_watch::stream_rules(member, &leader, stream).await,
+        }
+    };
+    let ended = leader.ended.run_until_cancelled(sending).await;
+    ended.unwrap_or_else(|| Some(member.group.not_leader()))
+}
+
 /// Like [`stream_map_changes`], but omits the ranges, which stores do not use.
-async fn stream_store_addresses(
-    member: &Member,
-    leader: &LeaderState,
-    stream: &mut StreamReply,
-) -> Option<Error> {
+async fn stream_store_addresses(member: &Member, stream: &mut StreamReply) -> Option<Error> {
     let shared = member.group.shared();
-    let mut changes = shared.hub().subscribe_stores();
+    let mut changes = shared.hub().stores.subscribe();
     loop {
         let event = shared.hub().store_addresses(&shared.state());
-        tokio::select! {
-            sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => sent.ok()?,
-            () = leader.ended() => return Some(member.group.not_leader()),
-        }
+        let item = proto::encode(&Ok::<MapEvent, Error>(event));
+        stream.send(item).await.ok()?;
         tokio::select! {
             changed = changes.changed() => changed.ok()?,
             () = stream.closed() => return None,
-            () = leader.ended() => return Some(member.group.not_leader()),
         }
     }
 }
@@ -642,7 +578,7 @@ async fn stream_map_changes(
     stream: &mut StreamReply,
 ) -> Option<Error> {
     let shared = member.group.shared();
-    let mut position = shared.hub().subscribe_map();
+    let mut position = shared.hub().map.subscribe();
     let mut sent_version = from;
     loop {
         // Mark before reading, so that a change during the sends causes another round.
@@ -675,10 +611,8 @@ async fn stream_map_changes(
                 build()
             };
             let version = event.version;
-            tokio::select! {
-                sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => sent.ok()?,
-                () = leader.ended() => return Some(member.group.not_leader()),
-            }
+            let item = proto::encode(&Ok::<MapEvent, Error>(event));
+            stream.send(item).await.ok()?;
             sent_version = Some(version);
             // A send that is within the stream's window does not yield.
             tokio::task::yield_now().await;
@@ -687,7 +621,6 @@ async fn stream_map_changes(
         tokio::select! {
             changed = position.changed() => if changed.is_err() { return None },
             () = stream.closed() => return None,
-            () = leader.ended() => return Some(member.group.not_leader()),
         }
     }
 }

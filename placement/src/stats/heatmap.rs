@@ -162,9 +162,9 @@ impl Heatmap {
         }
         let buckets: Vec<Bytes> = coalesce(rows).into_iter().map(|row| row.start).collect();
         let values = columns.iter().map(|column| {
-            let sums = distribute_metric(&column.rows, &buckets, metric);
+            let sums = distribute(&column.rows, &buckets);
             sums.into_iter()
-                .map(|sum| sum / column.observed.max(f64::MIN_POSITIVE))
+                .map(|sum| rate(metric, &sum) / column.observed.max(f64::MIN_POSITIVE))
                 .collect()
         });
         HeatmapGrid {
@@ -206,29 +206,10 @@ fn overlay(one: &[HeatmapRow], other: &[HeatmapRow]) -> Vec<HeatmapRow> {
     rows.map(|(start, sum)| HeatmapRow { start, sum }).collect()
 }
 
-/// Distributes the load of `rows` over `buckets`. Every row must start at a bucket boundary.
-/// Buckets before the first row get no load.
-fn distribute(rows: &[HeatmapRow], buckets: &[Bytes]) -> Vec<Load> {
-    let mut loads = Vec::with_capacity(buckets.len());
-    let mut next = 0;
-    for (i, row) in rows.iter().enumerate() {
-        next += buckets[next..].partition_point(|bucket| *bucket < row.start);
-        loads.resize(next, Load::default());
-        let end = rows.get(i + 1).map_or(buckets.len(), |next_row| {
-            buckets.partition_point(|bucket| *bucket < next_row.start)
-        });
-        let count = end.saturating_sub(next).max(1);
-        loads.resize(end, row.sum.scaled(1.0 / count as f64));
-        next = end;
-    }
-    loads.resize(buckets.len(), Load::default());
-    loads
-}
-
-/// Distributes one metric of `rows` over `buckets`, where row boundaries may fall inside buckets. A
+/// Distributes the load of `rows` over `buckets`, where row boundaries may fall inside buckets. A
 /// row is divided among the buckets that it overlaps.
-fn distribute_metric(rows: &[HeatmapRow], buckets: &[Bytes], metric: HeatmapMetric) -> Vec<f64> {
-    let mut values = vec![0.0; buckets.len()];
+fn distribute(rows: &[HeatmapRow], buckets: &[Bytes]) -> Vec<Load> {
+    let mut values = vec![Load::default(); buckets.len()];
     for (i, row) in rows.iter().enumerate() {
         let first = buckets
             .partition_point(|bucket| *bucket <= row.start)
@@ -237,9 +218,10 @@ fn distribute_metric(rows: &[HeatmapRow], buckets: &[Bytes], metric: HeatmapMetr
         let end = rows.get(i + 1).map_or(buckets.len(), |next_row| {
             buckets.partition_point(|bucket| *bucket < next_row.start)
         });
-        let share = rate(metric, &row.sum) / end.saturating_sub(first).max(1) as f64;
-        for value in values.iter_mut().take(end.max(first + 1)).skip(first) {
-            *value += share;
+        let count = end.saturating_sub(first).max(1);
+        let share = row.sum.scaled(1.0 / count as f64);
+        for value in values.iter_mut().skip(first).take(count) {
+            *value = value.plus(&share);
         }
     }
     values

@@ -23,10 +23,7 @@ async fn cluster_bootstraps_once_and_keeps_its_id() {
     placement.start(0);
     let error = placement.wait_for_exit(0).await.unwrap_err();
     assert!(
-        matches!(
-            error,
-            Error::Bootstrap(bootstrap::Error::AlreadyBootstrapped { .. })
-        ),
+        error.to_string().contains("already belongs to cluster"),
         "{error}"
     );
     assert!(error.to_string().contains("start it without --bootstrap"));
@@ -103,10 +100,7 @@ async fn wiped_member_cannot_bootstrap_a_second_cluster() {
     placement.start(0);
     let error = placement.wait_for_exit(0).await.unwrap_err();
     assert!(
-        matches!(
-            error,
-            Error::Bootstrap(bootstrap::Error::ClusterExists { .. })
-        ),
+        error.to_string().contains("to join that cluster"),
         "{error}"
     );
 }
@@ -132,10 +126,7 @@ async fn concurrent_bootstrap_is_rejected() {
     .await;
     let error = errors.remove(0);
     assert!(
-        matches!(
-            error,
-            Error::Bootstrap(bootstrap::Error::ConcurrentBootstrap { .. })
-        ),
+        error.to_string().contains("is also bootstrapping"),
         "{error}"
     );
 }

@@ -23,7 +23,7 @@ use axum::response::{IntoResponse, Response};
 use holdfast_common::env::clock;
 use holdfast_common::http::acceptor::RemotePeer;
 use holdfast_common::security::acl::{
-    AccessAction, AccessDenied, AccessTarget, Principal, count_decision,
+    AccessAction, AccessDenied, AccessTable, AccessTarget, Principal, count_decision,
 };
 use holdfast_common::security::login::LOGIN_PREFIX;
 use holdfast_common::security::redact::without_secrets;
@@ -125,7 +125,7 @@ pub(crate) async fn authorize(
         };
         let permitted = principal.authorize(action, target);
         if let Err(denied) = permitted {
-            audit(&request, &remote, &principal.to_string(), Err(denied));
+            audit(&request, &principal.to_string(), Err(denied));
         }
         permitted.map(|()| principal)
     });
@@ -136,7 +136,7 @@ pub(crate) async fn authorize(
     match result {
         Ok(principal) => {
             if action == AccessAction::Administer || !request.method().is_safe() {
-                audit(&request, &remote, &principal.to_string(), Ok(()));
+                audit(&request, &principal.to_string(), Ok(()));
             }
             if let Some(value) =
                 identity.and_then(|identity| HeaderValue::from_str(&identity.to_string()).ok())
@@ -154,13 +154,13 @@ pub(crate) async fn authorize(
                 && !admin.is_leader() =>
         {
             // The leader logs the decision, but it sees this member's address, not the client's.
-            write_audit_line(&request, &remote, "unknown", "forwarded", None);
+            write_audit_line(&request, "unknown", "forwarded", None);
             request.extensions_mut().insert(UnverifiedToken);
             next.run(request).await
         }
         Err(denied) => {
             if denied.is_unauthenticated() {
-                audit(&request, &remote, "unknown", Err(denied));
+                audit(&request, "unknown", Err(denied));
             }
             Problem::denied(denied).into_response()
         }
@@ -168,9 +168,19 @@ pub(crate) async fn authorize(
 }
 
 /// Returns the peer address and certificate identity of the request's connection.
-pub(crate) fn remote(request: &Request) -> RemotePeer {
+pub(crate) fn remote<B>(request: &Request<B>) -> RemotePeer {
     let remote = request.extensions().get::<ConnectInfo<RemotePeer>>();
     remote.map_or_else(RemotePeer::default, |ConnectInfo(remote)| remote.clone())
+}
+
+/// Authenticates a request by its `Authorization` header or by its connection's certificate.
+pub(crate) fn authenticate(
+    table: &AccessTable,
+    request: &Request,
+) -> Result<Principal, AccessDenied> {
+    let header = request.headers().get(header::AUTHORIZATION);
+    let header = header.map(|value| value.to_str().unwrap_or_default());
+    table.authenticate(header, remote(request).identity.as_ref(), clock::wall_ms())
 }
 
 /// Returns the identity to authorize: the connection's own, or the one forwarded by a placement
@@ -221,26 +231,20 @@ fn while_permitted(
 
 /// Writes the audit log line for a change or a denial. The object is omitted for an
 /// unauthenticated client, which could otherwise fill the log with text of its choice.
-pub(crate) fn audit(
-    request: &Request,
-    remote: &RemotePeer,
-    principal: &str,
-    result: Result<(), AccessDenied>,
-) {
+pub(crate) fn audit<B>(request: &Request<B>, principal: &str, result: Result<(), AccessDenied>) {
     let decision = count_decision(result);
     let object = request.extensions().get::<AuditObject>();
     let object = object.filter(|_| !result.is_err_and(|denied| denied.is_unauthenticated()));
-    write_audit_line(request, remote, principal, decision, object);
+    write_audit_line(request, principal, decision, object);
 }
 
-fn write_audit_line(
-    request: &Request,
-    remote: &RemotePeer,
+fn write_audit_line<B>(
+    request: &Request<B>,
     principal: &str,
     decision: &str,
     object: Option<&AuditObject>,
 ) {
-    let from = remote.addr.map(|addr| addr.to_string()).unwrap_or_default();
+    let from = remote(request).addr.map(|addr| addr.to_string());
     let request_id = request.headers().get(REQUEST_ID);
     let request_id = request_id
         .and_then(|id| id.to_str().ok())
@@ -252,7 +256,7 @@ fn write_audit_line(
         path = without_secrets(request.uri().path()),
         object = object.map(|object| tracing::field::display(&object.0)),
         decision,
-        from,
+        from = from.unwrap_or_default(),
         request_id,
         "admin request"
     );

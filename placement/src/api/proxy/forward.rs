@@ -109,11 +109,7 @@ fn relay_to(leader: MemberId, member: &Member) -> Option<String> {
 
 /// Returns the advertised admin API address of `member_id`, according to the state of `member`.
 fn address_of(member_id: MemberId, member: &Member) -> Option<String> {
-    let state = member.state();
-    state
-        .members
-        .get(&member_id)
-        .map(|record| record.http_address.clone())
+    Some(member.state().members.get(&member_id)?.http_address.clone())
 }
 
 /// Returns once this member has not seen `leader` as the leader for [`OLD_LEADER_TIMEOUT`].

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use holdfast_common::env::clock;
 use holdfast_common::env::tcp::TcpStream;
 use holdfast_common::security::tls::socket;
@@ -34,27 +34,6 @@ const BROWSER_ORIGIN_HEADERS: [&str; 3] = ["origin", "referer", "sec-fetch-site"
 #[derive(Clone, Copy)]
 pub(crate) struct Proxied;
 
-/// Reason why a proxied request got no response.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ProxyError {
-    /// The request was never sent.
-    #[error("{address} is unreachable: {reason}")]
-    Unreachable {
-        /// The target address.
-        address: String,
-        /// The underlying error.
-        reason: String,
-    },
-    /// The request was sent and may have taken effect.
-    #[error("{address} did not respond: {reason}")]
-    NoResponse {
-        /// The target address.
-        address: String,
-        /// The underlying error.
-        reason: String,
-    },
-}
-
 /// An HTTP/1.1 connection to another process, used for one request.
 pub(crate) struct ProxyConnection {
     address: String,
@@ -64,17 +43,12 @@ pub(crate) struct ProxyConnection {
 impl ProxyConnection {
     /// Connects to `address` (`host:port`). With TLS, the peer must be a process of this cluster
     /// with the given role.
-    ///
-    /// # Errors
-    /// [`ProxyError::Unreachable`].
     pub(crate) async fn connect(
         address: &str,
         tls_role: Option<(&Tls, Role)>,
-    ) -> Result<Self, ProxyError> {
-        let unreachable = |error: &dyn std::fmt::Display| ProxyError::Unreachable {
-            address: address.to_owned(),
-            reason: error.to_string(),
-        };
+    ) -> Result<Self, String> {
+        let unreachable =
+            |error: &dyn std::fmt::Display| format!("{address} is unreachable: {error}");
         let connecting = clock::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
         let stream = connecting
             .map_err(|error| unreachable(&error))?
@@ -106,11 +80,8 @@ impl ProxyConnection {
         })
     }
 
-    /// Forwards the request and returns the response.
-    ///
-    /// # Errors
-    /// [`ProxyError::NoResponse`].
-    pub(crate) async fn send(mut self, request: Request) -> Result<Response, ProxyError> {
+    /// Forwards the request and returns the response. After an error, it may have taken effect.
+    pub(crate) async fn send(mut self, request: Request) -> Result<Response, String> {
         let (mut head, body) = request.into_parts();
         strip_hop_by_hop(&mut head.headers);
         for name in BROWSER_ORIGIN_HEADERS {
@@ -129,14 +100,9 @@ impl ProxyConnection {
             .sender
             .send_request(Request::from_parts(head, body))
             .await;
-        let no_response = |error: hyper::Error| ProxyError::NoResponse {
-            address: self.address,
-            reason: error.to_string(),
-        };
-        let mut response = response
-            .map_err(no_response)?
-            .map(Body::new)
-            .into_response();
+        let no_response =
+            |error: hyper::Error| format!("{} did not respond: {error}", self.address);
+        let mut response = response.map_err(no_response)?.map(Body::new);
         strip_hop_by_hop(response.headers_mut());
         response.extensions_mut().insert(Proxied);
         Ok(response)
@@ -150,18 +116,7 @@ fn strip_hop_by_hop(headers: &mut HeaderMap) {
 }
 
 /// Fetches `path` from `address`. Returns `None` unless the peer has the expected role and responds
-/// with success and at most `max_bytes` of UTF-8.
-pub(crate) async fn fetch_text(
-    address: &str,
-    tls_role: Option<(&Tls, Role)>,
-    path: &str,
-    max_bytes: usize,
-) -> Option<String> {
-    let (status, text) = fetch(address, tls_role, path, max_bytes).await?;
-    status.is_success().then_some(text)
-}
-
-/// Like [`fetch_text`], but accepts any status.
+/// with at most `max_bytes` of UTF-8.
 pub(crate) async fn fetch(
     address: &str,
     tls_role: Option<(&Tls, Role)>,

@@ -8,13 +8,12 @@ use std::sync::atomic::Ordering;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
-use holdfast_common::env::clock;
 use holdfast_common::security::acl::{AccessAction, AccessTarget};
 use holdfast_common::security::csrf;
 use holdfast_common::types::role::Role;
 
-use super::relay::{ProxyConnection, ProxyError};
-use crate::api::auth::middleware::remote;
+use super::relay::ProxyConnection;
+use crate::api::auth::middleware::authenticate;
 use crate::api::problem::Problem;
 use crate::api::state::AdminState;
 use crate::cluster::routers::RouterState;
@@ -63,17 +62,15 @@ pub(crate) async fn router(
     // While authentication is off, a router on loopback gives all rights to this member's clients.
     let table = admin.access_table();
     if table.is_required() && !table.rules().auth_required {
-        let token = request.headers().get(header::AUTHORIZATION);
-        let token = token.map(|value| value.to_str().unwrap_or_default());
-        table
-            .authenticate(token, remote(&request).identity.as_ref(), clock::wall_ms())
+        authenticate(&table, &request)
             .and_then(|it| it.authorize(AccessAction::Administer, AccessTarget::Cluster))
             .map_err(Problem::denied)?;
     }
 
     let request = strip_path_prefix(request, "/router")?;
     let connection = connect_router(&admin).await?;
-    Ok(sandbox_response(connection.send(request).await?))
+    let response = connection.send(request).await.map(sandbox_response);
+    response.map_err(Problem::outcome_unknown)
 }
 
 /// Proxies `/api/control/…` to the launcher.
@@ -89,8 +86,9 @@ pub(crate) async fn control(
     })?;
     // The launcher presents the certificate of a placement member.
     let tls_role = admin.tls.as_ref().map(|tls| (tls, Role::Placement));
-    let connection = ProxyConnection::connect(address, tls_role).await?;
-    Ok(connection.send(request).await?)
+    let connection = ProxyConnection::connect(address, tls_role).await;
+    let response = connection.map_err(Problem::unavailable)?.send(request);
+    response.await.map_err(Problem::outcome_unknown)
 }
 
 /// Stops browsers from executing the response. Values are arbitrary user data, served from the
@@ -104,15 +102,6 @@ fn sandbox_response(mut response: Response) -> Response {
         HeaderValue::from_static("nosniff"),
     );
     response
-}
-
-impl From<ProxyError> for Problem {
-    fn from(error: ProxyError) -> Self {
-        match error {
-            ProxyError::Unreachable { .. } => Self::unavailable(error.to_string()),
-            ProxyError::NoResponse { .. } => Self::outcome_unknown(error.to_string()),
-        }
-    }
 }
 
 /// Removes `prefix` from the request path and leaves all other bytes unchanged.

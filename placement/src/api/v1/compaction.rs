@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use axum::response::Response;
 use holdfast_api::store as api;
-use holdfast_common::env::clock;
 use holdfast_common::proto::compaction::{
     CompactionRequest, CompactionState, CompactionStatus, MAX_WAIT,
 };
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
 
 use super::stores::StorePath;
@@ -56,9 +54,9 @@ async fn call_store(
     });
     let address = address.ok_or_else(|| Problem::not_found(format!("store {name} not found")))?;
 
-    let deadline = clock::now() + STORE_TIMEOUT + MAX_WAIT * u32::from(request.wait);
-    let (client, body) = (&ctx.member.client, proto::encode(&request));
-    let response = client.call(&address, Lane::Fast, method::STORE_COMPACT, body, deadline);
+    let timeout = STORE_TIMEOUT + MAX_WAIT * u32::from(request.wait);
+    let (member, method) = (&ctx.member, method::STORE_COMPACT);
+    let response = member.call(&address, method, &request, timeout);
     let response = response.await.map_err(|error| {
         let detail = format!("store {name} did not respond: {error}");
         if request.start && !error.certainly_not_delivered() {

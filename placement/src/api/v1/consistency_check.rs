@@ -5,13 +5,12 @@ use std::time::Duration;
 use axum::Json;
 use holdfast_api::operator::LogPosition;
 use holdfast_api::range as api;
-use holdfast_common::env::clock;
 use holdfast_common::proto::consistency_check::{
     CheckOutcome, CheckReport, ConsistencyCheckRequest,
 };
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::{Error as NetError, Lane};
+use holdfast_common::rpc::Error as NetError;
 use holdfast_common::types::ids::RangeId;
 
 use crate::api::extract::{Id, NoQuery};
@@ -40,10 +39,9 @@ pub(crate) async fn run(
         })
     })?;
 
-    let body = proto::encode(&ConsistencyCheckRequest { range });
-    let deadline = clock::now() + CHECK_TIMEOUT;
-    let (client, method) = (&ctx.member.client, method::STORE_CONSISTENCY_CHECK);
-    let response = client.call(&address, Lane::Fast, method, body, deadline);
+    let request = ConsistencyCheckRequest { range };
+    let method = method::STORE_CONSISTENCY_CHECK;
+    let response = ctx.member.call(&address, method, &request, CHECK_TIMEOUT);
     let response = response.await.map_err(|error| rpc_problem(&error))?;
 
     let result: Result<CheckReport, StepError> = proto::decode(&response).map_err(|error| {

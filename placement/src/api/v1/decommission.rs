@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use holdfast_api::store as api;
+use holdfast_api::store::EvacuationPlan;
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::StoreId;
 
@@ -13,10 +13,10 @@ use crate::api::extract::RunMode;
 use crate::api::problem::Problem;
 use crate::api::response::ok_or_accepted;
 use crate::api::state::LeaderContext;
-use crate::cluster::view::ClusterView;
+use crate::cluster::view::{AWAITING_HEARTBEATS, ClusterView};
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
-use crate::schedule::precheck::{EvacuationPlan, plan_evacuation};
+use crate::schedule::precheck::plan_evacuation;
 
 /// Maximum time to wait for a store to become empty.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
@@ -62,7 +62,7 @@ async fn set_intent(
     let name = ctx.state().store_name(id);
     let check = || ctx.with_view(|view| precheck(id, intent, dry_run, view));
     if dry_run {
-        return Ok(Json(render_plan(check()?)).into_response());
+        return Ok(Json(check()?).into_response());
     }
 
     // Serialize the check with the command: it may be safe to remove either of two stores, but not
@@ -99,12 +99,8 @@ fn precheck(
     view: &ClusterView<'_>,
 ) -> Result<EvacuationPlan, Problem> {
     let store = view.state.stores.get(&id).filter(|store| store.is_alive());
-    let store = store.ok_or_else(|| {
-        Problem::not_found(format!(
-            "store {id} not found",
-            id = view.state.store_name(id)
-        ))
-    })?;
+    let name = view.state.store_name(id);
+    let store = store.ok_or_else(|| Problem::not_found(format!("store {name} not found")))?;
     let plan = plan_evacuation(store, intent, view);
     // A store that has not reported to this leader yet does not count as a target, so the plan may
     // be wrong.
@@ -112,9 +108,7 @@ fn precheck(
         && intent != StoreIntent::Active
         && (dry_run || !plan.problems.is_empty())
     {
-        return Err(Problem::unavailable(
-            "the new placement leader has not received heartbeats from all stores yet",
-        ));
+        return Err(Problem::unavailable(AWAITING_HEARTBEATS));
     }
     Ok(plan)
 }
@@ -128,7 +122,7 @@ async fn wait_until_done(
     id: StoreId,
     intent: StoreIntent,
 ) -> Result<bool, Problem> {
-    let mut changes = ctx.member.group.shared().hub().subscribe_scheduling();
+    let mut changes = ctx.member.hub().scheduling.subscribe();
     let poll = async {
         while !ctx.with_view(|view| is_done(id, intent, view))? {
             changes.mark_unchanged();
@@ -139,7 +133,7 @@ async fn wait_until_done(
     };
     tokio::select! {
         finished = clock::timeout(MAX_WAIT, poll) => finished.unwrap_or(Ok(false)),
-        () = ctx.leader_state.ended() => Ok(false),
+        () = ctx.leader_state.ended.cancelled() => Ok(false),
     }
 }
 
@@ -158,29 +152,11 @@ fn is_done(id: StoreId, target: StoreIntent, view: &ClusterView<'_>) -> Result<b
         ))),
         // A new placement leader does not know the range leaders yet.
         StoreIntent::Draining => {
-            Ok(view.has_all_reports() && plan_evacuation(store, target, view).leaders_left() == 0)
+            let left = plan_evacuation(store, target, view);
+            Ok(view.has_all_reports() && left.leaders == 0 && !left.sequencer_leader)
         }
         StoreIntent::Decommissioning => Ok(false),
         StoreIntent::Active | StoreIntent::Lost => Ok(true),
-    }
-}
-
-fn render_plan(plan: EvacuationPlan) -> api::EvacuationPlan {
-    let moves = plan.moves.iter().map(|relocation| api::PlannedMove {
-        range_id: relocation.range.0,
-        to_store: relocation.to.0,
-        size_bytes: relocation.bytes,
-    });
-    api::EvacuationPlan {
-        possible: plan.problems.is_empty(),
-        problems: plan.problems,
-        ranges: plan.ranges,
-        leaders: plan.leaders,
-        sequencer_replica: plan.has_sequencer_replica,
-        sequencer_leader: plan.has_sequencer_leader,
-        size_bytes: plan.bytes,
-        moves: moves.collect(),
-        shared_zones: plan.shared_zones,
     }
 }
 

@@ -7,7 +7,7 @@ mod consistency_check;
 mod decommission;
 mod live;
 mod operators;
-pub(super) mod plan;
+mod plan;
 mod presplit;
 pub(super) mod ranges;
 pub(super) mod readiness;

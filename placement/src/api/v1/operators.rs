@@ -15,7 +15,8 @@ use crate::api::render;
 use crate::api::response::{Reply, ok_or_accepted};
 use crate::api::state::LeaderContext;
 use crate::coordinator::event_loop;
-use crate::fsm::command::{Command, PlacementResult};
+use crate::fsm::command::{Command, PlacementResult, unexpected_result};
+use crate::fsm::map_watch::wait_until;
 use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, source};
 
 /// Maximum time to wait for an operator to end.
@@ -40,7 +41,7 @@ pub(crate) async fn list(ctx: LeaderContext, page: PageRequest) -> Reply<Page<ap
 /// `GET /v1/decisions`: decisions since this member became leader, newest first.
 pub(crate) async fn decisions(ctx: LeaderContext, page: PageRequest) -> Reply<Page<api::Decision>> {
     let from = page.start_id()?.unwrap_or(u64::MAX);
-    let scheduling = ctx.leader_state.scheduling();
+    let scheduling = ctx.leader_state.scheduling.lock();
     let listed = scheduling.decisions.iter().filter(|item| item.id <= from);
     Ok(page.respond(listed.map(|item| (item.id.to_be_bytes(), render::decision(item)))))
 }
@@ -117,11 +118,7 @@ pub(crate) async fn start_operator(
         let error = match ctx.propose(&command).await? {
             PlacementResult::Started(Ok(id)) => return Ok(id),
             PlacementResult::Started(Err(error)) => error,
-            other => {
-                return Err(Problem::outcome_unknown(format!(
-                    "unexpected command result: {other:?}"
-                )));
-            }
+            other => return Err(unexpected_result(&other).into()),
         };
 
         let remaining = deadline.saturating_duration_since(clock::now());
@@ -147,39 +144,20 @@ pub(crate) async fn start_operator(
 
 /// Waits until the number of running operators is below `max_operators`.
 async fn wait_for_capacity(ctx: &LeaderContext) {
-    let mut changes = ctx.member.group.shared().hub().subscribe_scheduling();
-    loop {
-        changes.mark_unchanged();
-        let has_capacity = {
-            let state = ctx.state();
-            state.operators.len_for_limit() < state.settings.max_operators as usize
-        };
-        if has_capacity || changes.changed().await.is_err() {
-            return;
-        }
-    }
+    let has_capacity = || {
+        let state = ctx.state();
+        state.operators.len_for_limit() < state.settings.max_operators as usize
+    };
+    wait_until(ctx.member.hub().scheduling.subscribe(), has_capacity).await;
 }
 
 /// Waits for an operator to end. Returns false if the wait times out or this member loses
 /// leadership.
 pub(crate) async fn wait_for_end(ctx: &LeaderContext, id: OperatorId) -> bool {
-    let mut changes = ctx.member.group.shared().hub().subscribe_scheduling();
-    let finished = async {
-        loop {
-            changes.mark_unchanged();
-            if !matches!(find(ctx, id), Ok(operator) if operator.status == OperatorStatus::Running)
-            {
-                return true;
-            }
-            if changes.changed().await.is_err() {
-                return false;
-            }
-        }
-    };
-    tokio::select! {
-        has_ended = clock::timeout(MAX_WAIT, finished) => has_ended.unwrap_or(false),
-        () = ctx.leader_state.ended() => false,
-    }
+    let has_ended = || ctx.state().operators.get_running(id).is_none();
+    let ended = wait_until(ctx.member.hub().scheduling.subscribe(), has_ended);
+    let _ = clock::timeout(MAX_WAIT, ctx.leader_state.ended.run_until_cancelled(ended)).await;
+    has_ended()
 }
 
 pub(crate) fn find(ctx: &LeaderContext, id: OperatorId) -> Result<Operator, Problem> {

@@ -68,14 +68,10 @@ pub(crate) async fn split_many(
     }
 
     // The job has its own task, so it continues if the client disconnects.
-    let id = ctx.leader_state.presplits().start(keys.len());
-    let (job_ctx, leader) = (ctx.clone(), ctx.leader_state.clone());
-    let task = tokio::spawn(async move {
-        tokio::select! {
-            () = run_job(&job_ctx, id, keys, scatter) => {}
-            () = leader.ended() => {}
-        }
-    });
+    let id = ctx.leader_state.presplits.lock().start(keys.len());
+    let job = run_job(ctx.clone(), id, keys, scatter);
+    let ended = ctx.leader_state.ended.clone();
+    let task = tokio::spawn(ended.run_until_cancelled_owned(job));
 
     if wait {
         task.await
@@ -91,7 +87,7 @@ pub(crate) async fn show(ctx: LeaderContext, Id(id): Id<u64>, _: NoQuery) -> Rep
 }
 
 fn find(ctx: &LeaderContext, id: u64) -> Result<Presplit, Problem> {
-    let progress = ctx.leader_state.presplits().get(id).cloned();
+    let progress = ctx.leader_state.presplits.lock().get(id).cloned();
     progress.ok_or_else(|| {
         Problem::not_found(format!(
             "job {id} is unknown to the current placement leader: resubmit the same keys; \
@@ -100,13 +96,16 @@ fn find(ctx: &LeaderContext, id: u64) -> Result<Presplit, Problem> {
     })
 }
 
-async fn run_job(ctx: &LeaderContext, id: u64, keys: BTreeSet<Key>, scatter: bool) {
-    let mut failed = split_all(ctx, id, &keys).await;
+fn update_job(ctx: &LeaderContext, id: u64, change: impl FnOnce(&mut Presplit)) {
+    ctx.leader_state.presplits.lock().update(id, change);
+}
+
+async fn run_job(ctx: LeaderContext, id: u64, keys: BTreeSet<Key>, scatter: bool) {
+    let mut failed = split_all(&ctx, id, &keys).await;
     if scatter && failed.is_empty() {
-        failed = scatter_all(ctx, id, &keys).await;
+        failed = scatter_all(&ctx, id, &keys).await;
     }
-    let leader = &ctx.leader_state;
-    leader.presplits().update(id, |job| {
+    update_job(&ctx, id, |job| {
         job.state = if failed.is_empty() {
             OperatorState::Done
         } else {
@@ -119,20 +118,13 @@ async fn run_job(ctx: &LeaderContext, id: u64, keys: BTreeSet<Key>, scatter: boo
 
 /// Splits until every key starts a range. Returns the errors if it gives up.
 async fn split_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<String> {
-    let mut changes = ctx.member.group.shared().hub().subscribe_scheduling();
+    let mut changes = ctx.member.hub().scheduling.subscribe();
     let (mut max_done, mut idle_rounds, mut errors) = (0, 0, Vec::new());
     loop {
         changes.mark_unchanged();
-        let (done, next) = {
-            let state = ctx.state();
-            (
-                presplit::count_done(keys, &state.map),
-                presplit::next_splits(keys, &state.map),
-            )
-        };
-        ctx.leader_state
-            .presplits()
-            .update(id, |job| job.split = done);
+        let done = presplit::count_done(keys, &ctx.state().map);
+        let next = presplit::next_splits(keys, &ctx.state().map);
+        update_job(ctx, id, |job| job.split = done);
         if done == keys.len() {
             return Vec::new();
         }
@@ -165,16 +157,12 @@ async fn scatter_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<
         let owners = keys.iter().filter_map(|key| state.map.find(key.as_bytes()));
         owners.map(|range| range.id).collect()
     };
-    ctx.leader_state
-        .presplits()
-        .update(id, |job| job.ranges = ranges.len());
+    update_job(ctx, id, |job| job.ranges = ranges.len());
 
     let scattered = stream::iter(ranges)
         .map(|range| async move {
             let result = scatter_range(ctx, range).await;
-            ctx.leader_state
-                .presplits()
-                .update(id, |job| job.scattered += 1);
+            update_job(ctx, id, |job| job.scattered += 1);
             result
         })
         .buffer_unordered(MAX_CONCURRENT_OPERATORS);

@@ -39,7 +39,7 @@ pub(crate) async fn patch(
             expected_version: version,
             settings: settings.clone(),
         };
-        if ctx.propose(&command).await? == PlacementResult::SettingsUpdated(true) {
+        if ctx.propose(&command).await? == PlacementResult::Applied(true) {
             tracing::info!(%patch, "settings changed");
             ctx.leader_state.wake();
             return Ok(Json(settings));

@@ -37,11 +37,8 @@ pub(crate) async fn list(
     }
 
     let [from_ms, to_ms] = [from, to].map(|seconds| seconds.saturating_mul(1_000));
-    let samples = ctx
-        .leader_state
-        .stats_history()
-        .rollups
-        .query(from_ms, to_ms);
+    let history = &ctx.leader_state.stats_history;
+    let samples = history.lock().rollups.query(from_ms, to_ms);
     let body = Body::from_stream(stream::iter(list_parts(samples).map(Ok::<_, Infallible>)));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
@@ -68,7 +65,7 @@ pub(crate) async fn heatmap(ctx: LeaderContext, RawQuery(raw_query): RawQuery) -
 
     // Include the current, incomplete minute.
     let to = to.saturating_add(1);
-    let grid = ctx.leader_state.heatmap().query(metric, from, to);
+    let grid = ctx.leader_state.heatmap.lock().query(metric, from, to);
 
     let unit = match metric {
         HeatmapMetric::Reads | HeatmapMetric::Writes => "operations_per_second",

@@ -37,8 +37,7 @@ pub(crate) async fn list(ctx: LeaderContext, page: PageRequest) -> Reply<Page<St
         let leaders = view.reports.leader_counts();
         page.respond(view.state.stores.range(from..).map(|(id, store)| {
             let leaders = leaders.get(id).copied().unwrap_or(0);
-            let estimate = ctx.leader_state.scheduling().drain_progress.estimate(*id);
-            let store = render::store(store, leaders, estimate, view);
+            let store = render::store(store, leaders, &ctx.leader_state.scheduling.lock(), view);
             (id.0.to_be_bytes(), store)
         }))
     }))
@@ -56,7 +55,7 @@ pub(super) fn find(ctx: &LeaderContext, id: StoreId) -> Option<Store> {
         let store = view.state.stores.get(&id)?;
         let leaders = view.reports.leader_counts().get(&id).copied().unwrap_or(0);
         // The scheduling lock is last in the lock order.
-        let estimate = ctx.leader_state.scheduling().drain_progress.estimate(id);
-        Some(render::store(store, leaders, estimate, view))
+        let scheduling = ctx.leader_state.scheduling.lock();
+        Some(render::store(store, leaders, &scheduling, view))
     })
 }

@@ -13,7 +13,6 @@ use holdfast_common::proto::recovery::{
     MAX_STATUS_RANGES, RecoveryStatusRequest, RecoveryStatusResponse,
 };
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{OperatorId, RangeId, StoreId};
 use holdfast_common::types::revision::Revision;
 
@@ -24,7 +23,7 @@ use crate::api::render;
 use crate::api::response::ok_or_accepted;
 use crate::api::state::LeaderContext;
 use crate::cluster::view::StoreHealth;
-use crate::operator::{OperatorIntent, OperatorKind, SYSTEM_RANGE, source};
+use crate::operator::{OperatorIntent, OperatorKind, RecoverySpec, SYSTEM_RANGE, source};
 use crate::recovery::unsafe_recovery::{
     RangeAssessment, RecoveryDecision, SurvivorReports, affected_ranges, assess, check_lost_stores,
     plan_empty_ranges, plan_sequencer,
@@ -99,8 +98,8 @@ async fn recover(
 
     let mut started = Vec::new();
     for (assessment, item) in assessments.iter().zip(&mut plan.items) {
-        if let RecoveryDecision::Recover(_) = assessment.decision {
-            let id = start_recovery(ctx, assessment).await?;
+        if let RecoveryDecision::Recover(recovery) = &assessment.decision {
+            let id = start_recovery(ctx, assessment, recovery).await?;
             item.operator_id = Some(id.0);
             started.push(id);
         }
@@ -178,9 +177,8 @@ async fn query_survivors(
         let request = RecoveryStatusRequest {
             ranges: ranges.to_vec(),
         };
-        let (body, deadline) = (proto::encode(&request), clock::now() + STORE_QUERY_TIMEOUT);
-        let (client, method) = (&ctx.member.client, method::STORE_RECOVERY_STATUS);
-        let response = client.call(address, Lane::Fast, method, body, deadline);
+        let (member, method) = (&ctx.member, method::STORE_RECOVERY_STATUS);
+        let response = member.call(address, method, &request, STORE_QUERY_TIMEOUT);
         let response = response.await.map_err(|error| {
             let store = ctx.state().store_name(store);
             tracing::warn!(%store, %error, "failed to query store for surviving replicas");
@@ -197,11 +195,10 @@ async fn query_survivors(
 async fn start_recovery(
     ctx: &LeaderContext,
     assessment: &RangeAssessment,
+    recovery: &RecoverySpec,
 ) -> Result<OperatorId, Problem> {
-    let RecoveryDecision::Recover(recovery) = &assessment.decision else {
-        return Err(Problem::conflict("nothing to recover"));
-    };
-    let (range, kind) = (assessment.range, OperatorKind::Recover(recovery.clone()));
+    let range = assessment.range;
+    let kind = OperatorKind::Recover(Box::new(recovery.clone()));
     let name = |store: &StoreId| ctx.state().store_name(*store);
     let lost = Vec::from_iter(recovery.lost_stores.iter().map(name)).join(", ");
     let (store, last) = (name(&recovery.survivor.store), recovery.log_end);
@@ -247,11 +244,8 @@ async fn start_recovery(
         reason,
         scores: scores.collect(),
     };
-    let now = clock::wall_ms();
-    ctx.leader_state
-        .scheduling()
-        .decisions
-        .record(DECISION_SOURCE, proposal, verdict, now);
+    let decisions = &mut ctx.leader_state.scheduling.lock().decisions;
+    decisions.record(DECISION_SOURCE, proposal, verdict, clock::wall_ms());
     started
 }
 

@@ -13,6 +13,7 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use crate::fsm::state::{ClusterState, IdCounters, StoreIntent};
+use crate::operator::PlanError::Conflict;
 use crate::operator::step::voter_ids;
 use crate::operator::{OperatorKind, OperatorStep, PlanError, ReplicaMove};
 
@@ -54,7 +55,7 @@ fn idle_range(state: &ClusterState, range: RangeId) -> Result<&Descriptor, PlanE
     }
     let descriptor = state.map.get(range).ok_or(PlanError::NoSuchRange(range))?;
     if descriptor.is_joint() {
-        return Err(conflict(format!(
+        return Err(Conflict(format!(
             "range {range} has an unfinished membership change, which must complete first"
         )));
     }
@@ -62,15 +63,10 @@ fn idle_range(state: &ClusterState, range: RangeId) -> Result<&Descriptor, PlanE
 }
 
 fn voter_on(state: &ClusterState, range: &Descriptor, on: StoreId) -> Result<Replica, PlanError> {
-    state.stores.get(&on).ok_or(PlanError::NoSuchStore(on))?;
+    let store = state.stores.get(&on).ok_or(PlanError::NoSuchStore(on))?;
+    let (id, name) = (range.id, &store.name);
     let voter = range.staying_voters().copied().find(|it| it.store == on);
-    voter.ok_or_else(|| {
-        conflict(format!(
-            "range {} has no voter on store {on}",
-            range.id,
-            on = state.store_name(on)
-        ))
-    })
+    voter.ok_or_else(|| Conflict(format!("range {id} has no voter on store {name}")))
 }
 
 fn split(
@@ -81,7 +77,7 @@ fn split(
     if let Some(key) = at
         && range.span.split_at(key).is_none()
     {
-        return Err(conflict(format!(
+        return Err(Conflict(format!(
             "cannot split range {} {} at {key}: the key is its start key or lies outside it",
             range.id, range.span
         )));
@@ -138,14 +134,14 @@ fn merge(
     }
     let left = state.map.get(into).ok_or(PlanError::NoSuchRange(into))?;
     let Some(joined) = left.span.join(&range.span) else {
-        return Err(conflict(format!(
+        return Err(Conflict(format!(
             "range {} is not the right neighbor of range {into}",
             range.id
         )));
     };
 
     if state.rules.has_bound_in(&joined) {
-        return Err(conflict(format!(
+        return Err(Conflict(format!(
             "ranges {into} and {} cannot be merged across the bound of a placement rule",
             range.id
         )));
@@ -155,13 +151,13 @@ fn merge(
     for descriptor in [left, range] {
         if descriptor.is_joint() || descriptor.voters().count() != descriptor.replicas.len() {
             let id = descriptor.id;
-            return Err(conflict(format!(
+            return Err(Conflict(format!(
                 "range {id} has an unfinished membership change"
             )));
         }
     }
     if left.replicas.len() != range.replicas.len() {
-        return Err(conflict(format!(
+        return Err(Conflict(format!(
             "ranges {into} and {} have different numbers of replicas",
             range.id
         )));
@@ -205,10 +201,10 @@ fn add_learner_steps(
     ids: &mut IdCounters,
 ) -> Result<(Replica, Vec<OperatorStep>), PlanError> {
     let store = state.stores.get(&to).ok_or(PlanError::NoSuchStore(to))?;
+    let (id, name) = (range.id, &store.name);
     if store.intent != StoreIntent::Active {
-        return Err(conflict(format!(
-            "store {to} is not active and accepts no new replicas",
-            to = state.store_name(to)
+        return Err(Conflict(format!(
+            "store {name} is not active and accepts no new replicas"
         )));
     }
 
@@ -216,19 +212,15 @@ fn add_learner_steps(
     if let Some(rule) = state.rules.for_span(&range.span)
         && !rule.allows(store)
     {
-        return Err(conflict(format!(
-            "rule {} does not allow range {} on store {to}",
-            rule.name,
-            range.id,
-            to = state.store_name(to)
+        return Err(Conflict(format!(
+            "rule {} does not allow range {id} on store {name}",
+            rule.name
         )));
     }
 
     if range.replica_on(to).is_some() {
-        return Err(conflict(format!(
-            "range {} already has a replica on store {to}",
-            range.id,
-            to = state.store_name(to)
+        return Err(Conflict(format!(
+            "range {id} already has a replica on store {name}"
         )));
     }
 
@@ -246,10 +238,10 @@ fn add_learner_steps(
 }
 
 fn remove_replica(range: &Descriptor, id: ReplicaId) -> Result<Vec<OperatorStep>, PlanError> {
-    let not_found = || conflict(format!("range {} has no replica {id}", range.id));
+    let not_found = || Conflict(format!("range {} has no replica {id}", range.id));
     let replica = *range.replica(id).ok_or_else(not_found)?;
     if replica.role == Role::Voter && range.voters().count() == 1 {
-        return Err(conflict(format!(
+        return Err(Conflict(format!(
             "replica {id} is the only voter of range {}",
             range.id
         )));
@@ -297,8 +289,4 @@ fn change_voters(
         promote,
         remove,
     })
-}
-
-fn conflict(reason: String) -> PlanError {
-    PlanError::Conflict(reason)
 }

@@ -4,8 +4,7 @@ use holdfast_common::proto::placement::VoterChange;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
-use crate::operator::{Operator, OperatorStep};
-use crate::schedule::rules;
+use crate::operator::{Operator, OperatorStep, source};
 
 /// Returns the range's descriptor and its leader's store after the operator, or `None` if the
 /// operator does more than move replicas and leaders.
@@ -47,7 +46,7 @@ pub(super) fn apply_operator(
 pub(super) fn split_for_rule(operator: &Operator, before: &Descriptor) -> Option<[Descriptor; 2]> {
     let step = operator
         .current_step()
-        .filter(|_| operator.intent.source == rules::NAME);
+        .filter(|_| operator.intent.source == source::RULES);
     let OperatorStep::Split {
         at,
         right,

@@ -15,20 +15,18 @@ mod sim_state;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use holdfast_api::plan::{RejectedRemoval, StoreSummary};
+use holdfast_api::operator::ChangeKind;
+use holdfast_api::plan::{Plan, PlanRequest, PlannedChange, PlannedStore};
 use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
-use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::ids::StoreId;
 
-pub use self::report::Violation;
-pub use self::scenario::{FailureTarget, Scenario};
 use self::sim_state::SimState;
 use super::OperatorController;
 use crate::cluster::rule_status::{self, RuleStatus};
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::command::Command;
 use crate::fsm::state::StoreIntent;
-use crate::operator::{OperatorIntent, OperatorKind, OperatorStatus};
+use crate::operator::{OperatorIntent, OperatorStatus};
 
 /// Maximum number of rounds in a dry run.
 pub const MAX_ROUNDS: usize = 2_000;
@@ -39,85 +37,26 @@ pub const MAX_CHANGES: usize = 50_000;
 /// Maximum time spent computing a dry run.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
-/// A change that the schedulers would make.
-#[derive(Clone, Debug, PartialEq)]
-pub struct PlannedChange {
-    /// Round in which the change is made, starting at 1.
-    pub round: usize,
-    /// Name of the scheduler that proposes it.
-    pub scheduler: String,
-    /// The range to change.
-    pub range: RangeId,
-    /// The change.
-    pub kind: OperatorKind,
-    /// Approximate number of bytes moved.
-    pub bytes: u64,
-    /// The scheduler's reason.
-    pub reason: String,
-}
-
-impl PlannedChange {
-    /// Returns true if the change copies a replica to a store.
-    pub fn is_move(&self) -> bool {
-        matches!(
-            self.kind,
-            OperatorKind::MoveReplica { .. } | OperatorKind::AddReplica { .. }
-        )
-    }
-}
-
-/// The result of a dry run.
-#[derive(Clone, Debug, PartialEq)]
-pub struct DryRunResult {
-    /// True if scheduling converged within the limits.
-    pub converged: bool,
-    /// Number of rounds simulated.
-    pub rounds: usize,
-    /// Stores whose decommissioning would be rejected.
-    pub rejected: Vec<RejectedRemoval>,
-    /// Reasons why placement rules cannot be satisfied at the end.
-    pub rule_problems: Vec<String>,
-    /// The changes, in order.
-    pub changes: Vec<PlannedChange>,
-    /// Estimated duration of the moves.
-    pub duration: Duration,
-    /// Contents of each store before the scenario.
-    pub before: BTreeMap<StoreId, StoreSummary>,
-    /// Contents of each store at the end.
-    pub after: BTreeMap<StoreId, StoreSummary>,
-    /// Violations right after the scenario, before any scheduling.
-    pub initial_violations: Vec<Violation>,
-    /// Violations that remain at the end.
-    pub final_violations: Vec<Violation>,
-    /// Problems that the schedulers found but could not fix in the last round.
-    pub blocked: Vec<String>,
-}
-
-impl DryRunResult {
-    /// Returns the approximate total number of bytes moved.
-    pub fn bytes(&self) -> u64 {
-        self.changes.iter().map(|change| change.bytes).sum()
-    }
-}
+/// Maximum length of each list in the result. Further items are only counted.
+const MAX_LISTED: usize = 1_000;
 
 /// A simulation on a copy of the cluster state.
 pub struct DryRun {
     sim: SimState,
-    bytes_per_second: u64,
-    started_at: Instant,
+    controller: OperatorController,
     changes: Vec<PlannedChange>,
-    duration: Duration,
+    /// Sum over all rounds of the bytes that the busiest store sends or receives.
+    bottleneck_bytes: u64,
 }
 
 impl DryRun {
-    /// Copies the cluster state. Data moves to or from each store at `bytes_per_second`.
-    pub fn new(view: &ClusterView<'_>, bytes_per_second: u64) -> Self {
+    /// Copies the cluster state.  
+    pub fn new(view: &ClusterView<'_>) -> Self {
         Self {
             sim: SimState::new(view),
-            bytes_per_second: bytes_per_second.max(1),
-            started_at: clock::now(),
+            controller: OperatorController::default(),
             changes: Vec::new(),
-            duration: Duration::ZERO,
+            bottleneck_bytes: 0,
         }
     }
 
@@ -125,52 +64,62 @@ impl DryRun {
     ///
     /// # Errors
     /// Fails if the scenario is invalid for this cluster.
-    pub fn run(mut self, scenario: &Scenario) -> Result<DryRunResult, scenario::Error> {
+    pub fn run(mut self, scenario: &PlanRequest) -> Result<Plan, String> {
+        let deadline = clock::now() + TIME_LIMIT;
         self.sim.finish_running_operators();
         let before = report::store_summaries(&self.sim.view());
-        let rejected = scenario::apply(scenario, &mut self.sim)?;
+        let refused = scenario::apply(scenario, &mut self.sim)?;
         let initial_violations = report::violations(&self.sim.view());
-        let mut controller = OperatorController::default();
-        let (mut rounds, mut converged, mut blocked) = (0, false, Vec::new());
-        while !converged && rounds < MAX_ROUNDS && self.is_within_limits() {
+
+        let (mut rounds, mut converged, mut blocked) = (0, false, BTreeSet::new());
+        while !converged
+            && rounds < MAX_ROUNDS
+            && self.changes.len() < MAX_CHANGES
+            && clock::now() < deadline
+        {
             rounds += 1;
-            (converged, blocked) = self.run_round(rounds, &mut controller);
+            (converged, blocked) = self.run_round(rounds);
         }
+
         let view = self.sim.view();
+        let after = report::store_summaries(&view);
+        let stores = BTreeSet::from_iter(before.keys().chain(after.keys()));
+        let stores = stores.into_iter().map(|store| PlannedStore {
+            id: store.0,
+            before: before.get(store).copied(),
+            after: after.get(store).copied(),
+        });
         let rules = rule_status::evaluate(&view.state.rules, &view);
-        Ok(DryRunResult {
-            rule_problems: rules.values().flat_map(RuleStatus::problems).collect(),
+        let default_rate = view.state.settings.move_bytes_per_second;
+        let bytes_per_second = scenario.bytes_per_second.unwrap_or(default_rate);
+        Ok(Plan {
             converged,
             rounds,
-            rejected,
-            duration: self.duration,
-            before,
-            after: report::store_summaries(&view),
+            refused,
+            rule_problems: rules.values().flat_map(RuleStatus::problems).collect(),
+            changes_total: self.changes.len(),
+            moves_total: self.changes.iter().filter(|it| is_move(it.kind)).count(),
+            size_bytes: self.changes.iter().map(|it| it.size_bytes).sum(),
+            changes: self.changes.into_iter().take(MAX_LISTED).collect(),
+            bytes_per_second,
+            seconds: self.bottleneck_bytes as f64 / bytes_per_second.max(1) as f64,
+            stores: stores.collect(),
             initial_violations,
-            final_violations: report::violations(&view),
-            blocked,
-            changes: self.changes,
+            violations: report::violations(&view),
+            stuck: blocked.into_iter().take(MAX_LISTED).collect(),
         })
-    }
-
-    fn is_within_limits(&self) -> bool {
-        self.changes.len() < MAX_CHANGES && self.started_at.elapsed() < TIME_LIMIT
     }
 
     /// Runs one scheduling pass and executes its operators. Returns whether nothing changed, and
     /// the problems that could not be fixed.
-    fn run_round(
-        &mut self,
-        round: usize,
-        controller: &mut OperatorController,
-    ) -> (bool, Vec<String>) {
-        let reviewed = controller.run_schedulers(&self.sim.view());
+    fn run_round(&mut self, round: usize) -> (bool, BTreeSet<String>) {
+        let reviewed = self.controller.run_schedulers(&self.sim.view());
         let mut blocked = BTreeSet::new();
         let mut bytes_moved: BTreeMap<StoreId, u64> = BTreeMap::new();
         let changes_before = self.changes.len();
         for reviewed in reviewed {
             match reviewed.result {
-                Ok(intent) => self.execute(round, intent, controller, &mut bytes_moved),
+                Ok(intent) => self.execute(round, intent, &mut bytes_moved),
                 Err(reason) if reviewed.proposal.change.is_none() => {
                     blocked.insert(format!(
                         "range {}: {} ({reason})",
@@ -181,18 +130,16 @@ impl DryRun {
             }
         }
         let removed_any = self.remove_empty_stores();
-        let max_bytes = bytes_moved.values().copied().max().unwrap_or(0);
-        self.duration += Duration::from_secs_f64(max_bytes as f64 / self.bytes_per_second as f64);
+        self.bottleneck_bytes += bytes_moved.into_values().max().unwrap_or(0);
         self.sim.advance_time();
         let is_idle = self.changes.len() == changes_before && !removed_any;
-        (is_idle, blocked.into_iter().collect())
+        (is_idle, blocked)
     }
 
     fn execute(
         &mut self,
         round: usize,
         intent: OperatorIntent,
-        controller: &mut OperatorController,
         bytes_moved: &mut BTreeMap<StoreId, u64>,
     ) {
         let size = self.sim.range_size(intent.range);
@@ -203,25 +150,25 @@ impl DryRun {
             // The operator does not change placement. Fail it, so that the scheduler backs off from
             // the range.
             let status = OperatorStatus::Failed("not simulated in a dry run".to_owned());
-            controller.on_operator_finished(&operator, &status, self.sim.now());
+            self.controller
+                .on_operator_finished(&operator, &status, self.sim.now);
             return;
         }
 
-        let mut change = PlannedChange {
+        let kind = intent.kind.change_kind();
+        let size_bytes = if is_move(kind) { size } else { 0 };
+        for store in operator.affected_stores() {
+            *bytes_moved.entry(store).or_default() += size_bytes;
+        }
+        self.changes.push(PlannedChange {
             round,
             scheduler: intent.source,
-            range: intent.range,
-            kind: intent.kind,
-            bytes: 0,
-            reason: intent.reason,
-        };
-        if change.is_move() {
-            change.bytes = size;
-            for store in operator.affected_stores() {
-                *bytes_moved.entry(store).or_default() += size;
-            }
-        }
-        self.changes.push(change);
+            range_id: intent.range.0,
+            kind,
+            change: intent.kind.change(),
+            size_bytes,
+            why: intent.reason,
+        });
     }
 
     /// Removes the decommissioning stores that are empty, as the placement leader would. Returns
@@ -246,6 +193,11 @@ impl DryRun {
 /// Returns true if a store is up.
 fn is_up(store: StoreId, view: &ClusterView<'_>) -> bool {
     view.store_health(store) == StoreHealth::Up
+}
+
+/// Returns true if a change copies a replica to a store.
+fn is_move(kind: ChangeKind) -> bool {
+    matches!(kind, ChangeKind::MoveReplica | ChangeKind::AddReplica)
 }
 
 #[cfg(test)]

@@ -2,55 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_api::plan::StoreSummary;
-use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_api::plan::{StoreSummary, Violation, ViolationKind, Violations};
+use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
 
 use crate::cluster::view::{ClusterView, FREE_SPACE_DIVISOR};
 
-/// A placement problem.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Violation {
-    /// The range has no quorum, so it serves neither reads nor writes.
-    NoQuorum(RangeId),
-    /// The range has fewer live voters than it requires.
-    UnderReplicated(RangeId),
-    /// The range has two voters in one zone, although another zone is available.
-    SharedZone(RangeId),
-    /// The range crosses the bound of a placement rule, or has a voter on an excluded store.
-    PlacementRule(RangeId),
-    /// The store is low on disk space.
-    DiskNearlyFull(StoreId),
-    /// There are fewer stores than the replication factor.
-    TooFewStores {
-        /// Number of stores that hold replicas.
-        stores: usize,
-        /// The replication factor.
-        wanted: usize,
-    },
-}
-
 /// Returns the totals of every store that has not left the cluster.
 pub(super) fn store_summaries(view: &ClusterView<'_>) -> BTreeMap<StoreId, StoreSummary> {
-    let mut summaries: BTreeMap<StoreId, StoreSummary> = view
-        .state
-        .present_stores()
-        .map(|store| (store.id, StoreSummary::default()))
-        .collect();
+    let stores = view.state.present_stores();
+    let mut summaries = BTreeMap::from_iter(stores.map(|it| (it.id, StoreSummary::default())));
     for range in view.state.map.iter() {
-        let stats = view.reports.leader_stats(range.id);
-        let bytes = stats.map_or(0, |stats| stats.size_bytes);
         for replica in &range.replicas {
             if let Some(summary) = summaries.get_mut(&replica.store) {
                 summary.replicas += 1;
-                summary.size_bytes += bytes;
+                summary.size_bytes += view.size_bytes(range.id);
+                summary.leaders += usize::from(view.leader_store(range.id) == Some(replica.store));
             }
-        }
-        if let Some(summary) = view
-            .leader(range.id)
-            .and_then(|leader| summaries.get_mut(&leader.store))
-        {
-            summary.leaders += 1;
         }
     }
     if let Some(range) = view.state.map.system() {
@@ -61,23 +29,24 @@ pub(super) fn store_summaries(view: &ClusterView<'_>) -> BTreeMap<StoreId, Store
     summaries
 }
 
-/// Returns all violations, sorted.
-pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
+/// Returns the violations, sorted by kind, range and store.
+pub(super) fn violations(view: &ClusterView<'_>) -> Violations {
     let mut violations = BTreeSet::new();
     let mut zones_by_rule = BTreeMap::new();
     for range in view.state.map.iter_with_system() {
+        let id = Some(range.id.0);
         if view.leader(range.id).is_none() {
-            violations.insert(Violation::NoQuorum(range.id));
+            violations.insert((ViolationKind::NoQuorum, id, None));
         }
         if view.is_under_replicated(range) {
-            violations.insert(Violation::UnderReplicated(range.id));
+            violations.insert((ViolationKind::UnderReplicated, id, None));
         }
         if view.state.rules.has_bound_in(&range.span)
             || range
                 .voters()
                 .any(|voter| !view.is_allowed(range, voter.store))
         {
-            violations.insert(Violation::PlacementRule(range.id));
+            violations.insert((ViolationKind::PlacementRule, id, None));
         }
 
         let zones = zones_by_rule
@@ -90,7 +59,7 @@ pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
             zones.len()
         };
         if shares_zone(range, wanted_zones, view) {
-            violations.insert(Violation::SharedZone(range.id));
+            violations.insert((ViolationKind::SharedZone, id, None));
         }
     }
 
@@ -100,16 +69,22 @@ pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
             && capacity.total > 0
             && capacity.available < capacity.total / FREE_SPACE_DIVISOR
         {
-            violations.insert(Violation::DiskNearlyFull(store));
+            violations.insert((ViolationKind::DiskNearlyFull, None, Some(store.0)));
         }
     }
 
-    let stores = view.state.target_voters(None);
-    let wanted = view.state.replication_factor();
-    if stores < wanted {
-        violations.insert(Violation::TooFewStores { stores, wanted });
+    if view.state.target_voters(None) < view.state.replication_factor() {
+        violations.insert((ViolationKind::TooFewStores, None, None));
     }
-    violations.into_iter().collect()
+
+    let total = violations.len();
+    let listed = violations.into_iter().take(super::MAX_LISTED);
+    let items = Vec::from_iter(listed.map(|(rule, range_id, store_id)| Violation {
+        rule,
+        range_id,
+        store_id,
+    }));
+    Violations { total, items }
 }
 
 /// Returns the zones with a store that is up and may hold a replica of the range.
@@ -124,9 +99,7 @@ fn allowed_zones<'a>(range: &Descriptor, view: &ClusterView<'a>) -> BTreeSet<&'a
 /// Returns true if two voters share a zone while another zone has none.
 fn shares_zone(range: &Descriptor, zones: usize, view: &ClusterView<'_>) -> bool {
     let voters = range.staying_voters();
-    let labeled: Vec<&String> = voters
-        .filter_map(|voter| view.state.stores.get(&voter.store)?.zone())
-        .collect();
+    let labeled: Vec<&String> = voters.filter_map(|voter| view.zone(voter.store)).collect();
     let distinct: BTreeSet<&String> = labeled.iter().copied().collect();
     distinct.len() < labeled.len().min(zones)
 }

@@ -6,28 +6,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_common::proto::placement::{
     Capacity, LeaderStats, PeerProgress, ReplicaReport, StoreHeartbeat,
 };
-use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
-use holdfast_common::types::range::{Descriptor, Role};
+use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+use holdfast_common::types::range::Descriptor;
 
 use super::effect;
 use crate::cluster::reports::StoreReports;
 use crate::cluster::view::{ClusterView, Millis};
 use crate::fsm::command::{Command, PlacementResult, StateChanges};
 use crate::fsm::state::ClusterState;
-use crate::operator::{Operator, OperatorIntent};
+use crate::operator::{Operator, OperatorIntent, OperatorStatus};
 
 /// Simulated time between two rounds.
 const ROUND_MS: Millis = 1_000;
 
 /// A private copy of the replicated state, the reports and the clock.
 pub(super) struct SimState {
-    state: ClusterState,
+    pub(super) state: ClusterState,
     reports: StoreReports,
-    now: Millis,
+    pub(super) now: Millis,
     leader_since: Millis,
-    /// Incarnation and last heartbeat sequence number of each live store.
-    live_stores: BTreeMap<StoreId, (u64, u64)>,
-    capacities: BTreeMap<StoreId, Capacity>,
+    /// The disk of each live store.
+    live_stores: BTreeMap<StoreId, Capacity>,
     /// Size and request rates of each range.
     stats: BTreeMap<RangeId, LeaderStats>,
 }
@@ -36,11 +35,6 @@ impl SimState {
     pub(super) fn new(view: &ClusterView<'_>) -> Self {
         let reports = view.reports.stores();
         let up = reports.filter(|(store, _)| super::is_up(*store, view));
-        let (mut live_stores, mut capacities) = (BTreeMap::new(), BTreeMap::new());
-        for (store, report) in up {
-            live_stores.insert(store, (report.incarnation, report.sequence));
-            capacities.insert(store, report.capacity);
-        }
         let ranges = view.state.map.iter_with_system();
         let stats = ranges
             .filter_map(|range| Some((range.id, view.reports.leader_stats(range.id)?.clone())));
@@ -49,18 +43,13 @@ impl SimState {
             reports: view.reports.clone(),
             now: view.now,
             leader_since: view.leader_since,
-            live_stores,
-            capacities,
+            live_stores: up.map(|(id, report)| (id, report.capacity)).collect(),
             stats: stats.collect(),
         }
     }
 
     pub(super) fn view(&self) -> ClusterView<'_> {
         ClusterView::new(&self.state, &self.reports, self.now, self.leader_since)
-    }
-
-    pub(super) fn now(&self) -> Millis {
-        self.now
     }
 
     pub(super) fn apply(&mut self, command: &Command) -> PlacementResult {
@@ -95,39 +84,27 @@ impl SimState {
 
     /// Completes an operator instantly. If it is not simulated, cancels it and returns false.
     pub(super) fn complete(&mut self, operator: &Operator) -> bool {
-        let range = operator.range();
-        let before = self.state.map.get(range).cloned();
-        let leader = self.view().leader(range).map(|leader| leader.store);
-        if let Some(halves) = before
-            .as_ref()
-            .and_then(|before| effect::split_for_rule(operator, before))
-        {
-            self.split(halves, leader);
-            self.finish_steps(operator);
-            return true;
-        }
-        let after = before
-            .as_ref()
-            .and_then(|before| effect::apply_operator(operator, before, leader));
-        let (Some(before), Some((after, leader))) = (before, after) else {
-            self.cancel(operator.id);
-            return false;
+        let is_simulated = self.apply_effect(operator).is_some();
+        let status = match is_simulated {
+            true => OperatorStatus::Done,
+            false => OperatorStatus::Cancelled("not simulated in a dry run".to_owned()),
         };
-        self.apply(&Command::UpdateRanges(vec![after.clone()]));
-        self.finish_steps(operator);
-        self.update_capacities(&before, &after);
-        self.report_range(&before, &after, leader);
-        true
+        self.state.operators.end(operator.id, status, self.now);
+        is_simulated
     }
 
-    fn finish_steps(&mut self, operator: &Operator) {
-        for step in operator.current..operator.steps.len() {
-            self.apply(&Command::AdvanceOperator {
-                id: operator.id,
-                step,
-                now_ms: self.now,
-            });
+    fn apply_effect(&mut self, operator: &Operator) -> Option<()> {
+        let before = self.state.map.get(operator.range())?.clone();
+        let leader = self.view().leader_store(before.id);
+        if let Some(halves) = effect::split_for_rule(operator, &before) {
+            self.split(halves, leader);
+        } else {
+            let (after, leader) = effect::apply_operator(operator, &before, leader)?;
+            self.apply(&Command::UpdateRanges(vec![after.clone()]));
+            self.update_capacities(&before, &after);
+            self.report_range(&before, &after, leader);
         }
+        Some(())
     }
 
     /// Replaces a range with its halves. The distribution of its keys is unknown, so each is
@@ -152,42 +129,24 @@ impl SimState {
         }
     }
 
-    fn cancel(&mut self, id: OperatorId) {
-        let status =
-            crate::operator::OperatorStatus::Cancelled("not simulated in a dry run".to_owned());
-        let now_ms = self.now;
-        self.apply(&Command::EndOperator { id, status, now_ms });
-    }
-
     /// Adjusts the disk usage of the stores that gain or lose a replica.
     fn update_capacities(&mut self, before: &Descriptor, after: &Descriptor) {
-        let size = self.range_size(after.id);
-        let stores_of = |range: &Descriptor| -> BTreeSet<StoreId> {
-            range.replicas.iter().map(|replica| replica.store).collect()
-        };
-        let (old, new) = (stores_of(before), stores_of(after));
-        for store in new.difference(&old) {
-            if let Some(capacity) = self.capacities.get_mut(store) {
-                capacity.used = capacity.used.saturating_add(size);
-                capacity.available = capacity.available.saturating_sub(size);
-            }
-        }
-        for store in old.difference(&new) {
-            if let Some(capacity) = self.capacities.get_mut(store) {
-                capacity.used = capacity.used.saturating_sub(size);
-                capacity.available = capacity.available.saturating_add(size);
-            }
+        let size = i64::try_from(self.range_size(after.id)).unwrap_or(i64::MAX);
+        for (store, disk) in &mut self.live_stores {
+            let gained = match (before.replica_on(*store), after.replica_on(*store)) {
+                (None, Some(_)) => size,
+                (Some(_), None) => -size,
+                _ => continue,
+            };
+            disk.used = disk.used.saturating_add_signed(gained);
+            disk.available = disk.available.saturating_add_signed(-gained);
         }
     }
 
     /// Sends a heartbeat with the range's new state from every store that has or had a replica.
     fn report_range(&mut self, before: &Descriptor, after: &Descriptor, leader: Option<StoreId>) {
-        let stores: BTreeSet<StoreId> = before
-            .replicas
-            .iter()
-            .chain(&after.replicas)
-            .map(|replica| replica.store)
-            .collect();
+        let replicas = before.replicas.iter().chain(&after.replicas);
+        let stores = BTreeSet::from_iter(replicas.map(|replica| replica.store));
         let term = self
             .reports
             .leader(after.id)
@@ -201,12 +160,7 @@ impl SimState {
             let report = current
                 .map(|replica| self.replica_report(replica, after, term, leader == Some(store)));
             let removed = removed.filter(|removed| Some(*removed) != current);
-            self.send_heartbeat(
-                store,
-                report.into_iter().collect(),
-                removed.into_iter().collect(),
-                false,
-            );
+            self.send_heartbeat(store, report, removed);
         }
     }
 
@@ -247,22 +201,21 @@ impl SimState {
     fn send_heartbeat(
         &mut self,
         store: StoreId,
-        replicas: Vec<ReplicaReport>,
-        removed: Vec<ReplicaId>,
-        full: bool,
+        report: Option<ReplicaReport>,
+        removed: Option<ReplicaId>,
     ) {
-        let Some((incarnation, sequence)) = self.live_stores.get_mut(&store) else {
+        let Some(&capacity) = self.live_stores.get(&store) else {
             return;
         };
-        *sequence += 1;
+        let previous = self.reports.store(store);
         let heartbeat = StoreHeartbeat {
             store,
-            incarnation: *incarnation,
-            sequence: *sequence,
-            full,
-            capacity: self.capacities.get(&store).copied().unwrap_or_default(),
-            replicas,
-            removed_replicas: removed,
+            incarnation: previous.map_or(1, |it| it.incarnation),
+            sequence: previous.map_or(1, |it| it.sequence.saturating_add(1)),
+            full: previous.is_none(),
+            capacity,
+            replicas: Vec::from_iter(report),
+            removed_replicas: Vec::from_iter(removed),
             utilization: self.reports.utilization(store),
             seen: Default::default(),
         };
@@ -278,15 +231,21 @@ impl SimState {
     fn heartbeat_all(&mut self) {
         let stores: Vec<StoreId> = self.live_stores.keys().copied().collect();
         for store in stores {
-            self.send_heartbeat(store, Vec::new(), Vec::new(), false);
+            self.send_heartbeat(store, None, None);
         }
     }
 
-    /// Adds an empty store.
-    pub(super) fn add_store(&mut self, store: StoreId, capacity: Capacity) {
-        self.live_stores.insert(store, (1, 0));
-        self.capacities.insert(store, capacity);
-        self.send_heartbeat(store, Vec::new(), Vec::new(), true);
+    /// Adds an empty store whose disk is as large as the largest in the cluster.
+    pub(super) fn add_store(&mut self, store: StoreId) {
+        let sizes = self.live_stores.values().map(|disk| disk.total);
+        let total = sizes.max().unwrap_or(0);
+        let capacity = Capacity {
+            total,
+            used: 0,
+            available: total,
+        };
+        self.live_stores.insert(store, capacity);
+        self.send_heartbeat(store, None, None);
     }
 
     /// Stops the stores and advances the clock past `store_replace_after_ms`. Ranges that keep a
@@ -297,41 +256,16 @@ impl SimState {
         self.heartbeat_all();
         let ranges: Vec<Descriptor> = self.state.map.iter_with_system().cloned().collect();
         for range in ranges {
-            let leader = self.view().leader(range.id).map(|leader| leader.store);
-            let is_live = |store: StoreId| self.live_stores.contains_key(&store);
-            let survivors: Vec<StoreId> = range
-                .replicas
-                .iter()
-                .filter(|replica| replica.role == Role::Voter && is_live(replica.store))
-                .map(|replica| replica.store)
-                .collect();
+            let leader = self.view().leader_store(range.id);
+            let mut survivors = Vec::from_iter(range.staying_voters().map(|voter| voter.store));
+            survivors.retain(|store| self.live_stores.contains_key(store));
             let has_quorum = 2 * survivors.len() > range.voters().count();
             let next_leader = leader
                 .filter(|leader| survivors.contains(leader))
                 .or(survivors.first().copied());
-            let is_affected = range
-                .replicas
-                .iter()
-                .any(|replica| stores.contains(&replica.store));
-            if is_affected {
+            if range.replicas.iter().any(|it| stores.contains(&it.store)) {
                 self.report_range(&range, &range, next_leader.filter(|_| has_quorum));
             }
-        }
-    }
-
-    /// Returns an empty disk as large as the largest in the cluster. New stores are assumed to have
-    /// one.
-    pub(super) fn largest_disk(&self) -> Capacity {
-        let total = self
-            .capacities
-            .values()
-            .map(|capacity| capacity.total)
-            .max();
-        let total = total.unwrap_or(0);
-        Capacity {
-            total,
-            used: 0,
-            available: total,
         }
     }
 }

@@ -1,12 +1,12 @@
+use holdfast_api::operator::Change;
+use holdfast_api::plan::{RejectedRemoval, StoreSummary, ViolationKind};
 use holdfast_common::types::key::Key;
 
 use super::*;
 use crate::fsm::command::PlacementResult;
+use crate::operator::OperatorKind;
 use crate::schedule::precheck::plan_evacuation;
 use crate::tests::mock_cluster::{MockCluster, register};
-
-/// A high transfer rate. These tests do not check durations.
-const RATE: u64 = 100 << 20;
 
 /// Returns a balanced cluster with one store per entry of `zones` and three voters per range.
 fn build_cluster(zones: &[&str], ranges: usize) -> MockCluster {
@@ -32,7 +32,7 @@ fn build_cluster(zones: &[&str], ranges: usize) -> MockCluster {
 }
 
 /// Runs the schedulers and their operators until they converge. Returns the changes in order.
-fn run_schedulers(cluster: &mut MockCluster) -> Vec<(RangeId, OperatorKind)> {
+fn run_schedulers(cluster: &mut MockCluster) -> Vec<(u64, ChangeKind, Change)> {
     let (mut controller, mut changes) = (OperatorController::default(), Vec::new());
     for _ in 0..500 {
         let reviewed = controller.run_schedulers(&cluster.view());
@@ -44,7 +44,11 @@ fn run_schedulers(cluster: &mut MockCluster) -> Vec<(RangeId, OperatorKind)> {
             return changes;
         }
         for intent in admitted {
-            changes.push((intent.range, intent.kind.clone()));
+            changes.push((
+                intent.range.0,
+                intent.kind.change_kind(),
+                intent.kind.change(),
+            ));
             let now_ms = cluster.now;
             assert!(matches!(
                 cluster.apply(Command::StartOperator { intent, now_ms }),
@@ -73,16 +77,16 @@ fn remove_empty(cluster: &mut MockCluster) -> bool {
     !empty.is_empty()
 }
 
-fn dry_run(cluster: &MockCluster, scenario: &Scenario) -> DryRunResult {
-    let result = DryRun::new(&cluster.view(), RATE).run(scenario).unwrap();
+fn dry_run(cluster: &MockCluster, scenario: &PlanRequest) -> Plan {
+    let result = DryRun::new(&cluster.view()).run(scenario).unwrap();
     assert!(result.converged, "the dry run should converge");
     result
 }
 
-fn planned(result: &DryRunResult) -> Vec<(RangeId, OperatorKind)> {
+fn planned(result: &Plan) -> Vec<(u64, ChangeKind, Change)> {
     let changes = result.changes.iter();
     changes
-        .map(|change| (change.range, change.kind.clone()))
+        .map(|change| (change.range_id, change.kind, change.change.clone()))
         .collect()
 }
 
@@ -90,13 +94,20 @@ fn summaries(cluster: &MockCluster) -> BTreeMap<StoreId, StoreSummary> {
     report::store_summaries(&cluster.view())
 }
 
+fn after(plan: &Plan) -> BTreeMap<StoreId, StoreSummary> {
+    plan.stores
+        .iter()
+        .filter_map(|it| Some((StoreId(it.id), it.after?)))
+        .collect()
+}
+
 #[test]
 fn dry_run_predicts_store_removal() {
     let mut cluster = build_cluster(&["a", "b", "c", "d", "e"], 20);
     let before = cluster.state.clone();
-    let scenario = Scenario {
-        remove_stores: vec![StoreId(2)],
-        ..Scenario::default()
+    let scenario = PlanRequest {
+        remove_stores: vec![2],
+        ..PlanRequest::default()
     };
     let result = dry_run(&cluster, &scenario);
     assert_eq!(cluster.state, before, "a dry run must not change the state");
@@ -106,22 +117,22 @@ fn dry_run_predicts_store_removal() {
     });
     let actual = run_schedulers(&mut cluster);
     assert_eq!(planned(&result), actual);
-    assert_eq!(result.after, summaries(&cluster));
+    assert_eq!(after(&result), summaries(&cluster));
     assert!(
-        !result.after.contains_key(&StoreId(2)),
+        !after(&result).contains_key(&StoreId(2)),
         "the store should be removed"
     );
-    assert_eq!(result.final_violations, []);
-    assert!(result.bytes() > 0 && result.duration > Duration::ZERO);
+    assert_eq!(result.violations.items, []);
+    assert!(result.size_bytes > 0 && result.seconds > 0.0);
 }
 
 #[test]
 fn dry_run_predicts_rebalancing_to_new_stores() {
     let mut cluster = build_cluster(&["a", "b", "c"], 20);
-    let scenario = Scenario {
+    let scenario = PlanRequest {
         add_stores: 2,
         labels: BTreeMap::from([("zone".to_owned(), "d".to_owned())]),
-        ..Scenario::default()
+        ..PlanRequest::default()
     };
     let result = dry_run(&cluster, &scenario);
     for number in [4, 5] {
@@ -136,33 +147,34 @@ fn dry_run_predicts_rebalancing_to_new_stores() {
     let actual = run_schedulers(&mut cluster);
     assert!(!actual.is_empty());
     assert_eq!(planned(&result), actual);
-    assert_eq!(result.after, summaries(&cluster));
+    assert_eq!(after(&result), summaries(&cluster));
 }
 
 #[test]
 fn dry_run_predicts_repair_after_zone_failure() {
     let mut cluster = build_cluster(&["a", "a", "b", "b", "c", "c"], 12);
-    let scenario = Scenario {
-        fail: vec![FailureTarget::Label("zone".to_owned(), "a".to_owned())],
-        ..Scenario::default()
+    let scenario = PlanRequest {
+        fail: vec!["zone=a".into()],
+        ..PlanRequest::default()
     };
     let result = dry_run(&cluster, &scenario);
     assert!(
         result
             .initial_violations
+            .items
             .iter()
-            .all(|violation| matches!(violation, Violation::UnderReplicated(_))),
+            .all(|violation| matches!(violation.rule, ViolationKind::UnderReplicated)),
         "each range has one replica per zone: {:?}",
-        result.initial_violations
+        result.initial_violations.items
     );
-    assert_eq!(result.initial_violations.len(), 12);
+    assert_eq!(result.initial_violations.items.len(), 12);
     assert!(
-        !result.final_violations.iter().any(|violation| matches!(
-            violation,
-            Violation::UnderReplicated(_) | Violation::NoQuorum(_)
+        !result.violations.items.iter().any(|violation| matches!(
+            violation.rule,
+            ViolationKind::UnderReplicated | ViolationKind::NoQuorum
         )),
         "{:?}",
-        result.final_violations
+        result.violations.items
     );
     for store in [1, 2] {
         cluster.stores.stop(StoreId(store));
@@ -171,58 +183,54 @@ fn dry_run_predicts_repair_after_zone_failure() {
         cluster.heartbeats();
     }
     let actual = run_schedulers(&mut cluster);
-    let moved = |changes: &[(RangeId, OperatorKind)]| {
+    let moved = |changes: &[(u64, ChangeKind, Change)]| {
         let moves = changes
             .iter()
-            .filter(|(_, kind)| matches!(kind, OperatorKind::MoveReplica { .. }));
-        moves.map(|(range, _)| *range).collect::<BTreeSet<_>>()
+            .filter(|(_, kind, _)| *kind == ChangeKind::MoveReplica);
+        moves.map(|(range, ..)| *range).collect::<BTreeSet<_>>()
     };
     assert_eq!(moved(&planned(&result)), moved(&actual));
     let replicas = |loads: &BTreeMap<StoreId, StoreSummary>| -> Vec<usize> {
         loads.values().map(|load| load.replicas).collect()
     };
-    assert_eq!(replicas(&result.after), replicas(&summaries(&cluster)));
+    assert_eq!(replicas(&after(&result)), replicas(&summaries(&cluster)));
 }
 
 #[test]
 fn violations_are_reported() {
     let cluster = build_cluster(&["a", "b", "c"], 4);
-    let scenario = Scenario {
-        fail: vec![
-            FailureTarget::Store(StoreId(1)),
-            FailureTarget::Store(StoreId(2)),
-        ],
-        ..Scenario::default()
+    let scenario = PlanRequest {
+        fail: vec!["store=1".into(), "store=2".into()],
+        ..PlanRequest::default()
     };
     let result = dry_run(&cluster, &scenario);
     let lost = result
-        .final_violations
+        .violations
+        .items
         .iter()
-        .filter(|violation| matches!(violation, Violation::NoQuorum(_)));
+        .filter(|violation| matches!(violation.rule, ViolationKind::NoQuorum));
     assert_eq!(lost.count(), 4);
 
     let small = build_cluster(&["a", "b"], 4);
-    let scenario = Scenario {
-        fail: vec![FailureTarget::Store(StoreId(2))],
-        ..Scenario::default()
-    };
-    let too_few = Violation::TooFewStores {
-        stores: 2,
-        wanted: 3,
+    let scenario = PlanRequest {
+        fail: vec!["store=2".into()],
+        ..PlanRequest::default()
     };
     assert!(
         dry_run(&small, &scenario)
-            .final_violations
-            .contains(&too_few)
+            .violations
+            .items
+            .iter()
+            .any(|it| it.rule == ViolationKind::TooFewStores)
     );
 }
 
 #[test]
 fn dry_run_rejects_the_same_removals_as_decommission() {
     let cluster = build_cluster(&["a", "b", "c"], 4);
-    let mut scenario = Scenario {
-        remove_stores: vec![StoreId(3)],
-        ..Scenario::default()
+    let mut scenario = PlanRequest {
+        remove_stores: vec![3],
+        ..PlanRequest::default()
     };
     let result = dry_run(&cluster, &scenario);
     let (store, view) = (StoreId(3), cluster.view());
@@ -234,23 +242,23 @@ fn dry_run_rejects_the_same_removals_as_decommission() {
     let problems = plan.problems;
     assert!(!problems.is_empty());
     assert_eq!(
-        result.rejected,
+        result.refused,
         [RejectedRemoval {
             store_id: store.0,
             problems
         }]
     );
     assert_eq!(
-        (planned(&result), result.final_violations),
+        (planned(&result), result.violations.items),
         (Vec::new(), Vec::new())
     );
-    assert_eq!(result.after, result.before);
+    assert!(result.stores.iter().all(|it| it.after == it.before));
 
     scenario.add_stores = 1;
     let result = dry_run(&cluster, &scenario);
-    assert_eq!(result.rejected, []);
+    assert_eq!(result.refused, []);
     assert!(
-        !result.after.contains_key(&store),
+        !after(&result).contains_key(&store),
         "the new store should replace it"
     );
 }
@@ -259,32 +267,30 @@ fn dry_run_rejects_the_same_removals_as_decommission() {
 fn invalid_scenario_is_rejected() {
     let cluster = build_cluster(&["a", "b", "c"], 1);
     for (scenario, error) in [
-        (Scenario::default(), scenario::Error::Empty),
+        (PlanRequest::default(), "the scenario is empty"),
         (
-            Scenario {
-                remove_stores: vec![StoreId(9)],
-                ..Scenario::default()
+            PlanRequest {
+                remove_stores: vec![9],
+                ..PlanRequest::default()
             },
-            scenario::Error::NoSuchStore(StoreId(9)),
+            "store 9 not found",
         ),
         (
-            Scenario {
-                fail: vec![FailureTarget::Label("zone".into(), "x".into())],
-                ..Scenario::default()
+            PlanRequest {
+                fail: vec!["zone=x".into()],
+                ..PlanRequest::default()
             },
-            scenario::Error::NoSuchLabel("zone".into(), "x".into()),
+            "no store has the label zone=x",
         ),
         (
-            Scenario {
+            PlanRequest {
                 add_stores: 101,
-                ..Scenario::default()
+                ..PlanRequest::default()
             },
-            scenario::Error::TooManyStores,
+            "at most 100 stores",
         ),
     ] {
-        assert_eq!(
-            DryRun::new(&cluster.view(), RATE).run(&scenario),
-            Err(error)
-        );
+        let actual = DryRun::new(&cluster.view()).run(&scenario).unwrap_err();
+        assert!(actual.starts_with(error), "{actual}");
     }
 }

@@ -6,7 +6,7 @@ use holdfast_common::types::ids::StoreId;
 
 use super::convergence::{build_cluster, leader_counts, replica_counts, run_until_converged};
 use crate::operator::OperatorKind;
-use crate::schedule::{BalanceLeaders, BalanceReplicas, Proposal, Scheduler};
+use crate::schedule::{Proposal, balance, balance_leaders};
 use crate::tests::mock_cluster::MockCluster;
 
 /// Size of every range in these tests. Each store has a 1000 GiB disk.
@@ -16,7 +16,7 @@ const SIZE: u64 = 10 << 30;
 fn balanced_cluster(zones: &[&str], added_zones: &[&str]) -> MockCluster {
     let mut cluster = build_cluster(zones, 24, added_zones);
     set_range_size(&mut cluster, SIZE);
-    run_until_converged(&mut cluster, &BalanceReplicas);
+    run_until_converged(&mut cluster, balance::propose);
     cluster
 }
 
@@ -42,14 +42,14 @@ fn nearly_full_store_sheds_replicas_and_converges() {
     let mut cluster = balanced_cluster(&["a", "a", "a"], &["a"]);
     assert_eq!(replica_counts(&cluster), [18, 18, 18, 18]);
     set_free_space(&mut cluster, 4, 18, 30 << 30);
-    run_until_converged(&mut cluster, &BalanceReplicas);
+    run_until_converged(&mut cluster, balance::propose);
     assert_eq!(
         replica_counts(&cluster)[3],
         16,
         "5% of the disk is free again"
     );
     assert_eq!(
-        run_until_converged(&mut cluster, &BalanceReplicas),
+        run_until_converged(&mut cluster, balance::propose),
         0,
         "no replica moves back"
     );
@@ -58,11 +58,11 @@ fn nearly_full_store_sheds_replicas_and_converges() {
 #[test]
 fn full_store_sheds_leaders_first_and_gets_none_back() {
     let mut cluster = balanced_cluster(&["a", "a", "a"], &["a"]);
-    run_until_converged(&mut cluster, &BalanceLeaders);
+    run_until_converged(&mut cluster, balance_leaders::propose);
     let leader_count = leader_counts(&cluster)[3];
     assert!(leader_count >= 5, "{leader_count}");
     set_free_space(&mut cluster, 4, 18, 0);
-    let mut proposals = BalanceReplicas.propose(&cluster.view());
+    let mut proposals = balance::propose(&cluster.view());
     proposals.retain(|proposal| {
         matches!(
             proposal.change,
@@ -83,7 +83,7 @@ fn full_store_sheds_leaders_first_and_gets_none_back() {
     cluster.run();
     set_free_space(&mut cluster, 4, 13, 0);
     assert_eq!(leader_counts(&cluster)[3], leader_count - 5);
-    run_until_converged(&mut cluster, &BalanceLeaders);
+    run_until_converged(&mut cluster, balance_leaders::propose);
     assert_eq!(leader_counts(&cluster)[3], leader_count - 5);
 }
 
@@ -92,16 +92,16 @@ fn zone_spread_takes_priority_over_disk_space() {
     let mut cluster = balanced_cluster(&["a", "b", "c"], &["a"]);
     assert_eq!(replica_counts(&cluster), [12, 24, 24, 12]);
     set_free_space(&mut cluster, 3, 24, 0);
-    assert_eq!(BalanceReplicas.propose(&cluster.view()), []);
+    assert_eq!(balance::propose(&cluster.view()), []);
 }
 
 #[test]
 fn only_store_of_a_zone_keeps_a_quarter_free() {
     let mut cluster = build_cluster(&["a", "a", "b"], 24, &["a", "b", "b", "c"]);
     set_range_size(&mut cluster, 4 * SIZE);
-    run_until_converged(&mut cluster, &BalanceReplicas);
+    run_until_converged(&mut cluster, balance::propose);
     assert_eq!(replica_counts(&cluster)[6], 18, "720 GiB of 1000");
-    assert_eq!(run_until_converged(&mut cluster, &BalanceReplicas), 0);
+    assert_eq!(run_until_converged(&mut cluster, balance::propose), 0);
 }
 
 #[test]
@@ -109,19 +109,19 @@ fn small_disk_gets_equal_share_while_space_lasts() {
     let mut cluster = build_cluster(&["a", "a", "a"], 24, &["a"]);
     cluster.stores.usable_bytes.insert(StoreId(4), 200 << 30);
     set_range_size(&mut cluster, 1 << 30);
-    run_until_converged(&mut cluster, &BalanceReplicas);
+    run_until_converged(&mut cluster, balance::propose);
     assert_eq!(replica_counts(&cluster), [18, 18, 18, 18]);
-    assert_eq!(run_until_converged(&mut cluster, &BalanceReplicas), 0);
+    assert_eq!(run_until_converged(&mut cluster, balance::propose), 0);
     // The ranges grow until only the small disk is nearly full.
     set_range_size(&mut cluster, 9 << 30);
-    run_until_converged(&mut cluster, &BalanceReplicas);
+    run_until_converged(&mut cluster, balance::propose);
     assert_eq!(
         replica_counts(&cluster)[3],
         16,
         "5% of the disk is free again"
     );
     assert_eq!(
-        run_until_converged(&mut cluster, &BalanceReplicas),
+        run_until_converged(&mut cluster, balance::propose),
         0,
         "no replica moves back"
     );
@@ -130,7 +130,7 @@ fn small_disk_gets_equal_share_while_space_lasts() {
 #[test]
 fn bytes_are_balanced_alongside_zone_moves() {
     let cluster = build_cluster(&["a", "a", "a"], 40, &["b", "a"]);
-    let proposals = BalanceReplicas.propose(&cluster.view());
+    let proposals = balance::propose(&cluster.view());
     let moves_to = |store: u64| {
         let is_move_to = |kind: &OperatorKind| {
             matches!(
@@ -156,7 +156,7 @@ fn replicas_spread_to_new_zones_and_converge() {
     ];
     for (added_zones, zones) in cases {
         let mut cluster = build_cluster(&["a", "a", "a"], 12, added_zones);
-        run_until_converged(&mut cluster, &BalanceReplicas);
+        run_until_converged(&mut cluster, balance::propose);
         for range in cluster.state.map.iter() {
             let stores = range
                 .voters()
@@ -169,7 +169,7 @@ fn replicas_spread_to_new_zones_and_converge() {
             );
         }
         assert_eq!(
-            run_until_converged(&mut cluster, &BalanceReplicas),
+            run_until_converged(&mut cluster, balance::propose),
             0,
             "{added_zones:?}"
         );
@@ -182,7 +182,7 @@ fn full_store_uses_penalized_target_as_last_resort() {
     set_free_space(&mut cluster, 4, 18, 0);
     let targets = |penalized: &[u64]| -> Vec<StoreId> {
         let penalized = penalized.iter().copied().map(StoreId).collect();
-        let proposals = BalanceReplicas.propose(&cluster.view().with_penalized(penalized));
+        let proposals = balance::propose(&cluster.view().with_penalized(penalized));
         let target = |proposal: &Proposal| match proposal.change {
             Some(OperatorKind::MoveReplica {
                 from: StoreId(4),
@@ -200,11 +200,7 @@ fn full_store_uses_penalized_target_as_last_resort() {
 fn penalized_store_is_excluded_from_balancing() {
     let cluster = build_cluster(&["a", "a", "a"], 12, &["a"]);
     let view = cluster.view();
-    assert_eq!(
-        BalanceReplicas.propose(&view).len(),
-        9,
-        "the new store is empty"
-    );
+    assert_eq!(balance::propose(&view).len(), 9, "the new store is empty");
     let penalized_view = view.with_penalized(HashSet::from([StoreId(4)]));
-    assert_eq!(BalanceReplicas.propose(&penalized_view), []);
+    assert_eq!(balance::propose(&penalized_view), []);
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use holdfast_api::store::EvacuationPlan;
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Key;
@@ -10,19 +11,18 @@ use holdfast_common::types::range::{Descriptor, Role};
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
 use crate::operator::{OperatorKind, OperatorStatus};
-use crate::schedule::precheck::{EvacuationPlan, plan_evacuation};
+use crate::schedule::precheck::plan_evacuation;
 use crate::schedule::{
-    BalanceLeaders, BalanceReplicas, EvacuateStores, MAX_PROPOSALS, MergeSmallRanges, Proposal,
-    RepairReplicas, Scheduler, SplitBySize,
+    MAX_PROPOSALS, Proposal, Propose, balance, balance_leaders, evacuate, merge, repair, split,
 };
 use crate::tests::mock_cluster::{MockCluster, register};
 
 /// Runs a scheduler and its operators until it proposes no more changes. Returns the number of
 /// changes.
-pub(super) fn run_until_converged(cluster: &mut MockCluster, scheduler: &dyn Scheduler) -> usize {
+pub(super) fn run_until_converged(cluster: &mut MockCluster, scheduler: Propose) -> usize {
     let mut changes = 0;
     for _ in 0..200 {
-        let proposals: Vec<Proposal> = scheduler.propose(&cluster.view());
+        let proposals: Vec<Proposal> = scheduler(&cluster.view());
         let actionable: Vec<_> = proposals
             .into_iter()
             .filter_map(|proposal| Some((proposal.range, proposal.change?)))
@@ -37,14 +37,14 @@ pub(super) fn run_until_converged(cluster: &mut MockCluster, scheduler: &dyn Sch
         }
         cluster.run();
     }
-    panic!("{} did not converge", scheduler.name());
+    panic!("the scheduler did not converge");
 }
 
 /// Returns a cluster with `ranges` replicated ranges on the stores in `zones`, plus one empty store
 /// per entry of `added_zones`.
 pub(super) fn build_cluster(zones: &[&str], ranges: usize, added_zones: &[&str]) -> MockCluster {
     let mut cluster = MockCluster::new(zones);
-    run_until_converged(&mut cluster, &RepairReplicas);
+    run_until_converged(&mut cluster, repair::propose);
     for number in 1..ranges {
         let at = Key::new(format!("{number:04}").into_bytes()).unwrap();
         let last = cluster.state.map.iter().last().unwrap().id;
@@ -104,7 +104,7 @@ fn has_three_voters(cluster: &MockCluster) -> bool {
 fn new_stores_get_their_share_and_balancing_converges() {
     let mut cluster = build_cluster(&["a", "a", "a"], 60, &["a", "a"]);
     assert_eq!(replica_counts(&cluster), [60, 60, 60, 0, 0]);
-    let moves = run_until_converged(&mut cluster, &BalanceReplicas);
+    let moves = run_until_converged(&mut cluster, balance::propose);
     assert!(
         replica_counts(&cluster)
             .iter()
@@ -112,43 +112,46 @@ fn new_stores_get_their_share_and_balancing_converges() {
     );
     assert!(moves <= 72, "too many moves: {moves}");
     assert!(has_three_voters(&cluster));
-    run_until_converged(&mut cluster, &BalanceLeaders);
+    run_until_converged(&mut cluster, balance_leaders::propose);
     assert!(
         leader_counts(&cluster)
             .iter()
             .all(|count| (11..=13).contains(count))
     );
-    assert_eq!(run_until_converged(&mut cluster, &BalanceReplicas), 0);
-    assert_eq!(run_until_converged(&mut cluster, &BalanceLeaders), 0);
+    assert_eq!(run_until_converged(&mut cluster, balance::propose), 0);
+    assert_eq!(
+        run_until_converged(&mut cluster, balance_leaders::propose),
+        0
+    );
 }
 
 #[test]
 fn in_flight_moves_are_not_proposed_again() {
     let mut cluster = build_cluster(&["a", "a", "a"], 12, &["a"]);
-    let first = BalanceReplicas.propose(&cluster.view());
+    let first = balance::propose(&cluster.view());
     assert_eq!(first.len(), 9, "a quarter of 36 replicas");
     for proposal in first {
         cluster
             .start(proposal.range.0, proposal.change.unwrap())
             .unwrap();
     }
-    assert_eq!(BalanceReplicas.propose(&cluster.view()), []);
+    assert_eq!(balance::propose(&cluster.view()), []);
 }
 
 #[test]
 fn backed_off_ranges_are_skipped_but_counted() {
-    let cases: [(&dyn Scheduler, &[&str], [usize; 2]); 2] = [
-        (&BalanceReplicas, &["a"], [9, 3]),
-        (&BalanceLeaders, &[], [8, 4]),
+    let cases: [(Propose, &[&str], [usize; 2]); 2] = [
+        (balance::propose, &["a"], [9, 3]),
+        (balance_leaders::propose, &[], [8, 4]),
     ];
     for (scheduler, added_zones, [first, second]) in cases {
         let cluster = build_cluster(&["a", "a", "a"], 12, added_zones);
         let view = cluster.view();
-        let proposals = scheduler.propose(&view);
+        let proposals = scheduler(&view);
         let backed_off: HashSet<RangeId> =
             proposals.iter().map(|proposal| proposal.range).collect();
-        assert_eq!(backed_off.len(), first, "{}", scheduler.name());
-        let proposals = scheduler.propose(&view.with_backoff(backed_off.clone()));
+        assert_eq!(backed_off.len(), first);
+        let proposals = scheduler(&view.with_backoff(backed_off.clone()));
         assert!(
             proposals
                 .iter()
@@ -163,32 +166,32 @@ fn backed_off_ranges_are_skipped_but_counted() {
 fn zone_spread_takes_priority_over_balance() {
     // Every range needs a replica in each zone, so the two stores in zone c each hold half as many.
     let mut cluster = build_cluster(&["a", "b", "c"], 12, &["c"]);
-    run_until_converged(&mut cluster, &BalanceReplicas);
+    run_until_converged(&mut cluster, balance::propose);
     assert_eq!(replica_counts(&cluster), [12, 12, 6, 6]);
 }
 
 #[test]
 fn drained_store_loses_leaders_but_keeps_replicas() {
     let mut cluster = build_cluster(&["a", "a", "a"], 12, &[]);
-    run_until_converged(&mut cluster, &BalanceLeaders);
+    run_until_converged(&mut cluster, balance_leaders::propose);
     assert!(set_intent(&mut cluster, 2, StoreIntent::Draining));
-    run_until_converged(&mut cluster, &EvacuateStores);
+    run_until_converged(&mut cluster, evacuate::propose);
     assert_eq!(
-        run_until_converged(&mut cluster, &BalanceLeaders),
+        run_until_converged(&mut cluster, balance_leaders::propose),
         0,
         "no leader moves back"
     );
     assert_eq!(leader_counts(&cluster), [6, 0, 6]);
     assert_eq!(replica_counts(&cluster), [12, 12, 12]);
     assert!(set_intent(&mut cluster, 2, StoreIntent::Active));
-    run_until_converged(&mut cluster, &BalanceLeaders);
+    run_until_converged(&mut cluster, balance_leaders::propose);
     assert_eq!(leader_counts(&cluster), [4, 4, 4]);
 }
 
 #[test]
 fn decommissioned_store_is_removable_only_when_empty() {
     let mut cluster = build_cluster(&["a", "a", "a"], 12, &["a"]);
-    run_until_converged(&mut cluster, &BalanceReplicas);
+    run_until_converged(&mut cluster, balance::propose);
     assert!(
         !set_intent(&mut cluster, 2, StoreIntent::Removed),
         "the store is still active"
@@ -198,7 +201,7 @@ fn decommissioned_store_is_removable_only_when_empty() {
         !set_intent(&mut cluster, 2, StoreIntent::Removed),
         "the store is not empty"
     );
-    run_until_converged(&mut cluster, &EvacuateStores);
+    run_until_converged(&mut cluster, evacuate::propose);
     assert_eq!(replica_counts(&cluster), [12, 0, 12, 12]);
     assert!(has_three_voters(&cluster));
     assert!(set_intent(&mut cluster, 2, StoreIntent::Removed));
@@ -213,10 +216,10 @@ fn surplus_voter_on_decommissioning_store_is_removed() {
     let mut cluster = build_cluster(&["a", "a", "a"], 1, &[]);
     assert!(set_intent(&mut cluster, 3, StoreIntent::Decommissioning));
     // Only two stores remain, but that does not justify dropping the third replica.
-    assert_eq!(EvacuateStores.propose(&cluster.view())[0].change, None);
-    assert_eq!(RepairReplicas.propose(&cluster.view()), []);
+    assert_eq!(evacuate::propose(&cluster.view())[0].change, None);
+    assert_eq!(repair::propose(&cluster.view()), []);
     cluster.state.settings.replication_factor = 2;
-    let proposal = EvacuateStores.propose(&cluster.view()).remove(0);
+    let proposal = evacuate::propose(&cluster.view()).remove(0);
     assert!(
         matches!(proposal.change, Some(OperatorKind::RemoveReplica { .. })),
         "{proposal:?}"
@@ -234,9 +237,9 @@ fn blocked_proposals_do_not_starve_others() {
         },
         Command::SetStoreIntent { store, intent },
     );
-    let cases: [(&dyn Scheduler, Command); 2] = [
-        (&RepairReplicas, mark_lost),
-        (&EvacuateStores, decommission),
+    let cases: [(Propose, Command); 2] = [
+        (repair::propose, mark_lost),
+        (evacuate::propose, decommission),
     ];
     for (scheduler, command) in cases {
         let mut cluster = build_cluster(&["a", "a", "a"], MAX_PROPOSALS + 1, &["a"]);
@@ -250,7 +253,7 @@ fn blocked_proposals_do_not_starve_others() {
         cluster.run();
         assert!(set_intent(&mut cluster, 4, StoreIntent::Draining));
         cluster.apply(command);
-        let proposals = scheduler.propose(&cluster.view());
+        let proposals = scheduler(&cluster.view());
         let (from, to) = (store, StoreId(2));
         let replica_move = Some(OperatorKind::MoveReplica { from, to });
         assert_eq!(
@@ -270,11 +273,11 @@ fn leader_is_transferred_when_replica_move_is_blocked() {
     let mut cluster = build_cluster(&["a", "a", "a"], 1, &["a"]);
     assert!(set_intent(&mut cluster, 3, StoreIntent::Decommissioning));
     assert!(set_intent(&mut cluster, 4, StoreIntent::Draining));
-    assert_eq!(EvacuateStores.propose(&cluster.view())[0].change, None);
+    assert_eq!(evacuate::propose(&cluster.view())[0].change, None);
     assert!(set_intent(&mut cluster, 1, StoreIntent::Draining));
     let to = StoreId(2);
     assert_eq!(
-        EvacuateStores.propose(&cluster.view())[0].change,
+        evacuate::propose(&cluster.view())[0].change,
         Some(OperatorKind::TransferLeader { to })
     );
 }
@@ -287,7 +290,7 @@ fn voter_needed_for_quorum_is_not_evacuated() {
     cluster.state.settings.replication_factor = 3;
     assert!(set_intent(&mut cluster, 3, StoreIntent::Decommissioning));
     assert_eq!(
-        EvacuateStores.propose(&cluster.view()).len(),
+        evacuate::propose(&cluster.view()).len(),
         1,
         "all voters are up"
     );
@@ -298,7 +301,7 @@ fn voter_needed_for_quorum_is_not_evacuated() {
         cluster.heartbeats();
     }
     // Only two of the four remaining voters would be up.
-    assert_eq!(EvacuateStores.propose(&cluster.view()), []);
+    assert_eq!(evacuate::propose(&cluster.view()), []);
 }
 
 fn evacuation_plan(cluster: &MockCluster, store: u64, intent: StoreIntent) -> EvacuationPlan {
@@ -331,7 +334,7 @@ fn precheck_lists_moves_or_problems() {
         feasible
             .moves
             .iter()
-            .filter(|replica_move| replica_move.to == StoreId(store))
+            .filter(|replica_move| replica_move.to_store == store)
             .count()
     };
     assert_eq!((to(4), to(5)), (2, 2), "earlier assignments count");
@@ -367,7 +370,7 @@ fn precheck_accounts_for_running_operators() {
         assert_eq!(plan.problems, Vec::<String>::new(), "store {store}");
         plan.moves
             .iter()
-            .map(|replica_move| replica_move.to.0)
+            .map(|replica_move| replica_move.to_store)
             .collect::<Vec<u64>>()
     };
     let id = cluster
@@ -399,9 +402,9 @@ fn precheck_accounts_for_running_operators() {
 #[test]
 fn only_small_ranges_with_old_bounds_are_merged() {
     let mut cluster = build_cluster(&["a", "a", "a"], 40, &["a"]);
-    run_until_converged(&mut cluster, &BalanceReplicas);
+    run_until_converged(&mut cluster, balance::propose);
     assert_eq!(
-        run_until_converged(&mut cluster, &MergeSmallRanges),
+        run_until_converged(&mut cluster, merge::propose),
         0,
         "the bounds are too recent"
     );
@@ -410,7 +413,7 @@ fn only_small_ranges_with_old_bounds_are_merged() {
     cluster.stores.range_mut(large).size_bytes = 480 << 20;
     for _ in 0..40 {
         // A merged range has to wait again.
-        run_until_converged(&mut cluster, &MergeSmallRanges);
+        run_until_converged(&mut cluster, merge::propose);
         (0..31).for_each(|_| cluster.heartbeats());
     }
     let remaining: Vec<_> = cluster.state.map.iter().map(|range| range.id).collect();
@@ -421,7 +424,7 @@ fn only_small_ranges_with_old_bounds_are_merged() {
     );
     assert!(remaining.contains(&large));
     assert_eq!(
-        run_until_converged(&mut cluster, &SplitBySize),
+        run_until_converged(&mut cluster, split::propose),
         0,
         "nothing is split again"
     );
@@ -438,15 +441,15 @@ fn merge_does_not_move_replicas_to_a_draining_store() {
         .start(left.0, OperatorKind::MoveReplica { from, to })
         .unwrap();
     cluster.run();
-    assert_eq!(MergeSmallRanges.propose(&cluster.view()).len(), 1);
+    assert_eq!(merge::propose(&cluster.view()).len(), 1);
     assert!(set_intent(&mut cluster, 4, StoreIntent::Draining));
-    assert_eq!(MergeSmallRanges.propose(&cluster.view()), []);
+    assert_eq!(merge::propose(&cluster.view()), []);
 }
 
 #[test]
 fn leaders_follow_leader_preference_and_converge() {
     let mut cluster = build_cluster(&["a", "b", "c"], 12, &[]);
-    run_until_converged(&mut cluster, &BalanceLeaders);
+    run_until_converged(&mut cluster, balance_leaders::propose);
     assert_eq!(leader_counts(&cluster), [4, 4, 4]);
     let prefer = |cluster: &mut MockCluster, labels: &[&str]| {
         let mut settings = cluster.state.settings.clone();
@@ -456,12 +459,12 @@ fn leaders_follow_leader_preference_and_converge() {
             expected_version: from,
             settings,
         });
-        run_until_converged(cluster, &BalanceLeaders)
+        run_until_converged(cluster, balance_leaders::propose)
     };
     assert_eq!(prefer(&mut cluster, &["zone=b"]), 8);
     assert_eq!(leader_counts(&cluster), [0, 12, 0]);
     assert_eq!(
-        run_until_converged(&mut cluster, &BalanceLeaders),
+        run_until_converged(&mut cluster, balance_leaders::propose),
         0,
         "balancing has converged"
     );
@@ -475,7 +478,7 @@ fn leaders_follow_leader_preference_and_converge() {
     assert_eq!(leader_counts(&cluster)[2], 12);
     cluster.stores.restart(StoreId(2));
     cluster.heartbeats();
-    run_until_converged(&mut cluster, &BalanceLeaders);
+    run_until_converged(&mut cluster, balance_leaders::propose);
     assert_eq!(leader_counts(&cluster), [0, 12, 0]);
     prefer(&mut cluster, &[]);
     assert_eq!(
@@ -493,7 +496,7 @@ fn slow_store_gets_leaders_only_after_recovering() {
         cluster
             .reports
             .record_slow_disk(SlowDiskReport { store, is_slow }, cluster.now);
-        run_until_converged(&mut cluster, &BalanceLeaders);
+        run_until_converged(&mut cluster, balance_leaders::propose);
         assert!(
             share.contains(&leader_counts(&cluster)[2]),
             "{:?}",

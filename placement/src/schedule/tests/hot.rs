@@ -9,7 +9,7 @@ use super::convergence::{build_cluster, leader_counts, replica_counts};
 use crate::cluster::links::Process;
 use crate::operator::{OperatorKind, ReplicaMove};
 use crate::schedule::store_load::current_store_loads;
-use crate::schedule::{BalanceHotRanges, OperatorController, Scheduler, SplitByLoad, hot};
+use crate::schedule::{OperatorController, hot, split_by_load};
 use crate::tests::mock_cluster::MockCluster;
 
 /// Runs all schedulers for `heartbeats` rounds. Returns the started operators and their rounds.
@@ -176,7 +176,7 @@ fn hot_key_is_reported_but_not_moved() {
         "no range should be split"
     );
     assert_eq!(cluster.view().leader(hot_range).unwrap().store, leader);
-    let proposals = SplitByLoad.propose(&cluster.view());
+    let proposals = split_by_load::propose(&cluster.view());
     let reported = proposals
         .iter()
         .find(|proposal| proposal.range == hot_range)
@@ -187,7 +187,7 @@ fn hot_key_is_reported_but_not_moved() {
         "{}",
         reported.reason
     );
-    let blocked = BalanceHotRanges.propose(&cluster.view());
+    let blocked = hot::propose(&cluster.view());
     assert!(
         blocked.iter().all(|proposal| proposal.change.is_none()),
         "{blocked:?}"
@@ -209,7 +209,7 @@ fn leader_transfer_is_preferred_to_replica_move() {
         cluster.heartbeats();
     }
     assert_eq!(leader_counts(&cluster), [6, 0, 0, 0]);
-    let first = BalanceHotRanges.propose(&cluster.view());
+    let first = hot::propose(&cluster.view());
     assert!(
         first
             .iter()
@@ -234,7 +234,7 @@ fn leader_transfer_is_preferred_to_replica_move() {
     for _ in 0..12 {
         cluster.heartbeats();
     }
-    let mut second = BalanceHotRanges.propose(&cluster.view());
+    let mut second = hot::propose(&cluster.view());
     second.retain(|proposal| proposal.change.is_some());
     assert!(!second.is_empty());
     for proposal in &second {
@@ -274,7 +274,7 @@ fn stuck_stores_do_not_block_relief_of_others() {
     for _ in 0..12 {
         cluster.heartbeats();
     }
-    let proposals = BalanceHotRanges.propose(&cluster.view());
+    let proposals = hot::propose(&cluster.view());
     assert!(
         matches!(
             proposals[0].change,
@@ -298,13 +298,12 @@ fn backed_off_ranges_are_skipped_but_counted() {
         cluster.heartbeats();
     }
     let view = cluster.view();
-    let backed_off: HashSet<RangeId> = BalanceHotRanges
-        .propose(&view)
+    let backed_off: HashSet<RangeId> = hot::propose(&view)
         .iter()
         .map(|proposal| proposal.range)
         .collect();
     assert_eq!(backed_off.len(), 4);
-    let second = BalanceHotRanges.propose(&view.with_backoff(backed_off.clone()));
+    let second = hot::propose(&view.with_backoff(backed_off.clone()));
     assert_eq!(second.len(), 2, "{second:?}");
     for proposal in &second {
         assert!(

@@ -1,5 +1,6 @@
 //! Tests of placement rules, with all schedulers running on a mock cluster.
 
+use holdfast_api::plan::PlanRequest;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
 use serde_json::{Value, json};
@@ -11,9 +12,9 @@ use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::rules::Rule;
 use crate::fsm::state::StoreIntent;
 use crate::operator::{OperatorKind, SYSTEM_RANGE};
-use crate::schedule::dry_run::{DryRun, Scenario};
+use crate::schedule::dry_run::DryRun;
 use crate::schedule::precheck::plan_evacuation;
-use crate::schedule::{EvacuateStores, Scheduler, scatter};
+use crate::schedule::{evacuate, scatter};
 use crate::tests::mock_cluster::MockCluster;
 
 /// Returns a balanced cluster of six stores. Its ranges start at `0001`, `0002` and so on.
@@ -156,7 +157,7 @@ fn decommissioning_replaces_the_voter_of_a_range_that_awaits_a_split() {
     set(&mut cluster, "three", json!({"prefix": "m"}));
     let store = StoreId(stores_of(&cluster, "m")[0]);
     cluster.state.stores.get_mut(&store).unwrap().intent = StoreIntent::Decommissioning;
-    let change = EvacuateStores.propose(&cluster.view()).remove(0).change;
+    let change = evacuate::propose(&cluster.view()).remove(0).change;
     assert!(matches!(change, Some(OperatorKind::MoveReplica { .. })));
 }
 
@@ -252,18 +253,19 @@ fn sequencer_leaves_a_site_that_all_rules_exclude() {
     ] {
         let mut cluster = two_sites();
         let rules = ["all", "m"].into_iter().zip(specs);
-        let scenario = Scenario {
+        let scenario = PlanRequest {
             set_rules: rules
                 .clone()
-                .map(|(name, spec)| parse_rule(name, spec))
+                .map(|(name, spec)| (name.to_string(), parse_rule(name, spec).spec()))
                 .collect(),
-            ..Scenario::default()
+            ..PlanRequest::default()
         };
-        let plan = DryRun::new(&cluster.view(), 1 << 20)
-            .run(&scenario)
-            .unwrap();
-        let planned = plan.after.iter().filter(|(_, it)| it.sequencer_replica);
-        assert_eq!(Vec::from_iter(planned.map(|(store, _)| store.0)), expected);
+        let plan = DryRun::new(&cluster.view()).run(&scenario).unwrap();
+        let planned = plan
+            .stores
+            .iter()
+            .filter(|it| it.after.unwrap().sequencer_replica);
+        assert_eq!(Vec::from_iter(planned.map(|store| store.id)), expected);
 
         rules.for_each(|(name, spec)| set(&mut cluster, name, spec));
         cluster.converge();
@@ -310,13 +312,11 @@ fn dry_run_simulates_the_splits_and_moves_of_a_rule() {
     let cluster = six_stores(1);
     for (replicas, is_satisfiable) in [(3, true), (5, false)] {
         let rule = json!({"prefix": "m", "replicas": replicas, "forbid": ["zone=c"]});
-        let scenario = Scenario {
-            set_rules: vec![parse_rule("pin", rule)],
-            ..Scenario::default()
+        let scenario = PlanRequest {
+            set_rules: [("pin".into(), parse_rule("pin", rule).spec())].into(),
+            ..PlanRequest::default()
         };
-        let plan = DryRun::new(&cluster.view(), 1 << 20)
-            .run(&scenario)
-            .unwrap();
+        let plan = DryRun::new(&cluster.view()).run(&scenario).unwrap();
         let changes = plan
             .changes
             .iter()
@@ -324,7 +324,7 @@ fn dry_run_simulates_the_splits_and_moves_of_a_rule() {
         let kinds: Vec<_> = changes.map(|change| change.kind.name()).collect();
         assert_eq!(kinds, ["split", "split", "move_replica"]);
         assert!(plan.converged);
-        assert_eq!(plan.final_violations.is_empty(), is_satisfiable);
+        assert_eq!(plan.violations.items.is_empty(), is_satisfiable);
         assert_eq!(plan.rule_problems.is_empty(), is_satisfiable);
     }
 }

@@ -8,8 +8,8 @@ use super::hot::{assert_converged, key, run_schedulers};
 use crate::cluster::links::Process;
 use crate::fsm::command::Command;
 use crate::operator::{FIRST_RANGE, OperatorIntent, OperatorKind, SYSTEM_RANGE, source};
+use crate::schedule::gather_leaders;
 use crate::schedule::gather_leaders::MAX_GATHERED;
-use crate::schedule::{GatherLeaders, Scheduler};
 use crate::tests::mock_cluster::MockCluster;
 
 const KEYS: usize = 360;
@@ -225,9 +225,9 @@ fn unsuitable_store_gathers_nothing() {
         let mut cluster = presplit(&["a", "b", "b"], 3);
         cluster.state.settings.schedulers.balance_leaders = false;
         run_load(&mut cluster, 0.1, 20);
-        assert_eq!(GatherLeaders.propose(&cluster.view()).len(), 2);
+        assert_eq!(gather_leaders::propose(&cluster.view()).len(), 2);
         obstacle(&mut cluster);
-        assert_eq!(GatherLeaders.propose(&cluster.view()), []);
+        assert_eq!(gather_leaders::propose(&cluster.view()), []);
     }
 }
 

@@ -11,7 +11,7 @@ const MAX_SAMPLES: usize = 450;
 
 /// The most recent samples, with sequence numbers.
 #[derive(Debug, Default)]
-pub struct StatsHistory {
+pub(crate) struct StatsHistory {
     samples: VecDeque<StatsSample>,
     next: u64,
     /// Older statistics at lower resolutions.
@@ -21,7 +21,7 @@ pub struct StatsHistory {
 impl StatsHistory {
     /// Appends a sample, evicting the oldest at the limit. Only the newest sample keeps its
     /// `last_minute`.
-    pub fn push(&mut self, sample: StatsSample) {
+    pub(crate) fn push(&mut self, sample: StatsSample) {
         if let Some(previous) = self.samples.back_mut() {
             previous.last_minute = None;
         }
@@ -33,7 +33,7 @@ impl StatsHistory {
     }
 
     /// Returns the retained samples from sequence number `from` on, and the next sequence number.
-    pub fn since(&self, from: u64) -> (Vec<StatsSample>, u64) {
+    pub(crate) fn since(&self, from: u64) -> (Vec<StatsSample>, u64) {
         let new = usize::try_from(self.next.saturating_sub(from)).unwrap_or(usize::MAX);
         let old = self.samples.len().saturating_sub(new);
         (self.samples.iter().skip(old).cloned().collect(), self.next)

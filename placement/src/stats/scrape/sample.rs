@@ -108,7 +108,7 @@ impl ScrapedMetrics {
             ROUTER_IN => *self.counters.entry("in").or_default() += series.value,
             ROUTER_OUT => *self.counters.entry("out").or_default() += series.value,
             name => {
-                let Some((metric, part)) = histogram_part(name) else {
+                let Some((metric, part @ ("bucket" | "sum"))) = name.rsplit_once('_') else {
                     return;
                 };
                 let Some(kind) = histogram_name(metric, series) else {
@@ -116,12 +116,11 @@ impl ScrapedMetrics {
                 };
 
                 let histogram = self.histograms.entry(kind).or_default();
-                match part {
-                    HistogramPart::Sum => histogram.add_sum(series.value),
-                    HistogramPart::Bucket => {
-                        let bound = series.label("le").and_then(|bound| bound.parse().ok());
-                        histogram.add_bucket(bound.unwrap_or(f64::INFINITY), series.value);
-                    }
+                if part == "sum" {
+                    histogram.add_sum(series.value);
+                } else {
+                    let bound = series.label("le").and_then(|bound| bound.parse().ok());
+                    histogram.add_bucket(bound.unwrap_or(f64::INFINITY), series.value);
                 }
             }
         }
@@ -129,36 +128,24 @@ impl ScrapedMetrics {
 
     /// Returns the increase since `earlier`, or the full values if the process has restarted.
     fn since(&self, earlier: &Self, seconds: f64) -> Self {
-        let restarted = self.counters.iter().any(|(name, now)| {
-            earlier
-                .counters
-                .get(name)
-                .is_some_and(|before| before > now)
-        });
-        let empty = Self::default();
-        let earlier = if restarted { &empty } else { earlier };
-
-        let histograms = self.histograms.iter().map(|(name, now)| {
-            (
-                *name,
-                earlier
-                    .histograms
-                    .get(name)
-                    .map_or_else(|| now.clone(), |before| now.since(before)),
-            )
-        });
-        let counters = self.counters.iter().map(|(name, now)| {
-            (
-                *name,
-                now - earlier.counters.get(name).copied().unwrap_or(0.0),
-            )
-        });
-        Self {
-            histograms: histograms.collect(),
-            counters: counters.collect(),
-            memory_bytes: self.memory_bytes,
+        let mut increase = Self {
             seconds,
+            ..self.clone()
+        };
+        let mut counters = self.counters.iter();
+        if counters.any(|(name, now)| earlier.counter(name) > *now) {
+            return increase;
         }
+
+        for (name, count) in &mut increase.counters {
+            *count -= earlier.counter(name);
+        }
+        for (name, histogram) in &mut increase.histograms {
+            if let Some(before) = earlier.histograms.get(name) {
+                *histogram = histogram.since(before);
+            }
+        }
+        increase
     }
 
     /// Adds the increase of another interval or process.
@@ -184,21 +171,6 @@ impl ScrapedMetrics {
             .map(|&name| (name.to_owned(), Latency(summary(name))));
         summaries.collect()
     }
-}
-
-enum HistogramPart {
-    Bucket,
-    Sum,
-}
-
-fn histogram_part(name: &str) -> Option<(&str, HistogramPart)> {
-    let bucket = name
-        .strip_suffix("_bucket")
-        .map(|metric| (metric, HistogramPart::Bucket));
-    bucket.or_else(|| {
-        name.strip_suffix("_sum")
-            .map(|metric| (metric, HistogramPart::Sum))
-    })
 }
 
 /// Returns the stage or operation class that a histogram belongs to.

@@ -10,7 +10,7 @@ use crate::api::session_registry::SESSION_TTL;
 const HOST_PREFIX: &str = "__Host-";
 
 /// Returns the request's host: the `Host` header in HTTP/1.1, or the URI authority in HTTP/2.
-pub(crate) fn host(request: &Request) -> &str {
+pub(crate) fn host<B>(request: &Request<B>) -> &str {
     let header = request.headers().get(header::HOST);
     let authority = request
         .uri()

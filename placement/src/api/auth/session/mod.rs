@@ -16,9 +16,8 @@ pub(crate) mod cookie;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::{Body, to_bytes};
+use axum::body::to_bytes;
 use axum::extract::{Request, State};
-use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -32,13 +31,14 @@ use holdfast_common::types::key::Span;
 use serde::de::DeserializeOwned;
 
 use self::cookie::host;
-use super::middleware::{audit, remote};
+use super::middleware::{self, audit, remote};
 use crate::api::extract::{MAX_BODY_BYTES, parse_body};
 use crate::api::problem::Problem;
 use crate::api::render;
 use crate::api::session_registry::{SESSION_TTL, SessionKey};
 use crate::api::state::AdminState;
 use crate::coordinator::member::Member;
+use crate::fsm::map_watch::wait_until;
 
 /// Header that the console sends with every request.
 const CONSOLE_HEADER: HeaderName = HeaderName::from_static("x-holdfast-console");
@@ -97,11 +97,7 @@ pub(crate) async fn show(
 ) -> Result<Response, Problem> {
     admin.member()?;
     Query::parse(request.uri().query(), &[])?;
-    let header = request.headers().get(header::AUTHORIZATION);
-    let header = header.map(|value| value.to_str().unwrap_or_default());
-    let remote = remote(&request);
-    let table = admin.access_table();
-    let principal = table.authenticate(header, remote.identity.as_ref(), clock::wall_ms());
+    let principal = middleware::authenticate(&admin.access_table(), &request);
     Ok(describe(&admin, principal.as_ref().ok()))
 }
 
@@ -118,24 +114,22 @@ pub(crate) async fn log_in(
         )));
     }
 
-    let (head, LoginRequest { token, login }) = read_body(request).await?;
+    let (request, LoginRequest { token, login }) = read_body(request).await?;
     let token = match (token, login) {
         (Some(token), None) => token,
-        (None, Some(login)) => check_password(&admin, &head, login).await?,
+        (None, Some(login)) => check_password(&admin, &request, login).await?,
         _ => return Err(Problem::invalid("specify either token or login")),
     };
-    let request = Request::from_parts(head, Body::empty());
-    let remote = remote(&request);
 
     let token = token.trim();
     let principal = match authenticate(&admin, member, &format!("Bearer {token}")).await {
         Ok(principal) => principal,
         Err(denied) => {
-            audit(&request, &remote, "unknown", Err(denied));
+            audit(&request, "unknown", Err(denied));
             return Err(Problem::denied(denied));
         }
     };
-    audit(&request, &remote, &principal.to_string(), Ok(()));
+    audit(&request, &principal.to_string(), Ok(()));
 
     let id = admin.sessions.open(principal.id(), token, clock::now());
     let response = describe(&admin, Some(&principal));
@@ -148,12 +142,11 @@ pub(crate) async fn issue_token(
     request: Request,
 ) -> Result<Response, Problem> {
     Query::parse(request.uri().query(), &[])?;
-    let (head, login) = read_body::<PasswordLogin>(request).await?;
+    let (request, login) = read_body::<PasswordLogin>(request).await?;
     let principal = admin.access_table().describe_login(&login.name);
-    let token = check_password(&admin, &head, login).await?;
+    let token = check_password(&admin, &request, login).await?;
 
-    let request = Request::from_parts(head, Body::empty());
-    audit(&request, &remote(&request), &principal, Ok(()));
+    audit(&request, &principal, Ok(()));
     Ok((
         [(header::CACHE_CONTROL, "no-store")],
         Json(LoginToken { token }),
@@ -161,37 +154,30 @@ pub(crate) async fn issue_token(
         .into_response())
 }
 
-async fn read_body<T: DeserializeOwned>(request: Request) -> Result<(Parts, T), Problem> {
+async fn read_body<T: DeserializeOwned>(request: Request) -> Result<(Request<()>, T), Problem> {
     let (head, body) = request.into_parts();
     let body = to_bytes(body, MAX_BODY_BYTES).await;
     let body = body.map_err(|error| Problem::invalid(error.to_string()))?;
-    Ok((head, parse_body(&body)?))
+    Ok((Request::from_parts(head, ()), parse_body(&body)?))
 }
 
 /// Returns a login token, or audits the failure.
 async fn check_password(
     admin: &AdminState,
-    head: &Parts,
+    request: &Request<()>,
     PasswordLogin { name, password }: PasswordLogin,
 ) -> Result<String, Problem> {
     admin.check_rules_are_fresh(None).await?;
-    let (request, table) = (
-        Request::from_parts(head.clone(), Body::empty()),
-        admin.access_table(),
-    );
-    let remote = remote(&request);
-    let from = remote.addr.map_or([0_u8; 4].into(), |addr| addr.ip());
+    let table = admin.access_table();
+    let addr = remote(request).addr;
+    let from = addr.map_or([0_u8; 4].into(), |addr| addr.ip());
 
     let result = table
         .log_in(&admin.hasher, (from, &name), password, SESSION_TTL)
         .await;
     if result == Err(PasswordError::Wrong) {
-        audit(
-            &request,
-            &remote,
-            &table.describe_login(&name),
-            Err(AccessDenied::Unknown),
-        );
+        let principal = table.describe_login(&name);
+        audit(request, &principal, Err(AccessDenied::Unknown));
     }
     Ok(result?)
 }
@@ -216,30 +202,20 @@ async fn authenticate(
     member: &Member,
     header: &str,
 ) -> Result<Principal, AccessDenied> {
-    let deadline = clock::now() + UNKNOWN_TOKEN_WAIT;
-    let mut changed = member.group.shared().hub().subscribe_access();
-    loop {
-        changed.mark_unchanged();
-        match admin
+    let verify = || {
+        admin
             .access_table()
             .authenticate(Some(header), None, clock::wall_ms())
-        {
-            Err(AccessDenied::Unknown) if !admin.is_leader() => {
-                if !matches!(
-                    clock::timeout_at(deadline, changed.changed()).await,
-                    Ok(Ok(()))
-                ) {
-                    return Err(AccessDenied::Unknown);
-                }
-            }
-            result => return result,
-        }
-    }
+    };
+    let changes = member.hub().access.subscribe();
+    let is_decided = || admin.is_leader() || verify().err() != Some(AccessDenied::Unknown);
+    let _ = clock::timeout(UNKNOWN_TOKEN_WAIT, wait_until(changes, is_decided)).await;
+    verify()
 }
 
-fn with_cookie(
+fn with_cookie<B>(
     admin: &AdminState,
-    request: &Request,
+    request: &Request<B>,
     mut response: Response,
     session: Option<&str>,
 ) -> Response {

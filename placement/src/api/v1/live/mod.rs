@@ -27,7 +27,6 @@ use futures::stream::{self, Stream, StreamExt};
 use holdfast_api::live::{Beat, ServerInfo, StateUpdate};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::placement::MapVersion;
 use holdfast_common::security::acl::Principal;
 use holdfast_common::security::budget::{Budget, Reservation};
 use parking_lot::Mutex;
@@ -93,7 +92,7 @@ pub(crate) async fn stream(
         ))
     })?;
 
-    let (hub, leader) = (ctx.member.group.shared().hub(), ctx.leader_state.clone());
+    let (hub, leader) = (ctx.member.hub(), ctx.leader_state.clone());
     leader.watchers.fetch_add(1, Ordering::AcqRel);
     let watcher = LiveWatcher {
         ctx: ctx.clone(),
@@ -106,14 +105,14 @@ pub(crate) async fn stream(
         differ: SnapshotDiffer::default(),
         unfinished: None,
         next_sample: 0,
-        map: hub.subscribe_map(),
-        scheduling: hub.subscribe_scheduling(),
-        samples: leader.subscribe_stats(),
+        map: hub.map.subscribe(),
+        scheduling: hub.scheduling.subscribe(),
+        samples: leader.stats_samples.subscribe(),
         queue: VecDeque::new(),
         last_sent: clock::now(),
     };
 
-    let leadership_ended = async move { leader.ended().await };
+    let leadership_ended = leader.ended.clone().cancelled_owned();
     let events = Sse::new(watcher.events().take_until(leadership_ended));
     Ok(([(header::CACHE_CONTROL, "no-store")], events).into_response())
 }
@@ -131,9 +130,9 @@ struct LiveWatcher {
     unfinished: Option<Arc<LiveSnapshot>>,
     /// Sequence number of the next statistics sample to send.
     next_sample: u64,
-    map: watch::Receiver<MapVersion>,
-    scheduling: watch::Receiver<u64>,
-    samples: watch::Receiver<u64>,
+    map: watch::Receiver<()>,
+    scheduling: watch::Receiver<()>,
+    samples: watch::Receiver<()>,
     queue: VecDeque<Event>,
     last_sent: Instant,
 }
@@ -178,11 +177,8 @@ impl LiveWatcher {
             return;
         }
 
-        let (samples, next) = self
-            .ctx
-            .leader_state
-            .stats_history()
-            .since(self.next_sample);
+        let history = &self.ctx.leader_state.stats_history;
+        let (samples, next) = history.lock().since(self.next_sample);
         self.next_sample = next;
         self.queue
             .extend(samples.iter().filter_map(|sample| event("stats", sample)));
@@ -220,7 +216,7 @@ fn take_snapshot(ctx: &LeaderContext, previous: &LiveSnapshot) -> LiveSnapshot {
     let (members, problems) = (cluster::members(ctx), ctx.member.member_problems());
     ctx.with_view(|view| {
         let cluster = cluster::status(ctx, members, problems, view);
-        LiveSnapshot::build(view, &ctx.leader_state.scheduling(), cluster, previous)
+        LiveSnapshot::build(view, &ctx.leader_state.scheduling.lock(), cluster, previous)
     })
 }
 

@@ -23,7 +23,7 @@ use tokio::sync::Mutex;
 use crate::api::render;
 use crate::cluster::view::ClusterView;
 use crate::coordinator::leader_state::SchedulingState;
-use crate::fsm::state::{StoreIntent, StoreRecord};
+use crate::fsm::state::StoreRecord;
 use crate::operator::Operator;
 use crate::schedule::decision::{Decision, DecisionOutcome};
 
@@ -111,8 +111,7 @@ impl LiveSnapshot {
         let leaders = view.reports.leader_counts();
         let stores = view.state.stores.values().map(|store| {
             let leaders = leaders.get(&store.id).copied().unwrap_or(0);
-            let estimate = scheduling.drain_progress.estimate(store.id);
-            let render = move || render::store(store, leaders, estimate, view);
+            let render = move || render::store(store, leaders, scheduling, view);
             (store.id.0, store_fingerprint(store, leaders, view), render)
         });
         let ranges = view.state.map.iter().map(|range| {
@@ -168,7 +167,6 @@ fn store_fingerprint(store: &StoreRecord, leader_count: usize, view: &ClusterVie
     let capacity = report.map(|report| report.capacity);
     let heartbeat_age = view.heartbeat_age(store.id);
     let is_overdue = heartbeat_age >= view.state.settings.heartbeat_interval_ms * 5 / 2;
-    let is_leaving = [StoreIntent::Draining, StoreIntent::Decommissioning].contains(&store.intent);
 
     fingerprint((
         (&store.name, &store.labels),
@@ -181,7 +179,7 @@ fn store_fingerprint(store: &StoreRecord, leader_count: usize, view: &ClusterVie
         // Update the heartbeat age of an overdue store every second.
         is_overdue.then_some(heartbeat_age / 1_000),
         // Drain obstacles and the time estimate can change even while nothing moves.
-        is_leaving.then_some(view.now / 5_000),
+        store.is_evacuating().then_some(view.now / 5_000),
     ))
 }
 
@@ -194,7 +192,7 @@ fn range_fingerprint(range: &Descriptor, view: &ClusterView<'_>) -> u64 {
         (replica.id, replica.store, replica.role as u8).hash(&mut hasher);
     }
 
-    let leader = view.leader(range.id).map(|leader| leader.store);
+    let leader = view.leader_store(range.id);
     let rule = view.rule(range).map(|rule| &rule.name);
     (leader, rule, view.range_health(range)).hash(&mut hasher);
     let operator = view.state.operators.on_range(range.id);
@@ -321,7 +319,7 @@ mod tests {
     #[test]
     fn decommission_obstacles_are_refreshed() {
         let mut cluster = MockCluster::new(&["a", "b", "c"]);
-        let (store, intent) = (StoreId(3), StoreIntent::Decommissioning);
+        let (store, intent) = (StoreId(3), crate::fsm::state::StoreIntent::Decommissioning);
         cluster.apply(Command::SetStoreIntent { store, intent });
         let first = snapshot_of(&cluster, &LiveSnapshot::default());
         cluster.state.settings.replication_factor = 2;
