@@ -35,7 +35,6 @@ pub(crate) struct ProcessArgs {
     pub(crate) threads: Option<usize>,
     /// Allow listening on non-loopback addresses without encryption or authentication
     #[arg(long)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) insecure: bool,
     /// Trusted CA certificates (PEM); enables TLS together with --tls-cert and --tls-key. Revoked
     /// certificates are read from crl.pem in the same directory

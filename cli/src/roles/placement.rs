@@ -9,16 +9,8 @@ use super::ProcessArgs;
 use super::process::{self, ThreadModel};
 use crate::exit::CliResult;
 
-#[derive(Debug, Args)]
-pub(crate) struct PlacementRoleArgs {
-    #[command(flatten)]
-    flags: PlacementFlags,
-    #[command(flatten)]
-    process: ProcessArgs,
-}
-
 #[derive(Debug, Args, Serialize)]
-struct PlacementFlags {
+pub(crate) struct PlacementRoleArgs {
     /// Name of this member; must appear in --members
     #[arg(long)]
     name: Option<String>,
@@ -36,14 +28,12 @@ struct PlacementFlags {
     advertise: Option<String>,
     /// Name and RPC address of every member, including this one (1, 3 or 5 in total)
     #[arg(long, value_name = "NAME=RPC,NAME=RPC…", value_delimiter = ',')]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,
     /// Address of the local launcher's control API
     #[arg(long, value_name = "ADDR", hide = true)]
     control: Option<String>,
     /// Initialize a new cluster; valid only once, on one member with an empty data directory
     #[arg(long)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     bootstrap: bool,
     /// With --bootstrap, take over this existing cluster, whose placement driver data is
     /// permanently lost, instead of creating a new one
@@ -52,13 +42,14 @@ struct PlacementFlags {
     /// Keep using a data directory that was restored from an older copy; can lose acknowledged
     /// writes
     #[arg(long)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     accept_rollback: bool,
     /// Require credentials even while authentication is off; always on if the listen address
     /// is reachable from other hosts
     #[arg(long)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     auth: bool,
+    #[command(flatten)]
+    #[serde(flatten)]
+    process: ProcessArgs,
 }
 
 /// Runs a placement driver member.
@@ -66,7 +57,7 @@ pub(crate) fn run(args: PlacementRoleArgs) -> CliResult {
     process::run(
         "placement",
         &args.process,
-        &args.flags,
+        &args,
         ThreadModel::WorkStealing,
         |config: holdfast_placement::Config, context| async move {
             Ok(holdfast_placement::run(config, context.process, context.shutdown).await?)

@@ -58,12 +58,12 @@ impl ThreadModel {
     }
 }
 
-/// Configures a role and runs it until it fails or is shut down. `flags` are the role-specific
-/// flags, and `body` receives the parsed configuration.
+/// Configures a role and runs it until it fails or is shut down. `flags` include those in
+/// `process`, and `body` receives the parsed configuration.
 pub(super) fn run<C, F>(
     role: &'static str,
     process: &ProcessArgs,
-    flags: &(impl Serialize + ?Sized),
+    flags: &impl Serialize,
     threads: ThreadModel,
     body: impl FnOnce(C, ProcessContext) -> F,
 ) -> CliResult
@@ -76,12 +76,8 @@ where
     }
 
     // Take out the settings of the process first, because a role rejects unknown names.
-    let mut settings = settings::merge_layers(
-        role,
-        process.config.as_deref(),
-        std::env::vars_os(),
-        &CombinedFlags { process, flags },
-    )?;
+    let mut settings =
+        settings::merge_layers(role, process.config.as_deref(), std::env::vars_os(), flags)?;
     let format = settings::take::<LogFormat>(&mut settings, "log_format")?.unwrap_or_default();
     let count = settings::take::<usize>(&mut settings, "threads")?;
     if count == Some(0) {
@@ -126,32 +122,16 @@ fn exit_for(error: &(dyn std::error::Error + Send + Sync + 'static)) -> ExitKind
     use holdfast_placement::Error as PlacementError;
     use holdfast_router::Error as RouterError;
     use holdfast_store::Error as StoreError;
-    let is_misconfigured = matches!(
-        error.downcast_ref::<StoreError>(),
-        Some(StoreError::Config(_))
-    ) || matches!(
-        error.downcast_ref::<PlacementError>(),
-        Some(PlacementError::Config(_))
-    ) || matches!(
-        error.downcast_ref::<RouterError>(),
-        Some(RouterError::Config(_))
-    );
-    if is_misconfigured {
+    if matches!(error.downcast_ref(), Some(StoreError::Config(_)))
+        || matches!(error.downcast_ref(), Some(PlacementError::Config(_)))
+        || matches!(error.downcast_ref(), Some(RouterError::Config(_)))
+    {
         return ExitKind::Usage;
     }
     match error.downcast_ref::<StoreError>() {
         Some(error) if error.is_corruption() => ExitKind::Corrupt,
         _ => ExitKind::Other,
     }
-}
-
-/// Role-specific flags combined with the shared ones.
-#[derive(Serialize)]
-struct CombinedFlags<'a, T: ?Sized> {
-    #[serde(flatten)]
-    process: &'a ProcessArgs,
-    #[serde(flatten)]
-    flags: &'a T,
 }
 
 /// File descriptor limit below which a process logs a warning. Each connection and each open SST

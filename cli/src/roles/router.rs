@@ -9,22 +9,13 @@ use super::ProcessArgs;
 use super::process::{self, ThreadModel};
 use crate::exit::CliResult;
 
-#[derive(Debug, Args)]
-pub(crate) struct RouterRoleArgs {
-    #[command(flatten)]
-    flags: RouterFlags,
-    #[command(flatten)]
-    process: ProcessArgs,
-}
-
 #[derive(Debug, Args, Serialize)]
-struct RouterFlags {
+pub(crate) struct RouterRoleArgs {
     /// Listen address for client requests, such as 127.0.0.1:7400 (no default)
     #[arg(long, value_name = "ADDR")]
     http: Option<String>,
     /// RPC addresses of the placement driver members
     #[arg(long, value_name = "RPC,RPC…", value_delimiter = ',')]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     placement: Vec<String>,
     /// Unique address at which the placement driver reaches this router, if different from --http
     #[arg(long, value_name = "ADDR")]
@@ -32,6 +23,9 @@ struct RouterFlags {
     #[command(flatten)]
     #[serde(flatten)]
     clients: ClientFlags,
+    #[command(flatten)]
+    #[serde(flatten)]
+    process: ProcessArgs,
 }
 
 // The flags that a server also has.
@@ -40,7 +34,6 @@ pub(super) struct ClientFlags {
     /// Require credentials even while authentication is off; always on if the listen address
     /// is reachable from other hosts
     #[arg(long)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     auth: bool,
     /// CA certificates (PEM) for clients, whose common name is their user name; defaults to
     /// --tls-ca. Revoked certificates are read from crl.pem in the same directory
@@ -62,7 +55,7 @@ pub(crate) fn run(args: RouterRoleArgs) -> CliResult {
     process::run(
         "router",
         &args.process,
-        &args.flags,
+        &args,
         ThreadModel::ThreadPerCore,
         |config: holdfast_router::Config, context| async move {
             let threads = ThreadModel::ThreadPerCore.count(context.threads);

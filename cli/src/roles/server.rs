@@ -25,16 +25,8 @@ use crate::exit::CliResult;
 /// Stack size of a role's thread: that of the main thread, on which a separate role runs.
 const MAIN_STACK_BYTES: usize = 8 << 20;
 
-#[derive(Debug, Args)]
-pub(crate) struct ServerRoleArgs {
-    #[command(flatten)]
-    flags: ServerFlags,
-    #[command(flatten)]
-    process: ProcessArgs,
-}
-
 #[derive(Debug, Args, Serialize)]
-struct ServerFlags {
+pub(crate) struct ServerRoleArgs {
     /// Server name; must be unique in the cluster
     #[arg(long)]
     name: Option<String>,
@@ -55,12 +47,10 @@ struct ServerFlags {
     /// Hosts and base ports of servers whose cluster to join. Without this or --initial-cluster, an
     /// empty data directory founds a cluster
     #[arg(long, value_name = "HOST:P,…", value_delimiter = ',')]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     join: Vec<String>,
     /// Like --join, but the first server in the list founds the cluster if all others confirm that
     /// they have none. Give every server the same list
     #[arg(long, value_name = "HOST:P,…", value_delimiter = ',')]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     initial_cluster: Vec<String>,
     /// Take over this existing cluster, whose placement driver data is permanently lost
     #[arg(long, value_name = "CLUSTER_ID")]
@@ -71,15 +61,18 @@ struct ServerFlags {
     #[command(flatten)]
     #[serde(flatten)]
     clients: ClientFlags,
+    #[command(flatten)]
+    #[serde(flatten)]
+    process: ProcessArgs,
 }
 
 /// Runs a server.
 pub(crate) fn run(args: ServerRoleArgs) -> CliResult {
-    check_unique(&args.flags.storage.label)?;
+    check_unique(&args.storage.label)?;
     // Huge pages would more than double the memory of an idle server. A failure only costs memory.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let model = ThreadModel::ThreadPerCore;
-    process::run("server", &args.process, &args.flags, model, serve)
+    process::run("server", &args.process, &args, model, serve)
 }
 
 async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult {

@@ -21,8 +21,8 @@ const LIST_SETTINGS: [&str; 4] = ["placement", "members", "join", "initial_clust
 /// String settings, which are never parsed as numbers.
 const STRING_SETTINGS: [&str; 2] = ["adopt", "name"];
 
-/// Merges the layers for `role`. `flags` must serialize only the values given on the command line.
-/// TOML has no null, so a field that is `None` is omitted.
+/// Merges the layers for `role`. A flag that is `None`, false or an empty list was not given, and
+/// overrides nothing.
 pub(super) fn merge_layers(
     role: &str,
     file: Option<&Path>,
@@ -34,7 +34,9 @@ pub(super) fn merge_layers(
         None => Table::new(),
     };
     settings.extend(from_environment(role, environment)?);
-    settings.extend(Table::try_from(flags).map_err(anyhow::Error::from)?);
+    let mut flags = Table::try_from(flags).map_err(anyhow::Error::from)?;
+    flags.retain(|_, value| ![Value::Boolean(false), Value::Array(Vec::new())].contains(value));
+    settings.extend(flags);
 
     // The deserializer's error would quote the value, which is a secret.
     if let Some(Value::String(_)) = settings.get("otlp_headers") {
@@ -236,6 +238,14 @@ mod tests {
             environment,
             &TestFlags { name },
         )?)
+    }
+
+    #[test]
+    fn absent_flags_override_nothing() {
+        let environment = [("HOLDFAST_SERVER_AUTH".into(), "true".into())].into_iter();
+        let flags: Table = "auth = false\njoin = []".parse().unwrap();
+        let merged = merge_layers("server", None, environment, &flags).ok();
+        assert_eq!(merged, "auth = true".parse().ok());
     }
 
     #[test]

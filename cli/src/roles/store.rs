@@ -4,23 +4,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde::Serialize;
-use toml::Table;
 
 use super::ProcessArgs;
 use super::process::{self, ThreadModel};
 use crate::args::{check_unique, parse_pair};
 use crate::exit::CliResult;
 
-#[derive(Debug, Args)]
-pub(crate) struct StoreRoleArgs {
-    #[command(flatten)]
-    flags: StoreFlags,
-    #[command(flatten)]
-    process: ProcessArgs,
-}
-
 #[derive(Debug, Args, Serialize)]
-struct StoreFlags {
+pub(crate) struct StoreRoleArgs {
     /// Store name; must be unique in the cluster
     #[arg(long)]
     name: Option<String>,
@@ -38,11 +29,13 @@ struct StoreFlags {
     advertise: Option<String>,
     /// RPC addresses of the placement driver members
     #[arg(long, value_name = "RPC,RPC…", value_delimiter = ',')]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     placement: Vec<String>,
     #[command(flatten)]
     #[serde(flatten)]
     storage: StorageFlags,
+    #[command(flatten)]
+    #[serde(flatten)]
+    process: ProcessArgs,
 }
 
 // The flags that a server also has.
@@ -51,12 +44,10 @@ pub(super) struct StorageFlags {
     /// If the data is corrupt, set it aside and rejoin as a new store, provided that other stores
     /// hold all of it
     #[arg(long)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     rebuild_corrupt: bool,
     /// Keep using a data directory that was restored from an older copy; can lose acknowledged
     /// writes
     #[arg(long)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     accept_rollback: bool,
     /// Store label, such as zone=a (repeatable)
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_pair)]
@@ -72,20 +63,16 @@ fn as_table<S: serde::Serializer>(
     pairs: &[(String, String)],
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    pairs
-        .iter()
-        .map(|(name, value)| (name.clone(), value.clone().into()))
-        .collect::<Table>()
-        .serialize(serializer)
+    serializer.collect_map(pairs.iter().cloned())
 }
 
 /// Runs a store.
 pub(crate) fn run(args: StoreRoleArgs) -> CliResult {
-    check_unique(&args.flags.storage.label)?;
+    check_unique(&args.storage.label)?;
     process::run(
         "store",
         &args.process,
-        &args.flags,
+        &args,
         ThreadModel::WorkStealing,
         |mut config: holdfast_store::Config, context| async move {
             drop_empty_labels(&mut config);
