@@ -104,7 +104,7 @@ struct MemberFields {
 
 impl RoleFields for MemberFields {
     const ROLE: &str = "placement";
-    const FORMAT: u32 = 6;
+    const FORMAT: u32 = 7;
 
     fn checksum_input(&self) -> String {
         // Serializing these field types cannot fail.
@@ -380,7 +380,7 @@ mod tests {
             assert!(error.contains("checksum"), "{error}");
         }
 
-        let store = claim_with(br#"{"format": 6, "name": "b"}"#).unwrap_err();
+        let store = claim_with(br#"{"format": 7, "name": "b"}"#).unwrap_err();
         assert!(store.to_string().contains("does not belong"), "{store}");
         claim_with(written.as_bytes()).unwrap();
     }
