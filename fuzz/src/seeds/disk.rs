@@ -267,15 +267,8 @@ fn outcomes() -> Bytes {
 
 /// Returns an idempotency row for a client that numbers its idempotency keys.
 fn idempotency_row() -> Bytes {
-    let mut row = BytesMut::new();
-    row.put_u8(2);
-    row.put_u128_le(99);
-    row.put_u64_le(NOW_MS);
-    row.put_u64_le(NOW_MS + 60_000);
-    row.put_u8(1);
-    row.put_u64_le(NOW.0);
-    row.put_u64_le(5);
-    row.freeze()
+    let outcome = WriteOutcome::Created(NOW);
+    proto::encode(&(99_u128, NOW_MS, NOW_MS + 60_000, 5_u64, outcome))
 }
 
 fn store_rows() -> Vec<Seed> {
@@ -286,18 +279,11 @@ fn store_rows() -> Vec<Seed> {
         .number(9)
         .number(1)
         .byte(4);
-    let mut destroy_intent = vec![1, 1];
-    let mut recovery_intent = vec![1];
-    recovery_intent.extend(
-        [11u64, 14, 9, 80]
-            .iter()
-            .flat_map(|number| number.to_le_bytes()),
-    );
-    for intent in [&mut destroy_intent, &mut recovery_intent] {
-        intent.extend(b"\x01\0a\x01\0n");
-    }
+    let span = range_row().span;
+    let destroy_intent = proto::encode(&Some(&span));
+    let recovery_intent = proto::encode(&(ReplicaId(11), ReplicaId(14), descriptor().epoch, span));
     let identity = concat!(
-        r#"{"format":7,"name":"s1","directory":123,"#,
+        r#"{"format":8,"name":"s1","directory":123,"#,
         r#""cluster":8,"store":1,"inode":77,"checksum":9}"#
     )
     .as_bytes();

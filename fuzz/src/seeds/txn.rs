@@ -1,6 +1,7 @@
 //! Seeds for cross-range transactions: messages, log entries and rows.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
+use holdfast_common::proto;
 use holdfast_common::proto::kv::{self, Condition, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::{
     LockInfo, LockKeys, LockKeysResponse, PreparedTxn, SecondaryActions, TxnId, TxnStep,
@@ -10,7 +11,7 @@ use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Span;
 use holdfast_store::fsm::command::{Command, Write};
 use holdfast_store::fsm::range_row::RangeRow;
-use holdfast_store::fsm::transactions::TxnWatermarks;
+use holdfast_store::fsm::transactions::{Lock, TxnWatermarks};
 use holdfast_store::storage::keys;
 
 use super::data::{key, message, txn};
@@ -136,30 +137,25 @@ fn writes(bounds: u64) -> Command {
 }
 
 /// Returns the row of a span lock that ends at "g".
-fn lock() -> Bytes {
-    let mut row = BytesMut::new();
-    row.put_u8(1);
-    row.put_u64_le(TXN.started_at.0);
-    row.put_u64_le(TXN.router);
-    row.put_u64_le(NOW.0);
-    row.put_u8(1);
-    row.put_slice(b"\x01\0a");
-    row.put_u32_le(500);
-    row.put_u64_le(0);
-    row.put_slice(b"\x01\x01\0g");
-    row.freeze()
+fn lock(start: &'static [u8]) -> Bytes {
+    proto::encode(&Lock {
+        txn: TXN,
+        anchor: key("a"),
+        revision: NOW,
+        blocks_reads: true,
+        grace_ms: 500,
+        leases: Default::default(),
+        span: Some(Span::new(start, "g").expect("valid span").into()),
+    })
 }
 
 /// Returns the decision row of a transaction that deletes a key in another range.
 fn decision() -> Bytes {
-    let mut row = BytesMut::new();
-    row.put_u8(1);
-    row.put_u8(1);
-    row.put_u64_le(NOW.0);
-    row.put_u32_le(1);
-    row.put_u32_le(0);
-    row.put_slice(b"\x01\0z\x02");
-    row.freeze()
+    let delete = kv::Action {
+        key: key("z"),
+        kind: kv::ActionKind::Delete,
+    };
+    proto::encode(&(true, NOW, vec![(0_u32, delete)]))
 }
 
 fn rows() -> Vec<Seed> {
@@ -188,7 +184,7 @@ fn rows() -> Vec<Seed> {
         ),
         seed("key-lock", InputBuilder::new(store::KEY), &lock_key),
         seed("key-decision", InputBuilder::new(store::KEY), &decision_key),
-        seed("lock", stored(store::LOCK, &lock_key, &lock()), b""),
+        seed("lock", stored(store::LOCK, &lock_key, &lock(b"b\0c")), b""),
         seed(
             "decision",
             stored(store::DECISION, &decision_key, &decision()),
@@ -204,7 +200,7 @@ fn range_seed() -> Seed {
         .section(&range_row().encode())
         .byte(range::LOCK)
         .section(b"f")
-        .section(&lock())
+        .section(&lock(b"f"))
         .byte(range::DECISION)
         .section(b"b")
         .number(TXN.started_at.0)

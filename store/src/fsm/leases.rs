@@ -14,7 +14,7 @@ use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::span_set::SpanSet;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::codec::Reader;
+use crate::storage::codec;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
@@ -77,14 +77,13 @@ pub(crate) enum StoredRow {
 impl StoredRow {
     /// Decodes a row from its engine key and value.
     pub(crate) fn decode(key: &[u8], value: Bytes) -> Result<Self, Corruption> {
-        let mut value = Reader::new(value, "lease row");
         if key == [keys::LEASE_COUNTERS] {
-            return value.message().map(Self::Counters);
+            return codec::decode(&value, "lease row").map(Self::Counters);
         }
         match <[u8; 9]>::try_from(key) {
             Ok([keys::LEASE, id @ ..]) => Ok(Self::Lease(
                 LeaseId(u64::from_be_bytes(id)),
-                value.message()?,
+                codec::decode(&value, "lease row")?,
             )),
             _ => Err(Corruption::new("lease row", "malformed key")),
         }

@@ -4,64 +4,48 @@
 //! It is written in the same batch as the rows that it describes, so after any crash the applied
 //! index matches the data.
 //!
-//! Layout (little-endian integers):
-//!
-//! ```text
-//! version u8 = 4 | replica u64 | applied: log id | last revision u64 | size u64 | keys u64
-//! | bounds version u64 | start (u16 + bytes) | end (u16 + bytes)
-//! | membership's log id | configs u8 × (voters u16 × replica u64)
-//! | nodes u16 × (replica u64, store u64)
-//! | sessions u16 × (session u64, floor u64, since u64, used ms u64, last revision u64)
-//! | evicted revision u64
-//! | merge u8 (0 none, 1 frozen, 2 yielded), log index of the freeze u64
-//! | transaction watermark: floor u64, committed u64
-//! | only for the system range: the sequencer's state (postcard)
-//! log id: present u8 | term u64 | index u64
-//! ```
+//! The row is a [`RangeRow`] in the encoding of [`proto::encode`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use holdfast_common::proto;
-use holdfast_common::proto::txn::TxnTimestamp;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 use holdfast_raft::types::{LogId, Membership, Node, StoredMembership, checked_membership};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smallvec::SmallVec;
 
 use super::idempotency::IdempotencyTable;
 use super::sequencer::SequencerState;
-use super::sessions;
-use super::sessions::{SessionMeta, SessionTable};
+use super::sessions::{MAX_SESSIONS, SessionMeta, SessionTable};
 use super::state::{MergeState, RangeState, ReplicaIdentity};
 use super::transactions::{TxnTable, TxnWatermarks};
-use crate::storage::codec::{Reader, put_bytes_u16, stored_bounds};
+use crate::storage::codec;
 use crate::storage::corruption::Corruption;
 
-const VERSION: u8 = 4;
 const OBJECT: &str = "range row";
 
-/// Encoded size of a log ID.
-const LOG_ID_BYTES: usize = 17;
-/// Size of the fixed-length fields: everything except the span, the membership and the sessions.
-const FIXED_BYTES: usize = 1 + 8 + LOG_ID_BYTES + 4 * 8 + 2 * 2 + 9 + 3 * 8;
-
 /// Maximum number of configurations in a membership: the old and the new one of joint consensus.
-const MAX_CONFIGS: u8 = 2;
+const MAX_CONFIGS: usize = 2;
 /// No range splits or merges this often. Rejecting larger values on decode lets callers increment
 /// the version without an overflow check.
 const MAX_BOUNDS_VERSION: u64 = 1 << 62;
 
 /// A decoded range row.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RangeRow {
     /// Id of the local replica.
     pub replica: ReplicaId,
     /// The last applied entry, or `None` if nothing was applied.
+    #[serde(serialize_with = "put_log_id", deserialize_with = "read_log_id")]
     pub applied: Option<LogId>,
     /// The last applied membership.
+    #[serde(serialize_with = "put_members", deserialize_with = "read_members")]
     pub membership: StoredMembership,
     /// Bounds version, incremented by every split and merge.
     pub bounds: u64,
@@ -85,167 +69,52 @@ pub struct RangeRow {
     pub sequencer: Option<Arc<SequencerState>>,
 }
 
-/// A membership with its cached encoding. Every entry rewrites the range row, but few change the
-/// membership.
-#[derive(Clone, Debug, PartialEq)]
-pub struct EncodedMembership {
-    stored: StoredMembership,
-    encoded: Bytes,
-}
-
-impl EncodedMembership {
-    /// Returns the decoded membership.
-    pub fn stored(&self) -> &StoredMembership {
-        &self.stored
-    }
-}
-
-impl From<StoredMembership> for EncodedMembership {
-    fn from(stored: StoredMembership) -> Self {
-        let encoded = encode_membership(&stored);
-        Self { stored, encoded }
-    }
-}
-
 /// Encodes the range row for `state` at log ID `applied` with `membership`.
 pub fn encode(state: &RangeState, applied: Option<LogId>, membership: &StoredMembership) -> Bytes {
-    encode_with_membership(state, applied, &membership.clone().into())
-}
+    #[derive(Serialize)]
+    struct Members<'a>(#[serde(serialize_with = "put_members")] &'a StoredMembership);
 
-/// Like [`encode`], but reuses the membership's encoding across many rows.
-pub fn encode_with_membership(
-    state: &RangeState,
-    applied: Option<LogId>,
-    membership: &EncodedMembership,
-) -> Bytes {
-    let fields = RowFields {
-        replica: state.identity.replica,
-        applied,
-        membership: &membership.encoded,
-        bounds: state.descriptor.epoch.bounds,
-        span: &state.descriptor.span,
-        last_revision: state.last_revision,
-        size_bytes: state.size_bytes,
-        keys: state.keys,
-        evicted_revision: state.sessions.evicted_revision(),
-        merge: state.merge,
-        txn_watermarks: state.transactions.watermarks(),
-        sequencer: state.sequencer.as_deref(),
-    };
-    fields.encode(state.sessions.metas())
-}
-
-/// Borrowed fields of a range row, except the sessions.
-struct RowFields<'a> {
-    replica: ReplicaId,
-    applied: Option<LogId>,
-    /// Output of [`encode_membership`].
-    membership: &'a [u8],
-    bounds: u64,
-    span: &'a Span,
-    last_revision: Revision,
-    size_bytes: u64,
-    keys: u64,
-    evicted_revision: Revision,
-    merge: MergeState,
-    txn_watermarks: TxnWatermarks,
-    sequencer: Option<&'a SequencerState>,
-}
-
-impl RowFields<'_> {
-    fn encode(&self, session_floors: impl ExactSizeIterator<Item = SessionMeta>) -> Bytes {
-        let (start, end) = stored_bounds(self.span);
-        // Every entry writes this row, so allocate the exact size.
-        let length = FIXED_BYTES
-            + start.len()
-            + end.len()
-            + self.membership.len()
-            + sessions::session_metas_len(session_floors.len());
-        let mut row = BytesMut::with_capacity(length);
-        row.put_u8(VERSION);
-        row.put_u64_le(self.replica.0);
-        put_log_id(&mut row, self.applied.as_ref());
-        row.put_u64_le(self.last_revision.0);
-        row.put_u64_le(self.size_bytes);
-        row.put_u64_le(self.keys);
-        row.put_u64_le(self.bounds);
-        put_bytes_u16(&mut row, start);
-        put_bytes_u16(&mut row, end);
-        row.put_slice(self.membership);
-        sessions::put_session_metas(&mut row, session_floors);
-        row.put_u64_le(self.evicted_revision.0);
-        put_merge(&mut row, self.merge);
-        row.put_u64_le(self.txn_watermarks.abort_floor.0);
-        row.put_u64_le(self.txn_watermarks.max_committed.0);
-        debug_assert_eq!(row.len(), length);
-        if let Some(sequencer) = self.sequencer {
-            row.put_slice(&proto::encode(sequencer));
-        }
-        row.freeze()
-    }
+    // Every entry writes this row, so the fields of `RangeRow` are borrowed instead of cloned.
+    let sessions: SmallVec<[_; 16]> = state.sessions.metas().collect();
+    proto::encode(&(
+        state.identity.replica,
+        applied.map(term_and_index),
+        Members(membership),
+        state.descriptor.epoch.bounds,
+        &state.descriptor.span,
+        state.last_revision,
+        state.size_bytes,
+        state.keys,
+        &sessions[..],
+        state.sessions.evicted_revision(),
+        state.merge,
+        state.transactions.watermarks(),
+        &state.sequencer,
+    ))
 }
 
 impl RangeRow {
     /// Decodes a stored row.
     pub fn decode(row: Bytes) -> Result<Self, Corruption> {
-        let mut reader = Reader::new(row, OBJECT);
-        reader.version(VERSION)?;
-
-        let (replica, applied) = (ReplicaId(reader.u64()?), read_log_id(&mut reader)?);
-        let (last_revision, size_bytes, keys) =
-            (Revision(reader.u64()?), reader.u64()?, reader.u64()?);
-        let bounds = reader.u64()?;
-        if bounds > MAX_BOUNDS_VERSION {
-            return Err(reader.corruption(format!("bounds version {bounds} is out of range")));
-        }
-
-        let span = reader.span()?;
-        let membership = read_membership(&mut reader)?;
-        let session_floors = sessions::read_session_metas(&mut reader)?;
-        let evicted_revision = Revision(reader.u64()?);
-        let merge = read_merge(&mut reader)?;
-        let txn_watermarks = TxnWatermarks {
-            abort_floor: TxnTimestamp(reader.u64()?),
-            max_committed: TxnTimestamp(reader.u64()?),
+        let row: Self = codec::decode(&row, OBJECT)?;
+        let sessions = row.session_floors.len();
+        let reason = if row.bounds > MAX_BOUNDS_VERSION {
+            format!("bounds version {} is out of range", row.bounds)
+        } else if sessions > MAX_SESSIONS {
+            format!("too many sessions: {sessions}, the limit is {MAX_SESSIONS}")
+        } else if !row.session_floors.iter().all(|it| it.session.is_some()) {
+            "invalid session ID 0".to_owned()
+        } else if row.sequencer.is_some() != row.span.is_system() {
+            "the sequencer's state must be in the system range and in no other".to_owned()
+        } else {
+            return Ok(row);
         };
-        let sequencer = span.is_system().then(|| reader.message()).transpose()?;
-        reader.finish()?;
-
-        Ok(Self {
-            replica,
-            applied,
-            membership,
-            bounds,
-            span,
-            last_revision,
-            size_bytes,
-            keys,
-            session_floors,
-            evicted_revision,
-            merge,
-            txn_watermarks,
-            sequencer,
-        })
+        Err(Corruption::new(OBJECT, reason))
     }
 
     /// Encodes the row.
     pub fn encode(&self) -> Bytes {
-        let membership = encode_membership(&self.membership);
-        let fields = RowFields {
-            replica: self.replica,
-            applied: self.applied,
-            membership: &membership,
-            bounds: self.bounds,
-            span: &self.span,
-            last_revision: self.last_revision,
-            size_bytes: self.size_bytes,
-            keys: self.keys,
-            evicted_revision: self.evicted_revision,
-            merge: self.merge,
-            txn_watermarks: self.txn_watermarks,
-            sequencer: self.sequencer.as_deref(),
-        };
-        fields.encode(self.session_floors.iter().copied())
+        proto::encode(self)
     }
 
     /// Builds the range descriptor from this row.
@@ -334,91 +203,48 @@ pub fn membership_of(replicas: &[Replica]) -> Membership {
     checked_membership(vec![voters], nodes).unwrap_or_default()
 }
 
-fn put_log_id(row: &mut BytesMut, log_id: Option<&LogId>) {
-    row.put_u8(u8::from(log_id.is_some()));
-    row.put_u64_le(log_id.map_or(0, |log_id| log_id.leader_id.term));
-    row.put_u64_le(log_id.map_or(0, |log_id| log_id.index));
+fn term_and_index(log_id: LogId) -> (u64, u64) {
+    (log_id.leader_id.term, log_id.index)
 }
 
-fn read_log_id(reader: &mut Reader) -> Result<Option<LogId>, Corruption> {
-    let (present, term, index) = (reader.u8()?, reader.u64()?, reader.u64()?);
-    match present {
-        0 => Ok(None),
-        1 => Ok(Some(LogId::new_term_index(term, index))),
-        other => Err(reader.corruption(format!("invalid log ID tag {other}"))),
+fn to_log_id((term, index): (u64, u64)) -> LogId {
+    LogId::new_term_index(term, index)
+}
+
+fn put_log_id<S: Serializer>(log_id: &Option<LogId>, output: S) -> Result<S::Ok, S::Error> {
+    log_id.map(term_and_index).serialize(output)
+}
+
+fn read_log_id<'de, D: Deserializer<'de>>(input: D) -> Result<Option<LogId>, D::Error> {
+    Ok(Option::deserialize(input)?.map(to_log_id))
+}
+
+/// Writes a membership as its log ID, the voters of each configuration, and each replica's store.
+fn put_members<S: Serializer>(stored: &StoredMembership, output: S) -> Result<S::Ok, S::Error> {
+    let log_id = stored.log_id().map(term_and_index);
+    let stores: SmallVec<[_; 8]> = stored.nodes().map(|(id, node)| (*id, node.store)).collect();
+    (log_id, stored.membership().get_joint_config(), &stores[..]).serialize(output)
+}
+
+fn read_members<'de, D: Deserializer<'de>>(input: D) -> Result<StoredMembership, D::Error> {
+    let (log_id, configs, stores) = <(Option<_>, Vec<_>, Vec<_>)>::deserialize(input)?;
+    if configs.len() > MAX_CONFIGS {
+        return Err(D::Error::custom("membership has too many configurations"));
     }
-}
-
-fn put_merge(row: &mut BytesMut, merge: MergeState) {
-    let (tag, entry) = match merge {
-        MergeState::Normal => (0, 0),
-        MergeState::Frozen { freeze_index } => (1, freeze_index),
-        MergeState::Yielded { freeze_index } => (2, freeze_index),
+    let membership = if configs.is_empty() && stores.is_empty() {
+        Membership::default()
+    } else {
+        let nodes = stores.into_iter().map(|(id, store)| (id, Node { store }));
+        checked_membership(configs, nodes.collect()).map_err(D::Error::custom)?
     };
-    row.put_u8(tag);
-    row.put_u64_le(entry);
-}
-
-fn read_merge(reader: &mut Reader) -> Result<MergeState, Corruption> {
-    match (reader.u8()?, reader.u64()?) {
-        (0, 0) => Ok(MergeState::Normal),
-        (1, freeze_index) => Ok(MergeState::Frozen { freeze_index }),
-        (2, freeze_index) => Ok(MergeState::Yielded { freeze_index }),
-        (tag, entry) => {
-            Err(reader.corruption(format!("invalid merge state: tag {tag}, log index {entry}")))
-        }
-    }
-}
-
-fn encode_membership(stored: &StoredMembership) -> Bytes {
-    let mut encoded = BytesMut::new();
-    put_log_id(&mut encoded, stored.log_id().as_ref());
-    let configs = stored.membership().get_joint_config();
-    debug_assert!(configs.len() <= 2);
-    encoded.put_u8(configs.len() as u8);
-    for config in configs {
-        encoded.put_u16_le(config.len() as u16);
-        for replica in config {
-            encoded.put_u64_le(replica.0);
-        }
-    }
-    encoded.put_u16_le(stored.nodes().count() as u16);
-    for (replica, node) in stored.nodes() {
-        encoded.put_u64_le(replica.0);
-        encoded.put_u64_le(node.store.0);
-    }
-    encoded.freeze()
-}
-
-fn read_membership(reader: &mut Reader) -> Result<StoredMembership, Corruption> {
-    let log_id = read_log_id(reader)?;
-    let mut configs = Vec::new();
-    let count = reader.u8()?;
-    if count > MAX_CONFIGS {
-        return Err(reader.corruption(format!("membership has too many configurations: {count}")));
-    }
-    for _ in 0..count {
-        let mut config = BTreeSet::new();
-        for _ in 0..reader.u16()? {
-            config.insert(ReplicaId(reader.u64()?));
-        }
-        configs.push(config);
-    }
-    let mut nodes = BTreeMap::new();
-    for _ in 0..reader.u16()? {
-        let (replica, store) = (ReplicaId(reader.u64()?), StoreId(reader.u64()?));
-        nodes.insert(replica, Node { store });
-    }
-    if configs.is_empty() && nodes.is_empty() {
-        return Ok(StoredMembership::new(log_id, Membership::default()));
-    }
-    let membership =
-        checked_membership(configs, nodes).map_err(|error| reader.corruption(error.to_string()))?;
-    Ok(StoredMembership::new(log_id, membership))
+    Ok(StoredMembership::new(log_id.map(to_log_id), membership))
 }
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::proto::txn::TxnTimestamp;
+    use holdfast_common::types::ids::SessionId;
+
     use super::*;
 
     fn membership(configs: &[&[u64]], nodes: &[u64], index: u64) -> StoredMembership {
@@ -466,8 +292,6 @@ mod tests {
             sequencer: None,
         }
     }
-
-    use holdfast_common::types::ids::SessionId;
 
     #[test]
     fn rows_round_trip() {
@@ -525,7 +349,7 @@ mod tests {
             );
         }
         assert!(RangeRow::decode([&encoded[..], &[0]].concat().into()).is_err());
-        for version in [VERSION - 1, VERSION + 1] {
+        for version in [proto::VERSION - 1, proto::VERSION + 1] {
             let other = [&[version], &encoded[1..]].concat();
             assert!(RangeRow::decode(other.into()).is_err());
         }
@@ -564,35 +388,20 @@ mod tests {
 
     #[test]
     fn out_of_range_values_are_corrupt() {
-        let old = RangeRow {
-            bounds: MAX_BOUNDS_VERSION + 1,
-            ..row()
+        let decodes = |change: &dyn Fn(&mut RangeRow)| {
+            let mut row = row();
+            change(&mut row);
+            RangeRow::decode(row.encode()).is_ok()
         };
-        assert!(RangeRow::decode(old.encode()).is_err());
-        let floor = row().session_floors[0];
-        let mut max_sessions = RangeRow {
-            session_floors: vec![floor; sessions::MAX_SESSIONS],
-            ..row()
-        }
-        .encode()
-        .to_vec();
-        assert!(RangeRow::decode(max_sessions.clone().into()).is_ok());
-        // Add one session too many, and adjust the count.
-        let count = (sessions::MAX_SESSIONS as u16).to_le_bytes();
-        let offset = max_sessions
-            .windows(2)
-            .rposition(|pair| pair == count)
-            .unwrap();
-        max_sessions[offset..offset + 2]
-            .copy_from_slice(&(sessions::MAX_SESSIONS as u16 + 1).to_le_bytes());
-        max_sessions.splice(offset + 2..offset + 2, [1; 40]);
-        assert!(RangeRow::decode(max_sessions.into()).is_err());
-        // Insert a third configuration into the membership.
-        let mut joint = row().encode().to_vec();
-        let two = [2, 2, 0, 11];
-        let offset = joint.windows(4).position(|bytes| bytes == two).unwrap();
-        joint[offset] = 3;
-        joint.splice(offset + 1..offset + 1, [1, 0, 11, 0, 0, 0, 0, 0, 0, 0]);
-        assert!(RangeRow::decode(joint.into()).is_err());
+        let sessions = |count| vec![row().session_floors[0]; count];
+        let three_configs = membership(&[&[1], &[2], &[3]], &[1, 2, 3], 5);
+        assert!(decodes(&|row| row.session_floors = sessions(MAX_SESSIONS)));
+        assert!(!decodes(
+            &|row| row.session_floors = sessions(MAX_SESSIONS + 1)
+        ));
+        assert!(!decodes(&|row| row.session_floors[0].session.0 = 0));
+        assert!(!decodes(&|row| row.bounds = MAX_BOUNDS_VERSION + 1));
+        assert!(!decodes(&|row| row.span = Span::system()));
+        assert!(!decodes(&|row| row.membership = three_configs.clone()));
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
+use serde::{Deserialize, Serialize};
 
 use super::idempotency::IdempotencyTable;
 use super::sequencer::SequencerState;
@@ -50,7 +51,7 @@ pub struct RangeState {
 }
 
 /// Progress of merging a range into its left neighbor (`docs/internals/split-merge.md`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MergeState {
     /// No merge is in progress.
     #[default]

@@ -2,36 +2,39 @@
 //! destroyed, subsumed by a merge or replaced by unsafe recovery. The records are stored in the
 //! Raft log engine, which syncs every write.
 //!
+//! IDs in keys are 8 bytes, big endian. Values are in the encoding of [`proto::encode`].
+//!
 //! | key | value |
 //! |---|---|
-//! | `tombstone/` replica ID (8 bytes, big endian) | version u8 = 1, range u64 |
-//! | `destroying/` range ID, replica ID (8 + 8 bytes, big endian) | version u8 = 1, has span u8, start and end (u16 + bytes) |
-//! | `takeover/` range ID, replica ID (8 + 8 bytes, big endian) | version u8 = 1 |
-//! | `recovering/` range ID (8 bytes, big endian) | version u8 = 1, from and to u64, epoch u64 + u64, start and end (u16 + bytes) |
+//! | `tombstone/` replica ID | range ID |
+//! | `destroying/` range ID, replica ID | the replica's span, if it has data |
+//! | `takeover/` range ID, replica ID | `()` |
+//! | `recovering/` range ID | [`RecoveryIntent`] |
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
+use holdfast_common::proto;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Epoch;
 use holdfast_raft::log::{LocalWrite, LogEngine};
 use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
 
 use super::error::Error;
-use crate::storage::codec::{Reader, put_bytes_u16, stored_bounds};
+use crate::storage::codec::{self, Reader};
 use crate::storage::corruption::Corruption;
 
 const TOMBSTONE: &[u8] = b"tombstone/";
 const DESTROYING: &[u8] = b"destroying/";
 const SUBSUMING: &[u8] = b"takeover/";
 const RECOVERING: &[u8] = b"recovering/";
-const VERSION: u8 = 1;
 
 /// Intent to replace a surviving replica with a new sole voter that inherits its data; see [unsafe
 /// recovery](crate::lifecycle::unsafe_recovery).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RecoveryIntent {
     /// The surviving replica, which is tombstoned.
     pub from: ReplicaId,
@@ -71,7 +74,8 @@ impl LocalState {
         for (key, value) in log.local_scan(DESTROYING)? {
             let [range, replica] = decode_key(&key, DESTROYING, "destroy intent")?;
             let id = (RangeId(range), ReplicaId(replica));
-            records.destroying.insert(id, decode_destroy_intent(value)?);
+            let span = codec::decode(&value, "destroy intent")?;
+            records.destroying.insert(id, span);
         }
 
         for (key, _) in log.local_scan(SUBSUMING)? {
@@ -81,7 +85,7 @@ impl LocalState {
 
         for (key, value) in log.local_scan(RECOVERING)? {
             let [range] = decode_key(&key, RECOVERING, "recovery intent")?;
-            let intent = decode_recovery_intent(value)?;
+            let intent = codec::decode(&value, "recovery intent")?;
             records.recovering.insert(RangeId(range), intent);
         }
 
@@ -138,10 +142,7 @@ impl LocalState {
         replica: ReplicaId,
     ) -> Result<(), Error> {
         self.records.write().subsuming.insert(replica, range);
-        let intent = LocalWrite::Put(
-            replica_key(SUBSUMING, range, replica),
-            Bytes::from_static(&[VERSION]),
-        );
+        let intent = LocalWrite::Put(replica_key(SUBSUMING, range, replica), proto::encode(&()));
         Ok(self.log.local_commit(vec![intent]).await?)
     }
 
@@ -165,17 +166,12 @@ impl LocalState {
         replica: ReplicaId,
         span: Option<Span>,
     ) -> Result<(), Error> {
-        let mut intent = BytesMut::with_capacity(16);
-        intent.put_u8(VERSION);
-        intent.put_u8(u8::from(span.is_some()));
-        if let Some(span) = &span {
-            let (start, end) = stored_bounds(span);
-            put_bytes_u16(&mut intent, start);
-            put_bytes_u16(&mut intent, end);
-        }
         let writes = vec![
-            LocalWrite::Put(tombstone_key(replica), tombstone(range)),
-            LocalWrite::Put(replica_key(DESTROYING, range, replica), intent.freeze()),
+            tombstone(range, replica),
+            LocalWrite::Put(
+                replica_key(DESTROYING, range, replica),
+                proto::encode(&span),
+            ),
         ];
         // Update memory before the disk, never after, so that the replica cannot be recreated while
         // its tombstone is being written.
@@ -193,11 +189,8 @@ impl LocalState {
         range: RangeId,
         replica: ReplicaId,
     ) -> Result<(), Error> {
-        self.log
-            .local_commit(vec![LocalWrite::Delete(replica_key(
-                DESTROYING, range, replica,
-            ))])
-            .await?;
+        let key = replica_key(DESTROYING, range, replica);
+        self.log.local_commit(vec![LocalWrite::Delete(key)]).await?;
         self.records.write().destroying.remove(&(range, replica));
         Ok(())
     }
@@ -218,19 +211,9 @@ impl LocalState {
         range: RangeId,
         intent: RecoveryIntent,
     ) -> Result<(), Error> {
-        let span = &intent.span;
-        let mut value = BytesMut::with_capacity(64);
-        value.put_u8(VERSION);
-        value.put_u64_le(intent.from.0);
-        value.put_u64_le(intent.to.0);
-        value.put_u64_le(intent.epoch.bounds);
-        value.put_u64_le(intent.epoch.membership);
-        let (start, end) = stored_bounds(span);
-        put_bytes_u16(&mut value, start);
-        put_bytes_u16(&mut value, end);
         let writes = vec![
-            LocalWrite::Put(tombstone_key(intent.from), tombstone(range)),
-            LocalWrite::Put(recovering_key(range), value.freeze()),
+            tombstone(range, intent.from),
+            LocalWrite::Put(recovering_key(range), proto::encode(&intent)),
         ];
         {
             let mut records = self.records.write();
@@ -250,19 +233,13 @@ impl LocalState {
     }
 }
 
-fn tombstone(range: RangeId) -> Bytes {
-    let mut tombstone = BytesMut::with_capacity(9);
-    tombstone.put_u8(VERSION);
-    tombstone.put_u64_le(range.0);
-    tombstone.freeze()
+fn tombstone(range: RangeId, replica: ReplicaId) -> LocalWrite {
+    let key = [TOMBSTONE, &replica.0.to_be_bytes()].concat();
+    LocalWrite::Put(key.into(), proto::encode(&range))
 }
 
 fn recovering_key(range: RangeId) -> Bytes {
     [RECOVERING, &range.0.to_be_bytes()].concat().into()
-}
-
-fn tombstone_key(replica: ReplicaId) -> Bytes {
-    [TOMBSTONE, &replica.0.to_be_bytes()].concat().into()
 }
 
 fn replica_key(prefix: &[u8], range: RangeId, replica: ReplicaId) -> Bytes {
@@ -283,35 +260,4 @@ fn decode_key<const N: usize>(
     }
     reader.finish()?;
     Ok(ids)
-}
-
-pub(crate) fn decode_destroy_intent(value: Bytes) -> Result<Option<Span>, Corruption> {
-    let mut reader = Reader::new(value, "destroy intent");
-    let (version, has_span) = (reader.u8()?, reader.u8()?);
-    if version != VERSION || has_span > 1 {
-        return Err(reader.corruption(format!(
-            "unsupported version {version} or span flag {has_span}"
-        )));
-    }
-    let span = (has_span == 1).then(|| reader.span()).transpose()?;
-    reader.finish()?;
-    Ok(span)
-}
-
-pub(crate) fn decode_recovery_intent(value: Bytes) -> Result<RecoveryIntent, Corruption> {
-    let mut reader = Reader::new(value, "recovery intent");
-    let version = reader.u8()?;
-    if version != VERSION {
-        return Err(reader.corruption(format!("unsupported version {version}")));
-    }
-    let (from, to) = (ReplicaId(reader.u64()?), ReplicaId(reader.u64()?));
-    let (bounds, membership) = (reader.u64()?, reader.u64()?);
-    let span = reader.span()?;
-    reader.finish()?;
-    Ok(RecoveryIntent {
-        from,
-        to,
-        epoch: Epoch { bounds, membership },
-        span,
-    })
 }

@@ -78,7 +78,7 @@ pub(super) struct StoreFields {
 
 impl RoleFields for StoreFields {
     const ROLE: &str = "store";
-    const FORMAT: u32 = 7;
+    const FORMAT: u32 = 8;
 
     fn checksum_input(&self) -> String {
         let (cluster, store) = (self.cluster.map(|id| id.0), self.store.map(|id| id.0));

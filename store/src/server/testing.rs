@@ -6,7 +6,8 @@ use holdfast_common::types::key::Span;
 use holdfast_raft::identity::{IDENTITY_FILE, Identity};
 
 use super::identity::StoreFields;
-use crate::lifecycle::local_state;
+use crate::lifecycle::local_state::RecoveryIntent;
+use crate::storage::codec;
 use crate::storage::corruption::Corruption;
 
 /// Decodes a destroy intent. Returns the span that the replica held, if any.
@@ -14,7 +15,7 @@ use crate::storage::corruption::Corruption;
 /// # Errors
 /// Fails if the record is corrupt.
 pub fn destroy_intent(record: Bytes) -> Result<Option<Span>, Corruption> {
-    local_state::decode_destroy_intent(record)
+    codec::decode(&record, "destroy intent")
 }
 
 /// Decodes an unsafe recovery intent.
@@ -22,7 +23,7 @@ pub fn destroy_intent(record: Bytes) -> Result<Option<Span>, Corruption> {
 /// # Errors
 /// Fails if the record is corrupt.
 pub fn recovery_intent(record: Bytes) -> Result<(), Corruption> {
-    local_state::decode_recovery_intent(record).map(drop)
+    codec::decode::<RecoveryIntent>(&record, "recovery intent").map(drop)
 }
 
 /// Returns true if `text` is a valid `IDENTITY` file of a store.

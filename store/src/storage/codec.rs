@@ -1,15 +1,10 @@
-//! Codec helpers for fixed binary layouts: little-endian integers, checked lengths and zero-copy
-//! slices.
+//! Codec helpers for stored values: postcard, little-endian integers and zero-copy slices.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_common::proto;
-use holdfast_common::types::key::Span;
 use serde::de::DeserializeOwned;
 
 use super::corruption::Corruption;
-
-/// The stored bounds of the system span. No user span has equal, non-empty bounds.
-const SYSTEM_BOUNDS: (&[u8], &[u8]) = (&[0], &[0]);
 
 /// A cursor that decodes values from the front of a buffer.
 pub(crate) struct Reader {
@@ -38,14 +33,6 @@ impl Reader {
             return Err(self.corruption(reason));
         }
         Ok(())
-    }
-
-    pub(crate) fn bool(&mut self) -> Result<bool, Corruption> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            other => Err(self.corruption(format!("invalid boolean {other}"))),
-        }
     }
 
     pub(crate) fn u16(&mut self) -> Result<u16, Corruption> {
@@ -86,19 +73,19 @@ impl Reader {
         self.take(length)
     }
 
-    /// Reads the [`stored_bounds`] of a span, each with a 16-bit length prefix.
-    pub(crate) fn span(&mut self) -> Result<Span, Corruption> {
-        let (start, end) = (self.bytes_u16()?, self.bytes_u16()?);
-        if (&start[..], &end[..]) == SYSTEM_BOUNDS {
-            return Ok(Span::system());
-        }
-        Span::new(start, end).map_err(|error| self.corruption(error.to_string()))
+    /// Reads one value in postcard encoding. Its byte strings are copied.
+    pub(crate) fn value<T: DeserializeOwned>(&mut self) -> Result<T, Corruption> {
+        let (value, rest) = postcard::take_from_bytes(&self.remaining)
+            .map_err(|error| self.corruption(error.to_string()))?;
+        let length = self.remaining.len() - rest.len();
+        self.remaining.advance(length);
+        Ok(value)
     }
 
-    /// Reads the rest of the input as the output of [`proto::encode`].
-    pub(crate) fn message<T: DeserializeOwned>(&mut self) -> Result<T, Corruption> {
-        let rest = std::mem::take(&mut self.remaining);
-        proto::decode(&rest).map_err(|error| self.corruption(error.to_string()))
+    /// Reads the index of an enum variant and returns true if it is `tag`. Otherwise reads nothing.
+    pub(crate) fn take_tag(&mut self, tag: u8) -> bool {
+        let next = postcard::take_from_bytes::<u32>(&self.remaining);
+        next.is_ok_and(|(next, _)| next == u32::from(tag)) && self.value::<u32>().is_ok()
     }
 
     /// Caps `count` at the number of values of at least `min_size` bytes that fit in the remaining
@@ -130,13 +117,12 @@ impl Reader {
     }
 }
 
-/// Returns the start and end under which a span is stored.
-pub(crate) fn stored_bounds(span: &Span) -> (&[u8], &[u8]) {
-    if span.is_system() {
-        SYSTEM_BOUNDS
-    } else {
-        (span.start(), span.end())
-    }
+/// Decodes the output of [`proto::encode`]. `object` names it in the error.
+pub(crate) fn decode<T: DeserializeOwned>(
+    bytes: &[u8],
+    object: &'static str,
+) -> Result<T, Corruption> {
+    proto::decode(bytes).map_err(|error| Corruption::new(object, error.to_string()))
 }
 
 /// Writes at most 65,535 bytes with a 16-bit length prefix. Keys and range bounds are much shorter

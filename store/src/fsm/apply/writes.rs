@@ -19,7 +19,7 @@ use super::txn_steps::decide;
 use super::{ApplyError, ApplyOutput, CommandResult, RowReader, WriteResults};
 use crate::fsm::command::{BatchHeader, Write};
 use crate::fsm::idempotency::IdempotencyAdmission;
-use crate::fsm::sessions::{SessionAdmission, WriteId, cached_commit};
+use crate::fsm::sessions::{SessionAdmission, WriteId, without_reads};
 use crate::fsm::state::{MergeState, RangeState};
 use crate::storage::engine::WriteBatch;
 use crate::storage::history::UndoKind;
@@ -448,16 +448,4 @@ fn subtract_size(state: &mut RangeState, key: &Key, record: &StoredRecord) {
     let bytes = record.size(key.as_bytes()) as u64;
     state.size_bytes = state.size_bytes.saturating_sub(bytes);
     state.keys = state.keys.saturating_sub(1);
-}
-
-/// Returns the form of an outcome that is cached: without read results.
-fn without_reads(outcome: &WriteOutcome) -> WriteOutcome {
-    match outcome {
-        WriteOutcome::Committed(committed) => {
-            cached_commit(committed.conditions_met, committed.revision)
-        }
-        // These steps carry no session or idempotency key, so they are never cached.
-        WriteOutcome::Locked(_) | WriteOutcome::Decided(_) => WriteOutcome::WasAbsent,
-        other => other.clone(),
-    }
 }

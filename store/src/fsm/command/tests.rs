@@ -1,4 +1,4 @@
-use holdfast_common::proto::kv::{Action, ActionKind, Operand, Relation, Txn};
+use holdfast_common::proto::kv::{Action, ActionKind, Operand, Record, Relation, Txn};
 use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnTimestamp};
 use holdfast_common::types::key::Span;
 use proptest::prelude::*;
@@ -271,7 +271,7 @@ proptest! {
 
     #[test]
     fn decoding_random_bytes_never_panics(bytes in any_bytes(300), kind in 0..9u8) {
-        let garbage = [&[VERSION, kind], &bytes[..]].concat();
+        let garbage = [&[proto::VERSION, kind], &bytes[..]].concat();
         let _ = Command::decode(&Bytes::from(garbage));
     }
 }
@@ -300,6 +300,11 @@ fn decoded_values_share_the_entry_buffer() {
     let Mutation::Put { value, .. } = &writes[0].mutation else {
         panic!("expected a put")
     };
+    assert_eq!(
+        entry[..],
+        *b"\x01\0\0\0\0\0\0\x01\x01\x02\x01\0\x01k\0\0\x0asome value\0\0\0\0",
+        "the encoding is part of the on-disk format"
+    );
     assert!(entry.as_ptr_range().contains(&value.as_ptr()));
 }
 
@@ -331,7 +336,8 @@ fn fingerprint_covers_the_request_but_not_the_sender() {
         write(2, "k", Condition::None, put("v", 0)).fingerprint()
     );
     assert_eq!(
-        first, 278472825761960407248871316581274977444,
+        first,
+        xxh3_128(b"\x01\x01k\0\0\x01v\0\0"),
         "the fingerprint is part of the on-disk format"
     );
     for other in [

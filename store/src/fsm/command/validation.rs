@@ -253,7 +253,8 @@ fn check_txn_size<'a>(
     Ok(())
 }
 
-fn condition_bytes(condition: &Condition) -> usize {
+/// Returns the length of the value that a condition compares, in bytes.
+pub(super) fn condition_bytes(condition: &Condition) -> usize {
     match condition {
         Condition::Value(value) | Condition::Compare(_, Operand::Value(value)) => value.len(),
         _ => 0,

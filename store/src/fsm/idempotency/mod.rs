@@ -29,15 +29,17 @@ mod numbered;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use holdfast_common::env::table_limit;
+use holdfast_common::proto;
 use holdfast_common::proto::kv::{IdempotencyKey, WriteOutcome};
 use holdfast_common::security::fair_share;
 use holdfast_common::types::principal::PrincipalId;
 use numbered::ClientFloors;
+use serde::{Deserialize, Serialize};
 
-use super::sessions::{decode_outcome, encode_outcome};
-use crate::storage::codec::Reader;
+use super::sessions::without_reads;
+use crate::storage::codec;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
@@ -58,7 +60,6 @@ const MAX_FINISHED_PER_WRITE: usize = 256;
 /// Memory overhead per idempotency key, excluding its own bytes and those of its user key.
 const OVERHEAD_BYTES: usize = 280;
 
-const ROW_VERSION: u8 = 2;
 const CONTEXT: &str = "idempotency row";
 
 /// A range's idempotency keys and their cached outcomes.
@@ -100,7 +101,7 @@ impl ScopedKey {
     }
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct IdempotencyRecord {
     fingerprint: u128,
     /// Time at which the write was applied, in milliseconds.
@@ -169,7 +170,7 @@ impl IdempotencyTable {
 
         record.applied_ms = now_ms;
         record.expires_ms = record.expires_ms.saturating_sub(setback_ms);
-        rows.put(key.row_key(), encode(&record));
+        rows.put(key.row_key(), proto::encode(&record));
         self.insert(key, record);
         true
     }
@@ -248,18 +249,16 @@ impl IdempotencyTable {
         outcome: &WriteOutcome,
         rows: &mut WriteBatch,
     ) {
-        let (kind, revision) = encode_outcome(outcome);
         let record = IdempotencyRecord {
             fingerprint,
             applied_ms: now_ms,
             expires_ms: now_ms.saturating_add(idempotency_key.window_ms.max(1)),
             done_below: numbered::number(&idempotency_key.bytes)
                 .map_or(0, |number| idempotency_key.done_below.min(number)),
-            // Cache only what the row can restore, which excludes a transaction's reads.
-            outcome: decode_outcome(kind, revision).unwrap_or_else(|| outcome.clone()),
+            outcome: without_reads(outcome),
         };
         let scoped_key = scoped_key(key, &idempotency_key.bytes);
-        rows.put(scoped_key.row_key(), encode(&record));
+        rows.put(scoped_key.row_key(), proto::encode(&record));
         self.insert(scoped_key, record);
         let finished: Vec<_> = self.finished_by(idempotency_key).cloned().collect();
         for scoped_key in &finished {
@@ -299,7 +298,7 @@ impl IdempotencyTable {
                         outcome: WriteOutcome::WasAbsent,
                         ..last.clone()
                     };
-                    rows.put(scoped_key.row_key(), encode(&marker));
+                    rows.put(scoped_key.row_key(), proto::encode(&marker));
                     half.insert(scoped_key, marker);
                 }
             }
@@ -329,7 +328,7 @@ impl IdempotencyTable {
                 last = key;
             }
             let key = last.clone();
-            table.insert(ScopedKey { key, id }, decode(row)?);
+            table.insert(ScopedKey { key, id }, codec::decode(&row, CONTEXT)?);
         }
         Ok(table)
     }
@@ -413,41 +412,6 @@ fn scoped_key(key: &[u8], id: &[u8]) -> ScopedKey {
         key: Bytes::copy_from_slice(key),
         id: Bytes::copy_from_slice(id),
     }
-}
-
-fn encode(record: &IdempotencyRecord) -> Bytes {
-    let (kind, revision) = encode_outcome(&record.outcome);
-    let mut row = BytesMut::with_capacity(50);
-    row.put_u8(ROW_VERSION);
-    row.put_u128_le(record.fingerprint);
-    row.put_u64_le(record.applied_ms);
-    row.put_u64_le(record.expires_ms);
-    row.put_u8(kind);
-    row.put_u64_le(revision.0);
-    row.put_u64_le(record.done_below);
-    row.freeze()
-}
-
-fn decode(row: Bytes) -> Result<IdempotencyRecord, Corruption> {
-    let mut reader = Reader::new(row, CONTEXT);
-    reader.version(ROW_VERSION)?;
-    let (low, high) = (reader.u64()?, reader.u64()?);
-    let (applied_ms, expires_ms) = (reader.u64()?, reader.u64()?);
-    let (kind, revision) = (
-        reader.u8()?,
-        holdfast_common::types::revision::Revision(reader.u64()?),
-    );
-    let outcome = decode_outcome(kind, revision)
-        .ok_or_else(|| reader.corruption(format!("unknown outcome kind {kind}")))?;
-    let done_below = reader.u64()?;
-    reader.finish()?;
-    Ok(IdempotencyRecord {
-        done_below,
-        fingerprint: u128::from(high) << 64 | u128::from(low),
-        applied_ms,
-        expires_ms,
-        outcome,
-    })
 }
 
 #[cfg(test)]

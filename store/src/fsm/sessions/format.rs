@@ -1,17 +1,15 @@
-//! On-disk format of outcome rows and session metadata.
+//! On-disk format of outcome rows.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::{CommittedTxn, WriteOutcome};
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::revision::Revision;
 
-use super::{MAX_SESSIONS, SessionMeta};
 use crate::storage::codec::Reader;
 use crate::storage::corruption::Corruption;
 
 const ROW_VERSION: u8 = 1;
 const OUTCOME_BYTES: usize = 25;
-const SESSION_META_BYTES: usize = 40;
 
 /// Encodes an entry's outcome row. `max_count` is an upper bound on the number of outcomes.
 pub(super) fn encode_row(
@@ -51,7 +49,7 @@ pub(super) fn decode_row(row: Bytes) -> Result<Vec<(SessionId, u64, WriteOutcome
 
 /// Encodes an outcome as a kind and a revision. For a transaction, this keeps the branch taken and
 /// the revision, but not the reads.
-pub(crate) fn encode_outcome(outcome: &WriteOutcome) -> (u8, Revision) {
+fn encode_outcome(outcome: &WriteOutcome) -> (u8, Revision) {
     match outcome {
         WriteOutcome::Created(revision) => (1, *revision),
         WriteOutcome::Replaced(revision) => (2, *revision),
@@ -71,7 +69,7 @@ pub(crate) fn encode_outcome(outcome: &WriteOutcome) -> (u8, Revision) {
 }
 
 /// The inverse of [`encode_outcome`]. Returns `None` for an unknown kind.
-pub(crate) fn decode_outcome(kind: u8, revision: Revision) -> Option<WriteOutcome> {
+fn decode_outcome(kind: u8, revision: Revision) -> Option<WriteOutcome> {
     Some(match kind {
         1 => WriteOutcome::Created(revision),
         2 => WriteOutcome::Replaced(revision),
@@ -86,7 +84,7 @@ pub(crate) fn decode_outcome(kind: u8, revision: Revision) -> Option<WriteOutcom
 }
 
 /// Returns a transaction's outcome as it is cached: without its reads.
-pub(crate) fn cached_commit(conditions_met: bool, revision: Revision) -> WriteOutcome {
+fn cached_commit(conditions_met: bool, revision: Revision) -> WriteOutcome {
     WriteOutcome::Committed(Box::new(CommittedTxn {
         conditions_met,
         revision,
@@ -95,48 +93,14 @@ pub(crate) fn cached_commit(conditions_met: bool, revision: Revision) -> WriteOu
     }))
 }
 
-/// Returns the encoded size of `count` sessions in the range row.
-pub(crate) fn session_metas_len(count: usize) -> usize {
-    2 + SESSION_META_BYTES * count
-}
-
-/// Appends the session metadata to a range row.
-pub(crate) fn put_session_metas(
-    buffer: &mut BytesMut,
-    metas: impl ExactSizeIterator<Item = SessionMeta>,
-) {
-    debug_assert!(metas.len() <= MAX_SESSIONS);
-    buffer.put_u16_le(metas.len() as u16);
-    for meta in metas {
-        buffer.put_u64_le(meta.session.0);
-        buffer.put_u64_le(meta.floor);
-        buffer.put_u64_le(meta.first_index);
-        buffer.put_u64_le(meta.last_used_ms);
-        buffer.put_u64_le(meta.last_revision.0);
-    }
-}
-
-/// Reads the session metadata from a range row.
-pub(crate) fn read_session_metas(reader: &mut Reader) -> Result<Vec<SessionMeta>, Corruption> {
-    let count = reader.u16()? as usize;
-    if count > MAX_SESSIONS {
-        return Err(reader.corruption(format!(
-            "too many sessions: {count}, the limit is {MAX_SESSIONS}"
-        )));
-    }
-    let mut metas = Vec::with_capacity(reader.capacity(count, SESSION_META_BYTES));
-    for _ in 0..count {
-        let session = SessionId(reader.u64()?);
-        if !session.is_some() {
-            return Err(reader.corruption("invalid session ID 0"));
+/// Returns the form of an outcome that is cached: without read results.
+pub(crate) fn without_reads(outcome: &WriteOutcome) -> WriteOutcome {
+    match outcome {
+        WriteOutcome::Committed(committed) => {
+            cached_commit(committed.conditions_met, committed.revision)
         }
-        metas.push(SessionMeta {
-            session,
-            floor: reader.u64()?,
-            first_index: reader.u64()?,
-            last_used_ms: reader.u64()?,
-            last_revision: Revision(reader.u64()?),
-        });
+        // These steps carry no session or idempotency key, so they are never cached.
+        WriteOutcome::Locked(_) | WriteOutcome::Decided(_) => WriteOutcome::WasAbsent,
+        other => other.clone(),
     }
-    Ok(metas)
 }

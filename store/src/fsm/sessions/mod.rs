@@ -28,16 +28,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-pub(crate) use format::{
-    cached_commit, decode_outcome, encode_outcome, put_session_metas, read_session_metas,
-    session_metas_len,
-};
+pub(crate) use format::without_reads;
 use format::{decode_row, encode_row};
 use holdfast_common::env::table_limit;
 use holdfast_common::proto::kv::WriteOutcome;
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::revision::Revision;
 use outcome_index::OutcomeIndex;
+use serde::{Deserialize, Serialize};
 
 use crate::storage::corruption::Corruption;
 
@@ -109,7 +107,7 @@ pub enum SessionAdmission {
 }
 
 /// The part of a session that is stored in the range row.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionMeta {
     /// The session ID.
     pub session: SessionId,

@@ -41,9 +41,9 @@ const END: u8 = 3;
 /// Target size of a row block, in bytes.
 const BLOCK_BYTES: usize = 64 << 10;
 /// Maximum block size: a full block plus the largest possible row. That is a commit decision, which
-/// needs up to 27 bytes per action in addition to its keys and values.
+/// needs up to 30 bytes per action in addition to its keys and values.
 pub(crate) const MAX_BLOCK_BYTES: usize =
-    BLOCK_BYTES + MAX_TXN_BYTES + 27 * MAX_SPAN_TXN_WRITES + (1 << 20);
+    BLOCK_BYTES + MAX_TXN_BYTES + 30 * MAX_SPAN_TXN_WRITES + (1 << 20);
 
 /// An engine key and its value.
 pub type SnapshotRow = (Bytes, Bytes);

@@ -36,7 +36,7 @@ use super::applied_state::{AppliedState, SharedAppliedState};
 use super::apply::{ApplyEffect, CommandResult, INITIAL_LOG_INDEX, SplitChild};
 use super::command::{Command, CommitMerge};
 use super::idempotency::IdempotencyTable;
-use super::range_row::{EncodedMembership, RangeRow};
+use super::range_row::RangeRow;
 use super::sessions::SessionTable;
 use super::snapshot::RangeSnapshotBuilder;
 use super::state::{RangeState, ReplicaIdentity};
@@ -98,7 +98,7 @@ pub struct RangeStateMachine {
     /// `None` while the replica is uninitialized (before its first snapshot).
     state: Option<RangeState>,
     applied: Option<LogId>,
-    membership: EncodedMembership,
+    membership: StoredMembership,
 }
 
 /// Rebuilds a range's state from its range row and its outcome, idempotency, lock and decision
@@ -168,7 +168,7 @@ impl RangeStateMachine {
             shared: SharedAppliedState::default(),
             state: None,
             applied: None,
-            membership: StoredMembership::default().into(),
+            membership: StoredMembership::default(),
         };
         machine.engine.persist().await?;
         let view = machine.engine.snapshot().await?;
@@ -200,7 +200,7 @@ impl RangeStateMachine {
             .recent_deletes()
             .mark_incomplete(row.last_revision);
         self.applied = row.applied;
-        self.membership = row.membership.clone().into();
+        self.membership = row.membership.clone();
         let store = self.identity.store;
         let state = blocking::run(move || load_range_state(&view, range, row, store)).await;
         let state = state.map_err(|_| crate::storage::engine::Error::Closed)??;
@@ -252,11 +252,7 @@ impl RangeStateMachine {
 
     fn encode_range_row(&self, log_id: LogId) -> io::Result<Bytes> {
         let state = initialized(self.state.as_ref(), self.identity)?;
-        Ok(range_row::encode_with_membership(
-            state,
-            Some(log_id),
-            &self.membership,
-        ))
+        Ok(range_row::encode(state, Some(log_id), &self.membership))
     }
 
     fn publish(&mut self, log_id: LogId) {
@@ -393,7 +389,7 @@ impl RangeStateMachine {
         descriptor.replicas = range_row::replicas(&membership);
         descriptor.epoch.membership = log_id.index;
         state.descriptor = Arc::new(descriptor);
-        self.membership = StoredMembership::new(Some(log_id), membership).into();
+        self.membership = StoredMembership::new(Some(log_id), membership);
         self.write_and_publish(log_id, WriteBatch::with_capacity(1))?;
         failpoint::reached(CrashPoint::ConfChangeApplied);
         self.host.descriptor_changed(self.identity.range);
@@ -508,7 +504,7 @@ impl RaftStateMachine<TypeConfig> for RangeStateMachine {
     type SnapshotBuilder = RangeSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        Ok((self.applied, self.membership.stored().clone()))
+        Ok((self.applied, self.membership.clone()))
     }
 
     async fn apply<Entries>(&mut self, entries: Entries) -> Result<(), io::Error>

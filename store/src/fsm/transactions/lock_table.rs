@@ -11,6 +11,7 @@ use holdfast_common::proto::kv::{self, Condition, Mutation, Txn};
 use holdfast_common::proto::txn::{AttachedLeases, LockInfo, LockKeys, TxnId, TxnStep};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
+use serde::{Deserialize, Serialize};
 
 use crate::fsm::command::Write;
 
@@ -18,7 +19,7 @@ use crate::fsm::command::Write;
 const MAX_CHUNK_LOCKS: usize = 128;
 
 /// A transaction's lock on a key or a span. It blocks all other writers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
     /// The transaction that holds the lock.
     pub txn: TxnId,

@@ -24,11 +24,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_common::env::table_limit;
+use holdfast_common::proto;
 use holdfast_common::proto::kv::{self, Action};
 use holdfast_common::proto::txn::{LockInfo, TxnId, TxnTimestamp};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 pub use lock_table::{Lock, LockTable};
+use serde::{Deserialize, Serialize};
 
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::WriteBatch;
@@ -63,7 +65,7 @@ pub struct TxnTable {
 }
 
 /// The transaction state that is stored in the range row.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnWatermarks {
     /// Transactions that started at or before this timestamp can no longer commit.
     pub abort_floor: TxnTimestamp,
@@ -194,7 +196,7 @@ impl TxnTable {
     /// Adds a lock that starts at `key`. It must not overlap another lock.
     pub fn lock(&mut self, key: &Key, lock: Lock, rows: &mut WriteBatch) {
         // The row does not exist: any earlier lock's row was deleted.
-        rows.put_new(keys::lock(key.as_bytes()), format::encode_lock(&lock));
+        rows.put_new(keys::lock(key.as_bytes()), proto::encode(&lock));
         self.sizes.locks += lock_memory_size(key, &lock);
         self.locks.insert(key.copied(), lock);
     }
@@ -346,9 +348,9 @@ impl TxnTable {
             let (key, row) = stored?;
             let key = keys::locked_key(&key).and_then(|key| Key::new(key).ok());
             let key = key.ok_or_else(|| Corruption::new(format::LOCK, "malformed key"))?;
-            // Slices would keep a whole SST block in memory.
+            // A slice would keep a whole SST block in memory.
             let key = key.copied();
-            let lock = format::read_lock(&key, Bytes::copy_from_slice(&row))?;
+            let lock = format::read_lock(&key, row)?;
             table.locks.insert(key, lock);
         }
 

@@ -228,7 +228,8 @@ fn truncated_or_unknown_rows_are_corruption() {
         span: Some(Arc::new(Span::prefix("anchor"))),
         ..lock(9, &anchor)
     };
-    let row = format::encode_lock(&written);
+    let row = proto::encode(&written);
+    assert!(format::read_lock(&Key::new("a").unwrap(), row.clone()).is_err());
     assert_eq!(format::read_lock(&anchor, row.clone()), Ok(written));
     let remaining = vec![(70_000, put(&anchor, Bytes::from_static(b"value")))];
     let decision_row = format::encode_decision(true, Revision(10), &remaining);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::encoded_len;
 use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome};
 use holdfast_common::proto::lease::{LeaseRefusal, LeaseUse, LeaseVerdict};
 use holdfast_common::proto::timing::StoreTiming;
@@ -15,7 +16,6 @@ use tokio::sync::oneshot;
 use crate::context::write_limits::MemoryPermit;
 use crate::failpoint;
 use crate::fsm::command::Write;
-use crate::fsm::command::txn::action_len;
 use crate::metrics::{METRICS, Op, OpResult};
 
 /// Minimum size charged to an entry for a transaction that reads, in bytes. The values read can be
@@ -188,10 +188,7 @@ fn read_bytes(result: &Result<WriteOutcome, Error>) -> usize {
     let records = match result {
         Ok(WriteOutcome::Committed(committed)) => committed.reads.as_deref().unwrap_or_default(),
         Ok(WriteOutcome::Locked(locked)) => &locked.reads,
-        Ok(WriteOutcome::Decided(Some(remaining))) => {
-            let actions = remaining.actions.iter();
-            return actions.map(|(_, action)| action_len(action)).sum();
-        }
+        Ok(WriteOutcome::Decided(Some(remaining))) => return encoded_len(&remaining.actions),
         _ => return 0,
     };
     let records = records.iter().flatten();

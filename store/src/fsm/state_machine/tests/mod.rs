@@ -291,7 +291,7 @@ async fn applied_state_survives_a_restart() {
     let shared = machine.shared();
     assert_eq!(
         shared.descriptor().unwrap().replicas,
-        range_row::replicas(machine.membership.stored().membership())
+        range_row::replicas(machine.membership.membership())
     );
     apply_all(
         &mut machine,
