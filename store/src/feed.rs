@@ -47,7 +47,7 @@ const MAX_UNCERTAIN: usize = 16;
 const MAX_REPORTED_SUBSCRIPTIONS: usize = 1 << 17;
 
 /// Adds a subscriber and sends its notices until the stream closes.
-pub(crate) fn subscribe(host: &Host, id: SubscriberId, reply: Reply) {
+pub(crate) fn subscribe(host: Arc<Host>, id: SubscriberId, reply: Reply) {
     let subscriptions = host.ctx.subscriptions.clone();
     let Some(signal) = subscriptions.lock().open(id) else {
         return reply.fail(ErrorCode::BadRequest, "the subscriber ID is in use");
@@ -72,13 +72,8 @@ pub(crate) fn subscribe(host: &Host, id: SubscriberId, reply: Reply) {
     });
 }
 
-/// Serves a read. `not_found` returns the error for a range that is not on this store.
-pub(crate) fn read(
-    host: Arc<Host>,
-    request: FeedRequest,
-    not_found: fn(&Host, TargetRange, &[u8]) -> Error,
-    reply: Reply,
-) {
+/// Serves a read.
+pub(crate) fn read(host: Arc<Host>, request: FeedRequest, reply: Reply) {
     if request.ranges.len() > MAX_FEED_RANGES
         || request.max_bytes as usize > MAX_FEED_PAGE_BYTES
         || request.start >= request.end
@@ -105,7 +100,7 @@ pub(crate) fn read(
                 }),
                 None => response
                     .failures
-                    .push((index, not_found(&host, target, span.start()))),
+                    .push((index, host.range_not_found(target, span.start()))),
             }
         }
 
@@ -224,13 +219,8 @@ impl RangeRead<'_> {
     }
 }
 
-/// Serves a poll. `not_found` returns the error for a range that is not on this store.
-pub(crate) fn poll(
-    host: Arc<Host>,
-    request: PollRequest,
-    not_found: fn(&Host, TargetRange, &[u8]) -> Error,
-    reply: Reply,
-) {
+/// Serves a poll.
+pub(crate) fn poll(host: Arc<Host>, request: PollRequest, reply: Reply) {
     if request.ranges.len() > MAX_FEED_RANGES {
         return reply.fail(ErrorCode::BadRequest, "feed poll is out of bounds");
     }
@@ -239,7 +229,7 @@ pub(crate) fn poll(
         let wait = Duration::from_millis(request.wait_ms.into());
         let waits = request.ranges.iter().map(|(target, span, _)| async {
             let replica = host.replica(target.range);
-            let replica = replica.ok_or_else(|| not_found(&host, *target, span.start()))?;
+            let replica = replica.ok_or_else(|| host.range_not_found(*target, span.start()))?;
             let applied = replica.wait_for_batches(*target, span, request.through);
             let applied = clock::timeout(wait, applied).await;
             applied.unwrap_or(Err(Error::Busy { retry_after_ms: 0 }))?;

@@ -106,9 +106,10 @@ impl Replica {
     fn check_learners(&self, promote: &[ReplicaId]) -> Result<(), StepError> {
         let peers = self.peers();
         let is_lagging = |id: &&ReplicaId| {
-            let peer = peers.iter().find(|peer| peer.id == **id);
-            !peer
-                .is_some_and(|peer| peer.live && peer.lag.is_some_and(|lag| lag <= MAX_LEARNER_LAG))
+            let peer = peers.iter().find(|peer| peer.replica == **id);
+            !peer.is_some_and(|peer| {
+                peer.live && peer.lag_entries.is_some_and(|lag| lag <= MAX_LEARNER_LAG)
+            })
         };
         match promote.iter().filter(|id| **id != self.id).find(is_lagging) {
             Some(id) => Err(busy(format!("replica {id} is not caught up"))),
@@ -128,7 +129,7 @@ impl Replica {
         };
         let peers = self.peers();
         let is_live = |id: &&ReplicaId| {
-            **id == self.id || peers.iter().any(|peer| peer.id == **id && peer.live)
+            **id == self.id || peers.iter().any(|peer| peer.replica == **id && peer.live)
         };
         let live = remaining.iter().filter(is_live).count();
         if 2 * live > remaining.len() {

@@ -13,7 +13,6 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::merge::CommitMergeRequest as MergeRequest;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use holdfast_raft::types::LogId;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -99,14 +98,14 @@ impl Replica {
         // A frozen range serves no requests, so freeze only if every replica and the target are
         // ready to finish the merge.
         let lagging = self.peers().into_iter().find(|peer| {
-            let is_caught_up = peer.lag.is_some_and(|lag| lag <= MAX_LAG);
-            let is_replicating = is_caught_up && !self.is_replication_paused(peer.id);
+            let is_caught_up = peer.lag_entries.is_some_and(|lag| lag <= MAX_LAG);
+            let is_replicating = is_caught_up && !self.is_replication_paused(peer.replica);
             !(peer.live && is_replicating)
         });
         if let Some(peer) = lagging {
             return Err(busy(format!(
                 "replica {} is not live, is lagging, or is on a store whose disk is almost full",
-                peer.id
+                peer.replica
             )));
         }
         self.send_to_target(None).await?;
@@ -221,21 +220,11 @@ impl Replica {
     }
 
     async fn send_to_store(&self, store: StoreId, request: &MergeRequest) -> Result<(), StepError> {
-        let unreachable = || {
-            busy(format!(
-                "store {store} is unreachable",
-                store = self.ctx.addresses.label(store)
-            ))
-        };
-        let address = self.ctx.addresses.get(store).ok_or_else(unreachable)?;
+        let name = self.ctx.addresses.label(store);
+        let unreachable = || busy(format!("store {name} is unreachable"));
+        let peer = self.ctx.peer(store).ok_or_else(unreachable)?;
         let deadline = clock::now() + COMMIT_TIMEOUT;
-        let call = self.ctx.client.call(
-            &address,
-            Lane::Fast,
-            method::STORE_COMMIT_MERGE,
-            proto::encode(request),
-            deadline,
-        );
+        let call = peer.call(method::STORE_COMMIT_MERGE, proto::encode(request), deadline);
         let result = call.await.map_err(|_| unreachable())?;
         proto::decode(&result).map_err(busy)?
     }

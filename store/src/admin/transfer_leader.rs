@@ -11,15 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::placement::StepError;
+use holdfast_common::proto::placement::{PeerProgress, StepError};
 use holdfast_common::types::ids::ReplicaId;
 use holdfast_raft::types::TypeConfig;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 
 use super::{busy, rejected};
+use crate::replica::Replica;
 use crate::replica::leadership::policy;
-use crate::replica::{PeerProgress, Replica};
 
 /// Maximum lag of the target, in entries. It must receive them before it campaigns, while the range
 /// accepts no writes.
@@ -46,7 +46,7 @@ impl Replica {
 
         // Require a fresh response, because a replica killed a moment ago still counts as live.
         let is_alive = self.ping(to, self.ctx.hibernation.heartbeat_interval).await;
-        let peer = self.peers().into_iter().find(|peer| peer.id == to);
+        let peer = self.peers().into_iter().find(|peer| peer.replica == to);
         if !is_alive || !peer.is_some_and(|peer| self.can_take_over(&peer)) {
             return Err(busy(format!(
                 "replica {to} cannot take over: it is not live, is lagging, has just restarted, is \
@@ -78,19 +78,19 @@ impl Replica {
         let eligible = self
             .peers()
             .into_iter()
-            .filter(|peer| self.can_take_over(peer) && stays(&peer.id));
+            .filter(|peer| self.can_take_over(peer) && stays(&peer.replica));
         // Break ties by failover rank, which varies by range, so that a store's leaders don't all
         // move to one peer.
         let voters: Vec<_> = membership.voter_ids().collect();
         eligible
-            .filter(|peer| !except.contains(&peer.id))
+            .filter(|peer| !except.contains(&peer.replica))
             .min_by_key(|peer| {
                 (
-                    peer.lag,
-                    policy::failover_rank(self.range, peer.id, self.id, &voters),
+                    peer.lag_entries,
+                    policy::failover_rank(self.range, peer.replica, self.id, &voters),
                 )
             })
-            .map(|peer| peer.id)
+            .map(|peer| peer.replica)
     }
 
     /// Returns the transfer target for when the local disk is [slow](crate::health::slow_disk).
@@ -104,12 +104,16 @@ impl Replica {
         let (fast, slow): (Vec<_>, Vec<_>) = self
             .peers()
             .into_iter()
-            .partition(|peer| self.can_take_over(peer) && !self.has_slow_disk(peer.id));
+            .partition(|peer| self.can_take_over(peer) && !self.has_slow_disk(peer.replica));
         let is_quorum = |voters: &BTreeSet<ReplicaId>| {
-            2 * fast.iter().filter(|peer| voters.contains(&peer.id)).count() > voters.len()
+            2 * fast
+                .iter()
+                .filter(|peer| voters.contains(&peer.replica))
+                .count()
+                > voters.len()
         };
         let has_fast_quorum = self.membership().get_joint_config().iter().all(is_quorum);
-        let slow: Vec<_> = slow.iter().map(|peer| peer.id).collect();
+        let slow: Vec<_> = slow.iter().map(|peer| peer.replica).collect();
         has_fast_quorum.then(|| self.best_successor(&slow))?
     }
 
@@ -193,13 +197,13 @@ impl Replica {
     }
 
     fn can_take_over(&self, peer: &PeerProgress) -> bool {
-        let is_healthy = peer.live && peer.lag.is_some_and(|lag| lag <= MAX_LAG);
-        let is_slower = self.has_slow_disk(peer.id) && !self.ctx.slow_disks.is_local_slow();
+        let is_healthy = peer.live && peer.lag_entries.is_some_and(|lag| lag <= MAX_LAG);
+        let is_slower = self.has_slow_disk(peer.replica) && !self.ctx.slow_disks.is_local_slow();
         is_healthy
             && !is_slower
-            && !self.is_recently_restarted(peer.id)
-            && !self.is_replication_paused(peer.id)
-            && !self.is_stopping(peer.id)
+            && !self.is_recently_restarted(peer.replica)
+            && !self.is_replication_paused(peer.replica)
+            && !self.is_stopping(peer.replica)
     }
 
     fn is_stopping(&self, other: ReplicaId) -> bool {

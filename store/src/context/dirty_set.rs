@@ -19,20 +19,10 @@ pub(crate) struct DirtySet {
 /// The ranges that changed since the last heartbeat.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyRanges {
-    all: bool,
-    ranges: HashSet<RangeId, IdHash>,
-}
-
-impl DirtyRanges {
-    /// Returns true if all replicas must be scanned. Only a full scan detects removed replicas.
-    pub(crate) fn is_all(&self) -> bool {
-        self.all
-    }
-
-    /// Returns true if `range` was marked individually.
-    pub(crate) fn contains(&self, range: RangeId) -> bool {
-        self.ranges.contains(&range)
-    }
+    /// True if all replicas must be scanned. Only a full scan detects removed replicas.
+    pub all: bool,
+    /// The ranges that were marked individually.
+    pub ranges: HashSet<RangeId, IdHash>,
 }
 
 impl DirtySet {

@@ -3,7 +3,6 @@
 //! The host checks epochs and spans against it, and heartbeats report it. The state machine updates
 //! it after an entry's rows are visible and before it sends any response.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,10 +17,10 @@ use super::state::{MergeState, RangeState};
 use super::transactions::LockTable;
 
 /// Shared handle to a replica's [`AppliedState`]. Cheap to clone; all clones see the same state.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct SharedAppliedState(Arc<Inner>);
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Inner {
     state: RwLock<AppliedState>,
     log_bytes: AtomicU64,
@@ -180,11 +179,5 @@ impl SharedAppliedState {
 
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut AppliedState) -> T) -> T {
         change(&mut self.0.state.write())
-    }
-}
-
-impl fmt::Debug for SharedAppliedState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.state.read().fmt(f)
     }
 }

@@ -7,7 +7,6 @@
 //! hibernated under a failed leader.
 
 use std::collections::HashMap;
-use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -32,8 +31,8 @@ const IDLE_PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after a change during which a pass runs on every tick.
 const ALERT_PERIOD: Duration = Duration::from_secs(5);
 
-/// Status and incarnation of each watched store at one tick.
-type LivenessSnapshot = HashMap<StoreId, (Discriminant<LivenessStatus>, Option<u64>)>;
+/// Status of each watched store at one tick, without the duration of a suspicion.
+type LivenessSnapshot = HashMap<StoreId, LivenessStatus>;
 
 /// Runs the failure detector until the future is dropped.
 pub(super) async fn run(host: &Arc<Host>) {
@@ -63,10 +62,8 @@ pub(super) async fn run(host: &Arc<Host>) {
         store_support::renew(host, now);
 
         let state = |store| match hibernation.liveness.status(store, now) {
-            LivenessStatus::Alive(incarnation) => {
-                (discriminant(&LivenessStatus::Alive(0)), Some(incarnation))
-            }
-            other => (discriminant(&other), None),
+            LivenessStatus::Suspected(_) => LivenessStatus::Suspected(Duration::ZERO),
+            other => other,
         };
         let current: LivenessSnapshot = watched
             .iter()
@@ -148,18 +145,12 @@ impl PassSchedule {
 
 /// Makes local leaders replicate immediately to stores that have returned.
 fn resume_replication(host: &Host, before: &LivenessSnapshot, current: &LivenessSnapshot) {
-    let is_back = |store: &StoreId| {
-        let incarnation = |snapshot: &LivenessSnapshot| {
-            snapshot
-                .get(store)
-                .and_then(|(_, incarnation)| *incarnation)
-        };
-        incarnation(current).is_some() && incarnation(current) != incarnation(before)
-    };
-    for store in current.keys().filter(|store| is_back(store)) {
-        host.replicas()
-            .iter()
-            .for_each(|replica| replica.resume_replication_to(*store));
+    for (store, status) in current {
+        if matches!(status, LivenessStatus::Alive(_)) && before.get(store) != Some(status) {
+            host.replicas()
+                .iter()
+                .for_each(|replica| replica.resume_replication_to(*store));
+        }
     }
 }
 

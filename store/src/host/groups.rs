@@ -36,11 +36,7 @@ impl RaftGroups<RangeStateMachine> for Host {
             // The replica could not persist a vote, and its group would block until it did.
             return false;
         }
-        let running = self
-            .replicas
-            .get(&range)
-            .filter(|running| running.id == replica);
-        running.is_some_and(|running| {
+        self.find(range, replica).is_some_and(|running| {
             !running.in_vote_embargo(clock::now()) && running.can_vote_soon(relinquished_term)
         })
     }

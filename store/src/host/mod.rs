@@ -28,6 +28,7 @@ use dashmap::DashMap;
 use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::kv;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_raft::network::{CanDelayCommit, Outbound, RaftTimings};
@@ -185,6 +186,19 @@ impl Host {
     /// Returns the running replica of `range` only if it has the ID `replica`.
     pub(crate) fn find(&self, range: RangeId, replica: ReplicaId) -> Option<Arc<Replica>> {
         self.replica(range).filter(|running| running.id == replica)
+    }
+
+    /// Returns the error for a range that is not on this store. If the range was merged into a
+    /// local range that now contains `key`, the error includes that range's descriptor, because the
+    /// placement driver may be unavailable to update the router.
+    #[cold]
+    pub(crate) fn range_not_found(&self, target: kv::TargetRange, key: &[u8]) -> kv::Error {
+        let current = self.ctx.ranges.descriptors_for(target.range, key);
+        if current.is_empty() {
+            kv::Error::NoSuchRange
+        } else {
+            kv::Error::StaleEpoch { current }
+        }
     }
 
     /// Returns all running replicas.

@@ -65,8 +65,8 @@ impl Replica {
         let (stored, liveness) = (self.stored_membership(), &self.ctx.hibernation.liveness);
         let (membership, peers) = (stored.membership(), self.peers());
         let keeps_up = |id: ReplicaId| {
-            let peer = peers.iter().find(|peer| peer.id == id);
-            peer.and_then(|peer| peer.lag)
+            let peer = peers.iter().find(|peer| peer.replica == id);
+            peer.and_then(|peer| peer.lag_entries)
                 .is_some_and(|lag| lag <= MAX_LAG)
         };
         let (mut full, mut unavailable) = (Vec::new(), Vec::new());

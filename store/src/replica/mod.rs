@@ -26,8 +26,8 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
 use holdfast_common::proto::hibernation::PingRequest;
+use holdfast_common::proto::placement::PeerProgress;
 use holdfast_common::proto::{kv, method};
-use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
 use holdfast_raft::fortification::Fortification;
@@ -62,20 +62,6 @@ use crate::context::hibernation::liveness::LivenessStatus;
 use crate::fsm::applied_state::SharedAppliedState;
 use crate::fsm::state_machine::RangeStateMachine;
 use crate::storage::engine;
-
-/// The leader's view of another replica's replication progress.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PeerProgress {
-    /// Replica ID.
-    pub id: ReplicaId,
-    /// Number of entries it is behind. `None` if it has acknowledged none.
-    pub lag: Option<u64>,
-    /// Index of the last entry that it has acknowledged, or 0.
-    pub match_index: u64,
-    /// True if it responded within the last election timeout, or if the group is hibernated and its
-    /// store is alive.
-    pub live: bool,
-}
 
 /// Handles to a Raft group that was just started.
 pub(crate) struct RaftGroup {
@@ -344,6 +330,9 @@ impl Replica {
     }
 
     /// Returns the progress of the other replicas. Empty unless this replica is the leader.
+    ///
+    /// A replica is live if it responded within the last election timeout, or if the group is
+    /// hibernated and its store is alive.
     pub(crate) fn peers(&self) -> Vec<PeerProgress> {
         let metrics = self.metrics.borrow_watched();
         let (Some(replication), Some(heartbeat_acks)) = (&metrics.replication, &metrics.heartbeat)
@@ -366,8 +355,8 @@ impl Replica {
             .iter()
             .filter(|(id, _)| **id != self.id)
             .map(|(id, matched)| PeerProgress {
-                id: *id,
-                lag: matched
+                replica: *id,
+                lag_entries: matched
                     .as_ref()
                     .map(|log_id| last.saturating_sub(log_id.index() + 1)),
                 match_index: matched.as_ref().map_or(0, |log_id| log_id.index()),
@@ -396,11 +385,10 @@ impl Replica {
         let Some(store) = self.store_of(other) else {
             return false;
         };
-        let Some(address) = self.ctx.addresses.get(store) else {
+        let Some(peer) = self.ctx.peer(store) else {
             return false;
         };
         let (sent_at, body) = (clock::now(), proto::encode(&PingRequest {}));
-        let peer = self.ctx.client.peer(&address, Lane::Fast);
         let response = peer.call(method::STORE_PING, body, sent_at + timeout).await;
         let incarnation = decode_incarnation(store, response);
         if let Some(incarnation) = incarnation {

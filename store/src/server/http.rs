@@ -191,7 +191,7 @@ fn describe(replica: &Replica) -> Value {
         "keys": view.keys,
         "pending_writes": replica.pending_writes(),
         "peers": replica.peers().iter().map(|peer| json!({
-            "replica": peer.id, "lag_entries": peer.lag, "live": peer.live,
+            "replica": peer.replica, "lag_entries": peer.lag_entries, "live": peer.live,
         })).collect::<Vec<_>>(),
     })
 }

@@ -107,7 +107,7 @@ async fn transfer_to_ineligible_replica_is_rejected() {
         replica
             .peers()
             .iter()
-            .any(|peer| peer.id == to && !peer.live)
+            .any(|peer| peer.replica == to && !peer.live)
             .then_some(())
     })
     .await;

@@ -152,7 +152,10 @@ impl Cluster {
         let leader = self.await_leader(range).await;
         let replica = self.replica_on(leader, range).unwrap();
         eventually("the freeze to reach all replicas", || async {
-            let caught_up = replica.peers().iter().all(|peer| peer.lag == Some(0));
+            let caught_up = replica
+                .peers()
+                .iter()
+                .all(|peer| peer.lag_entries == Some(0));
             caught_up.then_some(())
         })
         .await;
@@ -393,7 +396,7 @@ async fn range_is_not_frozen_if_merge_cannot_succeed() {
         let peers = cluster.replica_on(leader, RIGHT)?.peers();
         peers
             .iter()
-            .any(|peer| peer.id == id && !peer.live)
+            .any(|peer| peer.replica == id && !peer.live)
             .then_some(())
     })
     .await;

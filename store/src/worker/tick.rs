@@ -165,8 +165,8 @@ fn record_lag(replica: &Replica, max_lag: &mut BTreeMap<StoreId, u64>) {
         return;
     };
     for peer in replica.peers() {
-        let store = descriptor.replica(peer.id).map(|member| member.store);
-        let (Some(lag), Some(store)) = (peer.lag, store) else {
+        let store = descriptor.replica(peer.replica).map(|member| member.store);
+        let (Some(lag), Some(store)) = (peer.lag_entries, store) else {
             continue;
         };
         METRICS.replication_lag.record(lag as f64);

@@ -21,14 +21,8 @@ use crate::storage::keys::{self, Interval};
 
 /// Builds the snapshots that allow openraft to purge the log.
 pub struct RangeSnapshotBuilder {
-    engine: Engine,
-    range: RangeId,
-}
-
-impl RangeSnapshotBuilder {
-    pub(crate) fn new(engine: Engine, range: RangeId) -> Self {
-        Self { engine, range }
-    }
+    pub(crate) engine: Engine,
+    pub(crate) range: RangeId,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for RangeSnapshotBuilder {

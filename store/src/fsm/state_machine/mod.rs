@@ -515,7 +515,10 @@ impl RaftStateMachine<TypeConfig> for RangeStateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> RangeSnapshotBuilder {
-        RangeSnapshotBuilder::new(self.engine.clone(), self.identity.range)
+        RangeSnapshotBuilder {
+            engine: self.engine.clone(),
+            range: self.identity.range,
+        }
     }
 
     async fn install_snapshot(

@@ -31,6 +31,8 @@ use holdfast_common::proto::placement::{
     AllocateIdsRequest, Error as PlacementError, IdBlock, RegisterRequest, RegisterResponse, Step,
     StepError, StoreHeartbeatResponse,
 };
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use self::delta::{DeltaEncoder, HeartbeatMessage};
 use self::emergency_split::SplitIdPool;
@@ -189,7 +191,7 @@ impl Heartbeater {
         let dirty = self.host.ctx.dirty_ranges.take();
         let (all, capacity) = (self.host.replicas(), self.host.ctx.disk.capacity());
         if self.delta.needs_full()
-            || dirty.is_all()
+            || dirty.all
             || self.last_full_scan.elapsed() >= FULL_SCAN_INTERVAL
         {
             self.last_full_scan = clock::now();
@@ -199,7 +201,7 @@ impl Heartbeater {
         }
         let selected = all.iter().filter(|replica| {
             !replica.is_hibernated()
-                || dirty.contains(replica.range)
+                || dirty.ranges.contains(&replica.range)
                 || (is_periodic && self.reporter.may_have_changed(replica))
         });
         let selected: Arc<[_]> = selected.cloned().collect();
@@ -209,26 +211,30 @@ impl Heartbeater {
 
     async fn send(&mut self, messages: Vec<HeartbeatMessage>) -> Result<(), CallError> {
         for message in messages {
-            let deadline = clock::now() + CALL_TIMEOUT;
             match message {
                 HeartbeatMessage::Part(mut part) => {
                     part.seen = self.retained.summary(&part.replicas);
-                    self.placement
-                        .call::<_, ()>(method::PLACEMENT_HEARTBEAT_CHUNK, &part, deadline)
+                    self.call::<()>(method::PLACEMENT_HEARTBEAT_CHUNK, &part)
                         .await?;
                 }
                 HeartbeatMessage::Last(mut heartbeat) => {
                     heartbeat.utilization = self.utilization.get();
                     heartbeat.seen = self.retained.summary(&heartbeat.replicas);
-                    let response = self
-                        .placement
-                        .call(method::PLACEMENT_HEARTBEAT, &heartbeat, deadline)
-                        .await?;
+                    let response = self.call(method::PLACEMENT_HEARTBEAT, &heartbeat).await?;
                     self.handle_response(response);
                 }
             }
         }
         Ok(())
+    }
+
+    async fn call<R: DeserializeOwned>(
+        &self,
+        method: u16,
+        request: &impl Serialize,
+    ) -> Result<R, CallError> {
+        let deadline = clock::now() + CALL_TIMEOUT;
+        self.placement.call(method, request, deadline).await
     }
 
     fn handle_response(&mut self, response: StoreHeartbeatResponse) {
@@ -273,10 +279,7 @@ impl Heartbeater {
             store: self.host.ctx.store,
             diverged,
         };
-        let deadline = clock::now() + CALL_TIMEOUT;
-        let call =
-            self.placement
-                .call::<_, ()>(method::PLACEMENT_REPORT_DIVERGENCE, &request, deadline);
+        let call = self.call::<()>(method::PLACEMENT_REPORT_DIVERGENCE, &request);
         match call.await {
             Ok(()) => self.last_divergence_report = (request.diverged, clock::now()),
             Err(error) => {
@@ -342,12 +345,7 @@ impl Heartbeater {
     async fn restore_placement_state(&mut self) {
         self.delta.force_full();
         let request = self.retained.restore_request(self.host.ctx.store);
-        let deadline = clock::now() + CALL_TIMEOUT;
-        match self
-            .placement
-            .call(method::PLACEMENT_RESTORE_STATE, &request, deadline)
-            .await
-        {
+        match self.call(method::PLACEMENT_RESTORE_STATE, &request).await {
             Ok(()) => self.reregister().await,
             Err(error) => {
                 tracing::warn!(%error, "failed to restore the placement driver's lost state")
@@ -358,12 +356,7 @@ impl Heartbeater {
     /// Registers again, which lets a placement driver that was re-bootstrapped or rolled back adopt
     /// the store.
     async fn reregister(&mut self) {
-        let deadline = clock::now() + CALL_TIMEOUT;
-        let call = self.placement.call::<_, RegisterResponse>(
-            method::PLACEMENT_REGISTER,
-            &self.registration,
-            deadline,
-        );
+        let call = self.call::<RegisterResponse>(method::PLACEMENT_REGISTER, &self.registration);
         match call.await {
             Ok(_) => {
                 self.is_unknown_store = false;
@@ -446,10 +439,8 @@ impl Heartbeater {
             let request = AllocateIdsRequest {
                 count: emergency_split::ID_BLOCK_SIZE,
             };
-            let deadline = clock::now() + CALL_TIMEOUT;
             let block = self
-                .placement
-                .call::<_, IdBlock>(method::PLACEMENT_ALLOCATE_IDS, &request, deadline)
+                .call::<IdBlock>(method::PLACEMENT_ALLOCATE_IDS, &request)
                 .await;
             match block {
                 Ok(block) => {

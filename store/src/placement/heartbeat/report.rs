@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::placement::{HotSpot, LeaderStats, PeerProgress, ReplicaReport};
+use holdfast_common::proto::placement::{HotSpot, LeaderStats, ReplicaReport};
 use holdfast_common::types::ids::{IdHash, ReplicaId};
 use holdfast_common::types::load::Load;
 use holdfast_common::types::range::Descriptor;
@@ -166,7 +166,7 @@ fn report(replica: &Replica, view: AppliedState, load_state: &ReplicaLoadState) 
         keys: view.keys,
         reads_per_second: load.reads,
         writes_per_second: load.writes,
-        peers: peers(replica),
+        peers: replica.peers(),
         read_bytes_per_second: load.read_bytes,
         written_bytes_per_second: load.written_bytes,
         apply_percent: load_state.rates.apply_percent(),
@@ -191,14 +191,4 @@ fn report(replica: &Replica, view: AppliedState, load_state: &ReplicaLoadState) 
         leader_stats: leading,
         served: (served != Load::default()).then(|| Box::new(served)),
     }
-}
-
-fn peers(replica: &Replica) -> Vec<PeerProgress> {
-    let progress = |peer: crate::replica::PeerProgress| PeerProgress {
-        replica: peer.id,
-        lag_entries: peer.lag,
-        match_index: peer.match_index,
-        live: peer.live,
-    };
-    replica.peers().into_iter().map(progress).collect()
 }

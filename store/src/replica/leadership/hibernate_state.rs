@@ -19,7 +19,6 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::hibernation::{ExpectedLeader, WakeRequest};
 use holdfast_common::proto::raft::{self, Route};
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use holdfast_raft::network::MessageLeader;
 use holdfast_raft::types::LogId;
@@ -486,7 +485,7 @@ impl Replica {
 
         let store = hibernate_state.depends_on.first().map(|(store, _)| *store);
         let store = store.filter(|store| self.is_store_alive(*store, now));
-        let Some(address) = store.and_then(|store| self.ctx.addresses.get(store)) else {
+        let Some(peer) = store.and_then(|store| self.ctx.peer(store)) else {
             return;
         };
 
@@ -495,7 +494,6 @@ impl Replica {
             from: self.id,
             to: hibernate_state.leader,
         };
-        let peer = self.ctx.client.peer(&address, Lane::Fast);
         // If the message is lost, a later request sends it again.
         let deadline = now + WAKE_REQUEST_INTERVAL;
         peer.call_with(

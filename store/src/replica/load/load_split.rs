@@ -14,6 +14,7 @@ use holdfast_common::proto::placement::{HotKey, HotSpot, LoadSplit};
 use holdfast_common::types::key::{Key, Span};
 
 use super::meter::KeyBounds;
+use crate::storage::keys;
 use crate::storage::split_check::{MAX_AUTO_SPLIT_KEY_BYTES, shortest_separator};
 
 /// Minimum sample size for a conclusion. At this size, each side's share is known to within five
@@ -70,7 +71,7 @@ fn best_split(sample: &[KeyBounds], top: Option<&Bytes>, span: &Span) -> Option<
     lasts.sort_unstable();
 
     // Splitting just after a popular key may be better than splitting before it.
-    let after_top = top.map(next_key);
+    let after_top = top.map(|key| keys::successor(key));
     let mut candidates: Vec<&[u8]> = firsts.clone();
     candidates.dedup();
     candidates.extend(after_top.as_deref());
@@ -108,13 +109,6 @@ fn best_split(sample: &[KeyBounds], top: Option<&Bytes>, span: &Span) -> Option<
         left_percent: to_u8(percent(left, sample.len())),
         right_percent: to_u8(percent(right, sample.len())),
     })
-}
-
-/// Returns the immediate successor of `key`.
-fn next_key(key: &Bytes) -> Vec<u8> {
-    let mut next = key.to_vec();
-    next.push(0);
-    next
 }
 
 fn percent(part: usize, whole: usize) -> usize {

@@ -122,8 +122,7 @@ pub(crate) async fn changes(
 }
 
 /// Starts serving a request for a key's versions.
-pub(crate) fn start(replica: &Arc<Replica>, request: HistoryRequest, reply: Reply) {
-    let replica = replica.clone();
+pub(crate) fn start(replica: Arc<Replica>, request: HistoryRequest, reply: Reply) {
     spawn_read(reply, async move { key_history(&replica, request).await });
 }
 

@@ -51,10 +51,13 @@ const CURSOR_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for which a page stays in memory while its count waits behind other counts.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Starts serving a scan. `staleness_ms` is how far the replica is behind, for a stale scan.
-pub(crate) fn start(replica: &Arc<Replica>, request: ScanRequest, staleness_ms: u64, reply: Reply) {
-    let replica = replica.clone();
+/// Starts serving a scan.
+pub(crate) fn start(replica: Arc<Replica>, request: ScanRequest, reply: Reply) {
     tokio::spawn(async move {
+        let staleness_ms = match request.consistency {
+            Consistency::Stale => super::staleness_ms(&replica).await,
+            _ => 0,
+        };
         reply.wait_for_capacity().await;
         let started = clock::now();
         let mut result = scan(&replica, &request, staleness_ms).await;

@@ -28,7 +28,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 
-use self::reads::{PendingGet, serve_gets, serve_scan};
+use self::reads::{PendingGet, serve_gets};
 use crate::context::peer_status::PeerStatus;
 use crate::feed;
 use crate::fsm::command::Write;
@@ -36,7 +36,7 @@ use crate::fsm::state_machine::RangeStateMachine;
 use crate::host::Host;
 use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::read::{count, history, key_list};
+use crate::replica::read::{count, history, key_list, scan};
 use crate::sequencer::Sequencer;
 use crate::worker::full_compaction;
 
@@ -86,7 +86,7 @@ impl StoreService {
         if let Some(replica) = self.host.replica(target.range) {
             return Some((replica, reply));
         }
-        let error = range_not_found(&self.host, target, key);
+        let error = self.host.range_not_found(target, key);
         METRICS.ops[op][OpResult::from_error(&error)].increment(1);
         reply.send(proto::encode(&Err::<(), _>(error)));
         None
@@ -107,7 +107,7 @@ impl StoreService {
             && let Some((replica, reply)) =
                 self.find_reader(Op::Scan, scan.target, scan.span.start(), reply)
         {
-            serve_scan(replica, scan, reply);
+            scan::start(replica, scan, reply);
         }
     }
 
@@ -135,7 +135,7 @@ impl StoreService {
             && let Some((replica, reply)) =
                 self.find_reader(Op::Scan, query.target, query.key.as_ref(), reply)
         {
-            history::start(&replica, query, reply);
+            history::start(replica, query, reply);
         }
     }
 
@@ -230,28 +230,15 @@ impl StoreService {
         }
     }
 
-    fn feed(&self, request: &Request, reply: Reply) {
-        if let Some((read, reply)) = decode(request, reply) {
-            feed::read(self.host.clone(), read, range_not_found, reply);
-        }
-    }
-
-    fn subscribe(&self, request: &Request, reply: Reply) {
-        if let Some((subscribe, reply)) = decode(request, reply) {
-            feed::subscribe(&self.host, subscribe, reply);
-        }
-    }
-
-    fn update_subscriptions(&self, request: &Request, reply: Reply) {
-        if let Some((update, reply)) = decode(request, reply) {
-            let is_known = self.host.ctx.subscriptions.lock().update(&update);
-            reply.send(proto::encode(&is_known));
-        }
-    }
-
-    fn poll_feeds(&self, request: &Request, reply: Reply) {
-        if let Some((poll, reply)) = decode(request, reply) {
-            feed::poll(self.host.clone(), poll, range_not_found, reply);
+    /// Decodes a request and passes it to `handler`, which responds.
+    fn delegate<T: DeserializeOwned>(
+        &self,
+        request: &Request,
+        reply: Reply,
+        handler: fn(Arc<Host>, T, Reply),
+    ) {
+        if let Some((message, reply)) = decode(request, reply) {
+            handler(self.host.clone(), message, reply);
         }
     }
 
@@ -261,10 +248,12 @@ impl StoreService {
     #[inline(never)]
     fn call_rare(&self, request: &Request, reply: Reply) {
         match request.method {
-            method::KV_FEED => self.feed(request, reply),
-            method::KV_SUBSCRIBE => self.subscribe(request, reply),
-            method::KV_SUBSCRIPTION_UPDATE => self.update_subscriptions(request, reply),
-            method::KV_FEED_POLL => self.poll_feeds(request, reply),
+            method::KV_FEED => self.delegate(request, reply, feed::read),
+            method::KV_SUBSCRIBE => self.delegate(request, reply, feed::subscribe),
+            method::KV_SUBSCRIPTION_UPDATE => respond(request, reply, |update| {
+                self.host.ctx.subscriptions.lock().update(&update)
+            }),
+            method::KV_FEED_POLL => self.delegate(request, reply, feed::poll),
             method::KV_SCAN => self.scan(request, reply),
             method::KV_COUNT => self.count(request, reply),
             method::KV_KEYS => self.keys(request, reply),
@@ -323,7 +312,7 @@ impl StoreService {
 async fn probe_range(host: Arc<Host>, probe: RangeProbe) -> Result<(), Error> {
     match host.replica(probe.target.range) {
         Some(replica) => replica.probe(&probe).await,
-        None => Err(range_not_found(&host, probe.target, probe.span.start())),
+        None => Err(host.range_not_found(probe.target, probe.span.start())),
     }
 }
 
@@ -374,19 +363,6 @@ impl Service for StoreService {
 
     fn closed(&self, conn: ConnId) {
         self.batches.remove(&conn);
-    }
-}
-
-/// Returns the error for a range that is not on this store. If the range was merged into a local
-/// range that now contains `key`, the error includes that range's descriptor, because the placement
-/// driver may be unavailable to update the router.
-#[cold]
-fn range_not_found(host: &Host, target: TargetRange, key: &[u8]) -> Error {
-    let current = host.ctx.ranges.descriptors_for(target.range, key);
-    if current.is_empty() {
-        Error::NoSuchRange
-    } else {
-        Error::StaleEpoch { current }
     }
 }
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::kv::{Consistency, GetRequest, ScanRequest};
+use holdfast_common::proto::kv::{Consistency, GetRequest};
 use holdfast_common::rpc::Reply;
 
 use crate::metrics::{METRICS, Op, ReadPath};
 use crate::replica::Replica;
 use crate::replica::read::lease::LeaseState;
-use crate::replica::read::{self, point, scan};
+use crate::replica::read::point;
 use crate::storage::keys;
 
 /// A point read that is held until all requests from the same socket read are decoded,
@@ -65,15 +65,4 @@ fn serve_batch(reads: Vec<PendingGet>, arrived: Instant) {
         METRICS.read_duration[ReadPath::Lease].record(arrived.elapsed());
         METRICS.op_duration[Op::Get].record(arrived.elapsed());
     }
-}
-
-/// Serves one page of a scan.
-pub(super) fn serve_scan(replica: Arc<Replica>, request: ScanRequest, reply: Reply) {
-    if request.consistency != Consistency::Stale {
-        return scan::start(&replica, request, 0, reply);
-    }
-    tokio::spawn(async move {
-        let staleness_ms = read::staleness_ms(&replica).await;
-        scan::start(&replica, request, staleness_ms, reply);
-    });
 }

@@ -8,7 +8,6 @@ use holdfast_common::proto;
 use holdfast_common::proto::kv::{Error, TargetRange, WriteOutcome};
 use holdfast_common::rpc::{Reply, Request};
 
-use super::range_not_found;
 use crate::context::flow::WriteAdmission;
 use crate::context::write_limits::MemoryPermit;
 use crate::fsm::command::{Write, validation};
@@ -117,13 +116,8 @@ async fn enqueue_after_delay(
 fn find_proposer(host: &Host, target: TargetRange, write: &Write) -> Result<Arc<Replica>, Error> {
     let key = write.key.as_bytes();
     let replica = host.replica(target.range);
-    let replica = replica.ok_or_else(|| range_not_found(host, target, key))?;
-    check_can_propose(&replica, target, write)?;
-    Ok(replica)
-}
-
-fn check_can_propose(replica: &Replica, target: TargetRange, write: &Write) -> Result<(), Error> {
-    replica.admit_key(target, write.key.as_bytes())?;
+    let replica = replica.ok_or_else(|| host.range_not_found(target, key))?;
+    replica.admit_key(target, key)?;
     if !replica.is_serving_leader() {
         return Err(replica.redirect());
     }
@@ -131,7 +125,7 @@ fn check_can_propose(replica: &Replica, target: TargetRange, write: &Write) -> R
     if validation::needs_disk_space(write) && replica.is_disk_full() {
         return Err(Error::DiskFull);
     }
-    Ok(())
+    Ok(replica)
 }
 
 fn reject(reply: Reply, error: Error) {
