@@ -34,6 +34,9 @@ pub(super) enum ChecksumError {
     /// The replica lacks history that the other replicas may have.
     #[error("the store has dropped part of the history that the check covers")]
     HistoryDropped,
+    /// Hashing was cancelled.
+    #[error("the store is stopping")]
+    Shutdown,
 }
 
 /// Computes a range's checksum incrementally.

@@ -6,8 +6,8 @@ mod hasher;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_common::env::blocking;
 use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::consistency_check::{ChecksumStatus, ReplicaChecksum};
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::revision::Revision;
@@ -74,8 +74,8 @@ pub(crate) async fn start_checksum(
             .await
         {
             Ok(sum) => ChecksumStatus::Ready(sum),
-            Err(HashError::Shutdown) => ChecksumStatus::Unavailable(stopping_reason()),
-            Err(HashError::Failed(error)) => {
+            Err(ChecksumError::Shutdown) => ChecksumStatus::Unavailable(stopping_reason()),
+            Err(error) => {
                 let reason = format!(
                     "failed to compute the checksum of range {}: {error}",
                     identity.range
@@ -94,14 +94,6 @@ pub(crate) async fn start_checksum(
     });
 }
 
-/// The reason why hashing did not finish.
-enum HashError {
-    /// The store is stopping.
-    Shutdown,
-    /// The data could not be read.
-    Failed(ChecksumError),
-}
-
 impl ConsistencyChecker {
     /// Waits for the hash slot, then hashes the snapshot under the rate limit. Cancellation is
     /// checked only between chunks, so no blocking thread holds the snapshot once this returns.
@@ -111,57 +103,35 @@ impl ConsistencyChecker {
         history_from: Revision,
         snapshot: EngineSnapshot,
         _permit: OwnedSemaphorePermit,
-    ) -> Result<ReplicaChecksum, HashError> {
+    ) -> Result<ReplicaChecksum, ChecksumError> {
         let stopped = &self.stopped;
         let Some(Ok(_hash_permit)) = stopped.run_until_cancelled(self.hash_slot.acquire()).await
         else {
-            return Err(HashError::Shutdown);
+            return Err(ChecksumError::Shutdown);
         };
 
         let started = clock::now();
-        let mut hasher =
-            run_blocking(move || RangeHasher::new(snapshot, range, history_from)).await?;
+        let start = blocking::run(move || RangeHasher::new(snapshot, range, history_from));
+        let mut hasher = start.await.map_err(|_| ChecksumError::Shutdown)??;
         loop {
             let before = hasher.bytes();
-            let (returned, sum) = run_blocking(move || {
-                let sum = hasher.advance(CHUNK_BYTES)?;
-                Ok((hasher, sum))
-            })
-            .await?;
+            let chunk = blocking::run(move || (hasher.advance(CHUNK_BYTES), hasher));
+            let (sum, returned) = chunk.await.map_err(|_| ChecksumError::Shutdown)?;
             hasher = returned;
             METRICS.check_bytes.increment(hasher.bytes() - before);
-            if let Some(sum) = sum {
+            if let Some(sum) = sum? {
                 return Ok(sum);
             }
 
-            let throttle = clock::sleep_until(rate_limit_deadline(
-                started,
-                hasher.bytes(),
-                self.config.bytes_per_second,
-            ));
+            let seconds = hasher.bytes() as f64 / self.config.bytes_per_second.max(1) as f64;
+            let throttle = clock::sleep_until(started + Duration::from_secs_f64(seconds));
             if stopped.run_until_cancelled(throttle).await.is_none() {
-                return Err(HashError::Shutdown);
+                return Err(ChecksumError::Shutdown);
             }
         }
     }
 }
 
-/// Returns the earliest time at which the rate limit allows `bytes` to be done, counting from
-/// `started`.
-fn rate_limit_deadline(started: Instant, bytes: u64, bytes_per_second: u64) -> Instant {
-    started + Duration::from_secs_f64(bytes as f64 / bytes_per_second.max(1) as f64)
-}
-
 fn unavailable(reason: &str) -> ChecksumStatus {
     ChecksumStatus::Unavailable(reason.to_owned())
-}
-
-async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, ChecksumError> + Send + 'static,
-) -> Result<T, HashError> {
-    match holdfast_common::env::blocking::run(work).await {
-        // The runtime is shutting down.
-        Err(_) => Err(HashError::Shutdown),
-        Ok(result) => result.map_err(HashError::Failed),
-    }
 }

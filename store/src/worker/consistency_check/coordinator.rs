@@ -44,11 +44,8 @@ const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of replicas that each store may have to hash before this range's.
 const MAX_QUEUED_AHEAD: u64 = MAX_SNAPSHOTS as u64;
 
-/// One replica's response to a check.
-struct ChecksumPollResult {
-    checksum: Result<ReplicaChecksum, String>,
-    has_divergence: bool,
-}
+/// One replica's checksum, and true if its store has recorded a divergence of the range.
+type ChecksumPollResult = (Result<ReplicaChecksum, String>, bool);
 
 impl Host {
     /// Runs a consistency check on a range that this store leads, and notifies the affected stores.
@@ -156,36 +153,22 @@ impl Host {
                 self.request_checksum(store, &request).await
             };
 
-            let unknown = |reason: String| ChecksumPollResult {
-                checksum: Err(reason),
-                has_divergence: false,
-            };
             match response {
-                Ok(ChecksumResponse {
-                    status,
-                    has_divergence,
-                }) => {
-                    last_response = clock::now();
-                    let checksum = match status {
-                        ChecksumStatus::Ready(sum) => Some(Ok(sum)),
-                        ChecksumStatus::Unavailable(reason) => Some(Err(reason)),
-                        ChecksumStatus::Pending => None,
-                    };
-                    if let Some(checksum) = checksum {
-                        return ChecksumPollResult {
-                            checksum,
-                            has_divergence,
-                        };
+                Ok(response) => match response.status {
+                    ChecksumStatus::Ready(sum) => return (Ok(sum), response.has_divergence),
+                    ChecksumStatus::Unavailable(reason) => {
+                        return (Err(reason), response.has_divergence);
                     }
-                }
+                    ChecksumStatus::Pending => last_response = clock::now(),
+                },
                 Err(error) if last_response.elapsed() > UNREACHABLE_TIMEOUT => {
-                    return unknown(error.to_string());
+                    return (Err(error.to_string()), false);
                 }
                 Err(_) => {}
             }
 
             if clock::now() >= deadline {
-                return unknown("timed out waiting for the checksum".to_owned());
+                return (Err("timed out waiting for the checksum".to_owned()), false);
             }
             clock::sleep(clock::jittered(POLL_INTERVAL)).await;
         }
@@ -209,48 +192,28 @@ impl Host {
 
     /// Returns the local replica's checksum status for a check.
     pub(crate) fn checksum_status(&self, request: &ChecksumRequest) -> ChecksumResponse {
+        // Read the applied index first. A check's status is recorded before that index advances.
+        let replica = self.find(request.range, request.replica);
+        let applied = replica.map(|it| it.shared.read().applied.map_or(0, |id| id.index));
         let checker = &self.ctx.consistency_checks;
         let cached = checker
             .results
             .lock()
             .get(request.replica, request.check_id);
-        let status = cached.unwrap_or_else(|| self.status_without_result(request));
+
+        let status = cached.unwrap_or_else(|| match applied {
+            None => ChecksumStatus::Unavailable("replica not found on this store".to_owned()),
+            Some(applied) if applied < request.index => ChecksumStatus::Pending,
+            Some(_) => ChecksumStatus::Unavailable(
+                "the store restarted or the replica installed a Raft snapshot after the check \
+                 entry"
+                    .to_owned(),
+            ),
+        });
         ChecksumResponse {
             status,
             has_divergence: checker.divergences.lock().contains(request.range),
         }
-    }
-
-    /// Returns the status of a check that the replica has not applied yet, or whose result is gone.
-    fn status_without_result(&self, request: &ChecksumRequest) -> ChecksumStatus {
-        let Some(replica) = self.find(request.range, request.replica) else {
-            return ChecksumStatus::Unavailable("replica not found on this store".to_owned());
-        };
-
-        let applied = replica
-            .shared
-            .read()
-            .applied
-            .map_or(0, |applied| applied.index);
-        if applied < request.index {
-            return ChecksumStatus::Pending;
-        }
-
-        // The entry may have been applied just now. Its status is recorded before the applied index
-        // advances, so look again.
-        let cached = self
-            .ctx
-            .consistency_checks
-            .results
-            .lock()
-            .get(request.replica, request.check_id);
-        cached.unwrap_or_else(|| {
-            ChecksumStatus::Unavailable(
-                "the store restarted or the replica installed a Raft \
-                snapshot after the check entry"
-                    .to_owned(),
-            )
-        })
     }
 
     /// Compares the checksums, records the report and broadcasts it if necessary.
@@ -262,15 +225,15 @@ impl Host {
         descriptor: &Descriptor,
         polled: Vec<ChecksumPollResult>,
     ) -> CheckReport {
-        let has_divergence = polled.iter().any(|polled| polled.has_divergence);
+        let has_divergence = polled.iter().any(|(_, has_divergence)| *has_divergence);
         let replicas: Vec<ReplicaCheckResult> = descriptor
             .replicas
             .iter()
             .zip(polled)
-            .map(|(member, polled)| ReplicaCheckResult {
+            .map(|(member, (checksum, _))| ReplicaCheckResult {
                 replica: member.id,
                 store: member.store,
-                checksum: polled.checksum,
+                checksum,
             })
             .collect();
         let report = CheckReport {

@@ -80,6 +80,12 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         return shutdown.cancelled().await;
     };
 
+    shutdown
+        .run_until_cancelled(run_checks(&host, interval))
+        .await;
+}
+
+async fn run_checks(host: &Arc<Host>, interval: Duration) {
     let mut scheduler = CheckScheduler::new(interval);
     let poll_interval = MAX_POLL_INTERVAL.min(interval / 4);
     loop {
@@ -92,24 +98,13 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         let pause = match scheduler.next(&leaders, clock::now(), clock::random_below) {
             None => poll_interval,
             Some(range) => {
-                let Some(conclusive) = shutdown
-                    .run_until_cancelled(check_range(&host, range))
-                    .await
-                else {
-                    return;
-                };
+                let conclusive = check_range(host, range).await;
                 scheduler.record_check(range, clock::now(), conclusive);
                 MIN_PAUSE.min(poll_interval)
             }
         };
 
-        if shutdown
-            .run_until_cancelled(clock::sleep(pause))
-            .await
-            .is_none()
-        {
-            return;
-        }
+        clock::sleep(pause).await;
     }
 }
 
