@@ -67,7 +67,8 @@ declare_metrics! {
         /// and the replica campaigned again.
         elections: Counter[result: ElectionResult] = "holdfast_raft_elections_total",
 
-        /// User replicas on this store by Raft state. `no_leader`: the replica knows of no leader.
+        /// User replicas on this store by Raft state. `no_leader`: the replica knows of no leader,
+        /// its leader's store does not respond, or it is the leader and has lost its quorum.
         groups: Gauge[state: GroupState] = "holdfast_raft_groups",
 
         /// Hibernated replicas on this store: their timers are stopped, but they still serve

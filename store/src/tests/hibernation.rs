@@ -12,10 +12,12 @@ use holdfast_common::types::ids::StoreId;
 use super::split::RIGHT;
 use super::{Cluster, FIRST, Timers, eventually, key};
 use crate::context::hibernation::liveness::LivenessStatus;
+use crate::metrics::GroupState;
 use crate::metrics::WakeCause;
 use crate::replica::Replica;
 use crate::replica::read::lease;
 use crate::replica::read::lease::LeaseState;
+use crate::worker::tick::group_state;
 
 /// Delay before ranges hibernate in these tests.
 const HIBERNATE_AFTER_MS: u64 = 300;
@@ -184,6 +186,30 @@ async fn hibernated_leader_wakes_without_quorum() {
         written.is_err(),
         "write succeeded without a quorum: {written:?}"
     );
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn replicas_without_a_quorum_count_as_leaderless() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
+    let count = |state| {
+        let replicas = cluster
+            .running()
+            .filter_map(|(_, it)| it.host.replica(FIRST));
+        replicas.filter(|it| group_state(it) == state).count()
+    };
+    cluster.await_hibernated(&[1, 2, 3]).await;
+    eventually("a leader and two followers", || async {
+        (count(GroupState::Leader) == 1 && count(GroupState::Follower) == 2).then_some(())
+    })
+    .await;
+
+    cluster.isolate(1).await;
+    cluster.isolate(2).await;
+    eventually("no replica has a leader", || async {
+        (count(GroupState::NoLeader) == 3).then_some(())
+    })
+    .await;
     cluster.stop_all().await;
 }
 

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::placement::PeerProgress;
 use holdfast_common::telemetry::scoped::GaugeGuard;
 use holdfast_common::types::ids::StoreId;
 use tokio_util::sync::CancellationToken;
 
+use crate::context::hibernation::liveness::LivenessStatus;
 use crate::health::{disk_status, slow_disk};
 use crate::host::Host;
 use crate::metrics::{GroupState, HibernationRole, METRICS};
@@ -131,21 +133,11 @@ fn record_group_metrics(host: &Host) -> Vec<GaugeGuard> {
             None => {}
         }
 
-        let status = replica.leader_status();
-        if status.is_leader {
+        if replica.is_leader() {
             record_lag(replica, &mut max_lag);
         }
-        if replica.is_system() {
-            continue;
-        }
-        if status.is_leader {
-            groups.push(GroupState::Leader);
-        } else if replica.leader().is_none() {
-            groups.push(GroupState::NoLeader);
-        } else if status.voter_status == VoterStatus::NonVoter {
-            groups.push(GroupState::Learner);
-        } else {
-            groups.push(GroupState::Follower);
+        if !replica.is_system() {
+            groups.push(group_state(replica));
         }
     }
 
@@ -157,6 +149,32 @@ fn record_group_metrics(host: &Host) -> Vec<GaugeGuard> {
         Some(METRICS.max_lag.with(name).export(lag as f64))
     });
     gauges.collect()
+}
+
+/// Returns the state under which a replica is counted. Without a quorum no election succeeds, so
+/// Raft keeps reporting the last leader.
+pub(crate) fn group_state(replica: &Replica) -> GroupState {
+    let status = replica.leader_status();
+    if status.is_leader {
+        let (membership, peers) = (replica.membership(), replica.peers());
+        let has_quorum = membership.get_joint_config().iter().all(|voters| {
+            let is_lost = |peer: &&PeerProgress| !peer.live && voters.contains(&peer.replica);
+            2 * peers.iter().filter(is_lost).count() < voters.len()
+        });
+        return if has_quorum {
+            GroupState::Leader
+        } else {
+            GroupState::NoLeader
+        };
+    }
+
+    let (liveness, now) = (&replica.ctx.hibernation.liveness, clock::now());
+    match replica.leader_store().map(|it| liveness.status(it, now)) {
+        Some(LivenessStatus::Suspected(_)) => GroupState::NoLeader,
+        _ if replica.leader().is_none() => GroupState::NoLeader,
+        _ if status.voter_status == VoterStatus::NonVoter => GroupState::Learner,
+        _ => GroupState::Follower,
+    }
 }
 
 /// Records the replication lag of each follower of a range, and tracks the maximum per store.
