@@ -74,10 +74,12 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// the leader. Callers handle those errors, and the store reports real group failures.
 ///
 /// lsm-tree likewise logs a compaction as failed when the store cancels it. It also returns every
-/// error that it logs there, and the store reports the real ones.
+/// error that it logs there, and the store reports the real ones. It warns if a compacted SST is
+/// already gone, which is normal after the store has removed unreferenced SSTs. That removal also
+/// covers any SST that lsm-tree failed to delete.
 const DEFAULT_FILTER: &str = "info,audit=info,openraft=error,openraft::raft=off,\
     openraft::core::heartbeat::worker=off,fjall=warn,lsm_tree=warn,\
-    lsm_tree::compaction::worker=off";
+    lsm_tree::compaction::worker=off,lsm_tree::table::inner=error";
 
 /// Sets the `holdfast_insecure` gauge, and logs a prominent warning if the process runs without
 /// encryption and authentication. Call it after the metrics recorder is installed.
