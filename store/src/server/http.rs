@@ -42,6 +42,10 @@ impl HttpState {
         }
     }
 
+    pub(super) fn has_started(&self) -> bool {
+        self.host.get().is_some()
+    }
+
     fn is_removed(&self) -> bool {
         self.host
             .get()

@@ -1,6 +1,8 @@
 //! Rebuilding a corrupt or rolled-back store as a new, empty store; see
 //! [`quarantine`](crate::server::quarantine).
 
+use std::fs::File;
+use std::path::Path;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -16,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::Error;
 use super::config::Config;
 use super::identity::DataDir;
-use super::quarantine::QuarantineMarker;
+use super::quarantine::{DATABASES, QuarantineMarker};
 
 /// Time that an exiting store spends trying to report corruption to the placement driver.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -26,6 +28,25 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Timeout of one call. A timeout is logged and the call is retried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum time for the databases to close after a failed start.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Waits until a failed start has closed the databases in `dir`. Returns false if one stays open,
+/// because a replica is already running. The process must then exit: that database would write and
+/// delete files at the same paths as its replacement.
+pub(super) async fn wait_until_closed(dir: &Path) -> bool {
+    let is_open = |database| {
+        let lock = File::open(dir.join(database).join("lock"));
+        lock.is_ok_and(|lock| lock.try_lock().is_err())
+    };
+    let closed = async {
+        while DATABASES.into_iter().any(is_open) {
+            clock::sleep(CLOSE_TIMEOUT / 100).await;
+        }
+    };
+    clock::timeout(CLOSE_TIMEOUT, closed).await.is_ok()
+}
 
 /// Locks the data directory. Resets it first if it was rolled back, or if it is corrupt and
 /// `rebuild_corrupt` is set. Returns `None` if shutdown was requested in the meantime.

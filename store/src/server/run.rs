@@ -61,12 +61,18 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         // No replica has run yet, so the rebuild needs no new process.
         Err(Error::Start(node::Error::RolledBack(rollback))) => {
             tracing::error!(%rollback, "disk rollback detected; rebuilding the store");
-            match rebuild::acquire_data_dir(&config, tls.as_ref(), &shutdown).await? {
-                Some(dir) => run_on(dir).await,
-                None => Ok(()),
-            }
         }
-        result => result,
+        Err(Error::Corrupt(reason)) if config.rebuild_corrupt && !http_state.has_started() => {
+            if !rebuild::wait_until_closed(&config.data_dir).await {
+                return Err(Error::Corrupt(reason));
+            }
+            tracing::error!(reason, "store data is corrupt; rebuilding the store");
+        }
+        result => return result,
+    }
+    match rebuild::acquire_data_dir(&config, tls.as_ref(), &shutdown).await? {
+        Some(dir) => run_on(dir).await,
+        None => Ok(()),
     }
 }
 
@@ -124,7 +130,11 @@ async fn run_store(
             client.close();
             return Err(Error::Start(rollback.into()));
         }
-        Err(error) => return Err(handle_start_error(&dir, &placement, error).await),
+        Err(error) => {
+            let error = handle_start_error(&dir, &placement, error).await;
+            client.close();
+            return Err(error);
+        }
     };
 
     if let Err(error) = quarantine::clear_verification_request(dir.path()) {

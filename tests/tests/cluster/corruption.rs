@@ -200,8 +200,6 @@ async fn store_corrupt_at_startup_is_rebuilt_under_load() -> anyhow::Result<()> 
                 .context("member has no data directory")?,
         )?;
         cluster.start_member(name).await?;
-        wait_for_corruption_exit(&cluster, name)?;
-        cluster.start_member(name).await?;
         wait_until_rebuilt(&cluster, name, id)
             .await
             .with_context(|| format!("{name}, store {id}"))?;
@@ -258,8 +256,6 @@ async fn leader_exits_on_corruption_found_at_runtime() -> anyhow::Result<()> {
         .context("member has no data directory")?;
     delete_manifest(&dir)?;
     cluster.start_member("store-2").await?;
-    wait_for_corruption_exit(&cluster, "store-2")?;
-    cluster.start_member("store-2").await?;
     wait_until_rebuilt(&cluster, "store-2", id).await?;
     let history = writers.stop().await?;
 
@@ -274,7 +270,7 @@ async fn leader_exits_on_corruption_found_at_runtime() -> anyhow::Result<()> {
     // A read from this store must fail rather than return wrong data, and is then retried on
     // another replica.
     let client = cluster.client();
-    let has_exited = async || {
+    let is_detected = async || {
         for range in admin.ranges().await? {
             // The store may exit before it leads all ranges.
             let path = format!("/v1/ranges/{}/transfer-leader?wait=true", range.id);
@@ -283,18 +279,20 @@ async fn leader_exits_on_corruption_found_at_runtime() -> anyhow::Result<()> {
         if let Ok(rows) = client.scan_all().await {
             history.check_scan(&rows)?;
         }
-        Ok(cluster.member("store-2")?.pid.is_none())
+        // The store rebuilds itself without exiting if startup reads one of the corrupt blocks.
+        let is_new = store_id(&admin, "store-2")
+            .await?
+            .is_some_and(|it| it != id);
+        Ok(is_new || cluster.member("store-2")?.pid.is_none())
     };
     admin
-        .wait_until(
-            "the store detects the corruption and exits",
-            MINUTE,
-            has_exited,
-        )
+        .wait_until("the store detects the corruption", MINUTE, is_detected)
         .await?;
-    wait_for_corruption_exit(&cluster, "store-2")?;
-    history.verify(&client).await?;
-    cluster.start_member("store-2").await?;
+    if cluster.member("store-2")?.pid.is_none() {
+        wait_for_corruption_exit(&cluster, "store-2")?;
+        history.verify(&client).await?;
+        cluster.start_member("store-2").await?;
+    }
     wait_until_rebuilt(&cluster, "store-2", id).await?;
     verify_on_every_replica(&cluster, &history).await
 }
@@ -317,8 +315,6 @@ async fn corrupt_store_with_the_only_replica_is_not_rebuilt() -> anyhow::Result<
         .context("member has no data directory")?;
     let (path, end) = newest_wal(&dir.join("raft"))?;
     flip_bit(&path, end / 2)?;
-    cluster.start_member("store-1").await?;
-    wait_for_corruption_exit(&cluster, "store-1")?;
     cluster.start_member("store-1").await?;
     let log = cluster.dir().join("logs/store-1.log");
     let is_rejected = async || Ok(fs::read_to_string(&log)?.contains("cannot be marked as lost"));
