@@ -196,6 +196,18 @@ bench-smoke: build-holdfast
 compat *args: build-holdfast
     python3 -B tests/compat/main.py {{args}}
 
+# Needs root, `ip` and 15 GiB in TMPDIR, which must be on a disk.
+[doc("Run the load of a large Kubernetes cluster for two hours: `just soak --minutes 20`")]
+soak *args: build-soak (compat "soak" args)
+
+# Raise the soak's node count until writes are slow, on Holdfast and on etcd
+soak-ramp *args: build-soak (compat "soak.ramp" args)
+
+[private]
+build-soak:
+    [ -n "${HOLDFAST_SOAK:-}" ] || cargo build --release -p holdfast-cli -p holdfast-soak \
+        --bin holdfast-soak
+
 # Generate grafana/dashboards; installs Grafana's SDK under target/, and needs Python 3.11
 generate-dashboards *args:
     [ -x target/grafana-sdk/bin/pip ] || python3 -m venv target/grafana-sdk

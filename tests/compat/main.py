@@ -42,6 +42,8 @@ LARGE_TESTS = [
     "round_trip_benchmark",
     "scale_benchmark",
     "server_benchmark",
+    "soak",
+    "soak.ramp",
 ]
 # These need root and container tools. `just deploy-test` runs them.
 DEPLOY_TESTS = ["deploy.compose", "deploy.kubernetes", "deploy.systemd"]

@@ -22,6 +22,7 @@ const DEPENDENCIES: &[(&str, &str)] = &[
     ("placement", "api common raft"),
     ("raft", "common"),
     ("router", "backup common grpc"),
+    ("soak", "grpc"),
     ("store", "common raft"),
     (
         "tests",
@@ -109,7 +110,8 @@ fn modules_import_only_lower_layers() {
     let mut report = String::new();
     for member in crates() {
         let read = |file: &str| fs::read_to_string(member.dir.join("src").join(file)).ok();
-        let imports = imports::scan("lib.rs", &read);
+        let root = read("lib.rs").map_or("main.rs", |_| "lib.rs");
+        let imports = imports::scan(root, &read);
         let layers = lookup(LAYERS, &member.name);
         assert!(layers.is_none() || !imports.is_empty(), "{}", member.name);
         for violation in violations(&imports, layers) {

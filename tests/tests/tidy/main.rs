@@ -53,7 +53,9 @@ fn no_module_has_a_vague_name() {
 #[test]
 fn every_crate_forbids_unsafe_code() {
     for member in crates() {
-        let text = fs::read_to_string(member.dir.join("src/lib.rs")).expect("read lib.rs");
+        let read = |root| fs::read_to_string(member.dir.join(root));
+        let text = read("src/lib.rs").or_else(|_| read("src/main.rs"));
+        let text = text.expect("read the crate root");
         assert!(text.contains("#![forbid(unsafe_code)]"), "{}", member.name);
     }
 }
