@@ -43,6 +43,10 @@ const KEEP_BYTES: u64 = 4 << 20;
 const LAG_ENTRIES: LogEntryCount = log_entries(20_000, 400);
 /// The same limit in bytes.
 const LAG_BYTES: u64 = 16 << 20;
+/// A large range is costly to send, so both limits count once for each this many bytes of it.
+const LAG_RANGE_BYTES: u64 = 64 << 20;
+/// Maximum number of times that they count.
+const MAX_LAG_FACTOR: u64 = 4;
 /// Bounds on [`LogPositions::snapshot_retain_bytes`].
 const SNAPSHOT_RETAIN_BYTES: (u64, u64) = (64 << 20, 512 << 20);
 /// A follower that is still receiving entries may lag by this multiple of that limit, because it
@@ -118,6 +122,8 @@ pub(crate) struct LogRetention {
     last_sent: u64,
     /// Index of the most recently requested purge.
     last_purge: u64,
+    /// Last entry that was purged while this replica had no followers.
+    purged_as_follower: u64,
     watermark: DelayedWatermark,
 }
 
@@ -202,30 +208,41 @@ impl LogRetention {
                 .max(self.sizes.tail_position(bytes))
         };
         let mut upto = tail_start(KEEP_ENTRIES.get(), KEEP_BYTES).min(log.checkpointed);
-        // A follower that needs already purged entries needs a snapshot, so waiting for it gains
-        // nothing.
+
+        // A new leader has no match index for a follower that is down, such as the old leader. That
+        // follower may need all that remained at the election. One that needs already purged
+        // entries needs a snapshot, so waiting for it gains nothing.
         let lagging = matched
             .iter()
-            .copied()
+            .map(|matched| match *matched {
+                0 => self.purged_as_follower,
+                known => known,
+            })
             .filter(|matched| *matched >= log.purged)
             .min();
         if let Some(lagging) = lagging {
-            upto = upto.min(lagging.max(tail_start(LAG_ENTRIES.get(), LAG_BYTES)));
+            let factor = (log.range_bytes / LAG_RANGE_BYTES).clamp(1, MAX_LAG_FACTOR);
+            let limit = tail_start(factor * LAG_ENTRIES.get(), factor * LAG_BYTES);
+            upto = upto.min(lagging.max(limit));
         }
         if let Some((index, _)) = self.snapshot_in_flight {
             upto = upto.min(index.max(self.sizes.tail_position(log.snapshot_retain_bytes())));
         }
+
         let enough = upto >= log.purged + PURGE_ENTRIES.get()
             || (upto > log.purged && self.sizes.bytes_between(log.purged, upto) >= PURGE_BYTES);
         if enough {
             self.last_purge = upto;
+        }
+        if matched.is_empty() {
+            self.purged_as_follower = self.last_purge.max(log.purged);
         }
         enough.then_some(upto)
     }
 }
 
 /// Approximate map from log index to cumulative applied bytes. Holds one mark per observation, and
-/// drops every other mark when full.
+/// drops one when full, so that the error stays proportional to the distance from the log's end.
 #[derive(Debug, Default)]
 struct LogSizeIndex {
     marks: VecDeque<(u64, u64)>,
@@ -240,14 +257,15 @@ impl LogSizeIndex {
             Some((last, _)) if *last > index => self.marks.clear(),
             _ => {}
         }
-        if self.marks.len() == MAX_MARKS {
-            let mut keep = false;
-            self.marks.retain(|_| {
-                keep = !keep;
-                keep
-            });
-        }
         self.marks.push_back((index, bytes));
+
+        if self.marks.len() > MAX_MARKS {
+            // Distances far below the smallest limit need no precision.
+            let distance = |mark: usize| bytes - self.marks[mark].1 + PURGE_BYTES;
+            let gap_without = |mark: &usize| distance(mark - 1) * 1024 / distance(mark + 1);
+            let closest = (1..MAX_MARKS).min_by_key(gap_without);
+            self.marks.remove(closest.unwrap_or(1));
+        }
     }
 
     fn total(&self) -> u64 {
@@ -509,6 +527,39 @@ mod tests {
             39_000,
             "the follower now needs a snapshot"
         );
+    }
+
+    #[tokio::test]
+    async fn new_leader_retains_entries_for_the_old_one() {
+        for (range_bytes, lag_entries) in [(1 << 20, 20_000), (512 << 20, 80_000)] {
+            let mut log = TestLog::new();
+            log.state.range_bytes = range_bytes;
+            log.apply(5_000, ENTRY_BYTES, &[]);
+            log.checkpoint();
+            assert_eq!(log.purge(&[]), 4_000);
+
+            log.apply(lag_entries - 1_000, ENTRY_BYTES, &[0]);
+            log.checkpoint();
+            assert_eq!(log.purge(&[0]), 4_000);
+
+            // Beyond the limit, the follower needs a snapshot.
+            log.apply(500, ENTRY_BYTES, &[0]);
+            log.checkpoint();
+            assert_eq!(log.purge(&[0]), 4_500);
+            assert_eq!(log.purge(&[0]), log.state.applied - 1_000);
+        }
+    }
+
+    #[test]
+    fn size_index_finds_a_tail_that_was_written_slowly() {
+        let mut sizes = LogSizeIndex::default();
+        for index in 1..=100_000 {
+            sizes.record(index, index << 15);
+        }
+        for bytes in [KEEP_BYTES, LAG_BYTES, 512 << 20] {
+            let tail = (100_000 - sizes.tail_position(bytes)) << 15;
+            assert!((bytes..bytes * 3 / 2).contains(&tail), "{tail} for {bytes}");
+        }
     }
 
     /// openraft never purges entries that it is sending, and keeps sending to any follower that
