@@ -233,10 +233,10 @@ fn sign(
     mut hosts: Vec<String>,
     days: Option<i64>,
 ) -> CliResult<(CertIdentity, files::PemPair)> {
-    // With --force, these names would overwrite the CA's files, which cannot be recovered.
-    if matches!(name, "ca" | "ca-key" | "crl") {
+    // With --force, these names would overwrite the CA's files or another certificate's key.
+    if matches!(name, "ca" | "crl") || name.ends_with("-key") {
         return Err(CliError::usage(format!(
-            "the name {name} is reserved for the CA's files: choose another name"
+            "the file {name}.pem is reserved for the CA or a private key: choose another name"
         )));
     }
 
@@ -284,7 +284,7 @@ mod tests {
                 &ca_args.validity,
             )
         };
-        for name in ["ca", "ca-key", "crl"] {
+        for name in ["ca", "ca-key", "crl", "app-key"] {
             let result = sign(name).map_err(|error| error.kind());
             assert_eq!(result, Err(ExitKind::Usage), "{name}");
         }
