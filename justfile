@@ -297,3 +297,8 @@ many-ranges rounds="7" *args: build-to-compare
 # Benchmark Holdfast against etcd; see docs/benchmarks.md
 compare *args: build-to-compare
     "{{bench_dir}}/compare" {{args}}
+
+# Draw the charts of docs/benchmarks.md from docs/benchmarks/; installs Matplotlib under target/
+charts:
+    python3 -B tests/compat/tools.py matplotlib
+    "{{target_dir}}/compat/matplotlib/bin/python" -B bench/charts.py

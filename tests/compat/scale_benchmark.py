@@ -1,9 +1,11 @@
 """Compares the PUT throughput of three and nine stores that each get the same share of a core.
 
-The limit stands in for separate machines. The settings are the defaults.
+The limit stands in for separate machines. The settings are the defaults. The samples are written to
+scale-out.json, next to the logs.
 """
 
 import collections
+import json
 import statistics
 import time
 from pathlib import Path
@@ -55,14 +57,14 @@ def measure(cluster, seconds):
         ranges = cluster.cli_json("range", "ls")
         leaders = sorted(collections.Counter(range["leader_store"] for range in ranges).values())
         log(f"{elapsed:3.0f} s: {describe_report(report)}; leaders per store: {leaders}")
-        yield elapsed, statistics.median(rates[-WINDOW:])
+        yield round(elapsed), round(statistics.median(rates[-WINDOW:]))
 
 
 def run(sandbox, options):
-    missed = []
+    missed, results = [], {}
     layouts = {"pre-split": options.pre_split_seconds, "one-range": options.one_range_seconds}
     for layout in filter(layouts.get, layouts):
-        samples = {}
+        samples = results[layout] = {}
         for stores in (3, 9):
             log(f"{layout}, {stores} stores")
             with Sandbox(f"{sandbox.logs.name}/{layout}-{stores}") as inner:
@@ -77,4 +79,6 @@ def run(sandbox, options):
         log(f"{layout}: first reached {TARGET_RATIO}: {next(times, 'never')}")
         if nine < TARGET_RATIO * three:
             missed.append(layout)
+
+    (sandbox.logs / "scale-out.json").write_text(json.dumps(results) + "\n")
     assert not missed, f"the ratio is below {TARGET_RATIO}: {missed}"

@@ -90,6 +90,7 @@ TOOLS = {
     "go": (from_debian, ["golang-go", "golang-etcd-server-dev"]),
     "grpcurl": (from_conda_forge, ["grpcurl=1.9"]),
     "kubernetes": (from_conda_forge, ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3"]),
+    "matplotlib": (from_pypi, ["matplotlib==3.10.*"]),
     "patroni": (from_pypi, ["patroni[etcd3,psycopg3]==4.1.6"]),
     "postgresql": (from_conda_forge, ["postgresql=18"]),
     "python": (from_pypi, ["aetcd==1.0.0"]),

@@ -1,0 +1,116 @@
+"""Draws the charts of docs/benchmarks.md from the results in docs/benchmarks: `just charts`."""
+
+import csv
+import itertools
+import json
+import statistics
+from pathlib import Path
+
+import matplotlib.pyplot as plt
+from matplotlib.ticker import NullLocator, StrMethodFormatter
+
+DOCS = Path(__file__).resolve().parents[1] / "docs"
+RESULTS = DOCS / "benchmarks"
+# From the palette of Okabe and Ito, which suits color-blind readers.
+COLORS = ["#0072b2", "#e69f00", "#009e73"]
+NUMBER = StrMethodFormatter("{x:,g}")
+SERVERS = ["kv1", "kv2", "kv3"]
+
+
+def ratios(file):
+    """Returns each row's ratios, one per round. Above 1, Holdfast is better."""
+
+    def ratio(name, ours, theirs):
+        if name == "watch":
+            return theirs["p50_ms"] / ours["p50_ms"]
+        return ours["operations_per_second"] / theirs["operations_per_second"]
+
+    return {
+        row["name"]: [ratio(row["name"], *pair) for pair in zip(*row["systems"])]
+        for row in json.loads((RESULTS / file).read_text())["rows"]
+        # The two systems get different requests in this row.
+        if row["name"] != "http-put"
+    }
+
+
+def scorecard():
+    figure, panels = plt.subplots(1, 2, figsize=(9, 6), sharex=True, sharey=True)
+    files = {"Defaults": "scorecard.json", "Eight ranges": "scorecard-pre-split.json"}
+    for axes, (title, file) in zip(panels, files.items()):
+        rows = ratios(file)
+        for name, rounds in rows.items():
+            median = statistics.median(rounds)
+            spread = [[median - min(rounds)], [max(rounds) - median]]
+            axes.barh(name, median - 1, left=1, xerr=spread, color=COLORS[median < 1], ecolor="0.3")
+            axes.text(1.01, name, f"{median:.2f}", va="center", transform=axes.get_yaxis_transform())
+
+        mean = statistics.geometric_mean(map(statistics.median, rows.values()))
+        axes.set(title=f"{title}: geometric mean {mean:.2f}", xlabel="Speed relative to etcd")
+        axes.set(xscale="log", xticks=[0.5, 1, 2, 4], ylim=(len(rows) - 0.4, -0.6))
+        axes.xaxis.set(major_formatter="{x:g}×", minor_locator=NullLocator())
+        axes.axvline(1, color="black", linewidth=0.8)
+    return figure
+
+
+def scale_out():
+    figure, panels = plt.subplots(1, 2, figsize=(9, 3.2), sharey=True, width_ratios=[1, 2])
+    results = json.loads((RESULTS / "scale-out.json").read_text())
+    titles = {"pre-split": "Three ranges per store", "one-range": "Starting from one range"}
+    for axes, (layout, title) in zip(panels, titles.items()):
+        for stores, samples in results[layout].items():
+            axes.plot(*zip(*samples), label=f"{stores} stores")
+        axes.set(title=title, xlabel="Seconds", xlim=0)
+
+    panels[0].set(ylabel="Writes per second", ylim=0)
+    panels[0].yaxis.set_major_formatter(NUMBER)
+    panels[1].legend(loc="lower right")
+    return figure
+
+
+def soak():
+    rows = list(csv.DictReader((RESULTS / "soak.csv").read_text().splitlines()))
+    minutes = [int(row["seconds"]) / 60 for row in rows]
+    series = {
+        "Write latency (ms)": {"p99": "write_p99_ms", "p50": "write_p50_ms"},
+        "Memory (MiB)": {name: f"{name}_memory_mib" for name in SERVERS},
+        "Disk (MiB)": {name: f"{name}_disk_mib" for name in SERVERS},
+        "Descriptors": {name: f"{name}_descriptors" for name in SERVERS},
+        "Ranges": {"cluster": "ranges"},
+    }
+    heights = [3, 2, 2, 2, 1]
+    figure, panels = plt.subplots(len(series), figsize=(9, 8), sharex=True, height_ratios=heights)
+    panels[0].set_yscale("log")
+    for axes, (title, columns) in zip(panels, series.items()):
+        for label, column in columns.items():
+            values = [float(row[column] or "nan") for row in rows]
+            axes.plot(minutes, values, label=label, linewidth=0.9)
+        bottom = 1 if axes is panels[0] else 0
+        axes.set(ylabel=title, xlim=(0, minutes[-1]), ylim=(bottom, axes.get_ylim()[1] * 1.1))
+        axes.yaxis.set_major_formatter(NUMBER)
+        axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
+    panels[-1].set_xlabel("Minutes")
+
+    # Shade each fault, and name it above the first panel.
+    for fault, samples in itertools.groupby(rows, lambda row: row["fault"]):
+        if fault:
+            seconds = [int(row["seconds"]) for row in samples]
+            start, end = (seconds[0] - 10) / 60, seconds[-1] / 60
+            for axes in panels:
+                axes.axvspan(start, end, color="0.85", zorder=0)
+            above = panels[0].get_xaxis_transform()
+            panels[0].text(start, 1.02, fault.split()[0], ha="center", transform=above)
+    return figure
+
+
+def main():
+    plt.rc("figure.constrained_layout", use=True)
+    plt.rc("axes", grid=True, axisbelow=True, prop_cycle=plt.cycler(color=COLORS))
+    plt.rc("axes.spines", top=False, right=False)
+    plt.rc("grid", color="0.92")
+    plt.rc("legend", frameon=False)
+    for name, draw in {"scorecard": scorecard, "scale-out": scale_out, "soak": soak}.items():
+        draw().savefig(DOCS / f"images/{name}.png", dpi=130)
+
+
+if __name__ == "__main__":
+    main()
