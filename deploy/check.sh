@@ -97,9 +97,12 @@ for overlay in base one-node zones; do
     kubectl patch --local --filename "$work/$overlay.yaml" --type merge --patch '{}' \
         --output json >"$work/$overlay.json"
     check_pods "$work/$overlay.json"
+    reject "$work/$overlay.json" "kubectl delete -k would delete data" \
+        '.kind | select(IN("Namespace", "PersistentVolumeClaim"))'
     # The newest Kubernetes version and the oldest one worth testing.
     for version in 1.37 1.31; do
-        kubernetes-validate --strict --quiet --kubernetes-version "$version" "$work/$overlay.yaml"
+        kubernetes-validate --strict --quiet --kubernetes-version "$version" \
+            "$work/$overlay.yaml" deploy/kubernetes/base/namespace.yaml
     done
 done
 

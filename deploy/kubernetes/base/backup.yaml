@@ -1,11 +1,3 @@
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: holdfast-backup
-spec:
-  accessModes: [ReadWriteOnce]
-  resources: { requests: { storage: 200Gi } }
----
 apiVersion: batch/v1
 kind: CronJob
 metadata:

@@ -8,7 +8,6 @@ labels:
     pairs:
       app.kubernetes.io/part-of: holdfast
 resources:
-  - namespace.yaml
   - server.yaml
   - update-policy.yaml
   - backup.yaml

@@ -13,8 +13,3 @@ patches:
       - op: replace
         path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage
         value: 2Gi
-  - target: { kind: PersistentVolumeClaim }
-    patch: |
-      - op: replace
-        path: /spec/resources/requests/storage
-        value: 2Gi
