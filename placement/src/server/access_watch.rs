@@ -27,6 +27,10 @@ pub(crate) async fn stream_rules(
     stream: &mut StreamReply,
 ) -> Option<Error> {
     member.wait_for_rollback_check().await;
+    if member.may_be_rolled_back() {
+        return Some(unconfirmed());
+    }
+
     let shared = member.group.shared();
     let mut changed = shared.hub().access.subscribe();
     let mut sent_version = None;
@@ -57,6 +61,11 @@ pub(crate) async fn stream_rules(
             () = stream.closed() => return None,
         }
     }
+}
+
+/// Returns the error for a request that needs access rules which may be rolled back or lost.
+pub(super) fn unconfirmed() -> Error {
+    Error::Unavailable("no store has confirmed the access rules: start a store first".to_owned())
 }
 
 /// Returns true if the rules are the cluster's own. A store's report is accepted only after any

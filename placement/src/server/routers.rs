@@ -203,6 +203,9 @@ pub(super) async fn leave(
 ) -> Result<LeaveResponse, Error> {
     member.wait_for_rollback_check().await;
     let leader = member.leader_state()?;
+    if member.may_be_rolled_back() {
+        return Err(super::access_watch::unconfirmed());
+    }
     check_text("store", &request.store)?;
     check_text("request_id", &request.request_id)?;
     if !authorize_leave(&member, &request, require_auth) {

@@ -1,5 +1,7 @@
 //! Tests of a placement driver that has lost its state while its stores keep running.
 
+use futures::StreamExt;
+use holdfast_common::proto::access::{AccessUpdate, WatchAccessRequest};
 use holdfast_common::proto::placement::{
     Capacity, Error as PlacementError, RegisterRequest, RegisterResponse, StoreHeartbeat,
     StoreHeartbeatResponse,
@@ -10,6 +12,7 @@ use holdfast_common::types::ids::{ClusterId, StoreId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::access::{create_first_admin, request_with_token};
 use super::mock_cluster::register;
 use super::*;
 
@@ -143,4 +146,46 @@ async fn adoption_keeps_existing_stores_and_ranges() {
     placement.start(0);
     placement.wait_until_ready().await;
     assert_eq!(placement.get(0, "/v1/cluster").await["counts"]["ranges"], 3);
+}
+
+/// Returns the first update that a new router receives, or `None` if it is rejected.
+async fn first_access_update(placement: &TestPlacement) -> Option<AccessUpdate> {
+    let identity = PeerInfo::new(Role::Router, 0, "router");
+    let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
+    let (address, method) = (&placement.configs[0].rpc, method::PLACEMENT_WATCH_ACCESS);
+    let (body, deadline) = (proto::encode(&WatchAccessRequest), clock::now() + TIMEOUT);
+    let opened = client.stream(address, Lane::Fast, method, body, deadline);
+    let mut items = opened.await.unwrap();
+    let item = items.next().await.unwrap().unwrap();
+    proto::decode::<Result<AccessUpdate, PlacementError>>(&item)
+        .unwrap()
+        .ok()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sole_member_accepts_no_token_until_a_store_reports() {
+    let mut placement = TestPlacement::started(1).await;
+    register_store(&placement, 1, None).await.unwrap();
+    let token = create_first_admin(&placement).await;
+    placement.stop(0).await;
+    placement.start(0);
+    wait_until("the member to lead", async || {
+        let url = format!("http://{}/ready", placement.configs[0].http);
+        let response = placement.http.get(url).send().await;
+        response.is_ok_and(|it| it.status().is_success())
+    })
+    .await;
+
+    let status = async || {
+        let request = (Method::GET, "/v1/tokens");
+        request_with_token(&placement, 0, &token, request, Value::Null)
+            .await
+            .0
+    };
+    assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
+    assert!(first_access_update(&placement).await.is_none());
+
+    send_heartbeat(&placement, 1).await.unwrap();
+    assert_eq!(status().await, StatusCode::OK);
+    assert!(first_access_update(&placement).await.is_some());
 }

@@ -22,6 +22,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use holdfast_common::env::clock;
 use holdfast_common::http::acceptor::RemotePeer;
+use holdfast_common::proto::access::Proof;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTable, AccessTarget, Principal, count_decision,
 };
@@ -109,9 +110,11 @@ pub(crate) async fn authorize(
     };
 
     // Rules that were rolled back could still accept a revoked token.
-    if let Some(member) = admin.member.get() {
+    let member = admin.member.get();
+    if let Some(member) = member {
         member.wait_for_rollback_check().await;
     }
+    let is_unconfirmed = member.is_some_and(|member| member.may_be_rolled_back());
 
     let table = admin.access_table();
     let header = request.headers().get(header::AUTHORIZATION);
@@ -134,6 +137,14 @@ pub(crate) async fn authorize(
     let leader_can_verify =
         table.rules().auth_required || !header.is_some_and(|it| it.contains(LOGIN_PREFIX));
     match result {
+        Ok(principal)
+            if is_unconfirmed
+                && !matches!(principal.proof(), Proof::None | Proof::AdminCertificate(_)) =>
+        {
+            let reason = "no store has confirmed the users and tokens since the placement driver \
+                          started: start a store, or use an admin certificate";
+            Problem::unavailable(reason).into_response()
+        }
         Ok(principal) => {
             if action == AccessAction::Administer || !request.method().is_safe() {
                 audit(&request, &principal.to_string(), Ok(()));
