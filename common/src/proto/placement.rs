@@ -432,6 +432,8 @@ pub struct StoreHeartbeatResponse {
     pub ids: IdWatermarks,
     /// A backup for the store to retain, if its own is out of date.
     pub config: Option<ConfigBackup>,
+    /// The next [`SeenState::auth_required`].
+    pub auth_required: Option<bool>,
 }
 
 /// Requests a block of cluster-unique IDs.

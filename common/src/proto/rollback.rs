@@ -47,6 +47,8 @@ pub struct SeenState {
     pub config: Option<ConfigVersion>,
     /// The store's [`registration_hash`]. `None` skips the comparison.
     pub registration: Option<u64>,
+    /// True if authentication was on, or `None` if the store has not learned that yet.
+    pub auth_required: Option<bool>,
 }
 
 /// Returns a store's retained state to a placement driver that has lost it.

@@ -394,6 +394,7 @@ fn steps() -> Vec<Seed> {
     ];
     let step = message("step", "", &steps[2]);
     let response = StoreHeartbeatResponse {
+        auth_required: Some(false),
         needs_full: true,
         interval_ms: 1_000,
         split_bytes: 96 << 20,

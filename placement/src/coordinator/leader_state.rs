@@ -137,6 +137,7 @@ impl LeaderState {
         member: &Member,
         heartbeat: StoreHeartbeat,
     ) -> StoreHeartbeatResponse {
+        member.record_seen_auth(heartbeat.seen.auth_required);
         let heartbeat = self.heartbeat_chunks.lock().assemble(heartbeat);
         let state = member.state();
         let (now, mut reports) = (member.now(), self.reports.lock());
@@ -189,6 +190,7 @@ impl LeaderState {
             },
             ids: state.next_ids.watermarks(),
             config: needs_backup.then(|| member.backup_key.sign(version, &state.config())),
+            auth_required: member.is_auth_required(&state),
         };
 
         member.hub().publish_leaders(accepted.leader_changes);

@@ -61,6 +61,8 @@ pub struct Member {
     pub backup_key: BackupKey,
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
+    /// True if any store has reported that authentication was on.
+    seen_auth: RwLock<Option<bool>>,
     started_at: Instant,
     /// The last time at which a leader confirmed this member.
     confirmed_at: RwLock<Option<Instant>>,
@@ -85,6 +87,7 @@ impl Member {
             client,
             backup_key,
             state_verified: CancellationToken::new(),
+            seen_auth: RwLock::default(),
             started_at: clock::now(),
             confirmed_at: RwLock::default(),
             leader_state: RwLock::default(),
@@ -137,6 +140,21 @@ impl Member {
         if stores == 0 || 2 * view.reports.stores().count() > stores {
             self.state_verified.cancel();
         }
+    }
+
+    /// Records a store's report of whether authentication was on.
+    pub(crate) fn record_seen_auth(&self, required: Option<bool>) {
+        let mut seen = self.seen_auth.write();
+        *seen = required.max(*seen);
+    }
+
+    /// Returns true if routers must require credentials. After an adoption, only the stores know
+    /// that, and the result is `None` until one has reported it.
+    pub(crate) fn is_auth_required(&self, state: &ClusterState) -> Option<bool> {
+        if state.is_adopted() && state.access.is_behind_lost_rules() {
+            return *self.seen_auth.read();
+        }
+        Some(state.access.rules.auth_required)
     }
 
     /// Returns the member's monotonic clock, used for heartbeat timeouts and delays.

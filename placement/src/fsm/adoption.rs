@@ -15,7 +15,8 @@
 //!   Otherwise the default replication factor could replace a larger one and remove replicas. The
 //!   sequencer likewise keeps its history retention until then.
 //! - *Access rules.* Routers keep their cached rules until authentication is turned on
-//!   ([`AccessControl::starting_after`]).
+//!   ([`AccessControl::starting_after`]). New routers require credentials if a store reports that
+//!   it was on.
 
 use holdfast_api::settings::Schedulers;
 use holdfast_common::types::ids::StoreId;

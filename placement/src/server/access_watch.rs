@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto;
-use holdfast_common::proto::access::AccessUpdate;
+use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::rpc::StreamReply;
 
@@ -33,7 +33,7 @@ pub(crate) async fn stream_rules(
 
     let shared = member.group.shared();
     let mut changed = shared.hub().access.subscribe();
-    let mut sent_version = None;
+    let mut sent = None;
     let mut keepalives = clock::every(KEEPALIVE_INTERVAL);
 
     loop {
@@ -46,12 +46,20 @@ pub(crate) async fn stream_rules(
 
         let item = member.with_view(leader, |view| {
             let rules = &view.state.access.rules;
-            match sent_version.replace(rules.version) == Some(rules.version) {
+            let auth_required = member.is_auth_required(view.state)?;
+            let current = (rules.version, auth_required);
+            Some(match sent.replace(current) == Some(current) {
                 true if are_rules_confirmed(view) => AccessUpdate::Confirmed,
                 true => AccessUpdate::Unchanged,
-                false => AccessUpdate::Rules(rules.clone()),
-            }
+                false => AccessUpdate::Rules(AccessRules {
+                    auth_required,
+                    ..rules.clone()
+                }),
+            })
         });
+        let Some(item) = item else {
+            return Some(unconfirmed());
+        };
         let message = proto::encode(&Ok::<AccessUpdate, Error>(item));
         stream.send(message).await.ok()?;
 

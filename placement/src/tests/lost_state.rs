@@ -6,6 +6,7 @@ use holdfast_common::proto::placement::{
     Capacity, Error as PlacementError, RegisterRequest, RegisterResponse, StoreHeartbeat,
     StoreHeartbeatResponse,
 };
+use holdfast_common::proto::rollback::SeenState;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ClusterId, StoreId};
@@ -36,6 +37,7 @@ async fn call_as_store<Resp: DeserializeOwned>(
 async fn send_heartbeat(
     placement: &TestPlacement,
     number: u64,
+    auth_required: Option<bool>,
 ) -> Result<StoreHeartbeatResponse, PlacementError> {
     let heartbeat = StoreHeartbeat {
         store: StoreId(number),
@@ -46,7 +48,10 @@ async fn send_heartbeat(
         replicas: Vec::new(),
         removed_replicas: Vec::new(),
         utilization: Default::default(),
-        seen: Default::default(),
+        seen: SeenState {
+            auth_required,
+            ..SeenState::default()
+        },
     };
     call_as_store(placement, number, method::PLACEMENT_HEARTBEAT, &heartbeat).await
 }
@@ -79,7 +84,10 @@ async fn unknown_stores_are_not_removed_and_block_new_stores() {
     let placement = TestPlacement::started(1).await;
     let cluster = cluster_id(&placement).await;
     let state_lost = |number| PlacementError::StateLost(StoreId(number));
-    assert_eq!(send_heartbeat(&placement, 3).await, Err(state_lost(3)));
+    assert_eq!(
+        send_heartbeat(&placement, 3, None).await,
+        Err(state_lost(3))
+    );
     assert_eq!(
         register_store(&placement, 2, Some(cluster)).await,
         Err(state_lost(2))
@@ -185,7 +193,29 @@ async fn sole_member_accepts_no_token_until_a_store_reports() {
     assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
     assert!(first_access_update(&placement).await.is_none());
 
-    send_heartbeat(&placement, 1).await.unwrap();
+    send_heartbeat(&placement, 1, None).await.unwrap();
     assert_eq!(status().await, StatusCode::OK);
     assert!(first_access_update(&placement).await.is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn adoption_does_not_turn_authentication_off() {
+    let mut placement = TestPlacement::new(1);
+    placement.configs[0].adopt = Some("7".to_owned());
+    placement.start(0);
+    placement.wait_until_ready().await;
+    assert!(first_access_update(&placement).await.is_none());
+
+    // Stores 1 and 3 were down when authentication was turned on.
+    for (store, seen, expected) in [(1, false, false), (2, true, true), (3, false, true)] {
+        register_store(&placement, store, Some(ClusterId(7)))
+            .await
+            .unwrap();
+        let response = send_heartbeat(&placement, store, Some(seen)).await.unwrap();
+        assert_eq!(response.auth_required, Some(expected));
+        let Some(AccessUpdate::Rules(rules)) = first_access_update(&placement).await else {
+            panic!("expected the rules");
+        };
+        assert_eq!(rules.auth_required, expected);
+    }
 }

@@ -100,6 +100,7 @@ impl Service for MockPlacement {
                     .push(proto::decode(&request.body).unwrap());
                 let steps = std::mem::take(&mut *self.steps.lock());
                 let response = StoreHeartbeatResponse {
+                    auth_required: Some(false),
                     needs_full: false,
                     interval_ms: 50,
                     split_bytes: 2_000,

@@ -248,6 +248,7 @@ impl Heartbeater {
                 .clamp(*INTERVAL_RANGE_MS.start(), *INTERVAL_RANGE_MS.end()),
         );
         self.retained.update(response.ids, response.config);
+        self.retained.record_auth(response.auth_required);
         self.split_bytes = response.split_bytes;
         self.sample_above = response.sample_threshold;
         self.host

@@ -11,12 +11,14 @@ use holdfast_raft::log::LogEngine;
 /// Keys of the local records in the Raft log engine.
 const IDS_KEY: &[u8] = b"placement/ids";
 const CONFIG_KEY: &[u8] = b"placement/config";
+const AUTH_KEY: &[u8] = b"placement/auth";
 
 /// The newest placement state that this store has seen.
 pub(super) struct RetainedState {
     log: LogEngine,
     ids: IdWatermarks,
     config: Option<ConfigBackup>,
+    auth_required: Option<bool>,
     registration: u64,
 }
 
@@ -26,6 +28,7 @@ impl RetainedState {
         Self {
             ids: log.local_decode(IDS_KEY).ok().flatten().unwrap_or_default(),
             config: log.local_decode(CONFIG_KEY).ok().flatten(),
+            auth_required: log.local_decode(AUTH_KEY).ok().flatten(),
             registration: registration_hash(&store.rpc_address, &store.http_address, &store.labels),
             log,
         }
@@ -43,6 +46,7 @@ impl RetainedState {
             ids: self.ids,
             config: self.config.as_ref().map(|config| config.version),
             registration: Some(self.registration),
+            auth_required: self.auth_required,
         }
     }
 
@@ -67,6 +71,15 @@ impl RetainedState {
         if let Some(config) = config {
             self.log.local_put_unsynced(CONFIG_KEY, &config);
             self.config = Some(config);
+        }
+    }
+
+    /// Retains whether authentication is on, so that an adoption does not turn it off.
+    pub(super) fn record_auth(&mut self, required: Option<bool>) {
+        if let Some(required) = required
+            && self.auth_required.replace(required) != Some(required)
+        {
+            self.log.local_put_unsynced(AUTH_KEY, &required);
         }
     }
 
