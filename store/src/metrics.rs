@@ -306,7 +306,7 @@ impl StoreMetrics {
             lease::Op::Get => LeaseOp::Get,
             lease::Op::Spans | lease::Op::Fence => LeaseOp::Spans,
             lease::Op::List(_) => LeaseOp::List,
-            lease::Op::Register(_) => LeaseOp::Register,
+            lease::Op::Register(_) | lease::Op::Reattach(..) => LeaseOp::Register,
             lease::Op::Revoke(..) => LeaseOp::Revoke,
             lease::Op::Remove(_) => LeaseOp::Remove,
             lease::Op::ClaimEnded(_) => LeaseOp::ClaimEnded,

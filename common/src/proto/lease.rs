@@ -97,6 +97,9 @@ pub enum Op {
     /// Like `Spans`, but also returns [`Response::fence`], and delays puts with the lease for a
     /// second. The lease loses the fence with its next put or leader.
     Fence,
+    /// Reports a stored key of the lease after an unsafe recovery. An open lease gets a span that
+    /// contains the key. A lost lease returns as expired, with this nonce.
+    Reattach(u64, Key),
 }
 
 /// The result of a [`Request`].

@@ -186,7 +186,7 @@ pub mod method {
     pub const SEQUENCER: u16 = 0x0501;
     /// Like [`SEQUENCER`], for requests that only a store may send.
     pub const SEQUENCER_ADVANCE: u16 = 0x0502;
-    /// [`super::lease::Request`] → `Result<lease::Response, lease::Error>`, from a router.
+    /// [`super::lease::Request`] → `Result<lease::Response, lease::Error>`, from a router or store.
     pub const LEASE: u16 = 0x0503;
 
     /// The caller's advertised address (`String`) → a stream of [`super::relay::ConnectNotice`].
@@ -235,7 +235,6 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::PLACEMENT_CHANGE_ACCESS
             | method::PLACEMENT_STORES
             | method::STORE_PROBE
-            | method::LEASE
     );
 
     // The high byte is the method's group: 1 is data, 2 Raft, 3 placement, 4 store control and 5
@@ -268,6 +267,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         (Role::Store, Role::Placement, 0x04) => !between_stores,
         (Role::Store, Role::Router, 0x01) => true,
         (Role::Store, Role::Store, 0x05) => true,
+        (Role::Store, Role::Router, 0x05) if method == method::LEASE => true,
         (Role::Store, Role::Router | Role::Placement, 0x05) => method == method::SEQUENCER,
         _ => false,
     }

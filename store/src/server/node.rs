@@ -53,7 +53,7 @@ use crate::lifecycle::{startup, unsafe_recovery};
 use crate::sequencer::Sequencer;
 use crate::storage::engine;
 use crate::storage::engine::Engine;
-use crate::worker::{consistency_check, expiry, full_compaction, history_gc, tick};
+use crate::worker::{consistency_check, expiry, full_compaction, history_gc, lost_leases, tick};
 use crate::{hibernate, lifecycle};
 
 /// Failure to start a store.
@@ -339,6 +339,7 @@ impl Store {
         });
         self.spawn(|host, stop| host.ctx.disk.clone().run(host.ctx.engine.clone(), stop));
         self.spawn(history_gc::run);
+        self.spawn(lost_leases::run);
         self.spawn(full_compaction::run);
 
         self.spawn(|host, stop| async move {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use holdfast_tests::{Admin, Cluster, ClusterOptions};
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::start_cluster;
@@ -232,4 +233,46 @@ async fn caught_up(cluster: &Cluster) -> anyhow::Result<bool> {
 
 fn without_scheme(address: &str) -> &str {
     address.trim_start_matches("http://")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_of_a_lost_lease_expire() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
+        stores: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let (admin, http) = (cluster.admin(), cluster.client());
+    for (method, path) in [
+        (Method::POST, "/v1/leases"),
+        (Method::PUT, "/v1/kv/a?lease=7"),
+        (Method::PUT, "/v1/kv/b"),
+    ] {
+        let request = http.request(method, path).body(r#"{"id":"7","ttl":600}"#);
+        ensure!(http.send(request).await?.status == 201, "{path}");
+    }
+
+    // Move the keys away from the sequencer's only replica, and lose it.
+    admin
+        .configure(json!({"schedulers": {"repair": false}}))
+        .await?;
+    admin.disable_schedulers().await?;
+    cluster.add_store("store-2").await?;
+    wait_for_state(&admin, 2, "up").await?;
+    admin
+        .move_replica(admin.range_of("a").await?.id, 1, 2)
+        .await?;
+    shorten_store_timeouts(&admin).await?;
+    cluster.kill("store-1")?;
+    wait_for_state(&admin, 1, "down").await?;
+    let body = json!({"lost_stores": [1], "create_empty": true});
+    let (status, plan) = admin.post_json("/v1/ranges/3/recover", &body).await?;
+    ensure!(status == 200 || status == 202, "{plan}");
+
+    let is_deleted = async || Ok(http.get("a").await?.status == 404);
+    admin
+        .wait_until("the key has expired", MINUTE, is_deleted)
+        .await?;
+    ensure!(http.get("b").await?.status == 200);
+    Ok(())
 }

@@ -2,6 +2,7 @@
 
 use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request};
 use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
 use holdfast_common::types::span_set::SpanSet;
 
@@ -132,6 +133,10 @@ impl Batch<'_> {
                     self.write(id, Some(row.clone()));
                 }
             }
+            Op::Reattach(_, key) if is_open && !row.spans.contains(key.as_ref()) => {
+                row.spans = SpanSet::from_iter([Span::everything()]);
+                self.write(id, Some(row.clone()));
+            }
             Op::Revoke(_, fence)
                 if is_open && fence.is_none_or(|it| self.table.keep_fence(id, it)) =>
             {
@@ -175,6 +180,7 @@ impl Batch<'_> {
             {
                 (nonce, ttl_seconds)
             }
+            Op::Reattach(nonce, _) if request.id.is_some() => (nonce, 1),
             _ => return Err(Error::NotFound),
         };
         let owner = request.caller.unwrap_or_default();
@@ -184,7 +190,7 @@ impl Batch<'_> {
         if self.table.usage.available(owner).leases == 0 {
             return Err(Error::TooManyLeases);
         }
-        let row = LeaseRow {
+        let mut row = LeaseRow {
             nonce,
             owner,
             ttl_seconds: ttl_seconds.clamp(1, MAX_LEASE_TTL_SECONDS),
@@ -192,6 +198,12 @@ impl Batch<'_> {
             checkpoint_ms: None,
             spans: SpanSet::default(),
         };
+
+        // The report may come from a lagging replica, so it must not reopen a lease.
+        if matches!(request.op, Op::Reattach(..)) {
+            row.state = LeaseState::Expired;
+            row.spans = SpanSet::from_iter([Span::everything()]);
+        }
         self.write(request.id, Some(row.clone()));
         Ok(self.table.describe(request.id, &row))
     }

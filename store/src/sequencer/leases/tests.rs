@@ -373,3 +373,19 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn reported_key_brings_back_a_lost_span_or_expires_a_lost_lease() {
+    let mut model = Model::with_lease(600);
+    let report = |key: &str| Op::Reattach(9, Key::new(key.as_bytes().to_vec()).unwrap());
+    model.send(1, register("a")).unwrap();
+    assert_eq!(model.send(1, report("a1")), Ok(Open));
+    assert!(!model.rows[&LeaseId(1)].spans.contains(b"z"));
+
+    for (id, state) in [(1, Open), (2, Expired)] {
+        assert_eq!(model.send(id, report("z")), Ok(state));
+        assert!(model.rows[&LeaseId(id)].spans.contains(b"z"));
+    }
+    model.run(50);
+    assert_eq!(model.claim(9), [2]);
+}
