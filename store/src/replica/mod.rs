@@ -233,7 +233,8 @@ impl Replica {
                 .map(|log_id| log_id.committed_leader_id().term),
             quorum_ack_age: metrics
                 .last_quorum_acked
-                .map(|acked| acked.into_inner().elapsed()),
+                .and_then(|acked| clock::now().checked_sub(acked.into_inner().elapsed()))
+                .and_then(|sent| self.ctx.hibernation.suspend.elapsed(sent)),
             revoked_term: self.revoked_term.load(Ordering::Acquire),
         }
     }

@@ -39,6 +39,7 @@ use crate::context::hibernation::liveness::StoreLiveness;
 use crate::context::hibernation::overload::ActiveReplicas;
 use crate::context::hibernation::pause_detector::PauseDetector;
 use crate::context::hibernation::store_support::StoreSupport;
+use crate::context::hibernation::suspend::SuspendDetector;
 use crate::context::lease_config::LeaseConfig;
 use crate::context::peer_status::{PeerStatus, SlowDisks};
 use crate::context::range_index::RangeIndex;
@@ -412,6 +413,7 @@ fn hibernate_context(
             config.hibernate_max_active_replicas
         }),
         liveness: StoreLiveness::new(timings.election_max),
+        suspend: SuspendDetector::start(),
         pause_detector: PauseDetector::new(clock::now(), timings.heartbeat),
         support: StoreSupport::default(),
         log_progress: log,

@@ -93,6 +93,21 @@ async fn leader_without_lease_uses_read_index() {
 }
 
 #[tokio::test]
+async fn suspend_ends_the_lease_until_the_next_round() {
+    let cluster = Cluster::with_first_range(3).await;
+    cluster.write("a", "1").await;
+    let leaseholder = || async {
+        let leader = cluster.store(cluster.leader(FIRST)?).host.replica(FIRST)?;
+        (leader.lease() == LeaseState::Valid).then_some(leader)
+    };
+    let leader = eventually("a lease", leaseholder).await;
+    leader.ctx.hibernation.suspend.simulate_suspend();
+    assert_ne!(leader.lease(), LeaseState::Valid);
+    eventually("a new lease", leaseholder).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
 async fn any_replica_serves_stale_reads_with_staleness() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;

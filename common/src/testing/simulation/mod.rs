@@ -153,6 +153,6 @@ pub fn is_active() -> bool {
 }
 
 /// Returns the current machine's wall clock, in milliseconds since the Unix epoch.
-pub(crate) fn wall_ms() -> Option<u64> {
+pub fn wall_ms() -> Option<u64> {
     CURRENT_MACHINE.with_borrow(|context| context.as_ref().map(|context| context.wall_ms))
 }

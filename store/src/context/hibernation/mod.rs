@@ -5,6 +5,7 @@ pub(crate) mod liveness;
 pub(crate) mod overload;
 pub(crate) mod pause_detector;
 pub(crate) mod store_support;
+pub(crate) mod suspend;
 
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use self::liveness::StoreLiveness;
 use self::overload::ActiveReplicas;
 use self::pause_detector::PauseDetector;
 use self::store_support::StoreSupport;
+use self::suspend::SuspendDetector;
 
 /// Maximum time the Raft log may stall before this store counts as failed. Stalls of a few seconds
 /// are common, and cost less than thousands of elections. Ranges with writes [move away
@@ -46,6 +48,8 @@ pub(crate) struct HibernateContext {
     pub pause_detector: PauseDetector,
     /// Lease support given to and received from other stores.
     pub support: StoreSupport,
+    /// Detects suspends of the machine, which invalidate leases.
+    pub suspend: SuspendDetector,
     /// Write progress of the local Raft log.
     pub log_progress: DiskStallMonitor,
     /// Result of [`is_log_stalled`](Self::is_log_stalled) at most one heartbeat interval ago,

@@ -42,7 +42,8 @@ impl Replica {
 
         let (now, lease_config) = (clock::now(), self.ctx.effective_lease_config());
         let is_valid = |since: &Instant| {
-            now.saturating_duration_since(*since) + lease_config.margin < lease_config.duration
+            let age = self.ctx.hibernation.suspend.elapsed(*since);
+            age.is_some_and(|age| age + lease_config.margin < lease_config.duration)
         };
         let cached = self
             .fortification

@@ -8,7 +8,7 @@
 //! leader before `last_quorum_acked + leader_lease`, provided that monotonic clocks run at the same
 //! rate. A margin allows for clock drift.
 //!
-//! Five cases break this argument, and each is handled:
+//! Six cases break this argument, and each is handled:
 //!
 //! - **Leadership transfer.** Voters ignore the lease in a transfer, and openraft keeps reporting
 //!   `last_quorum_acked`. The replica revokes its lease before it starts a transfer.
@@ -16,6 +16,7 @@
 //!   briefly, and openraft then transfers leadership without notice. Only voters hold leases.
 //! - **A leader with no applied entry of its term.** It may not have applied writes that an earlier
 //!   leader acknowledged.
+//! - **A suspend.** It stops the monotonic clock, so rounds from before it do not count.
 //! - **A voter restart.** A restarted voter has forgotten what it acknowledged. The host keeps it
 //!   from voting until any such lease has expired ([`LeaseConfig::vote_embargo`]). The leader
 //!   cannot check this.
