@@ -255,13 +255,11 @@ declare_labels! {
     pub(crate) enum WakeCause {
         /// A request is making no progress.
         StalledRequest,
-        /// The replica is the leader and received a stale read.
-        Read,
         /// A Raft message arrived from a replica other than the leader that it hibernated under.
         Message,
         /// An operator step is about to change the range.
         Step,
-        /// Another replica of the group woke or is serving a read.
+        /// Another replica of the group woke.
         PeerRequest,
         /// The leader's store stopped responding.
         LeaderLost,

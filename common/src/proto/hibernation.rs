@@ -40,8 +40,7 @@ pub struct HibernateResponse {
     pub hibernated: Vec<bool>,
 }
 
-/// Asks a leader to wake and contact its followers. Sent when a follower has woken or receives a
-/// read.
+/// Asks a leader to wake and contact its followers. Sent when a follower has woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WakeRequest {
     /// From the follower to its leader.

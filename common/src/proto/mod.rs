@@ -175,6 +175,9 @@ pub mod method {
     pub const STORE_DISK_SLOW: u16 = 0x0410;
     /// `bool` → `()`, between stores. True if the caller is about to stop.
     pub const STORE_STOPPING: u16 = 0x0411;
+    /// A range's ID and a follower's applied index (`u64`) → `Option<u64>`, between stores. The
+    /// leader returns an index that covers all acknowledged writes.
+    pub const STORE_READ_INDEX: u16 = 0x0412;
     /// `()` → `Vec<LockInfo>`, from a router that checks if it can reach the store. The response
     /// lists locks that keep records from expiring.
     pub const STORE_PROBE: u16 = 0x0430;
@@ -222,6 +225,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::STORE_DISK_ALMOST_FULL
             | method::STORE_DISK_SLOW
             | method::STORE_STOPPING
+            | method::STORE_READ_INDEX
     );
     let from_routers = matches!(
         method,

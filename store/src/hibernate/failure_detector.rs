@@ -47,7 +47,6 @@ pub(super) async fn run(host: &Arc<Host>) {
         let now = clock::now();
 
         // Discount local stalls first, so that they do not make healthy peers look silent.
-        hibernation.pause_detector.tick(now);
         let is_log_stalled =
             hibernation.log_progress.batch_duration(now) > host.ctx.lease_config.duration;
         stall_guard.tick(&hibernation.liveness, now, is_log_stalled, || {

@@ -37,7 +37,6 @@ use crate::context::flow::FlowControl;
 use crate::context::hibernation::HibernateContext;
 use crate::context::hibernation::liveness::StoreLiveness;
 use crate::context::hibernation::overload::ActiveReplicas;
-use crate::context::hibernation::pause_detector::PauseDetector;
 use crate::context::hibernation::store_support::StoreSupport;
 use crate::context::hibernation::suspend::SuspendDetector;
 use crate::context::lease_config::LeaseConfig;
@@ -414,7 +413,6 @@ fn hibernate_context(
         }),
         liveness: StoreLiveness::new(timings.election_max),
         suspend: SuspendDetector::start(),
-        pause_detector: PauseDetector::new(clock::now(), timings.heartbeat),
         support: StoreSupport::default(),
         log_progress: log,
         log_stalled: AtomicBool::new(false),

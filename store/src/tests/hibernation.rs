@@ -388,27 +388,27 @@ async fn returning_follower_catches_up() {
 }
 
 #[tokio::test]
-async fn stale_read_reports_staleness_and_wakes_group() {
+async fn range_hibernates_while_it_serves_fresh_stale_reads() {
     let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "1").await;
     cluster.await_hibernated(&[1, 2, 3]).await;
-    let follower = cluster.others(cluster.await_leader(FIRST).await)[0];
-    let (_, target) = cluster.target(&key("a")).unwrap();
-    let address = cluster.address(follower);
-    let read = || cluster.try_read(&address, target, "a", Consistency::Stale);
-    // A hibernated leader still broadcasts its last commit index, which may interrupt the first
-    // quiet period.
-    let first = eventually("staleness that covers the quiet period", || async {
-        cluster.await_hibernated(&[1, 2, 3]).await;
-        clock::sleep(Duration::from_millis(700)).await;
-        Some(read().await.unwrap()).filter(|response| response.staleness_ms >= 700)
-    })
-    .await;
-    eventually("a fresher response", || async {
-        let staleness_ms = read().await.ok()?.staleness_ms;
-        (staleness_ms < first.staleness_ms).then_some(())
-    })
-    .await;
+    cluster.write("a", "2").await;
+    let (written, (_, target)) = (clock::now(), cluster.target(&key("a")).unwrap());
+    for store in 1..=3 {
+        let address = cluster.address(store);
+        let replica = cluster.store(store).host.replica(FIRST).unwrap();
+        let response = eventually("a hibernated replica with a recent bound", || async {
+            let limit = written.elapsed() / 2;
+            let response = cluster
+                .try_read(&address, target, "a", Consistency::Stale)
+                .await
+                .ok()?;
+            let is_recent = u128::from(response.staleness_ms) < limit.as_millis();
+            (is_recent && replica.is_hibernated()).then_some(response)
+        })
+        .await;
+        assert_eq!(response.record.map(super::text).as_deref(), Some("2"));
+    }
     cluster.stop_all().await;
 }
 

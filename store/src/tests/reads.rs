@@ -3,12 +3,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{Consistency, Error, ScanRequest, ScanResponse};
 use holdfast_common::proto::method;
 use holdfast_common::types::key::Span;
 
-use super::{Cluster, FIRST, TIMEOUT, eventually, key, text};
+use super::{Cluster, FIRST, eventually, key, text};
 use crate::replica::read::lease::LeaseState;
 
 /// Partitions the first range's leader while it holds its lease, then overwrites "a" through a new
@@ -158,30 +157,22 @@ async fn restarted_follower_without_leader_has_unknown_staleness() {
 }
 
 #[tokio::test]
-async fn messages_after_pause_do_not_reduce_staleness() {
-    let cluster = Cluster::with_first_range(3).await;
+async fn leader_messages_do_not_reduce_staleness() {
+    let mut cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
+    cluster.await_same_applied(&[1, 2, 3]).await;
     let (_, target) = cluster.target(&key("a")).unwrap();
-    let follower = cluster.others(cluster.await_leader(FIRST).await)[0];
-    let address = cluster.address(follower);
-    let staleness_ms = || async {
-        let response = cluster
-            .try_read(&address, target, "a", Consistency::Stale)
-            .await;
-        Some(response.ok()?.staleness_ms)
-    };
-    let second = 1_000;
-    eventually("a fresh response", || async {
-        (staleness_ms().await? < second).then_some(())
-    })
-    .await;
-    // Make the process look as if it had just resumed from a pause, for the rest of the test.
-    let pulse = &cluster.store(follower).host.ctx.hibernation.pause_detector;
-    pulse.tick(clock::now() + 2 * TIMEOUT);
-    eventually("growing staleness despite leader heartbeats", || async {
-        (staleness_ms().await? > second).then_some(())
-    })
-    .await;
+    let leader = cluster.await_leader(FIRST).await;
+    let others = cluster.others(leader);
+    cluster.stop(others[1]).await;
+    cluster.isolate(leader).await;
+
+    // The follower has applied all that it received, but cannot tell how old that is.
+    let address = cluster.address(others[0]);
+    let response = cluster
+        .try_read(&address, target, "a", Consistency::Stale)
+        .await;
+    assert_eq!(response.unwrap().staleness_ms, u64::MAX);
     cluster.stop_all().await;
 }
 

@@ -3,7 +3,6 @@
 
 pub(crate) mod liveness;
 pub(crate) mod overload;
-pub(crate) mod pause_detector;
 pub(crate) mod store_support;
 pub(crate) mod suspend;
 
@@ -19,7 +18,6 @@ use holdfast_raft::log::DiskStallMonitor;
 
 use self::liveness::StoreLiveness;
 use self::overload::ActiveReplicas;
-use self::pause_detector::PauseDetector;
 use self::store_support::StoreSupport;
 use self::suspend::SuspendDetector;
 
@@ -44,8 +42,6 @@ pub(crate) struct HibernateContext {
     pub active_replicas: ActiveReplicas,
     /// Liveness of the other stores.
     pub liveness: StoreLiveness,
-    /// Detects pauses of this process, after which received messages may be old.
-    pub pause_detector: PauseDetector,
     /// Lease support given to and received from other stores.
     pub support: StoreSupport,
     /// Detects suspends of the machine, which invalidate leases.

@@ -55,8 +55,6 @@ pub(crate) struct ActivityTracker {
     sampled_at: Instant,
     /// Time of the last sample that showed activity.
     last_active: Instant,
-    /// Time at which a read was last observed.
-    last_read: Option<Instant>,
     /// Time since which requests have been pending without progress.
     stuck_since: Option<Instant>,
     /// The last commit, until all followers are known to have learned of it.
@@ -81,7 +79,6 @@ impl ActivityTracker {
             last_sample: ActivitySample::default(),
             sampled_at: now,
             last_active: now,
-            last_read: None,
             stuck_since: None,
             unannounced: None,
         }
@@ -104,9 +101,6 @@ impl ActivityTracker {
                 broadcasts: 0,
             });
         }
-        if last.reads != sample.reads {
-            self.last_read = Some(now);
-        }
 
         let interval = now.saturating_duration_since(self.sampled_at);
         let made_progress = last.applied != sample.applied
@@ -121,20 +115,9 @@ impl ActivityTracker {
         self.sampled_at = now;
     }
 
-    /// Records a read immediately, because the next sample might come too late.
-    pub(crate) fn record_read(&mut self, now: Instant) {
-        self.last_read = Some(now);
-    }
-
     /// Returns true if the replica was active recently and may still need periodic work.
     pub(crate) fn is_recently_active(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last_active) < ACTIVE_WINDOW
-    }
-
-    /// Returns true if the replica served a read within `window`.
-    pub(crate) fn was_read_within(&self, window: Duration, now: Instant) -> bool {
-        self.last_read
-            .is_some_and(|last_read| now.saturating_duration_since(last_read) < window)
     }
 
     /// Returns the action that this hibernated leader must take. `stuck_timeout` bounds how long
@@ -249,8 +232,6 @@ mod tests {
             ..written(1)
         };
         activity.record(read(9), start + ms(900));
-        assert!(activity.was_read_within(ms(300), start + ms(1_100)));
-        assert!(!activity.was_read_within(ms(300), start + ms(1_200)));
         let action = activity.next_action(STUCK_TIMEOUT, start + ms(1_000), acked_at(start));
         assert_eq!(action, LeaderAction::Heartbeat);
         activity.record(read(10), start + ms(2_000));

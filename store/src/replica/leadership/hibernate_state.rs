@@ -356,10 +356,8 @@ impl Replica {
     /// hibernated.
     pub(crate) fn hibernate_follower(&self, expected: &ExpectedLeader, incarnation: u64) -> bool {
         let hibernation = &self.ctx.hibernation;
-        let (Some(hibernate_after), Some(store)) = (
-            hibernation.hibernate_after,
-            self.store_of(expected.route.from),
-        ) else {
+        let store = self.store_of(expected.route.from);
+        let Some(store) = store.filter(|_| hibernation.hibernate_after.is_some()) else {
             return false;
         };
 
@@ -370,17 +368,10 @@ impl Replica {
             hibernation.liveness.record_alive(store, incarnation, now);
         }
 
-        // A follower that serves stale reads needs heartbeats to stay fresh.
-        let was_read = self
-            .hibernation
-            .inner
-            .lock()
-            .activity
-            .was_read_within(hibernate_after / 2, now);
         let agrees = || {
             policy::can_follower_hibernate(&self.follower_view(store, now), expected, incarnation)
         };
-        if was_read || !agrees() {
+        if !agrees() {
             return false;
         }
 
@@ -451,23 +442,6 @@ impl Replica {
     /// Returns the time since the replica last woke, became leader or started.
     pub(crate) fn active_for(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.hibernation.inner.lock().active_since)
-    }
-
-    /// Called on a stale read. Wakes the group if this replica is hibernated, so that later reads
-    /// are fresher.
-    pub(crate) fn wake_for_stale_read(&self) {
-        match self.hibernate_state() {
-            None => {}
-            Some(state) if state.is_leader => self.wake(WakeCause::Read),
-            Some(state) => {
-                self.hibernation
-                    .inner
-                    .lock()
-                    .activity
-                    .record_read(clock::now());
-                self.send_wake_to_leader(&state);
-            }
-        }
     }
 
     fn send_wake_to_leader(&self, hibernate_state: &HibernateState) {

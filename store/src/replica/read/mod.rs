@@ -35,12 +35,7 @@ use crate::metrics::{METRICS, ReadPath};
 /// Returns the staleness bound for a stale read, in milliseconds.
 pub(crate) async fn staleness_ms(replica: &Arc<Replica>) -> u64 {
     let arrived = clock::now();
-    // Request a refresh so that the next read finds the replica fresh.
-    replica.wake_for_stale_read();
-    let staleness_ms = match replica.cached_staleness_ms() {
-        Some(staleness_ms) => staleness_ms,
-        None => replica.refresh_staleness_ms().await,
-    };
+    let staleness_ms = replica.staleness_ms().await;
     METRICS.read_duration[ReadPath::Stale].record(arrived.elapsed());
     staleness_ms
 }

@@ -1,33 +1,34 @@
 //! Staleness bound for stale (follower) reads.
 //!
-//! A follower that has applied everything up to its leader's commit index was up to date when it
-//! last heard from that leader. That time lives in openraft's core. Querying the core would cost
-//! more than the read, so the result is cached briefly. A cached result only overstates the
-//! staleness slightly.
-//!
-//! Messages received just after a process pause may be old and are not counted ([pause
-//! detector](crate::context::hibernation::pause_detector)).
+//! A message from the leader may have been delayed for any time, so its arrival proves nothing.
+//! Instead, a replica that is being read asks the leader for its log index. Once it has applied
+//! that index, it has every write that was acknowledged before it *asked*. This needs no Raft
+//! timers, so the range can stay hibernated.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_raft::types::{LogId, Vote};
-use openraft::Instant as _;
+use holdfast_common::proto::{self, method};
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
+use tokio::task::JoinHandle;
 
-use super::lease::{LeaderStatus, VoterStatus};
+use super::lease::{LeaderStatus, LeaseState, VoterStatus};
 use crate::replica::Replica;
 
-/// Time for which a result from the core is reused.
-const CACHE_TTL: Duration = Duration::from_millis(100);
+/// Time without a refresh after which a read waits for the next one.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+
+/// Maximum time that a refresh waits for the leader's index to be applied.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Staleness of a replica that was never known to be up to date, and of a key that a transaction
 /// may have changed long ago.
 pub(crate) const UNKNOWN_STALENESS_MS: u64 = u64::MAX;
 
-/// Cached result of the last query to the core.
+/// The result of the last refresh.
 #[derive(Debug, Default)]
 pub(crate) struct StalenessCache(Mutex<CachedStaleness>);
 
@@ -35,58 +36,82 @@ pub(crate) struct StalenessCache(Mutex<CachedStaleness>);
 struct CachedStaleness {
     /// Last time the replica was known to be up to date.
     up_to_date_at: Option<Instant>,
-    /// Time of the last query to the core.
-    queried_at: Option<Instant>,
-}
-
-impl CachedStaleness {
-    fn staleness_ms(&self) -> u64 {
-        self.up_to_date_at
-            .map_or(UNKNOWN_STALENESS_MS, |at| millis(at.elapsed()))
-    }
+    /// Time at which the last refresh ended, even if it failed.
+    refreshed_at: Option<Instant>,
+    is_refreshing: bool,
 }
 
 impl Replica {
-    /// Returns an upper bound on this replica's staleness in milliseconds, if it is available
-    /// without querying the core.
-    pub(crate) fn cached_staleness_ms(&self) -> Option<u64> {
+    /// Returns an upper bound on this replica's staleness in milliseconds. Only the first read
+    /// after an idle period waits for the leader, for at most one heartbeat interval.
+    pub(crate) async fn staleness_ms(self: &Arc<Self>) -> u64 {
+        if self.lease() == LeaseState::Valid {
+            return 0;
+        }
+        let hibernation = &self.ctx.hibernation;
+        if let Some(refresh) = self.start_refresh() {
+            let _ = clock::timeout(hibernation.heartbeat_interval, refresh).await;
+        }
+
         let status = self.leader_status();
         if status.is_leader {
-            return Some(leader_staleness_ms(&status));
+            return leader_staleness_ms(&status);
         }
-        let cached = *self.freshness.0.lock();
-        cached
-            .queried_at
-            .is_some_and(|queried_at| queried_at.elapsed() < CACHE_TTL)
-            .then(|| cached.staleness_ms())
+        let up_to_date_at = self.freshness.0.lock().up_to_date_at;
+        let age = up_to_date_at.and_then(|at| hibernation.suspend.elapsed(at));
+        age.map_or(UNKNOWN_STALENESS_MS, millis)
     }
 
-    /// Like [`cached_staleness_ms`](Self::cached_staleness_ms), but queries the core and updates
-    /// the cache.
-    pub(crate) async fn refresh_staleness_ms(&self) -> u64 {
-        let queried_at = clock::now();
-        let last_contact = self
-            .raft
-            .with_raft_state(|state| {
-                let committed = state.cluster_committed().cloned();
-                let is_complete = is_commit_index_current(state.vote_ref(), committed.as_ref());
-                let last_contact = state.vote_last_modified().filter(|_| is_complete);
-                (
-                    last_contact.map(|last_contact| last_contact.elapsed()),
-                    committed,
-                )
-            })
-            .await;
-        let mut cached = self.freshness.0.lock();
-        cached.queried_at = Some(queried_at);
-        if let Ok((Some(age), committed)) = last_contact
-            && self.metrics.borrow_watched().last_applied >= committed
-            && let Some(at) = queried_at.checked_sub(age)
-            && self.ctx.hibernation.pause_detector.is_fresh(at)
-        {
-            cached.up_to_date_at = cached.up_to_date_at.max(Some(at));
+    /// Starts a refresh if one is due. Returns its task if the read should wait for it.
+    fn start_refresh(self: &Arc<Self>) -> Option<JoinHandle<()>> {
+        let (mut cached, now) = (self.freshness.0.lock(), clock::now());
+        let idle = cached.refreshed_at.map_or(Duration::MAX, |at| now - at);
+        if cached.is_refreshing || idle < self.ctx.hibernation.heartbeat_interval {
+            return None;
         }
-        cached.staleness_ms()
+        cached.is_refreshing = true;
+
+        let replica = self.clone();
+        let task = tokio::spawn(async move {
+            let confirmed = replica.catch_up_with_leader().await.map(|()| now);
+            let mut cached = replica.freshness.0.lock();
+            cached.up_to_date_at = confirmed.or(cached.up_to_date_at);
+            cached.refreshed_at = Some(clock::now());
+            cached.is_refreshing = false;
+        });
+        (idle >= IDLE_AFTER).then_some(task)
+    }
+
+    /// Waits until this replica has all writes that were acknowledged before the call.
+    async fn catch_up_with_leader(self: &Arc<Self>) -> Option<()> {
+        if self.is_leader() {
+            return self.confirm_leadership().await.ok().map(drop);
+        }
+        let peer = self.ctx.peer(self.store_of(self.leader()?)?)?;
+        let applied = self.shared.read().applied?.index;
+        let body = proto::encode(&(self.range, applied));
+        let deadline = clock::now() + self.ctx.lease_config.duration;
+        let response = peer.call(method::STORE_READ_INDEX, body, deadline).await;
+        let index = proto::decode::<Option<u64>>(&response.ok()?).ok()??;
+
+        let wait = self.raft.wait(Some(APPLY_TIMEOUT));
+        let result = wait.applied_index_at_least(Some(index), "stale read").await;
+        result.ok().map(drop)
+    }
+
+    /// Returns the index that a follower at `applied` must reach to be up to date, or `None` unless
+    /// this replica can confirm its leadership.
+    pub(crate) async fn read_index_for_follower(self: &Arc<Self>, applied: u64) -> Option<u64> {
+        self.confirm_leadership().await.ok()?;
+
+        // The log end covers a split that only other replicas have applied, but metrics can lag.
+        let log_end = self.metrics.borrow_watched().last_log_index?;
+        let index = log_end.max(self.shared.read().applied?.index);
+        if applied < index && !self.rejects_writes_for_log_stall() {
+            // The follower may lack only the commit index.
+            self.raft.trigger().heartbeat().await.ok()?;
+        }
+        Some(index)
     }
 }
 
@@ -105,25 +130,12 @@ fn leader_staleness_ms(status: &LeaderStatus) -> u64 {
     }
 }
 
-/// Returns true if `committed` covers everything that was committed at the last contact with the
-/// leader of `vote`.
-///
-/// A new leader does not know the commit index until it commits an entry of its own term. There may
-/// also have been no contact at all: openraft timestamps a vote loaded from disk with the process
-/// start, and a vote learned from another follower with the time it was learned.
-fn is_commit_index_current(vote: &Vote, committed: Option<&LogId>) -> bool {
-    vote.is_committed()
-        && committed.is_some_and(|last| last.leader_id.term == vote.leader_id().term)
-}
-
 fn millis(age: Duration) -> u64 {
     u64::try_from(age.as_millis()).unwrap_or(UNKNOWN_STALENESS_MS)
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::types::ids::ReplicaId;
-
     use super::*;
 
     #[test]
@@ -144,19 +156,5 @@ mod tests {
             assert_eq!(staleness(Some(3), voter_status), UNKNOWN_STALENESS_MS);
             assert_eq!(staleness(None, voter_status), UNKNOWN_STALENESS_MS);
         }
-    }
-
-    #[test]
-    fn commit_index_is_current_after_commit_in_leader_term() {
-        let leader = Vote::new_committed(4, ReplicaId(1));
-        let committed = |term| Some(LogId::new_term_index(term, 9));
-        assert!(is_commit_index_current(&leader, committed(4).as_ref()));
-        assert!(!is_commit_index_current(&leader, committed(3).as_ref()));
-        assert!(
-            !is_commit_index_current(&leader, None),
-            "no leader contact since the start"
-        );
-        let candidate = Vote::new(4, ReplicaId(1));
-        assert!(!is_commit_index_current(&candidate, committed(4).as_ref()));
     }
 }

@@ -22,7 +22,7 @@ use holdfast_common::proto::kv::{
 use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ConnId, ErrorCode, Reply, Request, Service};
-use holdfast_common::types::ids::{IdHash, StoreId};
+use holdfast_common::types::ids::{IdHash, RangeId, StoreId};
 use holdfast_raft::network::{Inbound, is_raft};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -275,6 +275,7 @@ impl StoreService {
                 host.handle_hibernate(&query)
             }),
             method::STORE_WAKE => respond(request, reply, |wake| self.host.handle_wake(wake)),
+            method::STORE_READ_INDEX => self.spawn(request, reply, read_index),
             method::STORE_PING => self.ping(request, reply),
             method::STORE_SUPPORT => self.support(request, reply),
             method::STORE_CONSISTENCY_CHECK => self.spawn(
@@ -314,6 +315,10 @@ async fn probe_range(host: Arc<Host>, probe: RangeProbe) -> Result<(), Error> {
         Some(replica) => replica.probe(&probe).await,
         None => Err(host.range_not_found(probe.target, probe.span.start())),
     }
+}
+
+async fn read_index(host: Arc<Host>, (range, applied): (RangeId, u64)) -> Option<u64> {
+    host.replica(range)?.read_index_for_follower(applied).await
 }
 
 /// Records a status flag that another store set or cleared.
