@@ -126,16 +126,6 @@ pub struct Limits {
     /// Interval, in milliseconds, between the progress notifications of an idle watch, like etcd's
     /// `--watch-progress-notify-interval`. From 100 to 3600000. HTTP watches may get more.
     pub watch_progress_interval_ms: u64,
-    /// Maximum time, in milliseconds, from the first byte of a request to the end of its headers.
-    #[doc(hidden)]
-    pub header_timeout_ms: u64,
-    /// Maximum pause, in milliseconds, while a client sends a request body. A longer pause gets
-    /// a 408.
-    #[doc(hidden)]
-    pub body_idle_timeout_ms: u64,
-    /// Maximum time, in milliseconds, to receive a complete request body.
-    #[doc(hidden)]
-    pub body_timeout_ms: u64,
     /// Time, in milliseconds, without traffic in either direction after which a connection is
     /// closed. A response that an HTTP/2 client leaves unread for this long is reset. Must exceed
     /// the maximum request deadline.
@@ -156,6 +146,16 @@ pub struct Limits {
     /// tries another replica. It doubles after each attempt without a response.
     #[serde(skip)]
     pub attempt_timeout_ms: u64,
+    /// Maximum time, in milliseconds, from the first byte of a request to the end of its headers.
+    #[serde(skip)]
+    pub header_timeout_ms: u64,
+    /// Maximum pause, in milliseconds, while a client sends a request body. A longer pause gets
+    /// a 408.
+    #[serde(skip)]
+    pub body_idle_timeout_ms: u64,
+    /// Maximum time, in milliseconds, to receive a complete request body.
+    #[serde(skip)]
+    pub body_timeout_ms: u64,
 }
 
 impl Default for Limits {
@@ -273,9 +273,6 @@ impl Config {
             ("max_value_bytes", limits.max_value_bytes as u64),
             ("max_scans", limits.max_scans as u64),
             ("max_watches", limits.max_watches as u64),
-            ("header_timeout_ms", limits.header_timeout_ms),
-            ("body_idle_timeout_ms", limits.body_idle_timeout_ms),
-            ("body_timeout_ms", limits.body_timeout_ms),
         ];
         for (name, value) in must_be_positive {
             check_limit(name, value, value > 0, || "greater than 0".to_owned())?;

@@ -50,14 +50,6 @@ pub struct Config {
     /// leader is replaced within twice this value (1.5 s by default). The heartbeat interval is a
     /// fifth of it, and the minimum election timeout three fifths. At least 100.
     pub raft_election_max_ms: u64,
-    /// Number of active (not hibernated) replicas above which the store hibernates ranges as early
-    /// as possible and followers tolerate late heartbeats. This prevents the timers of thousands of
-    /// replicas from consuming all CPU time.
-    #[doc(hidden)]
-    pub hibernate_max_active_replicas: usize,
-    /// Number of most recently written ranges whose leaders renew their leases while hibernated.
-    #[doc(hidden)]
-    pub hibernate_renewed_leases: usize,
     /// If the store's data is corrupt, move it to `quarantine-<time>` in the data directory and
     /// join as a new store, provided that the placement driver confirms that no range still needs
     /// this store.
@@ -78,10 +70,6 @@ pub struct Config {
     /// Maximum size of the data directory, in bytes, above which puts are rejected. 0 allows the
     /// whole file system.
     pub disk_soft_limit_bytes: u64,
-    /// Time, in milliseconds, for which the placement driver must be unreachable before a leader
-    /// splits a greatly oversized range on its own. 0 disables emergency splits.
-    #[doc(hidden)]
-    pub emergency_split_after_ms: u64,
     /// Load, in units per second, at which the store reports full CPU utilization. This makes tests
     /// independent of the machine. 0 measures the CPU instead.
     #[doc(hidden)]
@@ -99,6 +87,18 @@ pub struct Config {
     /// Time, in milliseconds, for which leadership must be stable before a range hibernates.
     #[serde(skip)]
     pub hibernate_after_ms: u64,
+    /// Number of active (not hibernated) replicas above which the store hibernates ranges as early
+    /// as possible and followers tolerate late heartbeats. This prevents the timers of thousands of
+    /// replicas from consuming all CPU time.
+    #[serde(skip)]
+    pub hibernate_max_active_replicas: usize,
+    /// Number of most recently written ranges whose leaders renew their leases while hibernated.
+    #[serde(skip)]
+    pub hibernate_renewed_leases: usize,
+    /// Time, in milliseconds, for which the placement driver must be unreachable before a leader
+    /// splits a greatly oversized range on its own. 0 disables emergency splits.
+    #[serde(skip)]
+    pub emergency_split_after_ms: u64,
     /// Replaces the timings that follow from [`Config::raft_election_max_ms`].
     #[serde(skip)]
     pub raft_timings: Option<RaftTimings>,
