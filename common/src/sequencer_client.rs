@@ -49,6 +49,11 @@ pub trait Locator: Send + Sync + 'static {
     /// Returns the RPC addresses of the stores to try, likely leaders first.
     fn addresses(&self) -> Vec<Arc<str>>;
 
+    /// Returns the RPC address of this process, if it is a store.
+    fn local_address(&self) -> Option<Arc<str>> {
+        None
+    }
+
     /// Serves `request` without RPC, or returns `None` if this process does not lead the sequencer.
     fn call_local(self: Arc<Self>, _request: Request) -> Option<BoxFuture<'static, Response>> {
         None
@@ -213,7 +218,7 @@ impl SequencerClient {
     }
 
     /// Sends a request to the lease service, and retries [`lease::Error::Unavailable`] until
-    /// `deadline`. Only for routers.
+    /// `deadline`.
     ///
     /// Lease requests are frequent and may wait on the leader, so they are not hedged. They go only
     /// to the known leader, and share the search for a new one through [`current`](Self::current).
@@ -232,7 +237,7 @@ impl SequencerClient {
 
         let (mut reason, mut pause) = (NO_LEADER.to_owned(), MIN_SEARCH_INTERVAL);
         loop {
-            if let Some(leader) = self.leader_hint() {
+            if let Some(leader) = self.lease_address() {
                 let client = &self.transport.parent;
                 let call = client.call(&leader, lane, proto::method::LEASE, body.clone(), deadline);
                 let response = tokio::select! {
@@ -257,13 +262,19 @@ impl SequencerClient {
         }
     }
 
+    /// Returns the address for lease requests, which use RPC even if this process is the leader.
+    fn lease_address(&self) -> Option<Arc<str>> {
+        self.leader_hint()
+            .or_else(|| self.transport.locator.local_address())
+    }
+
     /// Waits until a store other than `leader` leads the sequencer. If `op` is a long poll, the
     /// checks start only after its normal wait.
     async fn leader_changed(&self, leader: &str, op: &lease::Op, deadline: Instant) {
         if matches!(op, lease::Op::ClaimEnded(_)) {
             clock::sleep(lease::CLAIM_WAIT).await;
         }
-        while self.leader_hint().as_deref() == Some(leader) {
+        while self.lease_address().as_deref() == Some(leader) {
             clock::sleep(LEADER_CHECK_INTERVAL).await;
             // This call only refreshes the leader hint. Its error can be ignored, because the
             // pending request fails at the same deadline.

@@ -265,6 +265,11 @@ impl Locator for Sequencer {
         peers
     }
 
+    fn local_address(&self) -> Option<Arc<str>> {
+        let host = self.host()?;
+        host.ctx.addresses.get(host.ctx.store)
+    }
+
     fn call_local(self: Arc<Self>, request: Request) -> Option<BoxFuture<'static, Response>> {
         let replica = self.replica().filter(|replica| replica.is_leader())?;
         Some(self.respond(replica, request).boxed())

@@ -1,6 +1,7 @@
 //! The sequencer on its Raft group: leader changes, restarts and unsafe recovery.
 
 use holdfast_common::proto::kv::Record;
+use holdfast_common::proto::lease;
 use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
 use holdfast_common::proto::sequencer::{self, Hold, Request, Response, initial_revision};
 use holdfast_common::types::key::Span;
@@ -307,5 +308,29 @@ async fn store_ingests_only_during_a_restore() {
     assert!(call(Request::EndRestore).await.unwrap().compact > ingested);
     assert!(call(begin).await.is_err(), "a delayed duplicate");
     assert_eq!(ingest("after").await, None);
+    cluster.stop_all().await;
+}
+
+/// Returns the error of a request from `store` for lease 7.
+async fn lease_error(store: &Store) -> Option<lease::Error> {
+    let (caller, id, op) = (None, LeaseId(7), lease::Op::Get);
+    let (request, deadline) = (lease::Request { caller, id, op }, clock::now() + TIMEOUT);
+    store
+        .host
+        .ctx
+        .sequencer
+        .lease(request, deadline)
+        .await
+        .err()
+}
+
+#[tokio::test]
+async fn every_store_reaches_the_lease_service() {
+    let cluster = Cluster::without_sequencer(2, Timers::default()).await;
+    cluster.create_system_range(1).await;
+    for store in [1, 2] {
+        let error = lease_error(cluster.store(store)).await;
+        assert_eq!(error, Some(lease::Error::NotFound));
+    }
     cluster.stop_all().await;
 }
