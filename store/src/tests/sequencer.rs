@@ -9,6 +9,9 @@ use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::range::Epoch;
 
 use super::*;
+use crate::storage::engine::WriteBatch;
+use crate::storage::record_index::LEASE_INDEX;
+use crate::worker::lost_leases::report_keys;
 
 /// Starts a cluster with the sequencer on stores 1 to 3 and the first range on store 4.
 pub(super) async fn replicated() -> Cluster {
@@ -331,6 +334,23 @@ async fn every_store_reaches_the_lease_service() {
     for store in [1, 2] {
         let error = lease_error(cluster.store(store)).await;
         assert_eq!(error, Some(lease::Error::NotFound));
+    }
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn only_a_leaders_key_brings_back_its_lease() {
+    let cluster = Cluster::with_first_range(3).await;
+    let leader = cluster.await_leader(FIRST).await;
+    let follower = cluster.others(leader)[0];
+    for (store, error) in [(follower, Some(lease::Error::NotFound)), (leader, None)] {
+        let (store, mut batch) = (cluster.store(store), WriteBatch::with_capacity(1));
+        batch.put(LEASE_INDEX.key(7, b"a"), Bytes::new());
+        store.host.ctx.engine.write(batch);
+        store.host.ctx.engine.persist().await.unwrap();
+
+        report_keys(&store.host).await.unwrap();
+        assert_eq!(lease_error(store).await, error);
     }
     cluster.stop_all().await;
 }

@@ -12,6 +12,7 @@ use holdfast_common::proto::lease::{Op, Request};
 use holdfast_common::proto::sequencer::generation_of;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
+use holdfast_common::types::span_set::SpanSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::Host;
@@ -49,8 +50,16 @@ fn was_recovered(host: &Host) -> bool {
         || descriptors.any(|it| it.epoch.generation() > 0)
 }
 
-/// Reports each leased key of this store once. The next round repeats a failed report.
-async fn report_keys(host: &Host) -> Result<(), Error> {
+/// Reports each leased key that this store leads once. The next round repeats a failed report.
+pub(crate) async fn report_keys(host: &Host) -> Result<(), Error> {
+    // A lagging follower still has deleted keys, and would bring their leases back in every round.
+    let led: SpanSet = host
+        .replicas()
+        .iter()
+        .filter(|replica| replica.is_leader() && !replica.is_system())
+        .filter_map(|replica| Some(replica.descriptor()?.span.clone()))
+        .collect();
+
     let mut remaining = LEASE_INDEX.all();
     loop {
         let interval = remaining.clone();
@@ -64,6 +73,7 @@ async fn report_keys(host: &Host) -> Result<(), Error> {
         let mut reports = Vec::new();
         for (row, _) in &rows {
             if let Some((id, key)) = LEASE_INDEX.decode_key(row)
+                && led.contains(key)
                 && let Ok(key) = Key::new(key.to_vec())
             {
                 let (caller, id, op) = (None, LeaseId(id), Op::Reattach(clock::random_id(), key));
