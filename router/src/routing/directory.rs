@@ -285,7 +285,15 @@ impl RoutingTable {
     /// as after a split. Also, a large map arrives in chunks, and the last chunk may never arrive.
     pub(crate) fn apply_map_event(&self, event: MapEvent) {
         let mut state = self.state.write();
+        let mut gone: BTreeSet<StoreId> = BTreeSet::new();
+        if event.full && !event.stores.is_empty() {
+            gone.extend(state.stores.keys().copied());
+        }
         for store in event.stores {
+            match store.name {
+                Some(_) => gone.remove(&store.id),
+                None => gone.insert(store.id),
+            };
             self.set_address(&mut state, store.id, &store.rpc_address);
             if let Some((connections, name)) = state.stores.get(&store.id).zip(store.name) {
                 connections.name.get_or_init(|| name.into());
@@ -305,6 +313,15 @@ impl RoutingTable {
                 state.ranges.overwrite(route.descriptor, route.leader);
             } else {
                 state.ranges.insert(route.descriptor, route.leader);
+            }
+        }
+
+        // A store that a route still needs may only be unknown to the placement driver.
+        for store in gone {
+            if !state.has_replica_on(store)
+                && let Some(old) = state.stores.remove(&store)
+            {
+                self.disconnect_if_unused(&state, &old.address);
             }
         }
         self.notify_change(&state);
@@ -376,7 +393,6 @@ impl RoutingTable {
             return;
         }
 
-        let old_address = current.cloned();
         let lanes = |client: &Client| WorkerConnections {
             fast: client.peer(address, Lane::Fast),
             bulk: client.peer(address, Lane::Bulk),
@@ -386,17 +402,16 @@ impl RoutingTable {
             name: OnceLock::new(),
             per_worker: self.clients.iter().map(lanes).collect(),
         };
-        state.stores.insert(store, Arc::new(connections));
+        if let Some(old) = state.stores.insert(store, Arc::new(connections)) {
+            self.disconnect_if_unused(state, &old.address);
+        }
+    }
 
-        // Another store may now be using the old address.
-        if let Some(old_address) = old_address
-            && state
-                .stores
-                .values()
-                .all(|connections| connections.address != old_address)
-        {
+    /// Closes the connections to `address`, unless another store now has it.
+    fn disconnect_if_unused(&self, state: &RoutingState, address: &str) {
+        if state.stores.values().all(|it| it.address != address) {
             for client in &self.clients {
-                client.disconnect(&old_address);
+                client.disconnect(address);
             }
         }
     }
@@ -408,6 +423,12 @@ impl RoutingTable {
 }
 
 impl RoutingState {
+    fn has_replica_on(&self, store: StoreId) -> bool {
+        let user = self.ranges.routes().map(|route| &*route.descriptor);
+        let system = self.sequencer.iter().map(|route| &route.descriptor);
+        user.chain(system).any(|it| it.replica_on(store).is_some())
+    }
+
     /// Returns the addresses of all stores: the sequencer's leader, its other replicas, and then
     /// the rest, which can provide a leader hint if the route is stale.
     fn sequencer_addresses(&self) -> Vec<Arc<str>> {

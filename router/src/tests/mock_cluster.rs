@@ -145,7 +145,7 @@ impl MockCluster {
         };
         let store = |store: &MockStore| StoreRoute {
             id: store.id,
-            name: None,
+            name: Some(store.id.to_string()),
             rpc_address: store.address.to_string(),
         };
         let system = MockRange {

@@ -58,3 +58,29 @@ async fn full_map_updates_leaders() {
     routing.apply_map_event(cluster.map());
     assert_eq!(selected_store(&routing), Some(StoreId(3)));
 }
+
+#[tokio::test]
+async fn removed_store_is_forgotten_unless_a_route_needs_it() {
+    let (cluster, routing) = cluster_with_routing().await;
+    let before = routing.overview();
+    let report = |id: u64, name: Option<&str>| {
+        let mut event = cluster.map();
+        event.full = false;
+        event.stores.truncate(1);
+        event.stores[0].id = StoreId(id);
+        event.stores[0].name = name.map(str::to_owned);
+        routing.apply_map_event(event);
+    };
+
+    report(99, Some("extra"));
+    assert_ne!(routing.overview(), before);
+    report(99, None);
+    assert_eq!(routing.overview(), before);
+
+    // This full map lacks store 99, and also stores that have replicas.
+    report(99, Some("extra"));
+    let mut full = cluster.map();
+    full.stores.truncate(1);
+    routing.apply_map_event(full);
+    assert_eq!(routing.overview(), before);
+}
