@@ -189,7 +189,8 @@ impl Session {
     pub(crate) async fn scan(&mut self, from: Key, limit: u32, is_stale: bool) -> OpResult {
         if self.api == Api::Http {
             let path = format!("/v1/kv?start={from}&limit={limit}");
-            return self.get_over_http(&[&path]).await;
+            let query = if is_stale { "&consistency=stale" } else { "" };
+            return self.get_over_http(&[&path, query]).await;
         }
         let request = RangeRequest {
             key: from.into(),

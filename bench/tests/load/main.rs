@@ -66,6 +66,17 @@ fn every_workload_runs_without_errors() {
 }
 
 #[test]
+fn stale_reads_and_scans_need_no_leader() {
+    let server = MockServer::start(ServerFault::NoLeader);
+    for kind in ["get", "scan"] {
+        let mut stale = workload(kind);
+        stale.consistency = holdfast_bench::Consistency::Stale;
+        let report = run_on(&server, &stale);
+        assert!(report.total.operations > 0, "{report}");
+    }
+}
+
+#[test]
 fn missing_keys_are_not_counted_as_errors() {
     let server = MockServer::start(ServerFault::None);
     let report = run_on(&server, &workload("get"));

@@ -25,6 +25,8 @@ pub(crate) enum ServerFault {
     None,
     /// Responds to every request with this status.
     Status(u16),
+    /// Serves only stale reads.
+    NoLeader,
     /// Never responds.
     Hang,
     /// Closes each connection after this many requests, by disabling keep-alive (HTTP/1.1) or
@@ -145,7 +147,10 @@ impl Handler {
             ServerFault::Status(status) => {
                 with_status(StatusCode::from_u16(status).expect("valid status code"))
             }
-            ServerFault::None | ServerFault::CloseAfter(_) => self.serve(request).await,
+            ServerFault::NoLeader if !request.uri().to_string().contains("consistency=stale") => {
+                with_status(StatusCode::SERVICE_UNAVAILABLE)
+            }
+            _ => self.serve(request).await,
         })
     }
 
