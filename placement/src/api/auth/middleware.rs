@@ -92,6 +92,29 @@ pub(crate) async fn attach_audit_object(
     next.run(Request::from_parts(head, Body::from(body))).await
 }
 
+/// Returns true if the access rules may be rolled back, and so may accept a revoked token. Call it
+/// before reading the rules.
+pub(crate) async fn are_rules_unconfirmed(admin: &AdminState) -> bool {
+    let Some(member) = admin.member.get() else {
+        return false;
+    };
+    member.wait_for_rollback_check().await;
+    member.may_be_rolled_back()
+}
+
+/// Returns true if the principal's credential is one that the access rules can revoke.
+pub(crate) fn is_revocable(principal: &Principal) -> bool {
+    !matches!(principal.proof(), Proof::None | Proof::AdminCertificate(_))
+}
+
+/// Returns the response to a revocable credential while the rules are unconfirmed.
+pub(crate) fn unconfirmed() -> Problem {
+    Problem::unavailable(
+        "no store has confirmed the users and tokens since the placement driver started: start one \
+         of the cluster's stores, or use an admin certificate",
+    )
+}
+
 /// Middleware that authenticates and authorizes a request.
 pub(crate) async fn authorize(
     State(admin): State<AdminState>,
@@ -109,13 +132,7 @@ pub(crate) async fn authorize(
         return while_permitted(next.run(request).await, admin, None, session_key);
     };
 
-    // Rules that were rolled back could still accept a revoked token.
-    let member = admin.member.get();
-    if let Some(member) = member {
-        member.wait_for_rollback_check().await;
-    }
-    let is_unconfirmed = member.is_some_and(|member| member.may_be_rolled_back());
-
+    let is_unconfirmed = are_rules_unconfirmed(&admin).await;
     let table = admin.access_table();
     let header = request.headers().get(header::AUTHORIZATION);
     let header = header.map(|value| value.to_str().unwrap_or_default());
@@ -137,13 +154,8 @@ pub(crate) async fn authorize(
     let leader_can_verify =
         table.rules().auth_required || !header.is_some_and(|it| it.contains(LOGIN_PREFIX));
     match result {
-        Ok(principal)
-            if is_unconfirmed
-                && !matches!(principal.proof(), Proof::None | Proof::AdminCertificate(_)) =>
-        {
-            let reason = "no store has confirmed the users and tokens since the placement driver \
-                          started: start a store, or use an admin certificate";
-            Problem::unavailable(reason).into_response()
+        Ok(principal) if is_unconfirmed && is_revocable(&principal) => {
+            unconfirmed().into_response()
         }
         Ok(principal) => {
             if action == AccessAction::Administer || !request.method().is_safe() {
