@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use crate::env::clock::Instant;
 
-/// Bounds of the delay before a relay search for a slow peer. The maximum leaves time for a search
-/// before the keepalive timeout.
+/// Bounds of the delay before a relay search for a slow peer. A lossy link also looks slow. If it
+/// then breaks, the search must still end before the shortest etcd lease (2 s) expires.
 const MIN_SEARCH_DELAY: Duration = Duration::from_millis(100);
-const MAX_SEARCH_DELAY: Duration = Duration::from_millis(1_600);
+const MAX_SEARCH_DELAY: Duration = Duration::from_millis(400);
 
 /// Time without a late response after which a peer no longer counts as slow.
 const SLOW_PEER_TTL: Duration = Duration::from_secs(10);
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn search_delay_grows_and_lasts_while_the_peer_is_slow() {
         let (mut backoff, peer, now) = (SearchBackoff::default(), "slow".into(), clock::now());
-        for expected in [0, 100, 200, 400, 800, 1_600, 1_600] {
+        for expected in [0, 100, 200, 400, 400] {
             let delay = backoff.delay("slow", now);
             assert_eq!(delay.as_millis(), expected);
             for _connection in 0..3 {
