@@ -26,6 +26,7 @@ pub use result::{
     CommandResult, MergeRejection, MergeResult, SplitRejection, SplitResult, WriteResults,
 };
 pub use split::{INITIAL_LOG_INDEX, SplitChild};
+pub(crate) use writes::returned_bytes;
 
 use super::command::{Command, CommitMerge};
 use super::state::RangeState;

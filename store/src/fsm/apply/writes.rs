@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use holdfast_common::proto::encoded_len;
 use holdfast_common::proto::history::Change;
 use holdfast_common::proto::kv::{
     self, Condition, IdempotencyKey, Mutation, Operand, WriteOutcome,
@@ -26,8 +27,8 @@ use crate::storage::history::UndoKind;
 use crate::storage::keys;
 use crate::storage::record::{Header, StoredRecord};
 
-/// Size of an entry's rows at which its remaining writes are deferred to a later entry. The entry's
-/// own size is no bound, because a small delete can read a large value for a watch.
+/// Size of an entry's rows and responses at which its remaining writes are deferred to a later
+/// entry. The entry's own size is no bound, because a small write can read a large value.
 pub(super) const MAX_APPLY_BYTES: usize = 8 << 20;
 
 /// Maximum total length of the stored values that a transaction compares in one range, in bytes.
@@ -63,12 +64,20 @@ pub(super) fn apply(
 
     // A write's revision follows from its position, so one that changes nothing leaves a gap.
     let mut results = WriteResults::with_capacity(writes.len());
+    let mut read_bytes = 0;
     for write in writes {
-        if ctx.rows.bytes() >= MAX_APPLY_BYTES {
+        if ctx.rows.bytes() + read_bytes >= MAX_APPLY_BYTES {
             results.resize(writes.len(), Err(kv::Error::Deferred(Vec::new())));
             break;
         }
-        results.push(ctx.apply_write(state, write)?);
+
+        let result = ctx.apply_write(state, write)?;
+        read_bytes += match &result {
+            Ok(outcome) => returned_bytes(outcome),
+            Err(kv::Error::ResponseTooLarge) => MAX_APPLY_BYTES,
+            Err(_) => 0,
+        };
+        results.push(result);
         state.last_revision = state.last_revision.max(ctx.revision);
         ctx.revision = ctx.revision.next();
     }
@@ -92,6 +101,18 @@ pub(super) fn apply(
         result: CommandResult::Writes(results),
         effects: Vec::new(),
     })
+}
+
+/// Returns the total size of the values or actions in a response.
+pub(crate) fn returned_bytes(outcome: &WriteOutcome) -> usize {
+    let records = match outcome {
+        WriteOutcome::Committed(committed) => committed.reads.as_deref().unwrap_or_default(),
+        WriteOutcome::Locked(locked) => &locked.reads,
+        WriteOutcome::Decided(Some(remaining)) => return encoded_len(&remaining.actions),
+        _ => return 0,
+    };
+    let records = records.iter().flatten();
+    records.map(|record| record.value.len()).sum()
 }
 
 /// Checks that the range may apply a batch. A rejected batch must not change any state.

@@ -3,25 +3,19 @@
 use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::encoded_len;
-use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome};
+use holdfast_common::proto::kv::{Error, WriteOutcome};
 use holdfast_common::proto::lease::{LeaseRefusal, LeaseUse, LeaseVerdict};
 use holdfast_common::proto::timing::StoreTiming;
-use holdfast_common::proto::txn::{LockInfo, TxnStep};
+use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Key;
-use holdfast_common::types::limits::MAX_ENTRY_BYTES;
 use tokio::sync::oneshot;
 
 use crate::context::write_limits::MemoryPermit;
 use crate::failpoint;
+use crate::fsm::apply::returned_bytes;
 use crate::fsm::command::Write;
 use crate::metrics::{METRICS, Op, OpResult};
-
-/// Minimum size charged to an entry for a transaction that reads, in bytes. The values read can be
-/// a thousand times larger than the request, and all values read by one entry are in memory
-/// together.
-const MIN_READING_TXN_BYTES: usize = MAX_ENTRY_BYTES / 32;
 
 /// A write that is waiting for its outcome.
 ///
@@ -76,10 +70,7 @@ impl PendingWrite {
 
     /// Returns the size that the write counts for in an entry, in bytes.
     pub(super) fn size(&self) -> usize {
-        match returns_values(&self.write) {
-            true => self.write.encoded_len().max(MIN_READING_TXN_BYTES),
-            false => self.write.encoded_len(),
-        }
+        self.write.encoded_len()
     }
 
     /// Returns the puts with leases that the sequencer must check.
@@ -149,7 +140,7 @@ impl PendingWrite {
             Responder::Local(sender) => return drop(sender.send(result)),
             Responder::Rpc { reply, reservation } => (reply, reservation),
         };
-        let value_bytes = read_bytes(&result);
+        let value_bytes = result.as_ref().map_or(0, returned_bytes);
         if value_bytes == 0 || reply.has_capacity() || !reservation.try_grow(value_bytes) {
             return failpoint::send_response(reply, timing.encode_after(&result));
         }
@@ -166,31 +157,4 @@ impl PendingWrite {
             drop(reservation);
         });
     }
-}
-
-/// Returns true if the response may carry values: those that a transaction reads or has yet to
-/// write.
-fn returns_values(write: &Write) -> bool {
-    match &write.mutation {
-        Mutation::Txn(txn) => txn.actions().any(|action| !action.kind.is_write()),
-        Mutation::Step(TxnStep::Lock(lock)) => !lock.reads.is_empty(),
-        Mutation::Step(TxnStep::Decide(_)) => true,
-        Mutation::Put { .. }
-        | Mutation::Delete
-        | Mutation::Expire
-        | Mutation::Ingest(_)
-        | Mutation::Step(TxnStep::Finish(_) | TxnStep::Forget(_)) => false,
-    }
-}
-
-/// Returns the total size of the values or actions in a response.
-fn read_bytes(result: &Result<WriteOutcome, Error>) -> usize {
-    let records = match result {
-        Ok(WriteOutcome::Committed(committed)) => committed.reads.as_deref().unwrap_or_default(),
-        Ok(WriteOutcome::Locked(locked)) => &locked.reads,
-        Ok(WriteOutcome::Decided(Some(remaining))) => return encoded_len(&remaining.actions),
-        _ => return 0,
-    };
-    let records = records.iter().flatten();
-    records.map(|record| record.value.len()).sum()
 }

@@ -351,3 +351,20 @@ fn deletes_of_large_values_are_bounded_per_entry() {
     assert_eq!(results[1..], vec![Err(kv::Error::Deferred(Vec::new())); 8]);
     assert_eq!(range.records().len(), 8);
 }
+
+#[test]
+fn only_the_values_that_are_read_bound_an_entry() {
+    let mut range = TestRange::new(Span::everything());
+    let value = "v".repeat(MAX_APPLY_BYTES / 2);
+    range.write(1, put("large", &value)).unwrap();
+
+    // As in Kubernetes, each transaction reads only if its condition fails.
+    let mut count_applied = |condition: Condition| {
+        let conditions = [("large", condition)];
+        let write = txn(&conditions, vec![set("a", "1")], vec![get("large")]);
+        let results = range.writes(2, vec![write; 100]);
+        results.iter().filter(|result| result.is_ok()).count()
+    };
+    assert_eq!(count_applied(Condition::Exists), 100);
+    assert_eq!(count_applied(Condition::Absent), 2);
+}
