@@ -16,6 +16,8 @@ from .load import Load
 
 FAULT_SECONDS = 30
 RESTORE_TIMEOUT = 3600
+# A node creates an event every 100 s. Its lease lasts 600 s, or twice that after a leader change.
+MAX_EVENTS_PER_NODE = 15
 LATENCIES = [("write", "p50"), ("write", "p99"), ("write", "max"), ("event", "p99")]
 RESOURCES = ["memory_mib", "disk_mib", "descriptors", "cpu_seconds"]
 COLUMNS = ["seconds", "fault", "ranges", "backup_memory_mib"]
@@ -77,7 +79,10 @@ def soak(cluster, options, location):
 
     contents = load.finish()
     log(f"the watchers and the acknowledged writes equal a scan of {contents['keys']} keys")
+    events = contents["keys"] - options.pods - options.nodes
+    assert events <= MAX_EVENTS_PER_NODE * options.nodes, f"leases do not expire: {events} events"
     assert backup.interrupt() == 0, backup.output()[-2000:]
+    cluster.check_replicas()
     for name, server in cluster.servers.items():
         assert server.is_running() and "panicked" not in server.output(), f"{name} crashed"
     return contents
@@ -94,6 +99,7 @@ def measure(cluster, report):
 
 
 def run(sandbox, options):
+    assert options.fault_minutes <= options.minutes, "no fault would occur: lower --fault-minutes"
     location = sandbox.directory / "backup"
     with Sandbox(f"{sandbox.logs.name}/run") as inner:
         contents = soak(HoldfastCluster(inner), options, location)

@@ -10,6 +10,7 @@ from harness import HOLDFAST, command, http_get, wait_for
 from zones import CLONE_NEWNET, libc
 
 HOSTS = {f"kv{number}": f"10.79.0.{number}" for number in (1, 2, 3)}
+CHECK_TIMEOUT = 600
 
 
 class Cluster:
@@ -58,6 +59,7 @@ class Cluster:
 
     @contextlib.contextmanager
     def killed(self, name):
+        assert self.servers[name].is_running(), f"{name} crashed"
         self.servers[name].kill()
         yield
         self.servers[name].start()
@@ -128,6 +130,13 @@ class HoldfastCluster(Cluster):
         status = self.get("cluster")
         voters = (status["sequencer"] or {}).get("voters")
         return status["under_replicated_ranges"] == 0 and voters == len(HOSTS)
+
+    def check_replicas(self):
+        """Fails unless the cluster is healthy and its replicas agree. Scans read only leaders."""
+        wait_for("a healthy cluster", lambda: self.get("cluster")["health"] == "ok")
+        argv = [HOLDFAST, "range", "check", "--all"]
+        table = command(*argv, env=self.cli_environment, timeout=CHECK_TIMEOUT)
+        assert {row.split()[1] for row in table.splitlines()[1:]} == {"agree"}, table
 
     def leader(self):
         """Returns the name of the server that leads the sequencer."""
