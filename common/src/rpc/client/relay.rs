@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::backoff::SearchBackoff;
 use super::dial::{DialedConn, handshake};
 use super::{Client, ClientShared, Lane};
 use crate::env::clock;
@@ -29,7 +28,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of relays of each role that one search tries.
 const MAX_RELAYS_PER_ROLE: usize = 4;
 
-/// Interval at which a search tries one more relay, unless the peer is slow.
+/// Interval at which a search tries one more relay.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Delay before a server registers with a relay again, before jitter.
@@ -47,7 +46,6 @@ pub(super) struct Topology {
     servers: watch::Sender<Servers>,
     /// The servers that respond only through a relay, and when that was last confirmed.
     broken_links: Mutex<BTreeMap<Arc<str>, Instant>>,
-    search_backoff: Mutex<SearchBackoff>,
 }
 
 /// The RPC addresses of the cluster's servers. Each of them is a relay.
@@ -194,16 +192,6 @@ pub(super) async fn dial(
     shared: &ClientShared,
     is_needed: &(dyn Fn() -> bool + Sync),
 ) -> Option<DialedConn> {
-    let backoff = &shared.topology.search_backoff;
-    let delay = backoff.lock().delay(target, clock::now());
-    clock::sleep(delay).await;
-    if !is_needed() {
-        backoff
-            .lock()
-            .record_late_response(target, delay, clock::now());
-        return None;
-    }
-
     let (ref endpoint, relays) = {
         let servers = shared.topology.servers.borrow();
         (servers.endpoint(target), servers.relays_for(target))
@@ -213,21 +201,14 @@ pub(super) async fn dial(
     let mut attempts = FuturesUnordered::new();
     for (relay, position) in relays.into_iter().zip(0..) {
         attempts.push(async move {
-            clock::sleep(ATTEMPT_INTERVAL.max(delay / 4) * position).await;
+            clock::sleep(ATTEMPT_INTERVAL * position).await;
             let attempt = dial_through(relay, endpoint, shared, is_needed);
             clock::timeout(CONNECT_TIMEOUT, attempt).await
         });
     }
     loop {
-        let attempt = attempts.next().await?;
-        if !is_needed() {
-            backoff
-                .lock()
-                .record_needless_search(target, delay, clock::now());
-            return None;
-        }
-        if let Ok(Some(dialed)) = attempt {
-            return Some(dialed);
+        if let Ok(Some(dialed)) = attempts.next().await? {
+            return is_needed().then_some(dialed);
         }
     }
 }
@@ -269,38 +250,4 @@ async fn attach(direct: &Client, relay: &str, ticket: &Ticket) -> Option<TcpStre
     let identity = &direct.pool.shared.identity;
     preamble::write(&mut socket, ticket, identity).await.ok()?;
     Some(socket)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::rpc::{ClientConfig, ClusterIdCell, PeerInfo};
-    use crate::types::role::Role;
-
-    #[tokio::test(start_paused = true)]
-    async fn searches_stop_for_a_slow_peer_but_not_for_an_unreachable_one() {
-        let identity = PeerInfo::new(Role::Router, 1, "router");
-        let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
-        client.set_stores([("relay-1", None), ("relay-2", None)]);
-        let (shared, target) = (&client.pool.shared, "peer".into());
-
-        // Calls to relays fail without I/O, but each leaves a link in the pool.
-        let direct = shared.direct.as_ref().unwrap();
-        direct.close();
-        let calls_a_relay = async |response_time| {
-            direct.pool.links.write().clear();
-            let response_at = clock::now() + response_time;
-            dial(&target, shared, &|| clock::now() < response_at).await;
-            !direct.pool.links.read().is_empty()
-        };
-
-        for _ in 0..10 {
-            assert!(calls_a_relay(Duration::from_secs(3_600)).await);
-        }
-        assert!(calls_a_relay(ATTEMPT_INTERVAL / 2).await);
-        for _ in 0..200 {
-            assert!(!calls_a_relay(ATTEMPT_INTERVAL / 2).await);
-        }
-        assert!(calls_a_relay(Duration::from_secs(3_600)).await);
-    }
 }
