@@ -42,7 +42,8 @@ def scorecard():
             median = statistics.median(rounds)
             spread = [[median - min(rounds)], [max(rounds) - median]]
             axes.barh(name, median - 1, left=1, xerr=spread, color=COLORS[median < 1], ecolor="0.3")
-            axes.text(1.01, name, f"{median:.2f}", va="center", transform=axes.get_yaxis_transform())
+            beside = axes.get_yaxis_transform()
+            axes.text(1.01, name, f"{median:.2f}", va="center", transform=beside)
 
         mean = statistics.geometric_mean(map(statistics.median, rows.values()))
         axes.set(title=f"{title}: geometric mean {mean:.2f}", xlabel="Speed relative to etcd")

@@ -49,7 +49,7 @@ class Cluster:
         for name, address in HOSTS.items():
             peer = f"peer name eth0 netns {paths[name]}"
             command(*f"ip link add {name} up master hub type veth {peer}".split())
-            for step in (f"address add {address}/24 dev eth0", "link set eth0 up", "link set lo up"):
+            for step in (f"addr add {address}/24 dev eth0", "link set eth0 up", "link set lo up"):
                 command(*enter[name], "ip", *step.split())
         return enter
 
@@ -67,7 +67,7 @@ class Cluster:
 
     @contextlib.contextmanager
     def disconnected(self, one, other):
-        """Silently drops the packets between two hosts, by sending them to an unused MAC address."""
+        """Drops the packets between two hosts silently: they go to an unused MAC address."""
 
         def neighbor(action, *arguments):
             for source, target in ((one, other), (other, one)):
