@@ -359,10 +359,11 @@ impl MemberParts<'_> {
             let scraper = tokio::spawn(stop_tasks.clone().run_until_cancelled_owned(scraper));
             let coordinator = tokio::spawn(event_loop::run(member.clone(), stop_tasks.clone()));
 
-            let (nonce, seeds) = (dir.nonce(), self.config.seeds());
-            let probes = group.probe_addresses(&self.client, seeds, || member.is_cut_off());
+            // A founder that has rejoined has no configured seeds, and no log until it announces.
+            let (nonce, seeds) = (dir.nonce(), [&self.config.seeds(), dir.peers()].concat());
+            let probes = group.probe_addresses(&self.client, seeds.clone(), || member.is_cut_off());
             let exit = tokio::select! {
-                exit = self.announce_self(&member, nonce, peers) => exit,
+                exit = self.announce_self(&member, nonce, &seeds, peers) => exit,
                 error = wait_for_failure(&log, &raft) => Err(error),
                 rollback = detector.run(peers) => Err(Error::RolledBack(rollback)),
                 never = member.track_leader_contact() => match never {},
@@ -444,12 +445,13 @@ impl MemberParts<'_> {
         &self,
         member: &Member,
         nonce: u64,
+        seeds: &[String],
         peers: impl Fn() -> Vec<Arc<str>>,
     ) -> Result<(), Error> {
         let connect = || {
             let known = peers().into_iter().map(|peer| peer.to_string());
             let all = [self.config.rpc_address()].into_iter().chain(known);
-            let all = all.chain(self.config.seeds()).collect();
+            let all = all.chain(seeds.iter().cloned()).collect();
             PlacementClient::new(all, self.client.clone())
         };
         let placement = connect();

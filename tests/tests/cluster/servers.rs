@@ -292,6 +292,24 @@ async fn server_that_a_range_needs_is_not_replaced() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_server_rejoins_without_configured_peers() -> anyhow::Result<()> {
+    let hosts = Hosts::new()?;
+    let _first = hosts.start(1, "a", &[]).await?;
+    let _second = hosts.start(2, "b", &[1]).await?;
+    let _third = hosts.start(3, "c", &[1]).await?;
+    hosts.wait_for(1, |it| it["health"] == "ok").await?;
+    hosts.cli(&[2], "placement transfer-leader --to b", 0, "")?;
+    hosts.wait_for(2, |it| it["leader"] == "b").await?;
+
+    let admin = hosts.admin(2);
+    admin
+        .post_json("/v1/placement/remove", &json!({"name": "a"}))
+        .await?;
+    let has_rejoined = |it: &Value| member(it, "a")["id"] == 101 && it["health"] == "ok";
+    hosts.wait_for(1, has_rejoined).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_without_placement_data_adopts_its_store() -> anyhow::Result<()> {
     let hosts = Hosts::new()?;
     let server = hosts.start(1, "a", &[]).await?;
