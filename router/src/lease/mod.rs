@@ -31,9 +31,10 @@ use crate::txn::TxnSender;
 /// Memory that a listed key needs in addition to its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Limits on the cleanup that one page of [`list`] does: its concurrency and its duration.
+/// Limits on the cleanup that one page of `list` does: its concurrency and its duration.
 const LIST_CLEANUPS: usize = 16;
 const LIST_CLEANUP_TIME: Duration = Duration::from_secs(1);
+
 /// The lease operations of one request.
 #[derive(Clone, Copy)]
 pub(crate) struct Leases<'a> {
