@@ -13,6 +13,9 @@
 //!   snapshot arrives. Otherwise it needs another one and never catches up under load. openraft
 //!   does not handle this.
 //!
+//! While a peer's store is down, the followers of a large range retain as much as a new leader
+//! would, because one of them may lead when the peer returns.
+//!
 //! Limits apply to both entries and bytes, whichever is reached first, since one entry can be a
 //! megabyte.
 
@@ -25,6 +28,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 
 use super::Replica;
+use crate::context::hibernation::liveness::LivenessStatus;
 
 /// Number of entries applied since the last checkpoint that make the next one due.
 const CHECKPOINT_ENTRIES: LogEntryCount = log_entries(1_000, 20);
@@ -47,6 +51,8 @@ const LAG_BYTES: u64 = 16 << 20;
 const LAG_RANGE_BYTES: u64 = 64 << 20;
 /// Maximum number of times that they count.
 const MAX_LAG_FACTOR: u64 = 4;
+/// Time that a follower allows a peer to catch up after its store has returned.
+const CATCH_UP_TIME: Duration = Duration::from_secs(30);
 /// Bounds on [`LogPositions::snapshot_retain_bytes`].
 const SNAPSHOT_RETAIN_BYTES: (u64, u64) = (64 << 20, 512 << 20);
 /// A follower that is still receiving entries may lag by this multiple of that limit, because it
@@ -122,8 +128,10 @@ pub(crate) struct LogRetention {
     last_sent: u64,
     /// Index of the most recently requested purge.
     last_purge: u64,
-    /// Last entry that was purged while this replica had no followers.
+    /// Last entry that was purged while this replica had no followers and no peer was down.
     purged_as_follower: u64,
+    /// Last time a peer's store was seen to be down, if within [`CATCH_UP_TIME`].
+    peer_down_at: Option<Instant>,
     watermark: DelayedWatermark,
 }
 
@@ -174,6 +182,14 @@ impl LogRetention {
         }
     }
 
+    /// Records whether the store of another replica is down.
+    fn observe_peers(&mut self, is_peer_down: bool, now: Instant) {
+        let is_recent = |at: &Instant| now.duration_since(*at) < CATCH_UP_TIME;
+        self.peer_down_at = is_peer_down
+            .then_some(now)
+            .or(self.peer_down_at.filter(is_recent));
+    }
+
     /// Returns whether to checkpoint now.
     pub(crate) fn checkpoint_need(&self, log: &LogPositions) -> CheckpointNeed {
         let entries = log.applied.saturating_sub(log.checkpointed);
@@ -208,6 +224,12 @@ impl LogRetention {
                 .max(self.sizes.tail_position(bytes))
         };
         let mut upto = tail_start(KEEP_ENTRIES.get(), KEEP_BYTES).min(log.checkpointed);
+
+        // A follower knows no match index.
+        let matched: &[u64] = match (matched, self.peer_down_at) {
+            ([], Some(_)) => &[0],
+            _ => matched,
+        };
 
         // A new leader has no match index for a follower that is down, such as the old leader. That
         // follower may need all that remained at the election. One that needs already purged
@@ -307,9 +329,24 @@ impl Replica {
     /// Records the log state and returns whether a checkpoint is needed. Call periodically.
     pub(crate) fn checkpoint_need(&self, now: Instant) -> CheckpointNeed {
         let (log, matched) = self.log_state();
+        let is_peer_down = log.range_bytes >= LAG_RANGE_BYTES && self.is_peer_down(now);
         let mut retention = self.retention.lock();
         retention.observe(&log, &matched, now);
+        retention.observe_peers(is_peer_down, now);
         retention.checkpoint_need(&log)
+    }
+
+    /// Watches the stores of the other replicas, and returns true if one is suspected.
+    fn is_peer_down(&self, now: Instant) -> bool {
+        let (membership, liveness) = (self.stored_membership(), &self.ctx.hibernation.liveness);
+        let mut peers = membership.nodes().filter(|(id, _)| **id != self.id);
+        peers.any(|(_, node)| {
+            liveness.watch(node.store, now);
+            matches!(
+                liveness.status(node.store, now),
+                LivenessStatus::Suspected(_)
+            )
+        })
     }
 
     /// Starts a checkpoint, unless one is in progress.
@@ -548,6 +585,26 @@ mod tests {
             assert_eq!(log.purge(&[0]), 4_500);
             assert_eq!(log.purge(&[0]), log.state.applied - 1_000);
         }
+    }
+
+    #[tokio::test]
+    async fn follower_retains_entries_until_a_peer_has_caught_up() {
+        let mut log = TestLog::new();
+        log.apply(5_000, ENTRY_BYTES, &[]);
+        log.checkpoint();
+        assert_eq!(log.purge(&[]), 4_000);
+
+        log.retention.observe_peers(true, log.now);
+        log.apply(10_000, ENTRY_BYTES, &[]);
+        log.checkpoint();
+        assert_eq!(log.purge(&[]), 4_000);
+        assert_eq!(log.purge(&[15_000, 0]), 4_000, "also as the next leader");
+
+        log.retention
+            .observe_peers(false, log.now + CATCH_UP_TIME / 2);
+        assert_eq!(log.purge(&[]), 4_000);
+        log.retention.observe_peers(false, log.now + CATCH_UP_TIME);
+        assert_eq!(log.purge(&[]), 14_000);
     }
 
     #[test]
