@@ -137,7 +137,7 @@ impl LeaderState {
         member: &Member,
         heartbeat: StoreHeartbeat,
     ) -> StoreHeartbeatResponse {
-        member.record_seen_auth(heartbeat.seen.auth_required);
+        member.record_seen_auth(heartbeat.store, heartbeat.seen.auth_required);
         let heartbeat = self.heartbeat_chunks.lock().assemble(heartbeat);
         let state = member.state();
         let (now, mut reports) = (member.now(), self.reports.lock());
@@ -190,7 +190,10 @@ impl LeaderState {
             },
             ids: state.next_ids.watermarks(),
             config: needs_backup.then(|| member.backup_key.sign(version, &state.config())),
-            auth_required: member.is_auth_required(&state),
+            // A new store that retained an unconfirmed value would confirm it in its next report.
+            auth_required: member
+                .is_auth_required(&state)
+                .filter(|_| !member.may_be_rolled_back()),
         };
 
         member.hub().publish_leaders(accepted.leader_changes);

@@ -1,8 +1,9 @@
 //! A running placement member: the state shared by its RPC service, admin API and coordinator.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -10,7 +11,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Call, Client, Lane};
-use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
+use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::RwLock;
@@ -61,8 +62,10 @@ pub struct Member {
     pub backup_key: BackupKey,
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
-    /// True if any store has reported that authentication was on.
-    seen_auth: RwLock<Option<bool>>,
+    /// True once an [established store](Member::established_stores) has reported.
+    has_established_report: AtomicBool,
+    /// For each store that retains the authentication switch, true if it ever reported it as on.
+    seen_auth: RwLock<BTreeMap<StoreId, bool>>,
     started_at: Instant,
     /// The last time at which a leader confirmed this member.
     confirmed_at: RwLock<Option<Instant>>,
@@ -87,6 +90,7 @@ impl Member {
             client,
             backup_key,
             state_verified: CancellationToken::new(),
+            has_established_report: AtomicBool::new(false),
             seen_auth: RwLock::default(),
             started_at: clock::now(),
             confirmed_at: RwLock::default(),
@@ -128,31 +132,52 @@ impl Member {
 
     /// Returns true if this is a sole voter whose state no store has confirmed since it started.
     pub fn may_be_rolled_back(&self) -> bool {
-        let has_report = |leader: Arc<LeaderState>| leader.reports.lock().stores().next().is_some();
         !self.state_verified.is_cancelled()
+            && !self.has_established_report.load(Ordering::Acquire)
             && self.is_sole_voter()
-            && !self.leader_state().is_ok_and(has_report)
     }
 
     /// Ends [`Member::wait_for_rollback_check`] if enough stores have reported.
     pub fn update_rollback_check(&self, view: &ClusterView<'_>) {
-        let stores = view.state.live_stores().count();
-        if stores == 0 || 2 * view.reports.stores().count() > stores {
+        if self.state_verified.is_cancelled() {
+            return;
+        }
+        if self.has_enough_reports(view) {
             self.state_verified.cancel();
+        } else if self.established_stores(view) > 0 {
+            self.has_established_report.store(true, Ordering::Release);
         }
     }
 
+    /// Counts the reporting stores that retain the authentication switch or hold a replica. Any
+    /// other store is new, so it would agree with outdated access rules too.
+    fn established_stores(&self, view: &ClusterView<'_>) -> usize {
+        let seen = self.seen_auth.read();
+        view.reports
+            .stores()
+            .filter(|(id, _)| seen.contains_key(id) || view.state.map.has_replica_on(*id))
+            .count()
+    }
+
+    /// Returns true if all stores have reported, or established ones that form a majority.
+    fn has_enough_reports(&self, view: &ClusterView<'_>) -> bool {
+        let has_reported = |id: StoreId| view.reports.store(id).is_some();
+        view.state.live_stores().all(|it| has_reported(it.id))
+            || 2 * self.established_stores(view) > view.state.live_stores().count()
+    }
+
     /// Records a store's report of whether authentication was on.
-    pub(crate) fn record_seen_auth(&self, required: Option<bool>) {
-        let mut seen = self.seen_auth.write();
-        *seen = required.max(*seen);
+    pub(crate) fn record_seen_auth(&self, store: StoreId, required: Option<bool>) {
+        if let Some(required) = required {
+            *self.seen_auth.write().entry(store).or_default() |= required;
+        }
     }
 
     /// Returns true if routers must require credentials. After an adoption, only the stores know
     /// that, and the result is `None` until one has reported it.
     pub(crate) fn is_auth_required(&self, state: &ClusterState) -> Option<bool> {
         if state.is_adopted() && state.access.is_behind_lost_rules() {
-            return *self.seen_auth.read();
+            return self.seen_auth.read().values().copied().max();
         }
         Some(state.access.rules.auth_required)
     }

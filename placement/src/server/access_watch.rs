@@ -73,7 +73,9 @@ pub(crate) async fn stream_rules(
 
 /// Returns the error for a request that needs access rules which may be rolled back or lost.
 pub(super) fn unconfirmed() -> Error {
-    Error::Unavailable("no store has confirmed the access rules: start a store first".to_owned())
+    Error::Unavailable(
+        "no store has confirmed the access rules: start the existing stores".to_owned(),
+    )
 }
 
 /// Returns true if the rules are the cluster's own. A store's report is accepted only after any

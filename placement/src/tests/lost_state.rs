@@ -170,11 +170,8 @@ async fn first_access_update(placement: &TestPlacement) -> Option<AccessUpdate> 
         .ok()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn sole_member_accepts_no_token_until_a_store_reports() {
-    let mut placement = TestPlacement::started(1).await;
-    register_store(&placement, 1, None).await.unwrap();
-    let token = create_first_admin(&placement).await;
+/// Restarts the sole member, and waits for it without a credential.
+async fn restart(placement: &mut TestPlacement) {
     placement.stop(0).await;
     placement.start(0);
     wait_until("the member to lead", async || {
@@ -183,6 +180,14 @@ async fn sole_member_accepts_no_token_until_a_store_reports() {
         response.is_ok_and(|it| it.status().is_success())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sole_member_accepts_no_token_until_a_store_reports() {
+    let mut placement = TestPlacement::started(1).await;
+    register_store(&placement, 1, None).await.unwrap();
+    let token = create_first_admin(&placement).await;
+    restart(&mut placement).await;
 
     let status = async || {
         let request = (Method::GET, "/v1/tokens");
@@ -196,6 +201,36 @@ async fn sole_member_accepts_no_token_until_a_store_reports() {
     send_heartbeat(&placement, 1, None).await.unwrap();
     assert_eq!(status().await, StatusCode::OK);
     assert!(first_access_update(&placement).await.is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_store_does_not_confirm_the_tokens() {
+    let mut placement = TestPlacement::started(1).await;
+    for store in [1, 2] {
+        register_store(&placement, store, None).await.unwrap();
+    }
+    let token = create_first_admin(&placement).await;
+    let status = async |placement: &TestPlacement| {
+        let request = (Method::GET, "/v1/tokens");
+        request_with_token(placement, 0, &token, request, Value::Null)
+            .await
+            .0
+    };
+
+    // The new stores are a majority, and at the second start they are already registered.
+    for _ in 0..2 {
+        restart(&mut placement).await;
+        for store in 3..=5 {
+            register_store(&placement, store, None).await.unwrap();
+            let response = send_heartbeat(&placement, store, None).await.unwrap();
+            assert_eq!(response.auth_required, None);
+        }
+        assert_eq!(status(&placement).await, StatusCode::SERVICE_UNAVAILABLE);
+        assert!(first_access_update(&placement).await.is_none());
+    }
+
+    send_heartbeat(&placement, 2, Some(true)).await.unwrap();
+    assert_eq!(status(&placement).await, StatusCode::OK);
 }
 
 #[tokio::test(flavor = "multi_thread")]
