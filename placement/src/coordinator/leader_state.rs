@@ -192,7 +192,7 @@ impl LeaderState {
             config: needs_backup.then(|| member.backup_key.sign(version, &state.config())),
             // A new store that retained an unconfirmed value would confirm it in its next report.
             auth_required: member
-                .is_auth_required(&state)
+                .is_auth_required(&view)
                 .filter(|_| !member.may_be_rolled_back()),
         };
 

@@ -174,12 +174,24 @@ impl Member {
     }
 
     /// Returns true if routers must require credentials. After an adoption, only the stores know
-    /// that, and the result is `None` until one has reported it.
-    pub(crate) fn is_auth_required(&self, state: &ClusterState) -> Option<bool> {
-        if state.is_adopted() && state.access.is_behind_lost_rules() {
-            return self.seen_auth.read().values().copied().max();
+    /// that, and the result is `None` until their reports decide it.
+    pub(crate) fn is_auth_required(&self, view: &ClusterView<'_>) -> Option<bool> {
+        let state = view.state;
+        if !state.is_adopted() || !state.access.is_behind_lost_rules() {
+            return Some(state.access.rules.auth_required);
         }
-        Some(state.access.rules.auth_required)
+        if self.seen_auth.read().values().copied().max()? {
+            return Some(true);
+        }
+
+        // A store that reports "off" may have been down when authentication was turned on. Only the
+        // ranges name the other stores, until an administrator accepts the store list by enabling
+        // a scheduler.
+        let mut replicas = state.map.iter_with_system().flat_map(|it| &it.replicas);
+        let awaits_stores = state.is_adoption_in_progress()
+            || (state.awaits_settings()
+                && replicas.any(|it| view.reports.store(it.store).is_none()));
+        (!awaits_stores && self.has_enough_reports(view)).then_some(false)
     }
 
     /// Returns the member's monotonic clock, used for heartbeat timeouts and delays.

@@ -46,7 +46,7 @@ pub(crate) async fn stream_rules(
 
         let item = member.with_view(leader, |view| {
             let rules = &view.state.access.rules;
-            let auth_required = member.is_auth_required(view.state)?;
+            let auth_required = member.is_auth_required(view)?;
             let current = (rules.version, auth_required);
             Some(match sent.replace(current) == Some(current) {
                 true if are_rules_confirmed(view) => AccessUpdate::Confirmed,

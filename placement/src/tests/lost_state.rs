@@ -3,13 +3,15 @@
 use futures::StreamExt;
 use holdfast_common::proto::access::{AccessUpdate, WatchAccessRequest};
 use holdfast_common::proto::placement::{
-    Capacity, Error as PlacementError, RegisterRequest, RegisterResponse, StoreHeartbeat,
-    StoreHeartbeatResponse,
+    Capacity, Error as PlacementError, RegisterRequest, RegisterResponse, ReplicaReport,
+    StoreHeartbeat, StoreHeartbeatResponse,
 };
 use holdfast_common::proto::rollback::SeenState;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
-use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId, StoreId};
+use holdfast_common::types::key::Span;
+use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role as ReplicaRole};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -39,13 +41,22 @@ async fn send_heartbeat(
     number: u64,
     auth_required: Option<bool>,
 ) -> Result<StoreHeartbeatResponse, PlacementError> {
+    report_replicas(placement, number, auth_required, Vec::new()).await
+}
+
+async fn report_replicas(
+    placement: &TestPlacement,
+    number: u64,
+    auth_required: Option<bool>,
+    replicas: Vec<ReplicaReport>,
+) -> Result<StoreHeartbeatResponse, PlacementError> {
     let heartbeat = StoreHeartbeat {
         store: StoreId(number),
         incarnation: 1,
         sequence: 1,
         full: true,
         capacity: Capacity::default(),
-        replicas: Vec::new(),
+        replicas,
         removed_replicas: Vec::new(),
         utilization: Default::default(),
         seen: SeenState {
@@ -242,15 +253,76 @@ async fn adoption_does_not_turn_authentication_off() {
     assert!(first_access_update(&placement).await.is_none());
 
     // Stores 1 and 3 were down when authentication was turned on.
-    for (store, seen, expected) in [(1, false, false), (2, true, true), (3, false, true)] {
+    for (store, seen, expected) in [
+        (1, false, None),
+        (2, true, Some(true)),
+        (3, false, Some(true)),
+    ] {
         register_store(&placement, store, Some(ClusterId(7)))
             .await
             .unwrap();
         let response = send_heartbeat(&placement, store, Some(seen)).await.unwrap();
-        assert_eq!(response.auth_required, Some(expected));
-        let Some(AccessUpdate::Rules(rules)) = first_access_update(&placement).await else {
-            panic!("expected the rules");
+        assert_eq!(response.auth_required, expected);
+        assert_eq!(router_auth(&placement).await, expected);
+    }
+}
+
+/// Returns the authentication switch that a new router receives, if it receives rules.
+async fn router_auth(placement: &TestPlacement) -> Option<bool> {
+    let AccessUpdate::Rules(rules) = first_access_update(placement).await? else {
+        panic!("expected the rules");
+    };
+    Some(rules.auth_required)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn adoption_opens_routers_once_missing_stores_report_or_are_given_up() {
+    for is_lost in [false, true] {
+        let mut placement = TestPlacement::new(1);
+        placement.configs[0].adopt = Some("7".to_owned());
+        placement.start(0);
+        placement.wait_until_ready().await;
+
+        let voter = |store: u64| Replica {
+            id: ReplicaId(70 + store),
+            store: StoreId(store),
+            role: ReplicaRole::Voter,
         };
-        assert_eq!(rules.auth_required, expected);
+        let report = ReplicaReport {
+            replica: voter(1).id,
+            descriptor: Descriptor {
+                id: RangeId(69),
+                span: Span::everything(),
+                epoch: Epoch {
+                    bounds: 4,
+                    membership: 5,
+                },
+                replicas: vec![voter(1), voter(2)],
+            },
+            term: 1,
+            leader_stats: None,
+            served: None,
+        };
+        let cluster = Some(ClusterId(7));
+        register_store(&placement, 1, cluster).await.unwrap();
+        report_replicas(&placement, 1, Some(false), vec![report])
+            .await
+            .unwrap();
+        wait_until("the range to be known", async || {
+            placement.get(0, "/v1/cluster").await["counts"]["ranges"] == 1
+        })
+        .await;
+        assert_eq!(router_auth(&placement).await, None);
+
+        if is_lost {
+            let url = format!("http://{}/v1/config", placement.configs[0].http);
+            let settings = json!({"schedulers": {"repair": true}});
+            let response = placement.http.patch(url).json(&settings).send().await;
+            assert_eq!(response.unwrap().status(), StatusCode::OK);
+        } else {
+            register_store(&placement, 2, cluster).await.unwrap();
+            send_heartbeat(&placement, 2, Some(false)).await.unwrap();
+        }
+        assert_eq!(router_auth(&placement).await, Some(false));
     }
 }
