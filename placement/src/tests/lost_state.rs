@@ -214,6 +214,31 @@ async fn sole_member_accepts_no_token_until_a_store_reports() {
     assert!(first_access_update(&placement).await.is_some());
 }
 
+/// While authentication is off, the router may admit every client, so the proxy checks the token.
+#[tokio::test(flavor = "multi_thread")]
+async fn router_proxy_accepts_no_token_until_a_store_reports() {
+    let mut placement = TestPlacement::started(1).await;
+    register_store(&placement, 1, None).await.unwrap();
+    let token = create_first_admin(&placement).await;
+    let (request, off) = ((Method::PUT, "/v1/auth"), json!({"required": false}));
+    let (status, body) = request_with_token(&placement, 0, &token, request, off).await;
+    assert_eq!(status, StatusCode::OK, "{body}");
+    placement.configs[0].auth = true;
+    restart(&mut placement).await;
+
+    let expect_problem = async |expected: &str| {
+        let request = (Method::GET, "/router/v1/kv/a");
+        let (status, problem) =
+            request_with_token(&placement, 0, &token, request, Value::Null).await;
+        assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{problem}");
+        assert!(problem.to_string().contains(expected), "{problem}");
+    };
+    expect_problem("no store has confirmed").await;
+
+    send_heartbeat(&placement, 1, Some(false)).await.unwrap();
+    expect_problem("no router is registered").await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn new_store_does_not_confirm_the_tokens() {
     let mut placement = TestPlacement::started(1).await;
