@@ -17,6 +17,7 @@ mod create_replica;
 mod groups;
 mod id_check;
 mod range_host;
+mod range_locks;
 mod replica_map;
 mod subsume;
 mod unsafe_recovery;
@@ -35,9 +36,10 @@ use holdfast_raft::network::{CanDelayCommit, Outbound, RaftTimings};
 use holdfast_raft::rollback::RollbackDetector;
 use holdfast_raft::types::Raft;
 use openraft::{Config, ConfigError};
-use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
+use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
 
+use self::range_locks::{RangeGuard, RangeLocks};
 use self::replica_map::ReplicaMap;
 use self::subsume::SubsumedReplica;
 use crate::context::StoreContext;
@@ -55,9 +57,6 @@ use crate::replica::{RaftGroup, Replica, log_retention};
 /// Maximum number of Raft groups that are opened or shut down concurrently.
 const MAX_CONCURRENT_GROUP_OPS: usize = 16;
 
-/// Guard of a range lock, which is required to start or stop a replica of the range.
-type RangeGuard = OwnedMutexGuard<()>;
-
 /// The set of replicas on this store.
 pub(crate) struct Host {
     weak_self: Weak<Self>,
@@ -69,7 +68,7 @@ pub(crate) struct Host {
     replicas: ReplicaMap,
     /// Notified whenever a replica is registered.
     replica_added: Arc<Notify>,
-    range_locks: DashMap<RangeId, Arc<Mutex<()>>>,
+    range_locks: RangeLocks,
     /// Range locks of split children, held from before the split is applied until the child runs.
     splitting: DashMap<RangeId, RangeGuard>,
     /// Replicas that are being subsumed, from before the merge is applied until their destruction
@@ -114,7 +113,7 @@ impl Host {
             outbound,
             replicas: ReplicaMap::default(),
             replica_added: Arc::default(),
-            range_locks: DashMap::new(),
+            range_locks: RangeLocks::default(),
             splitting: DashMap::new(),
             subsumed: DashMap::new(),
             cleanup_tasks: TaskTracker::new(),
@@ -258,9 +257,6 @@ impl Host {
             .map_err(|error| self.log_failed(&error))?;
 
         tracing::info!(%range, %replica, "replica destroyed");
-        // With two references (the map and this guard), no other task is waiting for the lock.
-        self.range_locks
-            .remove_if(&range, |_, lock| Arc::strong_count(lock) <= 2);
         self.ctx.dirty_ranges.mark_all();
         Ok(())
     }
@@ -280,8 +276,7 @@ impl Host {
 
     /// Acquires the range lock.
     async fn lock_range(&self, range: RangeId) -> RangeGuard {
-        let lock = self.range_locks.entry(range).or_default().clone();
-        lock.lock_owned().await
+        self.range_locks.lock(range).await
     }
 
     /// Starts a replica under its range lock. `embargo_until` is the time until which it may be
