@@ -12,6 +12,7 @@ mod host;
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
@@ -49,6 +50,9 @@ use crate::storage::keys;
 
 /// Number of deletes in one entry above which its records are always prefetched.
 const BULK_DELETE_KEYS: usize = 32;
+
+/// Time after which a run of entries lets the thread's other tasks, such as heartbeats, proceed.
+const YIELD_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the log ID at which a new group starts, whether it is created by a split or is the
 /// cluster's first range. It is passed to `LogEngine::group` and is the replicas' initial applied
@@ -267,6 +271,7 @@ impl RangeStateMachine {
         &mut self,
         mut entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
     ) -> io::Result<()> {
+        let mut busy = Duration::ZERO;
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
             let started = clock::now();
@@ -284,6 +289,12 @@ impl RangeStateMachine {
                 let result =
                     result.map_or_else(ApplyResult::default, |result| result.into_apply_result());
                 responder.send(types::TimedApplyResult(result, elapsed));
+            }
+
+            busy += elapsed;
+            if busy >= YIELD_INTERVAL {
+                busy = Duration::ZERO;
+                tokio::task::yield_now().await;
             }
         }
         Ok(())

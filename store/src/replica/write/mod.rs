@@ -128,7 +128,8 @@ impl Replica {
     /// Closes the next batch to new writes, and proposes it once it has revisions.
     fn seal(self: &Arc<Self>, term: u64, bounds: u64) {
         let mut writes = self.writes.lock();
-        let Some(batch) = writes.proposals.take_entry() else {
+        let count_keys = |pending: &PendingWrite| pending.write.keys().count();
+        let Some(batch) = writes.proposals.take_entry(count_keys) else {
             return;
         };
 

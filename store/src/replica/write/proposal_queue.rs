@@ -14,6 +14,10 @@ use crate::context::write_limits::QueueLimits;
 /// Maximum number of sealed but uncompleted entries per range.
 pub(crate) const MAX_IN_FLIGHT: u8 = 2;
 
+/// Maximum number of key occurrences in an entry's writes. Apply does not yield within an entry,
+/// and a megabyte of deletes would keep its thread from sending heartbeats.
+const MAX_ENTRY_KEYS: usize = 4 * MAX_ENTRY_WRITES;
+
 /// Error for a full queue. Contains the rejected item.
 #[derive(Debug)]
 pub(crate) struct QueueFull<T>(pub T);
@@ -77,19 +81,23 @@ impl<T> ProposalQueue<T> {
     }
 
     /// Takes the batch for the next entry, if one may be proposed now. The entry is in flight until
-    /// [`finish_entry`](Self::finish_entry).
-    pub(crate) fn take_entry(&mut self) -> Option<Vec<(usize, T)>> {
+    /// [`finish_entry`](Self::finish_entry). `count_keys` returns the number of keys in an item.
+    pub(crate) fn take_entry(
+        &mut self,
+        count_keys: impl Fn(&T) -> usize,
+    ) -> Option<Vec<(usize, T)>> {
         if !self.can_take_entry() {
             return None;
         }
-        let mut bytes = 0;
+        let (mut bytes, mut keys) = (0, 0);
         let fitting = self
             .pending
             .iter()
             .take(MAX_ENTRY_WRITES)
-            .take_while(|(size, _)| {
+            .take_while(|(size, item)| {
                 bytes += size;
-                bytes <= MAX_ENTRY_BYTES
+                keys += count_keys(item);
+                bytes <= MAX_ENTRY_BYTES && keys <= MAX_ENTRY_KEYS
             });
         // An item larger than the entry limit gets its own entry.
         let count = fitting.count().max(1);
@@ -166,16 +174,16 @@ mod tests {
     #[test]
     fn entry_batches_all_pending_with_two_in_flight() {
         let mut queue = queue();
-        assert_eq!(items(queue.take_entry()), None);
+        assert_eq!(items(queue.take_entry(|_| 1)), None);
         queue.push(1, 1).unwrap();
-        assert_eq!(items(queue.take_entry()), Some(vec![1]));
+        assert_eq!(items(queue.take_entry(|_| 1)), Some(vec![1]));
         queue.push(1, 2).unwrap();
         queue.push(1, 3).unwrap();
-        assert_eq!(items(queue.take_entry()), Some(vec![2, 3]));
+        assert_eq!(items(queue.take_entry(|_| 1)), Some(vec![2, 3]));
         queue.push(1, 4).unwrap();
-        assert_eq!(items(queue.take_entry()), None);
+        assert_eq!(items(queue.take_entry(|_| 1)), None);
         queue.finish_entry();
-        assert_eq!(items(queue.take_entry()), Some(vec![4]));
+        assert_eq!(items(queue.take_entry(|_| 1)), Some(vec![4]));
     }
 
     #[test]
@@ -184,13 +192,29 @@ mod tests {
         for item in 0..1_500 {
             queue.push(1, item).unwrap();
         }
-        assert_eq!(queue.take_entry().unwrap().len(), MAX_ENTRY_WRITES);
-        queue.take_entry().unwrap();
+        assert_eq!(queue.take_entry(|_| 1).unwrap().len(), MAX_ENTRY_WRITES);
+        queue.take_entry(|_| 1).unwrap();
         queue.finish_entry();
         for item in 0..3 {
             queue.push(MAX_ENTRY_BYTES / 2, item).unwrap();
         }
-        assert_eq!(items(queue.take_entry()), Some(vec![0, 1]));
+        assert_eq!(items(queue.take_entry(|_| 1)), Some(vec![0, 1]));
+    }
+
+    #[test]
+    fn entry_is_bounded_in_keys() {
+        let mut queue = queue();
+        for item in 0..4 {
+            queue.push(1, item).unwrap();
+        }
+        assert_eq!(
+            items(queue.take_entry(|_| MAX_ENTRY_KEYS / 2)),
+            Some(vec![0, 1])
+        );
+        assert_eq!(
+            items(queue.take_entry(|_| MAX_ENTRY_KEYS * 2)),
+            Some(vec![2])
+        );
     }
 
     #[test]
@@ -198,8 +222,8 @@ mod tests {
         let mut queue = queue();
         queue.push(2 * MAX_ENTRY_BYTES, 1).unwrap();
         queue.push(1, 2).unwrap();
-        assert_eq!(items(queue.take_entry()), Some(vec![1]));
-        assert_eq!(items(queue.take_entry()), Some(vec![2]));
+        assert_eq!(items(queue.take_entry(|_| 1)), Some(vec![1]));
+        assert_eq!(items(queue.take_entry(|_| 1)), Some(vec![2]));
     }
 
     #[test]
@@ -210,7 +234,7 @@ mod tests {
         });
         queue.push(100, 1).unwrap();
         assert!(matches!(queue.push(1, 2), Err(QueueFull(2))));
-        queue.take_entry().unwrap();
+        queue.take_entry(|_| 1).unwrap();
         queue.push(5, 2).unwrap();
         queue.push(5, 3).unwrap();
         assert!(queue.push(0, 4).is_err());
@@ -224,14 +248,14 @@ mod tests {
         let mut queue = queue();
         queue.push(1, 1).unwrap();
         queue.push(1, 2).unwrap();
-        let entry = queue.take_entry().unwrap();
+        let entry = queue.take_entry(|_| 1).unwrap();
         queue.push(1, 3).unwrap();
         assert!(queue.pause());
         assert!(!queue.pause());
         queue.put_back(entry);
         queue.finish_entry();
-        assert_eq!(items(queue.take_entry()), None);
+        assert_eq!(items(queue.take_entry(|_| 1)), None);
         queue.resume();
-        assert_eq!(items(queue.take_entry()), Some(vec![1, 2, 3]));
+        assert_eq!(items(queue.take_entry(|_| 1)), Some(vec![1, 2, 3]));
     }
 }
