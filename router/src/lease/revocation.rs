@@ -25,7 +25,7 @@ use crate::dispatch::sender::RequestError;
 use crate::kv::key_list::KeyLister;
 use crate::kv::point::WriteOp;
 use crate::problem::ProblemCode;
-use crate::txn::{self, SpanTxn, TxnSender};
+use crate::txn::{self, MAX_REVOKING_KEYS, SpanTxn, TxnSender};
 
 /// Maximum number of ended leases whose keys a router deletes concurrently in the background.
 const MAX_CONCURRENT_LEASES: usize = 128;
@@ -116,10 +116,15 @@ async fn try_clean_up(
         let keys = LeaseKeys::list(call, lease, &response.spans, range_wait).await?;
         let deleted = match keys.only_page {
             _ if keys.parts.is_empty() => break,
-            Some(page) if attempt == 1 => delete_in_one_entry(call, lease, page).await,
+            Some(page) if attempt == 1 => {
+                let count = page.keys.len();
+                let deletion = delete_in_one_entry(call, lease, page);
+                paced(sender, count, deadline, deletion).await
+            }
             _ => {
-                keys.delete_under_locks(sender, lease, LOCKED_WAIT * attempt.min(4), deadline)
-                    .await
+                let (count, max_wait) = (keys.locked_keys(), LOCKED_WAIT * attempt.min(4));
+                let deletion = keys.delete_under_locks(sender, lease, max_wait, deadline);
+                paced(sender, count, deadline, deletion).await
             }
         };
 
@@ -133,6 +138,30 @@ async fn try_clean_up(
         }
     }
     call.send(Op::Remove(lease.nonce)).await.map(drop)
+}
+
+/// Runs the `deletion` of this many `keys` when earlier ones leave room for it.
+///
+/// An election restarts all TTLs, so many leases can expire together. If their deletions all queued
+/// at a range, every other write would wait for all of them. A slow one lets the next start.
+async fn paced<T>(
+    sender: &TxnSender,
+    keys: usize,
+    deadline: Instant,
+    deletion: impl Future<Output = T>,
+) -> T {
+    let mut deletion = pin!(deletion);
+
+    // Small leases, such as those of locks, do not wait behind large ones.
+    if keys > MAX_REVOKING_KEYS / MAX_CONCURRENT_LEASES {
+        let permits = &sender.manager.revocation_permits;
+        let turn = permits.acquire_many(keys.min(MAX_REVOKING_KEYS) as u32);
+        let _turn = clock::timeout_at(deadline, turn).await;
+        if let Ok(result) = clock::timeout(LOCKED_WAIT, &mut deletion).await {
+            return result;
+        }
+    }
+    deletion.await
 }
 
 /// The keys of an ended lease. It can lose keys, but gains none.
@@ -206,6 +235,13 @@ impl LeaseKeys {
         self.only_page = is_first.then_some(page);
     }
 
+    /// Returns the number of keys to lock. A whole span counts as the maximum, because leases with
+    /// interleaved keys conflict.
+    fn locked_keys(&self) -> usize {
+        let count = |part: &Part| part.key_locks.as_ref().map_or(MAX_REVOKING_KEYS, Vec::len);
+        self.parts.iter().map(count).sum()
+    }
+
     /// Locks the keys, and deletes those that still have the lease. Returns true on success.
     async fn delete_under_locks(
         self,
@@ -214,7 +250,6 @@ impl LeaseKeys {
         max_wait: Duration,
         deadline: Instant,
     ) -> Result<bool, RequestError> {
-        let locks_other_keys = self.parts.iter().any(|part| part.key_locks.is_none());
         let (mut spans, mut deletes) = (Vec::new(), Vec::new());
         for part in self.parts {
             let kind = ActionKind::DeleteSpan {
@@ -242,18 +277,7 @@ impl LeaseKeys {
                 Ok::<_, RequestError>((deletes, true))
             }
         };
-        let mut deletion = pin!(txn::execute_locked(sender, txn, deadline, plan));
-
-        // Leases with interleaved keys conflict. If they all queued for their locks at once, every
-        // other request for the span would wait for all of them. A slow one lets the next start.
-        if locks_other_keys {
-            let latch = clock::timeout_at(deadline, sender.manager.revocation_latch.lock());
-            let _latch = latch.await;
-            if let Ok(result) = clock::timeout(LOCKED_WAIT, &mut deletion).await {
-                return Ok(result?.1);
-            }
-        }
-        Ok(deletion.await?.1)
+        Ok(txn::execute_locked(sender, txn, deadline, plan).await?.1)
     }
 }
 

@@ -42,7 +42,7 @@ use holdfast_common::proto::kv::{IdempotencyKey, Txn};
 use self::context::TxnContext;
 pub(crate) use self::context::{ActionResult, TxnResult};
 pub(crate) use self::lock_resolver::conflict_handler;
-pub(crate) use self::sender::{MAX_IN_FLIGHT_TXNS, TxnSender};
+pub(crate) use self::sender::{MAX_IN_FLIGHT_TXNS, MAX_REVOKING_KEYS, TxnSender};
 pub(crate) use self::span_locks::{LockedSpans, SpanTxn, execute_locked};
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;

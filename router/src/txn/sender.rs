@@ -19,6 +19,9 @@ use crate::dispatch::sender::RequestSender;
 /// Maximum number of the router's own transactions with a deferred cleanup, and the number of
 /// retries for each. The backoff starts at the cleanup timeout and doubles.
 const MAX_DEFERRED_CLEANUPS: usize = 64;
+
+/// Number of keys of ended leases that a router deletes at a time.
+pub(crate) const MAX_REVOKING_KEYS: usize = 1_024;
 const MAX_CLEANUP_RETRIES: u32 = 6;
 
 /// Maximum number of in-flight cross-range transactions, including those whose clients have
@@ -43,7 +46,7 @@ impl TxnSender {
             cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
             contention: ContentionTracker::default(),
             latches: Latches::default(),
-            revocation_latch: tokio::sync::Mutex::default(),
+            revocation_permits: Semaphore::new(MAX_REVOKING_KEYS),
         });
         Self { sender, manager }
     }
@@ -72,8 +75,8 @@ pub(crate) struct TxnManager {
     cleanup_permits: Arc<Semaphore>,
     pub(super) contention: ContentionTracker,
     pub latches: Latches,
-    /// Orders the lease revocations that lock whole spans.
-    pub revocation_latch: tokio::sync::Mutex<()>,
+    /// One permit for each of [`MAX_REVOKING_KEYS`].
+    pub revocation_permits: Semaphore,
 }
 
 impl TxnManager {
