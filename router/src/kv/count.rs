@@ -142,13 +142,28 @@ pub(crate) struct RemainingCount {
 }
 
 impl RemainingCountCache {
-    /// Removes and returns the count that `owner` stored for `span` at `revision`.
-    pub(crate) fn take(&self, owner: PrincipalId, span: &Span, revision: Revision) -> Option<u64> {
+    /// Removes the closest count that `owner` stored for this or an earlier page of the same list.
+    /// Returns it with the part of its span that is outside `span`. Other routers served that part,
+    /// because etcd's client sends each page to the next endpoint.
+    pub(crate) fn take(
+        &self,
+        owner: PrincipalId,
+        span: &Span,
+        revision: Revision,
+    ) -> Option<(u64, Option<Span>)> {
         let mut entries = self.0.lock();
-        let index = entries.iter().rposition(|entry| {
-            entry.revision == revision && entry.owner == owner && entry.span == *span
-        })?;
-        entries.remove(index).map(|entry| entry.count)
+        let candidates = entries.iter().enumerate().filter(|(_, entry)| {
+            let shares_bound = entry.span.end() == span.end() || entry.span.start() == span.start();
+            entry.revision == revision
+                && entry.owner == owner
+                && shares_bound
+                && entry.span.covers(span)
+        });
+        let (index, _) = candidates.min_by_key(|(_, entry)| entry.count)?;
+
+        let entry = entries.remove(index)?;
+        let skipped = entry.span.before(span.start()).or(entry.span.after(span));
+        Some((entry.count, skipped))
     }
 
     /// Stores a count. If the cache is full, the principal with the most entries loses its oldest.
@@ -169,6 +184,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn count_serves_later_pages_in_both_directions() {
+        let span = |start: &'static str, end: &'static str| {
+            Span::new(Bytes::from(start), Bytes::from(end)).unwrap()
+        };
+        for (page, expected) in [
+            (span("c", "x"), Some((9, None))),
+            (span("e", "x"), Some((9, Some(span("c", "e"))))),
+            (span("c", "u"), Some((9, Some(span("u", "x"))))),
+            (span("e", "u"), None),
+            (span("a", "x"), None),
+        ] {
+            let cache = RemainingCountCache::default();
+            let (owner, revision) = (PrincipalId::Tenant(1), Revision(1));
+            cache.insert(RemainingCount {
+                owner,
+                span: span("c", "x"),
+                revision,
+                count: 9,
+            });
+            assert_eq!(cache.take(owner, &page, revision), expected);
+        }
+    }
+
+    #[test]
     fn busy_tenant_evicts_only_its_own_remaining_counts() {
         let (cache, span) = (RemainingCountCache::default(), Span::prefix("a"));
         let (quiet, busy) = (PrincipalId::Tenant(1), PrincipalId::Tenant(2));
@@ -182,9 +221,9 @@ mod tests {
         }
         assert_eq!(cache.0.lock().len(), MAX_REMAINING_COUNTS);
         assert_eq!(cache.take(busy, &span, Revision(0)), None);
-        assert_eq!(cache.take(quiet, &span, Revision(0)), Some(0));
+        assert_eq!(cache.take(quiet, &span, Revision(0)), Some((0, None)));
         assert_eq!(cache.take(busy, &span, Revision(1)), None);
         assert_eq!(cache.take(busy, &Span::prefix("b"), Revision(999)), None);
-        assert_eq!(cache.take(busy, &span, Revision(999)), Some(999));
+        assert_eq!(cache.take(busy, &span, Revision(999)), Some((999, None)));
     }
 }

@@ -141,11 +141,16 @@ impl Reader {
         revision: Revision,
     ) -> Result<u64, Status> {
         let owner = self.call.principal.id();
-        let known_total = self
-            .call
-            .service
-            .remaining_counts
-            .take(owner, &span, revision);
+        let counts = &self.call.service.remaining_counts;
+        let known_total = match counts.take(owner, &span, revision) {
+            Some((count, None)) => Some(count),
+            // A transaction that holds locks must not wait for other keys.
+            Some((count, Some(skipped))) if self.is_historical && self.locked_until.is_none() => {
+                count.checked_sub(self.count(skipped, revision).await?)
+            }
+            _ => None,
+        };
+
         let mut scan = SpanScan::new(selection, span.clone(), revision, known_total);
         while !scan.is_finished(selection) {
             self.select_page(&mut scan, selection).await?;

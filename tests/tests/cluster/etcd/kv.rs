@@ -321,6 +321,15 @@ async fn paged_list(kv: &mut Kv, cluster: &Cluster) -> Result<()> {
         assert!(revision(page.header) >= revision(deleted.header));
         request.key = [&page.kvs[9].key[..], &[0]].concat().into();
     }
+
+    // With several routers, each gets only some of the pages.
+    for first in [0, 30, 60, 90] {
+        request.key = format!("page/{first:03}").into();
+        assert_eq!(
+            kv.range(request.clone()).await?.get_ref().count,
+            100 - first
+        );
+    }
     Ok(())
 }
 
