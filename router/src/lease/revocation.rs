@@ -156,7 +156,9 @@ async fn paced<T>(
     if keys > MAX_REVOKING_KEYS / MAX_CONCURRENT_LEASES {
         let permits = &sender.manager.revocation_permits;
         let turn = permits.acquire_many(keys.min(MAX_REVOKING_KEYS) as u32);
-        let _turn = clock::timeout_at(deadline, turn).await;
+        // A client's revocation must have time left for the deletion itself.
+        let _turn =
+            clock::timeout(deadline.saturating_duration_since(clock::now()) / 2, turn).await;
         if let Ok(result) = clock::timeout(LOCKED_WAIT, &mut deletion).await {
             return result;
         }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::iter;
+use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_common::env::clock::Instant;
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Consistency, Record, Row};
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::{Key, Span};
@@ -25,6 +26,10 @@ use crate::problem::ProblemCode;
 
 /// Bytes of keys and values that a request may scan before it needs a scan slot.
 const SMALL_SCAN_BYTES: usize = 64 * 1024;
+
+/// Time limit for counting the pages that other routers served. The request does not need their
+/// ranges, so it must not fail with them.
+const SKIPPED_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Disjoint spans in key order, each with the revision at which to read it.
 pub(super) type Parts = Vec<(Span, Revision)>;
@@ -146,7 +151,10 @@ impl Reader {
             Some((count, None)) => Some(count),
             // A transaction that holds locks must not wait for other keys.
             Some((count, Some(skipped))) if self.is_historical && self.locked_until.is_none() => {
-                count.checked_sub(self.count(skipped, revision).await?)
+                match clock::timeout(SKIPPED_COUNT_TIMEOUT, self.count(skipped, revision)).await {
+                    Ok(Ok(skipped)) => count.checked_sub(skipped),
+                    _ => None,
+                }
             }
             _ => None,
         };
