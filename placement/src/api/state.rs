@@ -158,7 +158,7 @@ impl LeaderContext {
         if self.member.may_be_rolled_back() {
             return Err(Problem::unavailable(
                 "no store has confirmed the settings and tokens since the placement driver \
-                 started: start an existing store first",
+                 started: start an existing store, or see docs/operations/unsafe-recovery.md",
             ));
         }
         Ok(())

@@ -74,7 +74,9 @@ pub(crate) async fn stream_rules(
 /// Returns the error for a request that needs access rules which may be rolled back or lost.
 pub(super) fn unconfirmed() -> Error {
     Error::Unavailable(
-        "no store has confirmed the access rules: start the existing stores".to_owned(),
+        "no store has confirmed the access rules: start the existing stores, or see \
+         docs/operations/unsafe-recovery.md"
+            .to_owned(),
     )
 }
 
