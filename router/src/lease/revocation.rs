@@ -142,7 +142,7 @@ async fn try_clean_up(
 
 /// Runs the `deletion` of this many `keys` when earlier ones leave room for it.
 ///
-/// An election restarts all TTLs, so many leases can expire together. If their deletions all queued
+/// An election can restart TTLs, so many leases can expire together. If their deletions all queued
 /// at a range, every other write would wait for all of them. A slow one lets the next start.
 async fn paced<T>(
     sender: &TxnSender,

@@ -28,7 +28,7 @@ use crate::problem::ProblemCode;
 const SMALL_SCAN_BYTES: usize = 64 * 1024;
 
 /// Time limit for counting the pages that other routers served. The request does not need their
-/// ranges, so it must not fail with them.
+/// ranges, so it must succeed even if they are unavailable.
 const SKIPPED_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Disjoint spans in key order, each with the revision at which to read it.
