@@ -173,25 +173,15 @@ impl Member {
         }
     }
 
-    /// Returns true if routers must require credentials. After an adoption, only the stores know
-    /// that, and the result is `None` until their reports decide it.
+    /// Returns true if routers must require credentials, or `None` if that is unknown after an
+    /// adoption. Only an administrator can then decide on "off": the store list is lost, so every
+    /// reporting store may have been down when authentication was turned on.
     pub(crate) fn is_auth_required(&self, view: &ClusterView<'_>) -> Option<bool> {
         let state = view.state;
         if !state.is_adopted() || !state.access.is_behind_lost_rules() {
             return Some(state.access.rules.auth_required);
         }
-        if self.seen_auth.read().values().copied().max()? {
-            return Some(true);
-        }
-
-        // A store that reports "off" may have been down when authentication was turned on. Only the
-        // ranges name the other stores, until an administrator accepts the store list by enabling
-        // a scheduler.
-        let mut replicas = state.map.iter_with_system().flat_map(|it| &it.replicas);
-        let awaits_stores = state.is_adoption_in_progress()
-            || (state.awaits_settings()
-                && replicas.any(|it| view.reports.store(it.store).is_none()));
-        (!awaits_stores && self.has_enough_reports(view)).then_some(false)
+        self.seen_auth.read().values().any(|on| *on).then_some(true)
     }
 
     /// Returns the member's monotonic clock, used for heartbeat timeouts and delays.

@@ -15,6 +15,7 @@ use holdfast_common::security::redact::without_secrets;
 use holdfast_common::types::limits::MAX_KEY_BYTES;
 use serde::{Deserialize, Serialize};
 
+use super::adoption::MIN_ADOPTED_ID;
 use super::rollback::MAX_SEEN_ID;
 
 /// Maximum encoded size of the rules. Routers receive them in one message.
@@ -54,7 +55,7 @@ impl AccessControl {
 
     /// Returns true if these rules have not replaced the lost ones yet.
     pub(crate) fn is_behind_lost_rules(&self) -> bool {
-        self.rules.times_enabled == 0 && self.rules.version < self.last_id
+        self.rules.version < MIN_ADOPTED_ID && self.last_id >= MIN_ADOPTED_ID
     }
 
     /// Returns the result of the change with this nonce, if it was applied recently.
@@ -87,9 +88,13 @@ impl AccessControl {
         )?;
 
         // Routers may have rules from before a loss of this state. A higher version replaces them,
-        // which must not turn authentication off: see `starting_after`. etcd counts every grant.
-        if next.rules != self.rules || matches!(change, AccessChange::GrantPermission(..)) {
-            let floor = if next.rules.auth_required {
+        // which must not turn authentication off unless an administrator asks for that: see
+        // `starting_after`. etcd counts every grant.
+        let replaces_lost =
+            self.is_behind_lost_rules() && matches!(change, AccessChange::SetRequired(_));
+        let is_grant = matches!(change, AccessChange::GrantPermission(..));
+        if next.rules != self.rules || replaces_lost || is_grant {
+            let floor = if next.rules.auth_required || replaces_lost {
                 next.last_id
             } else {
                 0

@@ -16,7 +16,7 @@
 //!   sequencer likewise keeps its history retention until then.
 //! - *Access rules.* Routers keep their cached rules until authentication is turned on
 //!   ([`AccessControl::starting_after`]). New routers require credentials if a store reports that
-//!   it was on.
+//!   it was on. Otherwise they wait until an administrator turns it on or off.
 
 use holdfast_api::settings::Schedulers;
 use holdfast_common::types::ids::StoreId;
@@ -25,7 +25,7 @@ use super::access::AccessControl;
 use super::state::ClusterState;
 
 /// Lower bound for IDs after adoption, in case the wall clock has not been set.
-const MIN_ADOPTED_ID: u64 = 1 << 40;
+pub(super) const MIN_ADOPTED_ID: u64 = 1 << 40;
 
 /// Returns the member ID generation for an adoption at wall-clock time `now_ms`.
 pub(crate) fn generation(now_ms: u64) -> u64 {

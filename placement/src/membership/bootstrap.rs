@@ -361,6 +361,12 @@ impl Bootstrapper<'_> {
         // Persist the IDs before Raft starts, so that a restart cannot choose others.
         dir.create_log_and_set_phase(JoinPhase::Founding { cluster, member })?;
         tracing::info!(%cluster, adopted = adopted.is_some(), "bootstrapping cluster");
+        if adopted.is_some() {
+            tracing::warn!(
+                "adoption does not restore users and tokens: recreate them and run `holdfast token \
+                 require on`, or run `holdfast token require off`, so that routers can serve"
+            );
+        }
         Ok((cluster, member))
     }
 

@@ -58,7 +58,9 @@ pub(crate) async fn stream_rules(
             })
         });
         let Some(item) = item else {
-            return Some(unconfirmed());
+            let reason = "the access rules were lost in an adoption: create an admin and run \
+                `holdfast token require on`, or run `holdfast token require off`";
+            return Some(Error::Unavailable(reason.to_owned()));
         };
         let message = proto::encode(&Ok::<AccessUpdate, Error>(item));
         stream.send(message).await.ok()?;
@@ -71,7 +73,7 @@ pub(crate) async fn stream_rules(
     }
 }
 
-/// Returns the error for a request that needs access rules which may be rolled back or lost.
+/// Returns the error for a request that needs access rules which may be rolled back.
 pub(super) fn unconfirmed() -> Error {
     Error::Unavailable(
         "no store has confirmed the access rules: start the existing stores, or see \

@@ -300,54 +300,66 @@ async fn router_auth(placement: &TestPlacement) -> Option<bool> {
     Some(rules.auth_required)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn adoption_opens_routers_once_missing_stores_report_or_are_given_up() {
-    for is_lost in [false, true] {
-        let mut placement = TestPlacement::new(1);
-        placement.configs[0].adopt = Some("7".to_owned());
-        placement.start(0);
-        placement.wait_until_ready().await;
-
-        let voter = |store: u64| Replica {
-            id: ReplicaId(70 + store),
-            store: StoreId(store),
-            role: ReplicaRole::Voter,
-        };
-        let report = ReplicaReport {
-            replica: voter(1).id,
-            descriptor: Descriptor {
-                id: RangeId(69),
-                span: Span::everything(),
-                epoch: Epoch {
-                    bounds: 4,
-                    membership: 5,
-                },
-                replicas: vec![voter(1), voter(2)],
+/// Reports from store 1 that the only range is on the stores 1 to `stores`, and waits for the map.
+async fn report_range(placement: &TestPlacement, stores: u64) {
+    let voter = |store: u64| Replica {
+        id: ReplicaId(70 + store),
+        store: StoreId(store),
+        role: ReplicaRole::Voter,
+    };
+    let report = ReplicaReport {
+        replica: voter(1).id,
+        descriptor: Descriptor {
+            id: RangeId(69),
+            span: Span::everything(),
+            epoch: Epoch {
+                bounds: 4,
+                membership: 5,
             },
-            term: 1,
-            leader_stats: None,
-            served: None,
-        };
-        let cluster = Some(ClusterId(7));
-        register_store(&placement, 1, cluster).await.unwrap();
-        report_replicas(&placement, 1, Some(false), vec![report])
+            replicas: (1..=stores).map(voter).collect(),
+        },
+        term: 1,
+        leader_stats: None,
+        served: None,
+    };
+    report_replicas(placement, 1, Some(false), vec![report])
+        .await
+        .unwrap();
+    wait_until("the range to be known", async || {
+        placement.get(0, "/v1/cluster").await["counts"]["ranges"] == 1
+    })
+    .await;
+}
+
+/// Adopts a cluster that has one range, with a replica on each store.
+async fn adopt_stores(stores: u64) -> TestPlacement {
+    let mut placement = TestPlacement::new(1);
+    placement.configs[0].adopt = Some("7".to_owned());
+    placement.start(0);
+    placement.wait_until_ready().await;
+    (placement.configs[0].bootstrap, placement.configs[0].adopt) = (false, None);
+    for store in 1..=stores {
+        register_store(&placement, store, Some(ClusterId(7)))
             .await
             .unwrap();
-        wait_until("the range to be known", async || {
-            placement.get(0, "/v1/cluster").await["counts"]["ranges"] == 1
-        })
-        .await;
-        assert_eq!(router_auth(&placement).await, None);
-
-        if is_lost {
-            let url = format!("http://{}/v1/config", placement.configs[0].http);
-            let settings = json!({"schedulers": {"repair": true}});
-            let response = placement.http.patch(url).json(&settings).send().await;
-            assert_eq!(response.unwrap().status(), StatusCode::OK);
-        } else {
-            register_store(&placement, 2, cluster).await.unwrap();
-            send_heartbeat(&placement, 2, Some(false)).await.unwrap();
-        }
-        assert_eq!(router_auth(&placement).await, Some(false));
     }
+    report_range(&placement, stores).await;
+    placement
+}
+
+/// The store may have been down since before the cluster grew and turned authentication on.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_administrator_opens_routers_after_adoption() {
+    let mut placement = adopt_stores(1).await;
+    assert_eq!(router_auth(&placement).await, None);
+
+    let url = format!("http://{}/v1/auth", placement.configs[0].http);
+    let off = json!({"required": false});
+    let response = placement.http.put(url).json(&off).send().await;
+    assert_eq!(response.unwrap().status(), StatusCode::OK);
+    assert_eq!(router_auth(&placement).await, Some(false));
+
+    restart(&mut placement).await;
+    send_heartbeat(&placement, 1, Some(false)).await.unwrap();
+    assert_eq!(router_auth(&placement).await, Some(false));
 }

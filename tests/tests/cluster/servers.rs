@@ -321,6 +321,8 @@ async fn server_without_placement_data_adopts_its_store() -> anyhow::Result<()> 
 
     let adopt = ["--adopt", cluster["id"].as_str().context("no ID")?];
     let _server = KillOnDrop(hosts.command(1, "a", &[]).args(adopt).spawn()?);
+    hosts.wait_for(1, |it| it["counts"]["stores"] == 1).await?;
+    hosts.cli(&[1], "token require off", 0, "authentication disabled")?;
     hosts
         .wait_for(1, |cluster| cluster["health"] == "degraded")
         .await?;
