@@ -157,8 +157,8 @@ impl LeaderContext {
     pub(super) fn check_config_is_current(&self) -> Result<(), Problem> {
         if self.member.may_be_rolled_back() {
             return Err(Problem::unavailable(
-                "no store has confirmed the settings and tokens since the placement driver \
-                 started: start an existing store, or see docs/operations/unsafe-recovery.md",
+                "too few stores have confirmed the settings and tokens since the placement driver \
+                 started: start the existing stores, or see docs/operations/unsafe-recovery.md",
             ));
         }
         Ok(())

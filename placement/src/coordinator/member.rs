@@ -62,8 +62,8 @@ pub struct Member {
     pub backup_key: BackupKey,
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
-    /// True once an [established store](Member::established_stores) has reported.
-    has_established_report: AtomicBool,
+    /// True once the reports suffice to trust the access rules after [`ROLLBACK_CHECK_TIMEOUT`].
+    has_minimum_reports: AtomicBool,
     /// For each store that retains the authentication switch, true if it ever reported it as on.
     seen_auth: RwLock<BTreeMap<StoreId, bool>>,
     started_at: Instant,
@@ -90,7 +90,7 @@ impl Member {
             client,
             backup_key,
             state_verified: CancellationToken::new(),
-            has_established_report: AtomicBool::new(false),
+            has_minimum_reports: AtomicBool::new(false),
             seen_auth: RwLock::default(),
             started_at: clock::now(),
             confirmed_at: RwLock::default(),
@@ -130,10 +130,10 @@ impl Member {
         }
     }
 
-    /// Returns true if this is a sole voter whose state no store has confirmed since it started.
+    /// Returns true if this is a sole voter whose state too few stores have confirmed.
     pub fn may_be_rolled_back(&self) -> bool {
         !self.state_verified.is_cancelled()
-            && !self.has_established_report.load(Ordering::Acquire)
+            && !self.has_minimum_reports.load(Ordering::Acquire)
             && self.is_sole_voter()
     }
 
@@ -144,8 +144,8 @@ impl Member {
         }
         if self.has_enough_reports(view) {
             self.state_verified.cancel();
-        } else if self.established_stores(view) > 0 {
-            self.has_established_report.store(true, Ordering::Release);
+        } else if self.established_stores(view) > 0 && have_half_reported(view) {
+            self.has_minimum_reports.store(true, Ordering::Release);
         }
     }
 
@@ -161,6 +161,12 @@ impl Member {
 
     /// Returns true if all stores have reported, or established ones that form a majority.
     fn has_enough_reports(&self, view: &ClusterView<'_>) -> bool {
+        // Stores that joined after a snapshot may have seen revocations. A new cluster has nothing
+        // to revoke.
+        if view.state.live_stores().next().is_none() {
+            return view.state.access.rules.version == 0;
+        }
+
         let has_reported = |id: StoreId| view.reports.store(id).is_some();
         view.state.live_stores().all(|it| has_reported(it.id))
             || 2 * self.established_stores(view) > view.state.live_stores().count()
@@ -370,4 +376,15 @@ impl Member {
         let view = ClusterView::new(&state, &reports, self.now(), leader_state.since);
         f(&view)
     }
+}
+
+/// Returns true if at least half of the stores that hold a replica have reported. One of them then
+/// has every change that reached a majority. Empty stores do not count, so that an unsafe recovery
+/// ends the wait for lost stores.
+fn have_half_reported(view: &ClusterView<'_>) -> bool {
+    let stores = view.state.live_stores().map(|store| store.id);
+    let (reported, missing): (Vec<StoreId>, Vec<StoreId>) = stores
+        .filter(|id| view.state.map.has_replica_on(*id))
+        .partition(|id| view.reports.store(*id).is_some());
+    reported.len() >= missing.len()
 }

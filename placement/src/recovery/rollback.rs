@@ -62,7 +62,8 @@ pub(crate) async fn restore_state(
     if member.group.propose(&command).await? == PlacementResult::Applied(true) {
         let store = member.state().store_name(store);
         tracing::warn!(%store, "disk rollback detected: a store has seen newer placement state; \
-            restored it from that store, see docs/operations/runbook.md");
+            restored it from that store, which may have missed revocations: review \
+            `holdfast token ls`, and see docs/operations/runbook.md");
         leader.wake();
     }
     Ok(())

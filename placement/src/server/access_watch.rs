@@ -76,7 +76,7 @@ pub(crate) async fn stream_rules(
 /// Returns the error for a request that needs access rules which may be rolled back.
 pub(super) fn unconfirmed() -> Error {
     Error::Unavailable(
-        "no store has confirmed the access rules: start the existing stores, or see \
+        "too few stores have confirmed the access rules: start the existing stores, or see \
          docs/operations/unsafe-recovery.md"
             .to_owned(),
     )

@@ -233,7 +233,7 @@ async fn router_proxy_accepts_no_token_until_a_store_reports() {
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{problem}");
         assert!(problem.to_string().contains(expected), "{problem}");
     };
-    expect_problem("no store has confirmed").await;
+    expect_problem("too few stores have confirmed").await;
 
     send_heartbeat(&placement, 1, Some(false)).await.unwrap();
     expect_problem("no router is registered").await;
@@ -362,4 +362,29 @@ async fn only_an_administrator_opens_routers_after_adoption() {
     restart(&mut placement).await;
     send_heartbeat(&placement, 1, Some(false)).await.unwrap();
     assert_eq!(router_auth(&placement).await, Some(false));
+}
+
+/// A minority may have missed a revocation.
+#[tokio::test(flavor = "multi_thread")]
+async fn tokens_need_reports_from_half_of_the_stores() {
+    let mut placement = adopt_stores(4).await;
+    create_first_admin(&placement).await;
+    restart(&mut placement).await;
+
+    for (store, expected) in [(1, None), (2, Some(true))] {
+        send_heartbeat(&placement, store, Some(true)).await.unwrap();
+        assert_eq!(router_auth(&placement).await, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_store_list_does_not_confirm_the_tokens() {
+    let mut placement = TestPlacement::started(1).await;
+    create_first_admin(&placement).await;
+    restart(&mut placement).await;
+    assert_eq!(router_auth(&placement).await, None);
+
+    register_store(&placement, 1, None).await.unwrap();
+    send_heartbeat(&placement, 1, None).await.unwrap();
+    assert_eq!(router_auth(&placement).await, Some(true));
 }

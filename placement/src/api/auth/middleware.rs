@@ -110,8 +110,8 @@ pub(crate) fn is_revocable(principal: &Principal) -> bool {
 /// Returns the response to a revocable credential while the rules are unconfirmed.
 pub(crate) fn unconfirmed() -> Problem {
     Problem::unavailable(
-        "no store has confirmed the users and tokens since the placement driver started: start one \
-         of the cluster's stores, or use an admin certificate",
+        "too few stores have confirmed the users and tokens since the placement driver started: \
+         start the cluster's stores, or use an admin certificate",
     )
 }
 
