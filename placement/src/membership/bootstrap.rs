@@ -104,6 +104,11 @@ pub struct SharedStatus {
 }
 
 impl SharedStatus {
+    /// Returns true if the data directory already belongs to a cluster.
+    pub fn has_cluster(&self) -> bool {
+        self.published.read().cluster.is_some()
+    }
+
     /// Records the probe's invitation, if any, and returns the response.
     pub fn handle_probe(&self, probe: ProbeRequest) -> MemberStatus {
         let status = self.published.read().clone();

@@ -186,6 +186,10 @@ impl PlacementService {
 
 impl Service for PlacementService {
     fn call(&self, request: Request, reply: Reply) {
+        let not_running = || match self.status.has_cluster() {
+            true => Error::Unavailable("the placement member is still starting".to_owned()),
+            false => Error::NotBootstrapped,
+        };
         match (request.method, self.member.get()) {
             (method, _) if is_raft(method) => self.inbound.handle(request, reply),
             (method::PLACEMENT_PROBE, _) => {
@@ -203,9 +207,9 @@ impl Service for PlacementService {
             }
             // An error has the same encoding for every response type.
             (method::PLACEMENT_WATCH_MAP | method::PLACEMENT_WATCH_ACCESS, None) => {
-                reply.fail(ErrorCode::Unavailable, &Error::NotBootstrapped.to_string())
+                reply.fail(ErrorCode::Unavailable, &not_running().to_string())
             }
-            (_, None) => reply.send(proto::encode(&Err::<(), _>(Error::NotBootstrapped))),
+            (_, None) => reply.send(proto::encode(&Err::<(), _>(not_running()))),
         }
     }
 
