@@ -19,7 +19,8 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Authentication arguments shared by all commands that connect to a cluster.
 #[derive(Default, Args)]
 pub(crate) struct AuthArgs {
-    /// One or more CA certificates (PEM) used to verify servers; required for https
+    /// One or more CA certificates (PEM) used to verify servers; required for https. Revoked
+    /// certificates are read from crl.pem in the same directory
     #[arg(
         id = "auth_ca",
         long = "ca",
@@ -159,7 +160,7 @@ impl AuthArgs {
         let Some(ca) = &self.ca else {
             return Ok(None);
         };
-        let mut tls = TlsOptions::from_ca(read_bytes(ca)?);
+        let mut tls = TlsOptions::from_ca_file(ca)?;
         if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
             tls = tls.with_identity(&read_bytes(cert)?, &read_bytes(key)?);
         }

@@ -101,7 +101,7 @@
 //! use holdfast_client::{Client, ClientOptions, TlsOptions, Token};
 //!
 //! let options = ClientOptions {
-//!     tls: Some(TlsOptions::from_ca(std::fs::read("pki/ca.pem")?)),
+//!     tls: Some(TlsOptions::from_ca_file("pki/ca.pem")?),
 //!     token: Some(Token::new(token)?),
 //!     ..ClientOptions::default()
 //! };
@@ -144,6 +144,7 @@ mod security;
 mod session;
 mod transact;
 mod transport;
+mod verifier;
 mod watch;
 mod write;
 

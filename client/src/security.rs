@@ -1,16 +1,20 @@
 //! TLS options and bearer tokens.
 
 use std::fmt;
+use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::Arc;
 
 use reqwest::header::HeaderValue;
+use rustls::ClientConfig;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, RootCertStore};
 
 use crate::error::Error;
+use crate::verifier::{RevokedSet, Verifier};
 
 /// ALPN protocols. The last is never selected; it asks a router for its node certificate.
 pub(crate) const HTTP1: &str = "http/1.1";
@@ -22,16 +26,40 @@ pub(crate) const NODE: &str = "holdfast-node";
 #[derive(Clone)]
 pub struct TlsOptions {
     ca: Vec<u8>,
+    revoked: RevokedSet,
     identity: Option<Vec<u8>>,
 }
 
 impl TlsOptions {
-    /// Trusts only routers whose certificates were signed by a CA in this PEM bundle.
+    /// Trusts only routers whose certificates were signed by a CA in this PEM bundle. To reject
+    /// revoked certificates, use [`Self::from_ca_file`].
     pub fn from_ca(ca: impl Into<Vec<u8>>) -> Self {
         Self {
             ca: ca.into(),
+            revoked: RevokedSet::default(),
             identity: None,
         }
+    }
+
+    /// Reads a PEM bundle of CAs, and the revoked certificates from `crl.pem` in the same
+    /// directory, if that file exists. The files are not reloaded.
+    ///
+    /// # Errors
+    /// Returns [`Error::InvalidCredentials`] if a file is unreadable or `crl.pem` is invalid.
+    pub fn from_ca_file(path: impl AsRef<Path>) -> Result<Self, Error> {
+        let invalid = |file: &Path, reason: &dyn fmt::Display| {
+            Error::InvalidCredentials(format!("{}: {reason}", file.display()))
+        };
+        let ca = path.as_ref();
+        let mut options = Self::from_ca(std::fs::read(ca).map_err(|error| invalid(ca, &error))?);
+
+        let crl = ca.with_file_name("crl.pem");
+        let revoked = match std::fs::read(&crl) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(options),
+            result => RevokedSet::parse(&result.map_err(|error| invalid(&crl, &error))?),
+        };
+        options.revoked = revoked.ok_or_else(|| invalid(&crl, &"invalid PEM revocation list"))?;
+        Ok(options)
     }
 
     /// Sets the client certificate and its private key.
@@ -46,18 +74,25 @@ impl TlsOptions {
     /// # Errors
     /// Returns [`Error::InvalidCredentials`] if a certificate or the key is invalid.
     pub fn client_config(&self, protocols: &[&str]) -> Result<ClientConfig, Error> {
-        self.config(protocols)
-            .map_err(|error| Error::InvalidCredentials(format!("invalid certificates: {error}")))
+        self.config(protocols).map_err(invalid_certificates)
+    }
+
+    /// Builds only the verifier of server certificates, for a transport such as gRPC.
+    ///
+    /// # Errors
+    /// Returns [`Error::InvalidCredentials`] if a CA is invalid or none is trusted.
+    pub fn verifier(&self) -> Result<Arc<dyn ServerCertVerifier>, Error> {
+        let verifier = Verifier::new(&self.ca, self.revoked.clone());
+        let verifier = verifier.map_err(invalid_certificates)?;
+        Ok(Arc::new(verifier))
     }
 
     fn config(&self, protocols: &[&str]) -> Result<ClientConfig, Box<dyn std::error::Error>> {
-        let mut roots = RootCertStore::empty();
-        for ca in CertificateDer::pem_slice_iter(&self.ca) {
-            roots.add(ca?)?;
-        }
+        let verifier = Verifier::new(&self.ca, self.revoked.clone())?;
         let builder = ClientConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_root_certificates(roots);
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
 
         let mut config = match &self.identity {
             Some(pem) => builder.with_client_cert_resolver(Arc::new(read_identity(pem)?)),
@@ -66,6 +101,10 @@ impl TlsOptions {
         config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().into()).collect();
         Ok(config)
     }
+}
+
+fn invalid_certificates(error: impl fmt::Display) -> Error {
+    Error::InvalidCredentials(format!("invalid certificates: {error}"))
 }
 
 /// Parses a key and its certificates, which can be in any order.

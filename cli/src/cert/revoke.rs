@@ -67,7 +67,7 @@ pub(super) fn run(args: RevokeArgs) -> CliResult {
     }
     files::write_atomic(&path, &authority.sign_crl(&revoked)?, 0o644)?;
     output::line(format_args!(
-        "updated {} ({} revoked): copy it next to the --tls-ca file of every process",
+        "updated {} ({} revoked): copy it next to the --tls-ca file of every process and client",
         path.display(),
         revoked.len()
     ))

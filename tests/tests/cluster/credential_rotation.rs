@@ -1,5 +1,6 @@
 //! Tests revocation and certificate rotation while clients are sending requests.
 
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -206,5 +207,37 @@ async fn revoked_certificate_loses_its_connections_and_streams() -> anyhow::Resu
     }
     // Other certificates of the same CA keep working.
     cluster.create_token("root", "admin").await?;
-    cluster.assert_no_errors()
+    cluster.assert_no_errors()?;
+    cli_rejects_a_revoked_server(&cluster)
+}
+
+fn cli_rejects_a_revoked_server(cluster: &TlsCluster) -> anyhow::Result<()> {
+    // Only the CLI gets this list, so the router keeps serving, as an impostor would.
+    let dir = cluster.pki().join("cli");
+    std::fs::create_dir(&dir)?;
+    for name in ["ca.pem", "ca-key.pem", "crl.pem"] {
+        std::fs::copy(cluster.pki().join(name), dir.join(name))?;
+    }
+    cluster.cert_command(&["revoke", "--ca", "cli", "router-1.pem"])?;
+
+    let probe = |member: &str, error: Option<&str>| -> anyhow::Result<()> {
+        let output = Command::new(PROGRAM)
+            .args(["probe", "--ca", "ca.pem"])
+            .arg(cluster.url(member)?)
+            .current_dir(&dir)
+            .output()?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success() == error.is_none(),
+            "{member}: {output:?}"
+        );
+        ensure!(stderr.contains(error.unwrap_or("")), "{member}: {stderr}");
+        Ok(())
+    };
+    probe("router-1", Some("Revoked"))?;
+    probe("router-2", None)?;
+
+    // A truncated list must not undo the revocation.
+    std::fs::write(dir.join("crl.pem"), "")?;
+    probe("router-1", Some("crl.pem"))
 }

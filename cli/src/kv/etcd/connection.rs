@@ -4,11 +4,12 @@ use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
+use holdfast_client::TlsOptions;
 use holdfast_grpc::etcdserverpb::AuthenticateRequest;
 use holdfast_grpc::etcdserverpb::auth_client::AuthClient;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Status};
 
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -131,7 +132,8 @@ fn channel(url: &str, [ca, cert, key]: [Option<&Path>; 3]) -> anyhow::Result<Cha
         let read = |file: &Path| {
             std::fs::read(file).map_err(|error| anyhow::anyhow!("{}: {error}", file.display()))
         };
-        let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(ca)?));
+        let verifier = TlsOptions::from_ca_file(ca)?.verifier()?;
+        let mut tls = ClientTlsConfig::new();
         if let (Some(cert), Some(key)) = (cert, key) {
             tls = tls.identity(Identity::from_pem(read(cert)?, read(key)?));
         }
@@ -139,7 +141,7 @@ fn channel(url: &str, [ca, cert, key]: [Option<&Path>; 3]) -> anyhow::Result<Cha
         let host = endpoint.uri().host().unwrap_or_default();
         tls = tls.domain_name(host.trim_matches(['[', ']']));
         // etcd does not negotiate HTTP/2 in every configuration in which it serves gRPC.
-        endpoint = endpoint.tls_config(tls.assume_http2(true))?;
+        endpoint = endpoint.tls_config_with_verifier(tls.assume_http2(true), verifier)?;
     }
     Ok(endpoint.connect_lazy())
 }
