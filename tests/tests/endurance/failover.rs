@@ -56,7 +56,7 @@ async fn writes_resume_within_two_seconds_of_each_kill() -> anyhow::Result<()> {
         println!("trial {trial}, {victim}: all ranges accepted writes again after {last:.2?}");
         slowest.push(last);
         history.verify(&cluster.client()).await?;
-        cluster.start_member(&victim).await?;
+        start_store(&cluster, &victim).await?;
         admin.wait_settled(3, MINUTE).await?;
         history.verify(&cluster.client()).await?;
     }

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use reqwest::Method;
 use serde_json::json;
 
 use crate::memory::MemoryMonitor;
@@ -53,10 +52,11 @@ async fn one_gib_range_moves_under_foreground_load() -> anyhow::Result<()> {
     .await?;
     println!("filled after {:.0?}", started_at.elapsed());
     // Fill the leader's block cache, as on a store in production. Its size is configured and should
-    // not count against the move.
-    let count = client.request(Method::GET, "/v1/kv?count=true&prefix=large/");
-    let counted = client.send(count).await?;
-    ensure!(counted.status == 200, "{counted:?}");
+    // not count against the move. A count would not read the values.
+    for number in 0..VALUES / 2 {
+        let status = client.get(format!("large/{number:06}")).await?.status;
+        ensure!(status == 200, "value {number}: status {status}");
+    }
     // Let pending compactions finish, so that they are not attributed to the move.
     tokio::time::sleep(Duration::from_secs(30)).await;
 

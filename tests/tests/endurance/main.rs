@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use holdfast_tests::{Admin, Cluster, ClusterOptions};
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// Returns the `holdfast` binary under test: `$HOLDFAST` if set (use a release build for
 /// measurements), otherwise this workspace's.
@@ -79,15 +79,23 @@ async fn start_cluster_with(options: ClusterOptions) -> anyhow::Result<Cluster> 
 
 /// Starts a store and returns the time until it reports ready.
 async fn start_store(cluster: &Cluster, name: &str) -> anyhow::Result<Duration> {
+    start_store_until(cluster, name, &["ready"]).await
+}
+
+/// Starts a store and returns the time until its readiness probe reports one of `states`.
+async fn start_store_until(
+    cluster: &Cluster,
+    name: &str,
+    states: &[&str],
+) -> anyhow::Result<Duration> {
     let started_at = Instant::now();
     let starting = cluster.start_member(name);
     let http = cluster.member(name)?.http;
     let ready = async {
         let url = format!("{http}/ready");
-        while !reqwest::get(&url)
-            .await
-            .is_ok_and(|response| response.status().is_success())
-        {
+        let probe = async || reqwest::get(&url).await?.json::<Value>().await;
+        let is_reached = |body: Value| states.iter().any(|state| body["status"] == *state);
+        while !probe().await.is_ok_and(is_reached) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         started_at.elapsed()

@@ -7,7 +7,7 @@ use anyhow::ensure;
 
 use crate::preload::fill;
 use crate::probe::ForegroundLoad;
-use crate::{MINUTE, presplit, start_cluster, start_store};
+use crate::{MINUTE, presplit, start_cluster, start_store, start_store_until};
 
 const RANGES: usize = 1_000;
 const MANY_RANGES: usize = 8_000;
@@ -60,14 +60,16 @@ async fn no_request_fails_during_elections_after_a_full_restart() -> anyhow::Res
         admin.wait_settled(3, 5 * MINUTE).await?;
         stores.iter().try_for_each(|name| cluster.kill(name))?;
         let started_at = Instant::now();
-        futures::future::try_join_all(stores.map(|name| start_store(&cluster, name))).await?;
+        // A store is ready only after the elections.
+        let start = |name| start_store_until(&cluster, name, &["catching up", "ready"]);
+        futures::future::try_join_all(stores.map(start)).await?;
         let ready = started_at.elapsed();
         let clients = ForegroundLoad::with_key_fn(&cluster.client(), 32, random_key);
         tokio::time::sleep(2 * MAX_STARTUP).await;
         let latencies = clients.stop().await?;
         let longest = latencies.per_mille(1_000);
         println!(
-            "trial {trial}: all stores ready after {ready:.2?}; then {latencies}, max {longest:.2?}"
+            "trial {trial}: all stores up after {ready:.2?}; then {latencies}, max {longest:.2?}"
         );
     }
     Ok(())
