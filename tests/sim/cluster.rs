@@ -132,6 +132,11 @@ impl SimCluster {
         [127, 0, 0, 31 + index].into()
     }
 
+    /// Returns the IP address of the client machine.
+    pub(crate) fn client_ip() -> IpAddr {
+        [127, 0, 0, 41].into()
+    }
+
     /// Returns every IP address that a placement member, store or router can have.
     pub(crate) fn server_ips() -> impl Iterator<Item = IpAddr> {
         (11..=30 + ROUTERS).map(|octet| [127, 0, 0, octet].into())

@@ -4,6 +4,7 @@
 //! revisions but is not proposed while other operations run. The schedules assert only
 //! progress. They record their operations, and the usual invariants are checked afterwards.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +13,10 @@ use anyhow::Context;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_tests::Admin;
 use holdfast_tests::coordination::{CoordinationClient, LEASED, SET, SPLIT_KEYS};
-use holdfast_tests::history::Outcome;
+use holdfast_tests::history::{Mutation, Outcome};
 use holdfast_tests::replica_check::make_leader;
-use holdfast_tests::workload::{Recorder, round_key};
+use holdfast_tests::workload::{Recorder, WriteRequest, round_key};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -35,10 +37,17 @@ const REPEATS: usize = 2;
 const MERGES: usize = 5;
 const MERGE_WRITERS: usize = 6;
 
+/// A clock skew that exceeds the routers' idempotency window, in milliseconds.
+const CLOCK_SKEW_MS: i64 = 600_000;
+
+/// Wall-clock offsets in milliseconds by machine. The simulation loop applies them after each tick.
+pub(crate) type ClockSkews = Mutex<BTreeMap<IpAddr, i64>>;
+
 /// Runs the schedules on two ranges with different leaders.
 struct Schedules<'a> {
     admin: &'a Admin,
     world: Arc<SimWorld>,
+    clock_skews: &'a ClockSkews,
     /// A client of the first router.
     recorder: Recorder,
     client: CoordinationClient,
@@ -71,6 +80,7 @@ fn key(prefix: &str) -> String {
 pub(crate) async fn run(
     admin: &Admin,
     world: Arc<SimWorld>,
+    clock_skews: &ClockSkews,
     recorder: Recorder,
     client: CoordinationClient,
     leases: bool,
@@ -90,6 +100,7 @@ pub(crate) async fn run(
     let mut schedules = Schedules {
         admin,
         world,
+        clock_skews,
         recorder,
         client,
         operations: JoinSet::new(),
@@ -122,6 +133,7 @@ pub(crate) async fn run(
         schedules.write_during_merge().await?;
     }
     schedules.retry_applied_write().await;
+    schedules.retry_across_clock_jump().await;
     schedules.write_across_split().await?;
     schedules.read_from_deposed_leader().await
 }
@@ -230,6 +242,38 @@ impl Schedules<'_> {
         self.world.network().reset(self.right.ip, router);
         self.world.network().heal();
         self.release().await;
+    }
+
+    /// The client resends a write through the second router after the leader's wall clock has
+    /// jumped ahead. That router has its own session, so only the idempotency key identifies the
+    /// duplicate. The key must not have expired.
+    async fn retry_across_clock_jump(&mut self) {
+        let (router, client) = (SimCluster::router_ip(0), SimCluster::client_ip());
+        self.warm_up().await;
+        self.permit(self.right, 0);
+        let write = WriteRequest {
+            mutations: vec![(key(RIGHT), Mutation::Put("clock-jump".to_owned(), None))],
+            is_idempotent: true,
+            ..WriteRequest::default()
+        };
+        let mut recorder = self.recorder.clone();
+        self.operations.spawn(async move {
+            recorder.write(write).await;
+        });
+        tokio::time::sleep(STEP).await;
+
+        // Apply the write but drop its response. The read records the write's revision.
+        self.world.network().partition(router, client);
+        self.world.allocation_permits().clear();
+        tokio::time::sleep(STEP).await;
+        self.recorder.clone().fork().get(&key(RIGHT)).await;
+
+        // The reset makes the client retry.
+        self.skew_clock(self.right, CLOCK_SKEW_MS).await;
+        self.world.network().reset(router, client);
+        self.world.network().heal();
+        self.release().await;
+        self.skew_clock(self.right, 0).await;
     }
 
     /// A delayed write reaches a range that has since lost the key. The range must not apply it,
@@ -441,6 +485,12 @@ impl Schedules<'_> {
     /// Lets `store` process this many allocation responses, and holds the next one.
     fn permit(&self, store: Store, responses: usize) {
         self.world.allocation_permits().insert(store.ip, responses);
+    }
+
+    /// Sets the offset of `store`'s wall clock, and waits until it takes effect.
+    async fn skew_clock(&self, store: Store, skew_ms: i64) {
+        self.clock_skews.lock().insert(store.ip, skew_ms);
+        tokio::time::sleep(STEP).await;
     }
 
     /// Starts an atomic write to the keys with these prefixes.

@@ -60,6 +60,11 @@ pub(crate) fn run_seed(
             scenario.phase()
         );
         cluster.tick()?;
+        for machine in &mut cluster.machines {
+            if let Some(skew_ms) = scenario.clock_skews.lock().remove(&machine.ip) {
+                machine.clock_skew_ms = skew_ms;
+            }
+        }
         if scenario.phase() == SimPhase::Faults {
             let now = cluster.now;
             let schedule = schedule.get_or_insert_with(|| FaultSchedule::new(seed, now, options));

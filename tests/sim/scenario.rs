@@ -56,6 +56,7 @@ pub(crate) struct Scenario {
     options: FaultOptions,
     /// The name of the store that leads the sequencer, if it was just looked up.
     pub(crate) sequencer_leader: Mutex<Option<String>>,
+    pub(crate) clock_skews: directed::ClockSkews,
     pub(crate) results: Mutex<ClientResults>,
 }
 
@@ -84,6 +85,7 @@ impl Scenario {
             world,
             options,
             sequencer_leader: Mutex::default(),
+            clock_skews: Mutex::default(),
             results: Mutex::default(),
         })
     }
@@ -145,6 +147,7 @@ impl Scenario {
                 directed::run(
                     admin,
                     self.world.clone(),
+                    &self.clock_skews,
                     workload.recorder(),
                     coordination.client(),
                     self.options.leases,
