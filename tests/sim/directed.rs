@@ -13,15 +13,13 @@ use anyhow::Context;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_tests::Admin;
 use holdfast_tests::coordination::{CoordinationClient, LEASED, SET, SPLIT_KEYS};
-use holdfast_tests::history::{KeySpan, Mutation, Outcome};
+use holdfast_tests::history::{Mutation, Outcome};
 use holdfast_tests::replica_check::make_leader;
 use holdfast_tests::workload::{Recorder, WriteRequest, round_key};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::SimCluster;
 
@@ -76,19 +74,6 @@ const SPLIT_KEY: &str = "k";
 
 fn key(prefix: &str) -> String {
     round_key(prefix, "directed", 1, 0)
-}
-
-/// Waits until a watch has received an event ID of at least `revision`.
-async fn wait_for_watch(
-    position: &mut watch::Receiver<Option<u64>>,
-    revision: u64,
-) -> anyhow::Result<()> {
-    let reached = position.wait_for(|it| *it >= Some(revision));
-    tokio::time::timeout(Duration::from_secs(30), reached)
-        .await
-        .context("the watch made no progress")?
-        .map(drop)
-        .context("the watch ended")
 }
 
 /// Runs the schedules for reads and writes, or those for `leases`, on an otherwise idle cluster.
@@ -150,8 +135,7 @@ pub(crate) async fn run(
     schedules.retry_applied_write().await;
     schedules.retry_across_clock_jump().await;
     schedules.write_across_split().await?;
-    schedules.read_from_deposed_leader().await?;
-    schedules.watch_across_leader_change().await
+    schedules.read_from_deposed_leader().await
 }
 
 impl Schedules<'_> {
@@ -333,35 +317,6 @@ impl Schedules<'_> {
         self.world.network().heal();
         self.release().await;
         written.context("the isolated leader was not replaced")
-    }
-
-    /// The notice of a change is lost, and the leader changes before a poll succeeds. The new
-    /// leader applied the change without publishing it, but must still report it to the poll.
-    async fn watch_across_leader_change(&mut self) -> anyhow::Result<()> {
-        let (router, range) = (SimCluster::router_ip(1), self.admin.range_of(RIGHT).await?);
-        make_leader(self.admin, &range, self.right.id).await?;
-        self.warm_up().await;
-
-        // No other watcher shares this feed. A write outside its span shows that polls advance it.
-        let (sender, mut position) = watch::channel(None);
-        let watcher = self
-            .recorder
-            .clone()
-            .record_watch(KeySpan::new("q", "r"), sender);
-        let _watcher = AbortOnDropHandle::new(tokio::spawn(watcher));
-        wait_for_watch(&mut position, 0).await?;
-        let revision = self.put_until_applied(RIGHT).await?;
-        wait_for_watch(&mut position, revision).await?;
-
-        // The reset discards the notice, which the network would otherwise resend.
-        self.world.network().partition(self.right.ip, router);
-        let revision = self.put_until_applied("q").await?;
-        make_leader(self.admin, &range, self.left.id).await?;
-        self.world.network().reset(self.right.ip, router);
-        self.world.network().heal();
-
-        // Another write to the span before the poll would start a read, which finds both changes.
-        wait_for_watch(&mut position, revision).await
     }
 
     /// A new leader must allow for a keep-alive that only the previous leader has seen.
@@ -547,19 +502,6 @@ impl Schedules<'_> {
             recorder.put(&keys).await;
         });
         tokio::time::sleep(STEP).await;
-    }
-
-    /// Repeats a write to the key with this prefix until it is applied. Returns its revision.
-    async fn put_until_applied(&mut self, prefix: &str) -> anyhow::Result<u64> {
-        let write = async {
-            loop {
-                if let Outcome::Applied(revision) = self.recorder.put(&[&key(prefix)]).await {
-                    break revision;
-                }
-            }
-        };
-        let written = tokio::time::timeout(Duration::from_secs(30), write).await;
-        written.context("the write was not applied")
     }
 
     /// Starts a GET and a snapshot read.

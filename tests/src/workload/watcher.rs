@@ -5,9 +5,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -33,29 +33,12 @@ pub(crate) struct Watcher {
     pub(crate) position: watch::Sender<Option<u64>>,
 }
 
-impl Recorder {
-    /// Records a watch of `span` on the next router, and sends each event ID to `position`. The
-    /// watch uses a single connection, which lasts for at least a minute unless it breaks.
-    pub async fn record_watch(self, span: KeySpan, position: watch::Sender<Option<u64>>) {
-        let mut watcher = Watcher {
-            recorder: self,
-            rng: StdRng::seed_from_u64(0),
-            span,
-            rewind: 0.0,
-            position,
-        };
-        if let Some(problem) = watcher.connect(60_000..120_000).await {
-            watcher.handle_problem(&problem).await;
-        }
-    }
-}
-
 impl Watcher {
     /// Connects and receives events until the task is aborted.
     pub(crate) async fn run(mut self) {
         let mut positions = Vec::new();
         loop {
-            if let Some(problem) = self.connect(CONNECTED_MS).await {
+            if let Some(problem) = self.connect().await {
                 self.handle_problem(&problem).await;
             }
             sleep(Duration::from_millis(
@@ -71,7 +54,7 @@ impl Watcher {
     }
 
     /// Runs one connection. Returns the problem document that rejected or ended the watch, if any.
-    async fn connect(&mut self, lifetime_ms: Range<u64>) -> Option<String> {
+    async fn connect(&mut self) -> Option<String> {
         let (after, with_previous) = (*self.position.borrow(), self.rng.random_bool(0.5));
         let KeySpan { from, to } = &self.span;
         let mut query =
@@ -101,7 +84,7 @@ impl Watcher {
             });
             watches.len() - 1
         };
-        let lifetime = Duration::from_millis(self.rng.random_range(lifetime_ms));
+        let lifetime = Duration::from_millis(self.rng.random_range(CONNECTED_MS));
         timeout(lifetime, self.receive(stream, index, with_previous))
             .await
             .ok()?
