@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_tests::{Admin, Client, ClusterOptions};
+use holdfast_tests::{Admin, Client};
 use reqwest::{Method, header};
 use serde_json::{Value, json};
 
 use crate::memory::ClusterMemoryMonitor;
-use crate::{MINUTE, start_cluster_with};
+use crate::{MINUTE, start_cluster};
 
 const KEYS: usize = 5_000_000;
 const BATCH: usize = 1_000;
@@ -152,13 +152,7 @@ async fn count(client: &Client) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_million_keys_are_read_while_ranges_split() -> anyhow::Result<()> {
-    let cluster = start_cluster_with(ClusterOptions {
-        stores: 3,
-        // With this budget, the data is larger than the block cache.
-        environment: &[("HOLDFAST_STORE_MEMORY_BYTES", "268435456")],
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(3).await?;
     let (admin, client) = (cluster.admin(), cluster.client());
     admin.disable_schedulers().await?;
     for part in 1..RANGES {
@@ -192,10 +186,8 @@ async fn five_million_keys_are_read_while_ranges_split() -> anyhow::Result<()> {
     println!("extra memory, MiB: {extras:?}");
     ensure!(progress.rows == KEYS, "{} of {KEYS} keys", progress.rows);
     ensure!(splits > 0, "no range was split");
-    // Each split adds a replica, which takes about 0.1 MiB.
-    let limit = MAX_EXTRA_MIB + splits as u64 / 10;
     ensure!(
-        extras.iter().all(|(_, extra)| *extra < limit),
+        extras.iter().all(|(_, extra)| *extra < MAX_EXTRA_MIB),
         "{extras:?} MiB"
     );
     cluster.assert_no_errors()
