@@ -48,6 +48,7 @@ def scorecard():
         mean = statistics.geometric_mean(map(statistics.median, rows.values()))
         axes.set(title=f"{title}: geometric mean {mean:.2f}", xlabel="Speed relative to etcd")
         axes.set(xscale="log", xticks=[0.5, 1, 2, 4], ylim=(len(rows) - 0.4, -0.6))
+        axes.set_xlim(0.4, 5)
         axes.xaxis.set(major_formatter="{x:g}×", minor_locator=NullLocator())
         axes.axvline(1, color="black", linewidth=0.8)
     return figure
