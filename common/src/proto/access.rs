@@ -259,7 +259,7 @@ pub enum Proof {
     AdminCertificate(String),
 }
 
-/// Reason for rejecting an [`AccessChange`].
+/// Reason for rejecting an [`AccessChange`], or for not acknowledging it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum AccessError {
     /// The client is not an admin.
@@ -304,6 +304,13 @@ pub enum AccessError {
     /// The change is invalid or exceeds a limit.
     #[error("{0}")]
     Invalid(String),
+    /// The change is in effect, but too few stores have a sole placement member's backup of it.
+    #[error(
+        "the change is in effect, but too few stores have saved it, so a rollback of the placement \
+         driver's disk could undo it: start or recover the stores that are down, then repeat the \
+         request to confirm it"
+    )]
+    NotBackedUp,
 }
 
 // Hashes must not reach the logs.

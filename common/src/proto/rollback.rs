@@ -43,7 +43,7 @@ pub struct ConfigBackup {
 pub struct SeenState {
     /// The allocated IDs.
     pub ids: IdWatermarks,
-    /// The version of the store's backup, if it has one.
+    /// The version of the backup that the store has synced to disk, if it has one.
     pub config: Option<ConfigVersion>,
     /// The store's [`registration_hash`]. `None` skips the comparison.
     pub registration: Option<u64>,

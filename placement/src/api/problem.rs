@@ -55,6 +55,7 @@ impl From<AccessError> for Problem {
             | AccessError::RoleNotFound(_)
             | AccessError::CredentialNotFound(_) => ProblemCode::NotFound,
             AccessError::Invalid(_) => ProblemCode::InvalidArgument,
+            AccessError::NotBackedUp => ProblemCode::OutcomeUnknown,
             _ => ProblemCode::Conflict,
         };
         Self::new(code, error.to_string())

@@ -69,6 +69,8 @@ pub struct LeaderState {
     pub(crate) stats_samples: watch::Sender<()>,
     /// The slow-request log. No other lock is taken with this one.
     pub(crate) slow_requests: Mutex<SlowRequests>,
+    /// The [`ConfigVersion::number`] of this member's backup that each store has persisted.
+    pub(crate) saved_configs: watch::Sender<HashMap<StoreId, u64>>,
     /// Cancelled when this leadership ends.
     pub(crate) ended: CancellationToken,
 }
@@ -138,6 +140,12 @@ impl LeaderState {
         heartbeat: StoreHeartbeat,
     ) -> StoreHeartbeatResponse {
         member.record_seen_auth(heartbeat.store, heartbeat.seen.auth_required);
+        if let Some(config) = heartbeat.seen.config.filter(|it| it.issuer == member.id) {
+            self.saved_configs.send_modify(|saved| {
+                saved.insert(heartbeat.store, config.number);
+            });
+        }
+
         let heartbeat = self.heartbeat_chunks.lock().assemble(heartbeat);
         let state = member.state();
         let (now, mut reports) = (member.now(), self.reports.lock());

@@ -139,12 +139,12 @@ impl Member {
 
     /// Ends [`Member::wait_for_rollback_check`] if enough stores have reported.
     pub fn update_rollback_check(&self, view: &ClusterView<'_>) {
-        if self.state_verified.is_cancelled() {
+        if self.state_verified.is_cancelled() || !have_half_reported(view) {
             return;
         }
         if self.has_enough_reports(view) {
             self.state_verified.cancel();
-        } else if self.established_stores(view) > 0 && have_half_reported(view) {
+        } else if self.established_stores(view) > 0 {
             self.has_minimum_reports.store(true, Ordering::Release);
         }
     }
@@ -382,9 +382,8 @@ impl Member {
 /// has every change that reached a majority. Empty stores do not count, so that an unsafe recovery
 /// ends the wait for lost stores.
 fn have_half_reported(view: &ClusterView<'_>) -> bool {
-    let stores = view.state.live_stores().map(|store| store.id);
-    let (reported, missing): (Vec<StoreId>, Vec<StoreId>) = stores
-        .filter(|id| view.state.map.has_replica_on(*id))
-        .partition(|id| view.reports.store(*id).is_some());
+    let stores = view.state.stores_with_replicas().map(|store| store.id);
+    let (reported, missing): (Vec<StoreId>, Vec<StoreId>) =
+        stores.partition(|id| view.reports.store(*id).is_some());
     reported.len() >= missing.len()
 }

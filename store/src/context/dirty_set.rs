@@ -38,7 +38,12 @@ impl DirtySet {
         self.notify.notify_one();
     }
 
-    /// Waits until something has been marked since this method last returned.
+    /// Requests a heartbeat without marking a range.
+    pub(crate) fn wake(&self) {
+        self.notify.notify_one();
+    }
+
+    /// Waits for a mark or a [wake](Self::wake) since this method last returned.
     pub(crate) async fn changed(&self) {
         self.notify.notified().await;
     }

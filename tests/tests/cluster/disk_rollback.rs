@@ -182,10 +182,9 @@ async fn revoked_token_stays_revoked() -> anyhow::Result<()> {
     let old = DiskSnapshot::take(&cluster.data_dir("placement-1"))?;
     cluster.restart("placement-1").await?;
     admin.wait_settled(3, MINUTE).await?;
-    cluster.revoke_token(id).await?;
     let (_, created) = cluster.create_token("created", "admin").await?;
-    // A split completes only after heartbeats, whose responses carry the new rules.
-    admin.split("m").await?;
+    // The response proves that most stores have both changes.
+    cluster.revoke_token(id).await?;
 
     cluster.kill("placement-1")?;
     cluster.kill("router-1")?;

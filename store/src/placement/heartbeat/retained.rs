@@ -1,12 +1,13 @@
 //! Placement state that the store retains, and returns to a placement driver whose disk was rolled
 //! back.
 
+use holdfast_common::proto;
 use holdfast_common::proto::placement::{RegisterRequest, ReplicaReport};
 use holdfast_common::proto::rollback::{
     ConfigBackup, IdWatermarks, RestoreStateRequest, SeenState, registration_hash,
 };
 use holdfast_common::types::ids::StoreId;
-use holdfast_raft::log::LogEngine;
+use holdfast_raft::log::{LocalWrite, LogEngine};
 
 /// Keys of the local records in the Raft log engine.
 const IDS_KEY: &[u8] = b"placement/ids";
@@ -53,25 +54,29 @@ impl RetainedState {
     /// Records that a range or replica ID is allocated.
     pub(super) fn record_id(&mut self, id: u64) {
         let range_or_replica = self.ids.range_or_replica.max(id.saturating_add(1));
-        self.update(
-            IdWatermarks {
-                range_or_replica,
-                ..self.ids
-            },
-            None,
-        );
+        self.update_ids(IdWatermarks {
+            range_or_replica,
+            ..self.ids
+        });
     }
 
-    /// Retains the state from a heartbeat response.
-    pub(super) fn update(&mut self, ids: IdWatermarks, config: Option<ConfigBackup>) {
+    /// Retains the IDs from a heartbeat response.
+    pub(super) fn update_ids(&mut self, ids: IdWatermarks) {
         if ids != self.ids {
             self.log.local_put_unsynced(IDS_KEY, &ids);
             self.ids = ids;
         }
-        if let Some(config) = config {
-            self.log.local_put_unsynced(CONFIG_KEY, &config);
+    }
+
+    /// Persists a backup, and returns true on success. Heartbeats report it only after the sync,
+    /// because the placement driver then acknowledges the revocations in it.
+    pub(super) async fn save_config(&mut self, config: ConfigBackup) -> bool {
+        let write = LocalWrite::Put(CONFIG_KEY.into(), proto::encode(&config));
+        let is_saved = self.log.local_commit(vec![write]).await.is_ok();
+        if is_saved {
             self.config = Some(config);
         }
+        is_saved
     }
 
     /// Retains whether authentication is on, so that an adoption does not turn it off.
