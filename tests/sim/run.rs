@@ -4,7 +4,6 @@ use std::panic;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::ensure;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::crash_points::InjectedCrash;
@@ -54,11 +53,14 @@ pub(crate) fn run_seed(
 
     let mut schedule = None;
     while scenario.phase() != SimPhase::Finished {
-        ensure!(
-            cluster.now < MAX_RUN_MS,
-            "the run timed out in phase {:?}",
-            scenario.phase()
-        );
+        // A timeout fails the recovery check. The other checks must still run, because they report
+        // the cause, such as a quorum of stores that lost acknowledged writes.
+        if cluster.now >= MAX_RUN_MS {
+            let error = format!("the run timed out in phase {:?}", scenario.phase());
+            scenario.results.lock().errors.push(error);
+            break;
+        }
+
         cluster.tick()?;
         for machine in &mut cluster.machines {
             if let Some(skew_ms) = scenario.clock_skews.lock().remove(&machine.ip) {
