@@ -204,6 +204,7 @@ impl LeaderState {
                 .filter(|_| !member.may_be_rolled_back()),
         };
 
+        member.hub().reserve(state.map.len());
         member.hub().publish_leaders(accepted.leader_changes);
         self.wake();
         response

@@ -17,8 +17,13 @@ use tokio::sync::watch;
 use super::command::StateChanges;
 use super::state::{ClusterState, StoreRecord};
 
-/// Capacity of the ring buffer.
-const MAX_CHANGES: usize = 16_384;
+/// Minimum capacity of the ring buffer.
+const MIN_CAPACITY: usize = 16_384;
+
+/// Capacity of the ring buffer per range. A new placement leader publishes the leader of every
+/// range while the routers read the full map. If those changes overflowed the ring, each router
+/// would read the full map again and again until all stores have reported.
+const CAPACITY_PER_RANGE: usize = 2;
 
 /// Maximum number of ranges per event, well below the frame size limit.
 const MAX_RANGES_PER_EVENT: usize = 1_024;
@@ -46,6 +51,7 @@ pub struct WatchHub {
 
 struct ChangeRing {
     changes: VecDeque<MapChange>,
+    capacity: usize,
     version: MapVersion,
 }
 
@@ -55,6 +61,7 @@ impl Default for ChangeRing {
         let stream = clock::random_id();
         Self {
             changes: VecDeque::new(),
+            capacity: MIN_CAPACITY,
             version: MapVersion { stream, number: 1 },
         }
     }
@@ -89,6 +96,12 @@ impl WatchHub {
         self.push(ranges.chain(changes.stores.into_iter().map(MapChange::Store)));
     }
 
+    /// Grows the ring to suit a map of `range_count` ranges, until the stream ends.
+    pub fn reserve(&self, range_count: usize) {
+        let mut ring = self.ring.lock();
+        ring.capacity = ring.capacity.max(CAPACITY_PER_RANGE * range_count);
+    }
+
     /// Publishes leader changes of these ranges.
     pub fn publish_leaders(&self, ranges: Vec<RangeId>) {
         self.push(ranges.into_iter().map(MapChange::Range));
@@ -103,7 +116,7 @@ impl WatchHub {
         for change in changes {
             ring.changes.push_back(change);
             ring.version.number += 1;
-            if ring.changes.len() > MAX_CHANGES {
+            if ring.changes.len() > ring.capacity {
                 ring.changes.pop_front();
             }
         }
@@ -128,6 +141,12 @@ impl WatchHub {
             removed_ranges: Vec::new(),
             stores: stores.collect(),
         }
+    }
+
+    /// Returns true if so many changes follow `from` that listing them is bulk work.
+    pub fn is_far_behind(&self, from: MapVersion) -> bool {
+        let latest = self.ring.lock().version;
+        latest.number.saturating_sub(from.number) > MIN_CAPACITY as u64
     }
 
     /// Returns the changes after `from`, and the latest position.
@@ -344,7 +363,7 @@ mod tests {
     fn foreign_or_evicted_position_is_lost() {
         let (cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
         let from = hub.full_map(&cluster.state)[0].event.version;
-        for _ in 0..=MAX_CHANGES {
+        for _ in 0..=MIN_CAPACITY {
             hub.publish(changed(&[1]));
         }
         assert_eq!(hub.events(from, &cluster.state), Err(PositionLost));
@@ -359,6 +378,23 @@ mod tests {
         );
         hub.restart();
         assert_eq!(hub.events(near, &cluster.state), Err(PositionLost));
+    }
+
+    #[test]
+    fn position_survives_a_leader_report_for_every_range() {
+        let (cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
+        let from = hub.full_map(&cluster.state)[0].event.version;
+        assert!(!hub.is_far_behind(from));
+
+        let range_count = 3 * MIN_CAPACITY;
+        hub.reserve(range_count);
+        hub.publish_leaders((1..=range_count as u64).map(RangeId).collect());
+        assert!(hub.is_far_behind(from));
+        let pages = hub.events(from, &cluster.state).unwrap();
+        assert_eq!(pages.len(), range_count / MAX_RANGES_PER_EVENT);
+
+        hub.publish_leaders(vec![RangeId(1); CAPACITY_PER_RANGE * range_count]);
+        assert_eq!(hub.events(from, &cluster.state), Err(PositionLost));
     }
 
     #[test]

@@ -587,7 +587,14 @@ async fn stream_map_changes(
     loop {
         // Mark before reading, so that a change during the sends causes another round.
         position.mark_unchanged();
-        let since = sent_version.map(|version| shared.hub().events(version, &shared.state()));
+        let since = match sent_version {
+            Some(version) if shared.hub().is_far_behind(version) => {
+                let list_changes = || shared.hub().events(version, &shared.state());
+                Some(leader.bulk_work.run(list_changes).await)
+            }
+            Some(version) => Some(shared.hub().events(version, &shared.state())),
+            None => None,
+        };
         let pages = match (since, from == sent_version) {
             (Some(Ok(pages)), _) => pages,
             // If the initial position is too old, send the whole map. A watcher that falls behind
