@@ -188,6 +188,7 @@ async fn send_heartbeats(
     reports.sort_by_key(|report| report.leader_stats.is_none());
     let leaders = reports.partition_point(|report| report.leader_stats.is_some());
     let (incarnation, mut full) = (clock::random_id(), true);
+    let mut seen = SeenState::default();
     // Stores do not start at the same instant.
     clock::sleep(INTERVAL.mul_f64(rand::random::<f64>())).await;
     for sequence in 1..u64::MAX {
@@ -213,7 +214,7 @@ async fn send_heartbeats(
             replicas: reports[..count].to_vec(),
             removed_replicas: Vec::new(),
             utilization: Default::default(),
-            seen: SeenState::default(),
+            seen,
         };
         let sent_at = clock::now();
         let response: Result<StoreHeartbeatResponse, _> = client
@@ -231,6 +232,9 @@ async fn send_heartbeats(
             if full && response.is_ok() {
                 phase.fully_reported.insert(store);
             }
+        }
+        if let Ok(response) = &response {
+            seen.auth_required = response.auth_required.or(seen.auth_required);
         }
         let is_requested = matches!(&response, Ok(response) if response.needs_full);
         full = is_requested || response.is_err();
