@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_tests::{Admin, Client};
+use holdfast_tests::{Admin, Client, Cluster};
 use reqwest::{Method, header};
 use serde_json::{Value, json};
 
@@ -18,6 +18,8 @@ const BATCH: usize = 1_000;
 /// Initial number of ranges.
 const RANGES: usize = 8;
 const MAX_EXTRA_MIB: u64 = 64;
+const PENDING_COMPACTION: &str = "holdfast_engine_pending_compaction_bytes";
+const CACHE_MISSES: &str = r#"holdfast_engine_cache_requests_total{cache="blocks",result="miss"}"#;
 
 fn key(number: usize) -> String {
     format!("row/{number:08}")
@@ -150,6 +152,33 @@ async fn count(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the value of a metric series on each store.
+async fn store_metric(cluster: &Cluster, series: &str) -> anyhow::Result<Vec<f64>> {
+    let (members, mut values) = (cluster.members()?, Vec::new());
+    for store in members.iter().filter(|member| member.role == "store") {
+        let response = reqwest::get(format!("{}/metrics", store.http)).await?;
+        let text = response.text().await?;
+        let value = text.lines().find_map(|line| line.strip_prefix(series));
+        let value = value.with_context(|| format!("no {series}"))?;
+        values.push(value.trim().parse::<f64>()?);
+    }
+    Ok(values)
+}
+
+/// Waits until no store has a compaction pending or running.
+async fn wait_for_compactions(cluster: &Cluster) -> anyhow::Result<()> {
+    let is_idle = async || {
+        // The metric does not include a flush that is still running.
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let pending = store_metric(cluster, PENDING_COMPACTION).await?;
+        anyhow::Ok(pending.iter().all(|bytes| *bytes == 0.0))
+    };
+    cluster
+        .admin()
+        .wait_until("compactions have finished", 5 * MINUTE, is_idle)
+        .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_million_keys_are_read_while_ranges_split() -> anyhow::Result<()> {
     let cluster = start_cluster(3).await?;
@@ -161,9 +190,13 @@ async fn five_million_keys_are_read_while_ranges_split() -> anyhow::Result<()> {
     let started_at = Instant::now();
     fill(&client).await?;
     println!("{KEYS} keys filled after {:.0?}", started_at.elapsed());
+
     // Fill the block caches, as on stores in production. Their size is configured and should not
-    // count against the scan.
+    // count against the scan. A later compaction would replace the SSTs, and the scan would cache
+    // the same rows a second time.
+    wait_for_compactions(&cluster).await?;
     count(&client).await?;
+    let misses_before = store_metric(&cluster, CACHE_MISSES).await?;
 
     let monitor = ClusterMemoryMonitor::start(&cluster)?;
     let stop = Arc::new(AtomicBool::new(false));
@@ -184,6 +217,8 @@ async fn five_million_keys_are_read_while_ranges_split() -> anyhow::Result<()> {
     );
     let extras = monitor.extra_mib();
     println!("extra memory, MiB: {extras:?}");
+    let misses_after = store_metric(&cluster, CACHE_MISSES).await?;
+    println!("block cache misses: {misses_before:?} before the scan, {misses_after:?} after");
     ensure!(progress.rows == KEYS, "{} of {KEYS} keys", progress.rows);
     ensure!(splits > 0, "no range was split");
     ensure!(
