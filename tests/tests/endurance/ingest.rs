@@ -31,17 +31,18 @@ fn scrambled(number: u64) -> u64 {
     (spread ^ (spread >> 32)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
-/// Writes unique keys across the whole key space, with an incompressible value.
+/// Writes unique keys across the whole key space, with incompressible values.
 async fn write(client: Client, number: u64, counts: Arc<WriteCounts>) -> anyhow::Result<()> {
-    let words = (0..VALUE_BYTES / 8).map(scrambled);
-    let value: Vec<_> = words.flat_map(u64::to_le_bytes).collect();
     let mut sequence = number;
     while !counts.stop.load(Ordering::Relaxed) {
         sequence += CLIENTS;
         let key = scrambled(sequence);
         let path = format!("/v1/kv/{:03}-{key:016x}", key % RANGES as u64);
+        // An SST block holds several values, so equal ones would be compressed.
+        let words = (0..VALUE_BYTES / 8).map(|index| scrambled(key ^ index));
+        let value: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
         let response = client
-            .send(client.request(Method::PUT, &path).body(value.clone()))
+            .send(client.request(Method::PUT, &path).body(value))
             .await?;
         ensure!(
             matches!(response.status, 200..300 | 429),
