@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use holdfast_tests::Writers;
+use serde_json::json;
 
 use crate::probe::ForegroundLoad;
 use crate::{MINUTE, prefixes, presplit, start_cluster, start_store};
@@ -77,6 +78,10 @@ async fn writes_resume_within_two_seconds_of_each_kill() -> anyhow::Result<()> {
 async fn failover_with_thousands_of_ranges_is_under_two_seconds() -> anyhow::Result<()> {
     let cluster = start_cluster(3).await?;
     let admin = cluster.admin();
+    // The trials can outlast `merge_after_ms`, and the later ones would then have fewer ranges.
+    admin
+        .configure(json!({"schedulers": {"merge": false}}))
+        .await?;
     presplit(&admin, MANY_RANGES).await?;
     admin.wait_settled(3, 5 * MINUTE).await?;
     let random_key = |client| format!("{:03}-{client}", rand::random_range(0..MANY_RANGES));
