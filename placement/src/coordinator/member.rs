@@ -139,12 +139,14 @@ impl Member {
 
     /// Ends [`Member::wait_for_rollback_check`] if enough stores have reported.
     pub fn update_rollback_check(&self, view: &ClusterView<'_>) {
-        if self.state_verified.is_cancelled() || !have_half_reported(view) {
+        // `have_half_reported` searches the map for each store, and only a sole voter needs it.
+        let is_sole = self.is_sole_voter();
+        if self.state_verified.is_cancelled() || (is_sole && !have_half_reported(view)) {
             return;
         }
         if self.has_enough_reports(view) {
             self.state_verified.cancel();
-        } else if self.established_stores(view) > 0 {
+        } else if is_sole && self.established_stores(view) > 0 {
             self.has_minimum_reports.store(true, Ordering::Release);
         }
     }
