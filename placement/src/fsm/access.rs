@@ -38,6 +38,9 @@ type Result<T = ()> = std::result::Result<T, AccessError>;
 pub struct AccessControl {
     /// The rules that are sent to routers.
     pub rules: AccessRules,
+    /// Time of the last change to the rules, in Unix milliseconds; strictly increasing. It orders
+    /// the stores' backups, because a disk rollback makes the rules' versions repeat.
+    pub(super) changed_ms: u64,
     /// Last ID of a user or credential. IDs are never reused.
     last_id: u64,
     /// The nonces and the results of the latest changes.
@@ -100,6 +103,7 @@ impl AccessControl {
                 0
             };
             next.rules.version = floor.max(self.rules.version + 1);
+            next.changed_ms = now.0.max(self.changed_ms.saturating_add(1));
         }
         next.applied.push_front((now.1, id));
         next.applied.truncate(REMEMBERED_CHANGES);

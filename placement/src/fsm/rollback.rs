@@ -61,8 +61,7 @@ impl ClusterState {
 
     /// Returns a number that increases with every change to [`ClusterState::config`].
     pub(crate) fn config_version(&self) -> u64 {
-        self.settings_version
-            .saturating_add(self.access.rules.version)
+        self.settings_version.saturating_add(self.access.changed_ms)
     }
 
     /// Takes over the parts of a store's retained state that are newer. Returns false, and changes
@@ -75,8 +74,7 @@ impl ClusterState {
         changes: &mut StateChanges,
     ) -> bool {
         let settings = config.filter(|config| config.settings_version > self.settings_version);
-        let access =
-            config.filter(|config| config.access.rules.version > self.access.rules.version);
+        let access = config.filter(|config| config.access.changed_ms > self.access.changed_ms);
         if !self.next_ids.are_behind(seen) && settings.is_none() && access.is_none() {
             return false;
         }
@@ -88,7 +86,14 @@ impl ClusterState {
             self.settings_version = newer.settings_version;
         }
         if let Some(newer) = access {
+            // Routers take new rules only with a higher version.
+            let version = newer
+                .access
+                .rules
+                .version
+                .max(self.access.rules.version + 1);
             self.access = newer.access.clone();
+            self.access.rules.version = version;
         }
 
         // Any newer state proves a rollback, so skip IDs even if this store has seen no newer ones.
@@ -113,5 +118,42 @@ impl ClusterState {
         self.was_rolled_back = true;
         (changes.scheduling, changes.access) = (true, true);
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::proto::access::AccessChange;
+
+    use super::*;
+
+    #[test]
+    fn change_after_a_rollback_wins_over_a_backup_with_more_changes() {
+        let apply = |state: &mut ClusterState, change, now_ms| {
+            state.access.apply(&change, (now_ms, now_ms)).unwrap();
+        };
+        let add_role = |name: &str| AccessChange::AddRole(name.into(), Vec::new());
+        let restore = |state: &mut ClusterState, from: &ClusterState| {
+            let (ids, config) = (from.next_ids.watermarks(), from.config());
+            state.restore(ids, Some(&config), 0, &mut StateChanges::default())
+        };
+
+        // Only a store that is down has the two changes after the snapshot.
+        let mut lost = ClusterState::default();
+        apply(&mut lost, add_role("revoked"), 1_000);
+        let mut current = lost.clone();
+        apply(&mut lost, add_role("a"), 2_000);
+        apply(&mut lost, add_role("b"), 3_000);
+        apply(
+            &mut current,
+            AccessChange::DeleteRole("revoked".into()),
+            4_000,
+        );
+
+        assert!(current.config_version() > lost.config_version());
+        assert!(!restore(&mut current, &lost));
+        assert!(restore(&mut lost, &current));
+        assert!(lost.access.rules.roles.is_empty());
+        assert_eq!(lost.access.rules.version, 4);
     }
 }
