@@ -118,6 +118,9 @@ def find_violation(executables, test, first_seed, flags, expected, log):
         violation = re.search(rf"^    ((?:{expected}).*)", log.read_text(), re.M)
         if status == 1 and violation:
             return args, violation[1]
+        if status == 1:
+            kept = log.rename(log.with_suffix(f".seed-{seed}.log"))
+            print(f"seed {seed} failed without reporting `{expected}`; see {kept}", flush=True)
     raise Failure(f"{test} did not report `{expected}` in {MAX_SEEDS[test]} seeds; see {log}")
 
 
