@@ -521,9 +521,10 @@ async fn open_log(dir: PathBuf) -> Result<LogEngine, Error> {
     let options = LogOptions {
         role: Role::Placement,
         block_cache_bytes: 4 << 20,
+        // The stores' WAL positions are small rows, which would fill the default size for hours.
+        memtable_bytes: 4 << 20,
         group_cache_bytes: 8 << 20,
         total_cache_bytes: 16 << 20,
-        ..LogOptions::default()
     };
     let runtime = tokio::runtime::Handle::current();
     let opened = blocking::run(move || {
