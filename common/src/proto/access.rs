@@ -306,9 +306,9 @@ pub enum AccessError {
     Invalid(String),
     /// The change is in effect, but too few stores have a sole placement member's backup of it.
     #[error(
-        "the change is in effect, but too few stores have saved it, so a rollback of the placement \
-         driver's disk could undo it: start or recover the stores that are down, then repeat the \
-         request to confirm it"
+        "the request took effect or found nothing to remove, but too few stores have saved the \
+         rules, so a rollback of the placement driver's disk could undo it: check the name or ID, \
+         start or recover the stores that are down, then repeat the request to confirm it"
     )]
     NotBackedUp,
 }

@@ -38,7 +38,7 @@ type Result<T = ()> = std::result::Result<T, AccessError>;
 pub struct AccessControl {
     /// The rules that are sent to routers.
     pub rules: AccessRules,
-    /// Time of the last change to the rules, in Unix milliseconds; strictly increasing. It orders
+    /// Time of the last requested change, in Unix milliseconds; strictly increasing. It orders
     /// the stores' backups, because a disk rollback makes the rules' versions repeat.
     pub(super) changed_ms: u64,
     /// Last ID of a user or credential. IDs are never reused.
@@ -70,11 +70,16 @@ impl AccessControl {
     /// credential that it adds, or else 0.
     ///
     /// # Errors
-    /// Nothing has changed. See [`AccessError`].
+    /// The rules have not changed. See [`AccessError`].
     pub fn apply(&mut self, change: &AccessChange, now: Generation) -> Result<u64> {
         if let Some(id) = self.result_of(now.1) {
             return Ok(id);
         }
+
+        // After a rollback, a revocation may find nothing to remove. It must still supersede the
+        // backup of a store that is down, which may contain the grant.
+        self.changed_ms = now.0.max(self.changed_ms.saturating_add(1));
+
         let mut next = self.clone();
         let id = next.change(change.clone(), now)?;
 
@@ -103,7 +108,6 @@ impl AccessControl {
                 0
             };
             next.rules.version = floor.max(self.rules.version + 1);
-            next.changed_ms = now.0.max(self.changed_ms.saturating_add(1));
         }
         next.applied.push_front((now.1, id));
         next.applied.truncate(REMEMBERED_CHANGES);
@@ -619,7 +623,9 @@ pub(crate) mod tests {
                     6 => SetPassword(name, None),
                     _ => DeleteUser(name),
                 };
-                prop_assert!(apply(access, change).is_ok() || *access == before);
+                let is_applied = apply(access, change).is_ok();
+                let unchanged = AccessControl { changed_ms: access.changed_ms, ..before };
+                prop_assert!(is_applied || *access == unchanged);
                 prop_assert!(!access.rules.auth_required || access.has_admin());
             }
         }

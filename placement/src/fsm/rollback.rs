@@ -156,4 +156,17 @@ mod tests {
         assert!(lost.access.rules.roles.is_empty());
         assert_eq!(lost.access.rules.version, 4);
     }
+
+    #[test]
+    fn revocation_of_a_lost_grant_wins_over_the_backup_that_has_it() {
+        let (mut lost, mut current) = (ClusterState::default(), ClusterState::default());
+        let grant = AccessChange::AddRole("app".into(), Vec::new());
+        lost.access.apply(&grant, (1_000, 1)).unwrap();
+        let revocation = AccessChange::DeleteRole("app".into());
+        current.access.apply(&revocation, (2_000, 2)).unwrap_err();
+
+        let (ids, config) = (lost.next_ids.watermarks(), lost.config());
+        current.restore(ids, Some(&config), 0, &mut StateChanges::default());
+        assert!(current.access.rules.roles.is_empty());
+    }
 }

@@ -413,10 +413,16 @@ async fn revocation_is_acknowledged_only_after_most_stores_have_saved_it() {
     assert_eq!(revoke_as(revoked).await, StatusCode::UNAUTHORIZED);
 
     // A retry needs a majority too.
-    save_backup(&placement, 1).await;
-    for (store, expected) in [(2, StatusCode::GATEWAY_TIMEOUT), (3, StatusCode::NOT_FOUND)] {
-        save_backup(&placement, store).await;
-        assert_eq!(revoke_as(root.as_str()).await, expected);
+    for (stores, expected) in [(2, StatusCode::GATEWAY_TIMEOUT), (3, StatusCode::NOT_FOUND)] {
+        let keep_saving = async {
+            for store in (1..=stores).cycle() {
+                save_backup(&placement, store).await;
+            }
+        };
+        tokio::select! {
+            status = revoke_as(root.as_str()) => assert_eq!(status, expected),
+            () = keep_saving => unreachable!("the cycle does not end"),
+        }
     }
 }
 
