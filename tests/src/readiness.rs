@@ -28,6 +28,10 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of samples that span the 5 s within which readiness must change.
 const READINESS_SAMPLES: usize = 11;
 
+/// Number of samples that span more than [`REQUEST_TIMEOUT`]. A router that restarts between two
+/// samples is not ready, but the requests that wait for it succeed.
+const RESTART_SAMPLES: usize = 6;
+
 /// Number of samples that span 8 s. The placement driver suspects a process only after 5 s.
 const HEALTH_SAMPLES: usize = 17;
 
@@ -149,7 +153,8 @@ fn check_last(samples: &[Sample]) -> Option<&'static str> {
 
     let has_served =
         |sample: &Sample| sample.revision == Some(true) && sample.writes.contains(&Some(true));
-    if last.is_ready == Some(false) && throughout(READINESS_SAMPLES, &has_served) {
+    let is_unready = |sample: &Sample| sample.is_ready == Some(false);
+    if throughout(RESTART_SAMPLES, &is_unready) && throughout(READINESS_SAMPLES, &has_served) {
         return Some("the router is not ready, but requests have succeeded for 5 s");
     }
 
@@ -159,7 +164,6 @@ fn check_last(samples: &[Sample]) -> Option<&'static str> {
         return Some("health is ok, but writes to a key have failed for 8 s");
     }
 
-    let is_unready = |sample: &Sample| sample.is_ready == Some(false);
     (last.is_health_ok && throughout(HEALTH_SAMPLES, &is_unready))
         .then_some("health is ok, but the router has not been ready for 8 s")
 }
