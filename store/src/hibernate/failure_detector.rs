@@ -41,9 +41,10 @@ pub(super) async fn run(host: &Arc<Host>) {
     let (mut previous, started) = (LivenessSnapshot::new(), clock::now());
     let mut stall_guard = StallGuard::new(started, hibernation.heartbeat_interval);
     let mut passes = PassSchedule::new(started);
+    let mut campaign_limit = wake_queue::MIN_CAMPAIGNS_PER_PASS;
 
     loop {
-        ticks.tick().await;
+        let scheduled = ticks.tick().await;
         let now = clock::now();
 
         // Discount local stalls first, so that they do not make healthy peers look silent.
@@ -77,10 +78,13 @@ pub(super) async fn run(host: &Arc<Host>) {
         }
 
         hibernation.active_replicas.tick(now);
-        if hibernation.active_replicas.is_overloaded() {
+        let is_overloaded = hibernation.active_replicas.is_overloaded();
+        if is_overloaded {
             passes.alert(now);
         }
-        if passes.is_due(now) && wake_queue::run_pass(host, now) > 0 {
+        let delay = now.saturating_duration_since(scheduled);
+        campaign_limit = wake_queue::next_campaign_limit(campaign_limit, is_overloaded, delay);
+        if passes.is_due(now) && wake_queue::run_pass(host, campaign_limit, now) > 0 {
             passes.alert(now);
         }
     }

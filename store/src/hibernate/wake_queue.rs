@@ -7,6 +7,7 @@
 //! client is waiting for [skips the queue](crate::replica::leadership::wake::expedite).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
 
@@ -21,8 +22,32 @@ const MAX_WAKES_PER_PASS: usize = 128;
 /// need time too.
 const MAX_CAMPAIGNS_PER_PASS: usize = 64;
 
+/// The lowest limit of campaigns per pass, and the step by which it rises.
+pub(super) const MIN_CAMPAIGNS_PER_PASS: usize = 4;
+
+/// A tick that runs later than this shows that the store is short of CPU time.
+const MAX_TICK_DELAY: Duration = Duration::from_millis(40);
+
+/// Returns the next limit of campaigns per pass, by additive increase and multiplicative decrease.
+///
+/// If elections saturate the CPU, messages queue for longer than a lease lasts. No range can then
+/// serve requests until the last election has ended.
+pub(super) fn next_campaign_limit(
+    limit: usize,
+    is_overloaded: bool,
+    tick_delay: Duration,
+) -> usize {
+    if !is_overloaded {
+        MAX_CAMPAIGNS_PER_PASS
+    } else if tick_delay > MAX_TICK_DELAY {
+        (limit / 2).max(MIN_CAMPAIGNS_PER_PASS)
+    } else {
+        (limit + MIN_CAMPAIGNS_PER_PASS).min(MAX_CAMPAIGNS_PER_PASS)
+    }
+}
+
 /// Wakes or starts campaigns on the most urgent replicas and returns their number.
-pub(super) fn run_pass(host: &Host, now: Instant) -> usize {
+pub(super) fn run_pass(host: &Host, campaign_limit: usize, now: Instant) -> usize {
     let replicas = host.replicas();
     let mut tasks: Vec<_> = replicas
         .iter()
@@ -33,7 +58,7 @@ pub(super) fn run_pass(host: &Host, now: Instant) -> usize {
         |replica: &&Arc<Replica>| !replica.is_hibernated() && replica.is_leader();
     let leaders = replicas.iter().filter(is_active_leader).count();
     let mut wake_budget = 0..host.ctx.hibernation.active_replicas.wake_budget(leaders);
-    let mut campaign_budget = 0..MAX_CAMPAIGNS_PER_PASS;
+    let mut campaign_budget = 0..campaign_limit;
     tasks.sort_by_cached_key(|(replica, tasks)| {
         // The system range goes first, because all writes depend on it.
         let key = tasks.sort_key(replica.range, replica.campaign_attempts());
@@ -48,4 +73,19 @@ pub(super) fn run_pass(host: &Host, now: Instant) -> usize {
         .iter()
         .for_each(|(replica, tasks)| execute(replica, *tasks, now));
     tasks.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_ticks_slow_campaigns_only_under_overload() {
+        let next = |is_overloaded, delay| {
+            [4, 20, 64].map(|limit| next_campaign_limit(limit, is_overloaded, delay))
+        };
+        assert_eq!(next(true, 2 * MAX_TICK_DELAY), [4, 10, 32]);
+        assert_eq!(next(true, Duration::ZERO), [8, 24, 64]);
+        assert_eq!(next(false, 2 * MAX_TICK_DELAY), [64; 3]);
+    }
 }
