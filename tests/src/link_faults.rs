@@ -22,6 +22,10 @@ const FAULT_DURATION: Duration = Duration::from_secs(6);
 /// Time within which health and leadership must reflect the start or the end of a fault.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Leaders avoid a store for a minute after it needed relays, so earlier faults can leave a range
+/// without a target for that long.
+const LEADER_MOVE_TIMEOUT: Duration = Duration::from_secs(90);
+
 /// Pause between two rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -202,7 +206,7 @@ impl LinkTest<'_> {
         loop {
             sleep(POLL_INTERVAL).await;
             ensure!(
-                started.elapsed() < REPORT_TIMEOUT,
+                started.elapsed() < LEADER_MOVE_TIMEOUT,
                 "the leaders did not move: {history:?}"
             );
             let Ok(Ok(leaders)) = timeout(MAX_OUTAGE, leaders(&self.admins[0])).await else {
