@@ -8,6 +8,7 @@ import base64
 import collections
 import json
 import random
+import re
 import urllib.error
 import urllib.request
 
@@ -22,6 +23,7 @@ USERS = ["ann", "bo b", "cy/d"]
 ROLES = ["r1", "r2", "r3"]
 PASSWORDS = ["first-secret", "second\nsecret"]
 BOUNDS = [b"\0", b"a", b"b", b"c", b"c\0", b"c/1", b"d", b"f", b"h"]
+MAX_KEY_BYTES = 4096
 
 
 class FixedEtcd(Etcd):
@@ -53,6 +55,11 @@ def run(sandbox, options):
 
 def encode(key):
     return base64.b64encode(key).decode()
+
+
+def abbreviate(request):
+    """Formats a request so that a long key does not hide the fields after it."""
+    return re.sub(r"(.)\1{31,}", lambda run: f"<{len(run[0])} times {run[1]}>", str(request))[:2000]
 
 
 class Cluster:
@@ -119,6 +126,8 @@ class ValidKeys(Generator):
 
     def span(self, single, wide):
         span = super().span(single, wide)
+        # A longer key cannot exist in Holdfast, so it is an empty range too.
+        span["key"] = span["key"][:MAX_KEY_BYTES]
         is_empty = b"\0" < span.get("range_end", b"") <= span["key"]
         return {"key": span["key"]} if is_empty else span
 
@@ -135,7 +144,7 @@ class Comparison:
         send = Cluster.post if "/" in method else Cluster.call
         expected, actual = (send(cluster, user, method, request) for cluster in self.clusters)
         assert expected == actual, (
-            f"{method} by {user}: {request!s:.2000}\netcd: {expected}\nholdfast: {actual}"
+            f"{method} by {user}: {abbreviate(request)}\netcd: {expected}\nholdfast: {actual}"
         )
         self.results[method, expected.text if isinstance(expected, Error) else "ok"] += 1
         return expected
