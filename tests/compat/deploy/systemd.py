@@ -84,6 +84,8 @@ def run(sandbox, options):
 
     log("installing the servers")
     command(HOLDFAST, "cert", "create-node", f"--name={servers}", cwd=files)
+    with fails_with("separate the hosts with commas"):
+        first.run("systemd/install", "server", NAMES[0], *NAMES)
     for name, host in zip(NAMES, hosts):
         host.run("systemd/install", "server", name, servers)
     wait_until_healthy(cli)
