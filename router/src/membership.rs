@@ -244,7 +244,7 @@ impl Membership {
             let probes = stores.into_iter().map(|(store, connections)| async move {
                 let address = connections.address();
                 self.failed_probes.lock().entry(store).or_default();
-                let (body, deadline) = (proto::encode(&()), clock::now() + CALL_TIMEOUT);
+                let (body, deadline) = (proto::encode(&store), clock::now() + CALL_TIMEOUT);
                 let result = client
                     .call(address, Lane::Fast, method::STORE_PROBE, body, deadline)
                     .await;

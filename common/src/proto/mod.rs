@@ -36,6 +36,9 @@ use crate::types::role::Role;
 pub const VERSION: u8 = 1;
 
 /// RPC method numbers, with their request and response types. Numbers are never reused.
+///
+/// Another store may listen at a store's registered address. A request that any store could
+/// execute therefore starts with the recipient's `StoreId`, and other stores refuse it.
 pub mod method {
     /// [`super::kv::GetRequest`] → `Result<GetResponse, kv::Error>`.
     pub const KV_GET: u16 = 0x0101;
@@ -142,13 +145,14 @@ pub mod method {
     /// Asks whether a store or member has caught up since its start: `CatchUpRequest` → `bool`.
     pub const PLACEMENT_HAS_CAUGHT_UP: u16 = 0x0333;
 
-    /// [`super::placement::Step`] → `Result<(), StepError>`, from the placement driver to a store.
+    /// `StoreId` and [`super::placement::Step`] → `Result<(), StepError>`, from the placement
+    /// driver to a store.
     pub const STORE_STEP: u16 = 0x0401;
     /// [`super::merge::CommitMergeRequest`] → `Result<(), StepError>`, from the leader of the merge
     /// source to the leader of its left neighbor.
     pub const STORE_COMMIT_MERGE: u16 = 0x0402;
-    /// [`super::recovery::RecoveryStatusRequest`] → [`super::recovery::RecoveryStatusResponse`],
-    /// from the placement driver to a store.
+    /// `StoreId` and [`super::recovery::RecoveryStatusRequest`] →
+    /// [`super::recovery::RecoveryStatusResponse`], from the placement driver to a store.
     pub const STORE_RECOVERY_STATUS: u16 = 0x0403;
     /// [`super::hibernation::WakeRequest`] → `()`, between stores.
     pub const STORE_WAKE: u16 = 0x0405;
@@ -163,8 +167,8 @@ pub mod method {
     /// [`super::consistency_check::CheckReport`] → `()`, between stores: the result of a
     /// consistency check.
     pub const STORE_CHECK_REPORT: u16 = 0x0409;
-    /// [`super::hibernation::HibernateRequest`] → [`super::hibernation::HibernateResponse`],
-    /// between stores.
+    /// `StoreId` and [`super::hibernation::HibernateRequest`] →
+    /// [`super::hibernation::HibernateResponse`], between stores.
     pub const STORE_HIBERNATE: u16 = 0x040a;
     /// [`super::hibernation::SupportRequest`] → [`super::hibernation::SupportResponse`], between
     /// stores.
@@ -178,11 +182,11 @@ pub mod method {
     /// A range's ID and a follower's applied index (`u64`) → `Option<u64>`, between stores. The
     /// leader returns an index that covers all acknowledged writes.
     pub const STORE_READ_INDEX: u16 = 0x0412;
-    /// `()` → `Vec<LockInfo>`, from a router that checks if it can reach the store. The response
-    /// lists locks that keep records from expiring.
+    /// `StoreId` → `Vec<LockInfo>`, from a router that checks if it can reach the store. The
+    /// response lists locks that keep records from expiring.
     pub const STORE_PROBE: u16 = 0x0430;
-    /// [`super::compaction::CompactionRequest`] → [`super::compaction::CompactionStatus`], from the
-    /// placement driver to a store.
+    /// `StoreId` and [`super::compaction::CompactionRequest`] →
+    /// [`super::compaction::CompactionStatus`], from the placement driver to a store.
     pub const STORE_COMPACT: u16 = 0x0440;
     /// `()` → `()`, from the placement driver to a store, which then sends a heartbeat at once.
     pub const STORE_REQUEST_HEARTBEAT: u16 = 0x0441;

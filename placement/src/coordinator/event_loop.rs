@@ -504,8 +504,6 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
     member.with_view(leader, |view| {
         let mut scheduling = leader.scheduling.lock();
         for operator in view.state.operators.running() {
-            // The address may now belong to another store, which would execute such a step as its
-            // own.
             let action = operator
                 .current_step()
                 .filter(|action| !action.creates_empty_range());
@@ -543,7 +541,8 @@ async fn execute_step(
     (store, address): (StoreId, String),
     step: Step,
 ) {
-    let call = member.call(&address, method::STORE_STEP, &step, STEP_TIMEOUT);
+    let request = (store, &step);
+    let call = member.call(&address, method::STORE_STEP, &request, STEP_TIMEOUT);
     let response = match call.await {
         Ok(body) => {
             failpoint::reached(failpoint::CrashPoint::OperatorStepDone);

@@ -285,6 +285,14 @@ impl Bootstrapper<'_> {
                 Decision::Found => return Ok(true),
                 Decision::Announce => self.status.published.write().bootstrapping = true,
                 Decision::Wait => clock::sleep(clock::jittered(PROBE_RETRY_DELAY)).await,
+                Decision::Duplicate(peer) => {
+                    tracing::warn!(
+                        peer,
+                        "two addresses in --initial-cluster reach one server; \
+                        correct the list or the DNS records"
+                    );
+                    clock::sleep(PROBE_TIMEOUT).await;
+                }
                 Decision::Conflict(peer) => {
                     return Err(Error::NotFounding(format!(
                         "{peer} is also first in its --initial-cluster; give every server the same \

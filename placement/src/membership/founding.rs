@@ -1,5 +1,7 @@
 //! Whether a server with an empty data directory founds a cluster or joins one. Performs no I/O.
 
+use std::collections::BTreeSet;
+
 use holdfast_common::proto::placement::MemberStatus;
 
 /// The next action of a server that has `--initial-cluster`.
@@ -12,6 +14,8 @@ pub(super) enum Decision {
     Found,
     /// The server with this name is also first in its own list.
     Conflict(String),
+    /// The server with this name responded twice, perhaps in place of one that has data.
+    Duplicate(String),
     Wait,
 }
 
@@ -21,10 +25,14 @@ pub(super) enum Decision {
 pub(super) fn decide(own: &MemberStatus, listed: &[Option<MemberStatus>]) -> Decision {
     let is_own = |status: &MemberStatus| status.directory_id == own.directory_id;
     let mut others = listed.iter().flatten().filter(|status| !is_own(status));
+    let mut seen = BTreeSet::new();
+    let mut responses = listed.iter().flatten();
     if others.clone().any(|status| status.cluster.is_some()) {
         Decision::Join
     } else if !listed.iter().take(1).flatten().any(is_own) || listed.contains(&None) {
         Decision::Wait
+    } else if let Some(repeated) = responses.find(|status| !seen.insert(status.directory_id)) {
+        Decision::Duplicate(repeated.name.clone())
     } else if !own.bootstrapping {
         Decision::Announce
     } else if let Some(other) = others.find(|status| status.bootstrapping) {
@@ -85,6 +93,11 @@ mod tests {
                 empty(1, true),
                 Some(empty(3, true)),
                 Decision::Conflict("same".into()),
+            ),
+            (
+                empty(1, true),
+                Some(empty(2, false)),
+                Decision::Duplicate("same".into()),
             ),
             (empty(2, false), Some(empty(3, false)), Decision::Wait),
             (empty(4, false), Some(empty(3, false)), Decision::Wait),

@@ -138,9 +138,8 @@ impl OperatorStep {
         }
     }
 
-    /// Returns true if the step creates a range from scratch. Any store that received such a
-    /// command would execute it, so it is only sent in responses to the intended store's
-    /// heartbeats.
+    /// Returns true if the step creates a range from scratch. Such a command is only sent in
+    /// responses to the intended store's heartbeats.
     pub fn creates_empty_range(&self) -> bool {
         match self {
             Self::CreateFirst { .. } => true,

@@ -11,7 +11,6 @@ use futures::future::join_all;
 use holdfast_common::proto::method;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::recovery::{CorruptionReport, RecoveryStatusRequest};
-use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica};
 
@@ -66,14 +65,10 @@ pub(crate) async fn handle_store_lost(
 pub(super) async fn unresponsive_stores(member: &Member) -> Vec<StoreId> {
     let stores: Vec<_> = member.state().live_stores().cloned().collect();
     let probes = stores.iter().map(|store| async move {
-        let request = RecoveryStatusRequest { ranges: Vec::new() };
+        let request = (store.id, RecoveryStatusRequest { ranges: Vec::new() });
         let (address, method) = (&store.rpc_address, method::STORE_RECOVERY_STATUS);
         let call = member.call(address, method, &request, PROBE_TIMEOUT);
-
-        // The address may belong to another store by now.
-        let responder = || member.client.peer(address, Lane::Fast).info();
-        let is_up = call.await.is_ok() && responder().is_some_and(|it| it.node_id == store.id.0);
-        (!is_up).then_some(store.id)
+        call.await.is_err().then_some(store.id)
     });
     join_all(probes).await.into_iter().flatten().collect()
 }

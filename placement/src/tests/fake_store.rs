@@ -11,7 +11,8 @@ use holdfast_common::proto::placement::{
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
-    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Server, ServerConfig, Service,
+    Client, ClientConfig, ClusterIdCell, ErrorCode, PeerInfo, Reply, Request, Server, ServerConfig,
+    Service,
 };
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use holdfast_common::types::role::Role;
@@ -45,7 +46,10 @@ impl Service for StepService {
             return reply.send(proto::encode(&()));
         }
         assert_eq!(request.method, method::STORE_STEP);
-        let step: Step = proto::decode(&request.body).unwrap();
+        let (recipient, step): (StoreId, Step) = proto::decode(&request.body).unwrap();
+        if recipient != *self.id.lock() {
+            return reply.fail(ErrorCode::Unavailable, "wrong store");
+        }
         let mut mock_stores = self.mock_stores.lock();
         let response: Result<(), StepError> = mock_stores.respond(&step);
         mock_stores.execute(*self.id.lock(), step);

@@ -121,7 +121,7 @@ async fn send_request(
     };
     let sent_at = clock::now();
     let deadline = sent_at + ctx.hibernation.election_min;
-    let body = proto::encode(&request);
+    let body = proto::encode(&(store, &request));
     let response = peer.call(method::STORE_HIBERNATE, body, deadline);
 
     let response = response

@@ -4,12 +4,51 @@ use futures::FutureExt;
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{Consistency, Error};
 use holdfast_common::proto::placement::{Step, StepError, VoterChange};
+use holdfast_common::proto::recovery::RecoveryStatusRequest;
+use holdfast_common::proto::{self, method};
+use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Replica, Role};
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{Cluster, FIRST, TIMEOUT, Timers, eventually, key, replica};
 use crate::replica::read::lease::LeaseState;
+
+/// If two stores ran one replica, the copy without the log could elect a leader that lacks
+/// acknowledged writes.
+#[tokio::test]
+async fn store_refuses_requests_for_another_store() {
+    let cluster = Cluster::of(1).await;
+    let (address, other) = (cluster.address(1), StoreId(2));
+    let create = Step::CreateReplica {
+        range: FIRST,
+        replica: replica(FIRST, 2),
+    };
+    let survey = RecoveryStatusRequest {
+        ranges: vec![FIRST],
+    };
+
+    for (method, body) in [
+        (method::STORE_STEP, proto::encode(&(other, create))),
+        (
+            method::STORE_RECOVERY_STATUS,
+            proto::encode(&(other, survey)),
+        ),
+        (method::STORE_PROBE, proto::encode(&other)),
+    ] {
+        eventually("the refusal", || async {
+            let (body, deadline) = (body.clone(), clock::now() + TIMEOUT);
+            let call = cluster
+                .client
+                .call(&address, Lane::Fast, method, body, deadline);
+            let error = call.await.unwrap_err().to_string();
+            error.contains("another store listens").then_some(())
+        })
+        .await;
+    }
+    assert!(cluster.store(1).host.replica(FIRST).is_none());
+    cluster.stop_all().await;
+}
 
 #[tokio::test]
 async fn leader_transfer_gives_up_the_lease() {

@@ -389,7 +389,7 @@ impl Cluster {
     async fn try_step(&self, store: usize, step: Step) -> Result<(), StepError> {
         let (address, deadline) = (self.address(store), clock::now() + TIMEOUT);
         let response = eventually(&format!("a response to {step:?}"), || async {
-            let body = proto::encode(&step);
+            let body = proto::encode(&(StoreId(store as u64), &step));
             self.client
                 .call(&address, Lane::Fast, method::STORE_STEP, body, deadline)
                 .await

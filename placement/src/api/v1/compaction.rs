@@ -56,7 +56,8 @@ async fn call_store(
 
     let timeout = STORE_TIMEOUT + MAX_WAIT * u32::from(request.wait);
     let (member, method) = (&ctx.member, method::STORE_COMPACT);
-    let response = member.call(&address, method, &request, timeout);
+    let addressed = (id, &request);
+    let response = member.call(&address, method, &addressed, timeout);
     let response = response.await.map_err(|error| {
         let detail = format!("store {name} did not respond: {error}");
         if request.start && !error.certainly_not_delivered() {

@@ -181,9 +181,8 @@ async fn query_survivors(
 ) -> Option<(StoreId, RecoveryStatusResponse)> {
     let mut survivors = RecoveryStatusResponse::default();
     for ranges in ranges.chunks(MAX_STATUS_RANGES) {
-        let request = RecoveryStatusRequest {
-            ranges: ranges.to_vec(),
-        };
+        let ranges = ranges.to_vec();
+        let request = (store, RecoveryStatusRequest { ranges });
         let (member, method) = (&ctx.member, method::STORE_RECOVERY_STATUS);
         let response = member.call(address, method, &request, STORE_QUERY_TIMEOUT);
         let response = response.await.map_err(|error| {

@@ -193,13 +193,44 @@ impl StoreService {
         }
     }
 
+    /// Decodes a request that names its recipient, and refuses it if that is another store.
+    fn decode_addressed<T: DeserializeOwned>(
+        &self,
+        request: &Request,
+        reply: Reply,
+    ) -> Option<(T, Reply)> {
+        let ((recipient, message), reply) = decode::<(StoreId, T)>(request, reply)?;
+        if recipient != self.host.ctx.store {
+            let reason = "another store listens at this address; check the advertised addresses";
+            reply.fail(ErrorCode::Unavailable, reason);
+            return None;
+        }
+        Some((message, reply))
+    }
+
+    /// Like [`Self::spawn`], for a request that names its recipient.
+    fn spawn_addressed<T: DeserializeOwned, F>(
+        &self,
+        request: &Request,
+        reply: Reply,
+        handler: impl FnOnce(Arc<Host>, T) -> F,
+    ) where
+        F: Future<Output: Serialize> + Send + 'static,
+    {
+        if let Some((message, reply)) = self.decode_addressed(request, reply) {
+            let response = handler(self.host.clone(), message);
+            tokio::spawn(response.map(|response| reply.send(proto::encode(&response))));
+        }
+    }
+
     fn survey(&self, request: &Request, reply: Reply) {
-        let Some((survey, reply)) = decode::<RecoveryStatusRequest>(request, reply) else {
+        let Some((RecoveryStatusRequest { ranges }, reply)) = self.decode_addressed(request, reply)
+        else {
             return;
         };
         let host = self.host.clone();
         tokio::spawn(async move {
-            match host.survey(&survey.ranges).await {
+            match host.survey(&ranges).await {
                 Ok(replicas) => reply.send(proto::encode(&RecoveryStatusResponse {
                     replicas,
                     last_revision: host.last_revision(),
@@ -264,16 +295,18 @@ impl StoreService {
                     self.sequencer.serve_lease(request, reply);
                 }
             }
-            method::STORE_STEP => self.spawn(request, reply, |host, step| async move {
+            method::STORE_STEP => self.spawn_addressed(request, reply, |host, step| async move {
                 host.execute_step(step).await
             }),
             method::STORE_COMMIT_MERGE => self.spawn(request, reply, |host, merge| async move {
                 host.commit_merge(merge).await
             }),
             method::STORE_RECOVERY_STATUS => self.survey(request, reply),
-            method::STORE_HIBERNATE => self.spawn(request, reply, |host, query| async move {
-                host.handle_hibernate(&query)
-            }),
+            method::STORE_HIBERNATE => {
+                self.spawn_addressed(request, reply, |host, query| async move {
+                    host.handle_hibernate(&query)
+                })
+            }
             method::STORE_WAKE => respond(request, reply, |wake| self.host.handle_wake(wake)),
             method::STORE_READ_INDEX => self.spawn(request, reply, read_index),
             method::STORE_PING => self.ping(request, reply),
@@ -285,7 +318,7 @@ impl StoreService {
                     host.check_consistency(check.range).await
                 },
             ),
-            method::STORE_COMPACT => self.spawn(request, reply, full_compaction::serve),
+            method::STORE_COMPACT => self.spawn_addressed(request, reply, full_compaction::serve),
             method::STORE_REQUEST_HEARTBEAT => {
                 respond(request, reply, |(): ()| self.host.ctx.dirty_ranges.wake())
             }
@@ -299,8 +332,10 @@ impl StoreService {
                 update_peer_status(&self.host.ctx.almost_full_stores, request, reply)
             }
             method::STORE_PROBE => {
-                let locks = std::mem::take(&mut *self.host.ctx.locks_blocking_expiry.lock());
-                reply.send(proto::encode(&locks));
+                if let Some(((), reply)) = self.decode_addressed(request, reply) {
+                    let locks = std::mem::take(&mut *self.host.ctx.locks_blocking_expiry.lock());
+                    reply.send(proto::encode(&locks));
+                }
             }
             method::STORE_DISK_SLOW => {
                 update_peer_status(&self.host.ctx.slow_disks.peers, request, reply)
