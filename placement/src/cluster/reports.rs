@@ -51,6 +51,8 @@ pub struct StoreReports {
     stopping: BTreeMap<StoreId, u64>,
     /// Arrival time and content of each router's latest heartbeat, by address.
     pub(crate) routers: BTreeMap<String, (Millis, RouterHeartbeat)>,
+    /// Arrival time of the latest heartbeat that another router at the same address has replaced.
+    pub(super) replaced_router_seen_at: Option<Millis>,
     /// Voters that are behind their leaders.
     pub(crate) lag: LagTracker,
     /// The recent past of utilization, writes and leaders.

@@ -6,6 +6,7 @@
 use holdfast_api::cluster as api;
 use holdfast_common::proto::router::RouterHeartbeat;
 
+use super::reports::StoreReports;
 use super::view::{ClusterView, Millis};
 
 /// Time without a heartbeat after which a router is down.
@@ -36,7 +37,39 @@ impl RouterState<'_> {
     }
 }
 
+impl StoreReports {
+    /// Records a heartbeat of the router at `address`.
+    pub(crate) fn record_router(
+        &mut self,
+        address: String,
+        heartbeat: RouterHeartbeat,
+        now: Millis,
+    ) {
+        let incarnation = heartbeat.incarnation;
+        if let Some((received, previous)) = self.routers.insert(address, (now, heartbeat))
+            && previous.incarnation != incarnation
+        {
+            self.replaced_router_seen_at = self.replaced_router_seen_at.max(Some(received));
+        }
+    }
+}
+
 impl<'a> ClusterView<'a> {
+    /// Returns true if a running router may not have `version` of the access rules yet.
+    pub(crate) fn has_router_before(&self, version: u64) -> bool {
+        // A replaced router is still running if two routers advertise the same address.
+        let replaced = self.reports.replaced_router_seen_at;
+        if replaced.is_some_and(|seen_at| self.now.saturating_sub(seen_at) < DOWN_AFTER_MS) {
+            return true;
+        }
+
+        self.routers().any(|(address, state)| {
+            let report = self.reports.routers.get(address);
+            state != RouterState::Down
+                && report.is_none_or(|(_, heartbeat)| heartbeat.access_version < version)
+        })
+    }
+
     /// Returns the address and state of every registered router.
     pub(crate) fn routers(&self) -> impl Iterator<Item = (&'a str, RouterState<'a>)> {
         let addresses = self.state.routers.keys();
@@ -54,6 +87,33 @@ impl<'a> ClusterView<'a> {
                 Some(reason) => RouterState::NotReady(reason),
                 None => RouterState::Up(heartbeat),
             },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::mock_cluster::{MockCluster, ROUTER};
+
+    #[test]
+    fn access_change_waits_for_a_router_that_shares_its_address() {
+        let mut cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
+        for (elapsed, incarnation, access_version, is_pending) in [
+            (DOWN_AFTER_MS, 1, 1, true),
+            (1, 2, 2, true),
+            (DOWN_AFTER_MS, 2, 2, false),
+        ] {
+            cluster.now += elapsed;
+            let heartbeat = RouterHeartbeat {
+                incarnation,
+                access_version,
+                ..RouterHeartbeat::default()
+            };
+            cluster
+                .reports
+                .record_router(ROUTER.into(), heartbeat, cluster.now);
+            assert_eq!(cluster.view().has_router_before(2), is_pending);
         }
     }
 }

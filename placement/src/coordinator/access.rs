@@ -8,7 +8,6 @@ use holdfast_common::proto::method;
 use holdfast_common::proto::placement::Error;
 
 use super::member::Member;
-use crate::cluster::routers::RouterState;
 use crate::cluster::view::ClusterView;
 use crate::fsm::command::{Command, PlacementResult};
 
@@ -45,15 +44,7 @@ pub(crate) async fn commit(
         result = Err(AccessError::NotBackedUp);
     }
 
-    let is_pending = |view: &ClusterView<'_>| {
-        let mut live = view
-            .routers()
-            .filter(|(_, state)| *state != RouterState::Down);
-        live.any(|(address, _)| {
-            let report = view.reports.routers.get(address);
-            report.is_none_or(|(_, heartbeat)| heartbeat.access_version < version)
-        })
-    };
+    let is_pending = |view: &ClusterView<'_>| view.has_router_before(version);
     while clock::now() < deadline
         && member
             .leader_state()

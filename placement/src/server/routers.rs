@@ -69,8 +69,7 @@ pub(super) async fn heartbeat(
     leader
         .reports
         .lock()
-        .routers
-        .insert(address.clone(), (member.now(), heartbeat));
+        .record_router(address.clone(), heartbeat, member.now());
     Ok(member.with_view(&leader, |view| summarize(address, view)))
 }
 
