@@ -2,6 +2,8 @@
 
 use futures::FutureExt;
 use holdfast_common::env::clock;
+use holdfast_common::proto::compaction::CompactionRequest;
+use holdfast_common::proto::hibernation::HibernateRequest;
 use holdfast_common::proto::kv::{Consistency, Error};
 use holdfast_common::proto::placement::{Step, StepError, VoterChange};
 use holdfast_common::proto::recovery::RecoveryStatusRequest;
@@ -27,8 +29,18 @@ async fn store_refuses_requests_for_another_store() {
     let survey = RecoveryStatusRequest {
         ranges: vec![FIRST],
     };
+    let hibernate = HibernateRequest {
+        incarnation: 1,
+        replicas: Vec::new(),
+    };
+    let compact = CompactionRequest {
+        start: true,
+        wait: false,
+    };
 
     for (method, body) in [
+        (method::STORE_HIBERNATE, proto::encode(&(other, hibernate))),
+        (method::STORE_COMPACT, proto::encode(&(other, compact))),
         (method::STORE_STEP, proto::encode(&(other, create))),
         (
             method::STORE_RECOVERY_STATUS,

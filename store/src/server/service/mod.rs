@@ -177,17 +177,13 @@ impl StoreService {
         self.sequencer.serve(call, reply);
     }
 
-    /// Decodes a request, runs `handler` in a new task and responds with its result. The task
+    /// Runs `handler` on a decoded request in a new task and responds with its result. The task
     /// continues even if the caller goes away.
-    fn spawn<T: DeserializeOwned, F>(
-        &self,
-        request: &Request,
-        reply: Reply,
-        handler: impl FnOnce(Arc<Host>, T) -> F,
-    ) where
+    fn spawn<T, F>(&self, decoded: Option<(T, Reply)>, handler: impl FnOnce(Arc<Host>, T) -> F)
+    where
         F: Future<Output: Serialize> + Send + 'static,
     {
-        if let Some((message, reply)) = decode(request, reply) {
+        if let Some((message, reply)) = decoded {
             let response = handler(self.host.clone(), message);
             tokio::spawn(response.map(|response| reply.send(proto::encode(&response))));
         }
@@ -206,21 +202,6 @@ impl StoreService {
             return None;
         }
         Some((message, reply))
-    }
-
-    /// Like [`Self::spawn`], for a request that names its recipient.
-    fn spawn_addressed<T: DeserializeOwned, F>(
-        &self,
-        request: &Request,
-        reply: Reply,
-        handler: impl FnOnce(Arc<Host>, T) -> F,
-    ) where
-        F: Future<Output: Serialize> + Send + 'static,
-    {
-        if let Some((message, reply)) = self.decode_addressed(request, reply) {
-            let response = handler(self.host.clone(), message);
-            tokio::spawn(response.map(|response| reply.send(proto::encode(&response))));
-        }
     }
 
     fn survey(&self, request: &Request, reply: Reply) {
@@ -289,36 +270,39 @@ impl StoreService {
             method::KV_COUNT => self.count(request, reply),
             method::KV_KEYS => self.keys(request, reply),
             method::KV_HISTORY => self.history(request, reply),
-            method::KV_PROBE => self.spawn(request, reply, probe_range),
+            method::KV_PROBE => self.spawn(decode(request, reply), probe_range),
             method::LEASE => {
                 if let Some((request, reply)) = decode(request, reply) {
                     self.sequencer.serve_lease(request, reply);
                 }
             }
-            method::STORE_STEP => self.spawn_addressed(request, reply, |host, step| async move {
-                host.execute_step(step).await
-            }),
-            method::STORE_COMMIT_MERGE => self.spawn(request, reply, |host, merge| async move {
-                host.commit_merge(merge).await
-            }),
+            method::STORE_STEP => self.spawn(
+                self.decode_addressed(request, reply),
+                |host, step| async move { host.execute_step(step).await },
+            ),
+            method::STORE_COMMIT_MERGE => self
+                .spawn(decode(request, reply), |host, merge| async move {
+                    host.commit_merge(merge).await
+                }),
             method::STORE_RECOVERY_STATUS => self.survey(request, reply),
-            method::STORE_HIBERNATE => {
-                self.spawn_addressed(request, reply, |host, query| async move {
-                    host.handle_hibernate(&query)
-                })
-            }
+            method::STORE_HIBERNATE => self.spawn(
+                self.decode_addressed(request, reply),
+                |host, query| async move { host.handle_hibernate(&query) },
+            ),
             method::STORE_WAKE => respond(request, reply, |wake| self.host.handle_wake(wake)),
-            method::STORE_READ_INDEX => self.spawn(request, reply, read_index),
+            method::STORE_READ_INDEX => self.spawn(decode(request, reply), read_index),
             method::STORE_PING => self.ping(request, reply),
             method::STORE_SUPPORT => self.support(request, reply),
             method::STORE_CONSISTENCY_CHECK => self.spawn(
-                request,
-                reply,
+                decode(request, reply),
                 |host, check: ConsistencyCheckRequest| async move {
                     host.check_consistency(check.range).await
                 },
             ),
-            method::STORE_COMPACT => self.spawn_addressed(request, reply, full_compaction::serve),
+            method::STORE_COMPACT => self.spawn(
+                self.decode_addressed(request, reply),
+                full_compaction::serve,
+            ),
             method::STORE_REQUEST_HEARTBEAT => {
                 respond(request, reply, |(): ()| self.host.ctx.dirty_ranges.wake())
             }
