@@ -38,6 +38,7 @@ const CRITICAL: &[(&str, Check)] = &[
 const DEGRADED: &[(&str, Check)] = &[
     ("server_not_up", server_not_up),
     ("store_not_up", store_not_up),
+    ("duplicate_address", duplicate_address),
     ("no_redundancy", no_redundancy),
     ("not_settled", not_settled),
     ("unknown_spans", unknown_spans),
@@ -255,6 +256,21 @@ fn disk_slow(view: &ClusterView<'_>) -> Option<String> {
         .filter(|store| view.is_slow(store.id));
     let stores = join_truncated(slow.map(store_label))?;
     Some(format!("slow Raft log disk on {stores}"))
+}
+
+fn duplicate_address(view: &ClusterView<'_>) -> Option<String> {
+    // The address of a stopped store may be reused.
+    let stores = view.state.live_stores();
+    let running = stores.filter(|it| view.reports.store(it.id).is_some() && !is_late(it, view));
+    let mut names = BTreeMap::new();
+    let pairs = join_truncated(running.filter_map(|store| {
+        let (name, address) = (&store.name, &store.rpc_address);
+        let other = names.insert(address, name)?;
+        Some(format!("{other} and {name} both advertise {address}"))
+    }))?;
+    Some(format!(
+        "{pairs}: restart the wrong one with its own address"
+    ))
 }
 
 fn link_broken(view: &ClusterView<'_>) -> Option<String> {
@@ -539,6 +555,24 @@ mod tests {
                     "{reasons:?}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn duplicate_address_is_reported_while_both_stores_run() {
+        for (is_running, check) in [(true, "duplicate_address"), (false, "store_not_up")] {
+            let cluster = after(|cluster| {
+                cluster
+                    .state
+                    .stores
+                    .get_mut(&StoreId(3))
+                    .unwrap()
+                    .rpc_address = "s2:1".into();
+                if !is_running {
+                    cluster.stores.running.remove(&StoreId(2));
+                }
+            });
+            assert_eq!(failed_checks(&cluster), [check]);
         }
     }
 

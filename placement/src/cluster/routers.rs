@@ -56,7 +56,7 @@ impl StoreReports {
 
 impl<'a> ClusterView<'a> {
     /// Returns true if a running router may not have `version` of the access rules yet.
-    pub(crate) fn has_router_before(&self, version: u64) -> bool {
+    pub(crate) fn router_may_lack_access_version(&self, version: u64) -> bool {
         // A replaced router is still running if two routers advertise the same address.
         let replaced = self.reports.replaced_router_seen_at;
         if replaced.is_some_and(|seen_at| self.now.saturating_sub(seen_at) < DOWN_AFTER_MS) {
@@ -113,7 +113,7 @@ mod tests {
             cluster
                 .reports
                 .record_router(ROUTER.into(), heartbeat, cluster.now);
-            assert_eq!(cluster.view().has_router_before(2), is_pending);
+            assert_eq!(cluster.view().router_may_lack_access_version(2), is_pending);
         }
     }
 }

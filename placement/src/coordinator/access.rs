@@ -44,7 +44,7 @@ pub(crate) async fn commit(
         result = Err(AccessError::NotBackedUp);
     }
 
-    let is_pending = |view: &ClusterView<'_>| view.has_router_before(version);
+    let is_pending = |view: &ClusterView<'_>| view.router_may_lack_access_version(version);
     while clock::now() < deadline
         && member
             .leader_state()
