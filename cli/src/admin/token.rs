@@ -116,7 +116,7 @@ pub(crate) async fn run(command: TokenCommand) -> CliResult {
 
 /// Printed when the first credential is created. Routers also reject in-flight requests as soon as
 /// they receive the new rules.
-const AUTH_ENABLED_NOTICE: &str = "authentication is now enabled: all requests need a credential, \
+const AUTH_ENABLED_NOTICE: &str = "authentication is enabled: all requests need a credential, \
     including those from running clients, and each client certificate needs a user; to disable it, \
     run `holdfast token require off` with this credential";
 

@@ -179,10 +179,7 @@ fn create_ca(args: &CaArgs) -> CliResult {
     let cluster = ClusterId(args.cluster_id.unwrap_or_else(clock::random_id));
     let pair = CertAuthority::create(cluster, args.validity.days.unwrap_or(CA_DAYS))?;
     files::write(&args.out, "ca", &pair, args.validity.force)?;
-    output::line(format_args!(
-        "created CA for cluster {cluster} in {}",
-        args.out.display()
-    ))
+    output::line(format_args!("created CA in {}", args.out.display()))
 }
 
 /// Creates the CA of a new local cluster in `dir`.
