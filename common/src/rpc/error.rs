@@ -194,7 +194,7 @@ pub enum CloseReason {
     /// The peer sent a frame that is not allowed in this state.
     #[error("protocol violation: {0}")]
     Unexpected(&'static str),
-    /// The client has connected to the same peer over another path.
+    /// A connection to the same address over another path has taken over.
     #[error("replaced by a connection over another path")]
     Replaced,
     /// This process closed the connection.

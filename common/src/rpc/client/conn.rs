@@ -210,9 +210,7 @@ impl ClientConn {
             Some(reason) = close_signals.next() => return conn.close(reason),
         };
 
-        if let Ok(DialedConn { path, .. }) = &dialed
-            && conn.shared.direct.is_some()
-        {
+        if let Ok(DialedConn { path, .. }) = &dialed {
             close_signals.push(Box::pin(path.clone().monitor(conn, &guard.link)));
         }
         let Some(mut reader) = conn.start_writer(dialed) else {

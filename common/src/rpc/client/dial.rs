@@ -151,6 +151,7 @@ pub(super) async fn handshake(
         peer,
         path: Path {
             relay: None,
+            follows_dns_change: false,
             round_trip: started.elapsed(),
         },
     })

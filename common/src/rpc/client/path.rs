@@ -1,9 +1,11 @@
 //! Path selection for an open connection: it moves to a relay when it stalls, and back when the
-//! direct link works again (`docs/internals/relays.md`).
+//! direct link works again (`docs/internals/relays.md`). It also follows its host name to another
+//! process.
 //!
-//! A connection is given up only once the peer has responded over another path. A slow or paused
-//! peer responds over none, so the timeouts here can be much shorter than the keepalive timeout.
+//! A connection is given up only after a handshake over another path. A slow or paused peer
+//! responds over none, so the timeouts here can be much shorter than the keepalive timeout.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,13 +13,14 @@ use bytes::Bytes;
 use futures::TryFutureExt;
 
 use super::conn::ClientConn;
-use super::dial::{DialedConn, dial};
+use super::dial::{DialedConn, dial, unreachable};
 use super::link::PeerLink;
 use super::{Lane, relay};
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::rpc::error::{CloseReason, Error};
 use crate::rpc::frame::FrameKind;
+use crate::rpc::handshake::PeerInfo;
 
 /// Interval between checks of a connection with pending calls. A stall is detected within three
 /// intervals, which is less than a Raft election timeout.
@@ -43,6 +46,10 @@ const MAX_PROBES: u32 = 300;
 /// Time for which the direct link must work before the number of probes is reset.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
+/// Bounds of the time between two lookups of a connection's host name. It doubles with each lookup.
+const MIN_LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Delays the return to a direct link that passes its probes and then fails again. Performs no I/O.
 #[derive(Debug, Default)]
 pub(super) struct ReturnBackoff {
@@ -64,6 +71,8 @@ impl ReturnBackoff {
 pub(super) struct Path {
     /// The relay's address, or `None` for a direct connection.
     pub(super) relay: Option<Arc<str>>,
+    /// True if the connection replaced one whose DNS record had changed.
+    pub(super) follows_dns_change: bool,
     /// Duration of the `Hello` exchange.
     pub(super) round_trip: Duration,
 }
@@ -71,10 +80,13 @@ pub(super) struct Path {
 impl Path {
     /// Waits until there is a better connection than `conn`, and passes it to `link`.
     pub(super) async fn monitor(self, conn: &ClientConn, link: &PeerLink) -> CloseReason {
+        let is_direct_by_name = self.relay.is_none() && link.addr.parse::<SocketAddr>().is_err();
         link.set_standby(tokio::select! {
             biased;
-            dialed = self.relay_when_stalled(conn, link) => dialed,
+            dialed = self.relay_when_stalled(conn, link), if conn.shared.direct.is_some() => dialed,
             dialed = self.direct_when_repaired(conn, link), if self.relay.is_some() => dialed,
+            dialed = self.redial_when_dns_changes(conn, link), if is_direct_by_name => dialed,
+            else => std::future::pending().await,
         });
         CloseReason::Replaced
     }
@@ -113,6 +125,13 @@ impl Path {
             let probe = dial(addr, &link.resolver, &conn.shared)
                 .and_then(|dialed| dialed.check_large_packets(addr, &conn.shared));
             let error = match probe.await {
+                Ok(dialed)
+                    if conn
+                        .peer_info()
+                        .is_some_and(|it| it.name != dialed.peer.name) =>
+                {
+                    Some(unreachable(addr, "another process listens at this address"))
+                }
                 Ok(dialed) if successes + 1 == required => {
                     link.return_backoff.lock().last = Some((clock::now(), required));
                     return dialed;
@@ -134,5 +153,70 @@ impl Path {
                     check the network and firewall rules");
             }
         }
+    }
+
+    /// Waits until the host name leads to another process than `conn` does. A stale DNS record can
+    /// point to an address that another member of the cluster has taken over. Such a connection
+    /// responds to pings, so nothing else would close it.
+    async fn redial_when_dns_changes(&self, conn: &ClientConn, link: &PeerLink) -> DialedConn {
+        // A name that rotates among processes must not interrupt calls every few seconds.
+        let mut interval = match self.follows_dns_change {
+            true => MAX_LOOKUP_INTERVAL,
+            false => MIN_LOOKUP_INTERVAL,
+        };
+        loop {
+            clock::sleep(interval).await;
+            interval = MAX_LOOKUP_INTERVAL.min(2 * interval);
+
+            let addr = &link.addr;
+            let addresses = link.resolver.addresses(addr).await.unwrap_or_default();
+            let is_listed = |peer: &PeerInfo| peer.addr.is_some_and(|it| addresses.contains(&it));
+            let Some(peer) = conn.peer_info().filter(|peer| !is_listed(peer)) else {
+                continue;
+            };
+
+            // Dial by address, because a second lookup could exceed the connect timeout.
+            for address in addresses {
+                let address = address.to_string().into();
+                if let Ok(mut dialed) = dial(&address, &link.resolver, &conn.shared).await
+                    && dialed.peer.name != peer.name
+                {
+                    let (from, to) = (&peer.name, &dialed.peer.name);
+                    tracing::info!(%addr, from, to, "host name now leads to another process");
+                    dialed.path.follows_dns_change = true;
+                    return dialed;
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rpc::tests::{ECHO, TestServer, client};
+
+    #[tokio::test]
+    async fn connection_follows_its_host_name_to_another_process() {
+        let mut wrong = TestServer::start_with(|it| it.identity.name = "wrong".into()).await;
+        let right = TestServer::start_with(|it| it.identity.name = "right".into()).await;
+        let client = client();
+        let link = client.link(&right.addr.replace("127.0.0.1", "localhost"), Lane::Fast);
+
+        // Connect as if the first lookup had returned a stale record.
+        let stale = wrong.addr.as_str().into();
+        link.set_standby(
+            dial(&stale, &link.resolver, &client.pool.shared)
+                .await
+                .unwrap(),
+        );
+        link.use_standby();
+
+        let closed = clock::timeout(MAX_LOOKUP_INTERVAL, wrong.next_closed()).await;
+        closed.expect("leave the wrong server");
+        let deadline = clock::now() + MAX_LOOKUP_INTERVAL;
+        let call = client.call(&link.addr, Lane::Fast, ECHO, Bytes::new(), deadline);
+        call.await.unwrap();
+        assert_eq!(link.peer_info().unwrap().name, "right");
     }
 }

@@ -37,8 +37,12 @@ impl Resolver {
         if let Ok(address) = addr.parse::<SocketAddr>() {
             return TcpStream::connect(address).await;
         }
-        let addresses = self.resolve(|| look_up(addr.to_owned())).await?;
-        connect_to_any(&addresses).await
+        connect_to_any(&self.addresses(addr).await?).await
+    }
+
+    /// Returns the addresses of a host name with a port.
+    pub(super) async fn addresses(&self, addr: &str) -> ResolveResult {
+        self.resolve(|| look_up(addr.to_owned())).await
     }
 
     async fn resolve<F>(&self, look_up: impl Fn() -> F) -> ResolveResult

@@ -30,7 +30,7 @@ const CLUSTER: ClusterId = ClusterId(7);
 const OTHER_CLUSTER: ClusterId = ClusterId(8);
 
 /// Responds with the request body.
-const ECHO: u16 = 1;
+pub(super) const ECHO: u16 = 1;
 /// Passes the reply handle to the test.
 const HOLD: u16 = 2;
 /// Drops the reply handle.
@@ -93,8 +93,8 @@ impl Service for TestService {
 }
 
 /// A running server and the channels through which a test observes its service.
-struct TestServer {
-    addr: String,
+pub(super) struct TestServer {
+    pub(super) addr: String,
     service: Arc<TestService>,
     held: mpsc::UnboundedReceiver<Reply>,
     streams: mpsc::UnboundedReceiver<StreamReply>,
@@ -108,7 +108,7 @@ impl TestServer {
         Self::start_with(|_| {}).await
     }
 
-    async fn start_with(configure: impl FnOnce(&mut ServerConfig)) -> Self {
+    pub(super) async fn start_with(configure: impl FnOnce(&mut ServerConfig)) -> Self {
         Self::start_at("127.0.0.1:0", configure).await
     }
 
@@ -156,7 +156,7 @@ impl TestServer {
         self.streams.recv().await.expect("receive a stream")
     }
 
-    async fn next_closed(&mut self) -> ConnId {
+    pub(super) async fn next_closed(&mut self) -> ConnId {
         self.closed
             .recv()
             .await
@@ -179,7 +179,7 @@ impl TestServer {
     }
 }
 
-fn client() -> Client {
+pub(super) fn client() -> Client {
     client_in_cluster(CLUSTER)
 }
 
