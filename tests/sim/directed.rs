@@ -1,8 +1,8 @@
 //! Directed schedules: interleavings that random faults rarely produce.
 //!
 //! Most schedules hold back the sequencer's responses to one store, so that a sealed batch has its
-//! revisions but is not proposed while other operations run. The schedules assert only
-//! progress. They record their operations, and the usual invariants are checked afterwards.
+//! revisions but is not proposed while other operations run. The schedules record their operations,
+//! and the usual invariants are checked afterwards.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -86,6 +86,11 @@ pub(crate) async fn run(
     leases: bool,
 ) -> anyhow::Result<()> {
     admin.disable_schedulers().await?;
+    if !leases {
+        // This rebuilds replicas, which would hide any differences that earlier schedules left.
+        move_to_wrong_address(admin, &world).await?;
+    }
+
     let boundary = if leases { SPLIT_KEYS[0] } else { BOUNDARY };
     admin.split(boundary).await?;
     let ranges = admin.wait_settled(3, Duration::from_secs(30)).await?;
@@ -136,6 +141,37 @@ pub(crate) async fn run(
     schedules.retry_across_clock_jump().await;
     schedules.write_across_split().await?;
     schedules.read_from_deposed_leader().await
+}
+
+/// A replica moves to a store whose address reaches another store. If that one created the replica
+/// too, it would take the range's only copy, and the target would stay empty.
+async fn move_to_wrong_address(admin: &Admin, world: &SimWorld) -> anyhow::Result<()> {
+    // Both stores must be without a replica of the range.
+    admin.configure(json!({"replication_factor": 1})).await?;
+    let ranges = admin.wait_settled(1, Duration::from_secs(30)).await?;
+    let (range, source) = (ranges[0].id, ranges[0].voters()[0]);
+    let names = admin.store_names().await?.into_iter();
+    let mut others = names
+        .filter(|(id, _)| *id != source)
+        .filter_map(|(id, name)| SimCluster::ip_of(&name).map(|ip| Store { id, ip }));
+    let (target, responder) = others.next().zip(others.next()).context("too few stores")?;
+
+    world.network().redirect(target.ip, responder.ip);
+    let repair = async {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let voters = admin.range_of(RIGHT).await?.voters();
+        world.network().heal();
+        anyhow::ensure!(
+            voters == [source],
+            "a replica on an unreachable store became a voter"
+        );
+        Ok(())
+    };
+    tokio::try_join!(admin.move_replica(range, source, target.id), repair)?;
+
+    admin.configure(json!({"replication_factor": 3})).await?;
+    admin.wait_settled(3, Duration::from_secs(30)).await?;
+    Ok(())
 }
 
 impl Schedules<'_> {

@@ -259,7 +259,8 @@ impl FaultSchedule {
             ),
             45..60 => ("partition", self.partition(cluster)),
             60..67 => ("broken link", self.break_link(cluster)),
-            67..72 => ("reset", self.reset_connections(cluster)),
+            67..70 => ("reset", self.reset_connections(cluster)),
+            70..72 => ("wrong address", self.redirect(cluster)),
             72..82 => ("degraded network", self.degrade_network(cluster)),
             82..91 => ("pause", self.pause(cluster)),
             _ => ("clock skew", self.skew_clock(cluster)),
@@ -375,6 +376,21 @@ impl FaultSchedule {
         network.partition(from.ip, to.ip);
         let (from, to) = (&from.name, &to.name);
         format!("packets from {from} to {to} dropped for {duration_ms} ms")
+    }
+
+    /// Gives one machine's address to another, which then receives requests that are not its own.
+    fn redirect(&mut self, cluster: &mut SimCluster) -> String {
+        let duration_ms = self.rng.random_range(300..6_000);
+        self.partition_until = cluster.now + duration_ms;
+        let from = &cluster.machines[self.random_machine(cluster)];
+        let mut others = cluster.with_role(from.role);
+        others.retain(|other| cluster.machines[*other].ip != from.ip);
+        let other = others.choose(&mut self.rng);
+        let to = other.map_or(from, |other| &cluster.machines[*other]);
+
+        cluster.world.network().redirect(from.ip, to.ip);
+        let (from, to) = (&from.name, &to.name);
+        format!("connections to {from} reach {to} for {duration_ms} ms")
     }
 
     fn reset_connections(&mut self, cluster: &mut SimCluster) -> String {

@@ -54,6 +54,8 @@ pub struct SimNetwork {
     partitions: BTreeSet<(IpAddr, IpAddr)>,
     /// Firewall rules, as `(client, server)` pairs.
     blocked: BTreeSet<(IpAddr, IpAddr)>,
+    /// The machine that receives new connections to an address, if that is not its own.
+    redirects: BTreeMap<IpAddr, IpAddr>,
     /// Machines that are powered off. Packets sent to them are dropped silently.
     powered_off: BTreeSet<IpAddr>,
     listeners: BTreeMap<SocketAddr, Arc<Mutex<AcceptQueue>>>,
@@ -139,6 +141,7 @@ impl SimNetwork {
             conditions: LinkConditions::default(),
             partitions: BTreeSet::new(),
             blocked: BTreeSet::new(),
+            redirects: BTreeMap::new(),
             powered_off: BTreeSet::new(),
             listeners: BTreeMap::new(),
             pipes: BTreeMap::new(),
@@ -171,8 +174,26 @@ impl SimNetwork {
         self.blocked.insert((client, server));
     }
 
-    /// Removes all partitions and firewall rules.
+    /// Makes connections to `address` reach `machine`, as if that had taken the address over.
+    /// The previous owner can still open connections.
+    pub fn redirect(&mut self, address: IpAddr, machine: IpAddr) {
+        let previous = self.redirects.insert(address, machine);
+        self.reset_inbound(previous.unwrap_or(address));
+    }
+
+    /// Resets the connections that `server` has accepted.
+    fn reset_inbound(&mut self, server: IpAddr) {
+        self.reset_where(|pipe| match pipe.is_from_client() {
+            true => pipe.to == server,
+            false => pipe.from == server,
+        });
+    }
+
+    /// Removes all partitions, firewall rules and redirects.
     pub fn heal(&mut self) {
+        for machine in std::mem::take(&mut self.redirects).into_values() {
+            self.reset_inbound(machine);
+        }
         self.blocked.clear();
         self.partitions.clear();
     }
@@ -263,9 +284,8 @@ impl SimNetwork {
             }
 
             // As in TCP, a lost packet is retransmitted with backoff and delays all later ones.
-            let is_from_client = pipe.id < pipe.reverse_id;
             let lost = self.is_partitioned(pipe.from, pipe.to)
-                || (is_from_client && self.blocked.contains(&(pipe.from, pipe.to)))
+                || (pipe.is_from_client() && self.blocked.contains(&(pipe.from, pipe.to)))
                 || self.powered_off.contains(&pipe.to)
                 || (self.conditions.loss > 0.0 && self.random.random_bool(self.conditions.loss));
             if lost {
@@ -374,6 +394,7 @@ impl SimNetwork {
         }
 
         let (from, to) = (dial.from.ip(), dial.to.ip());
+        let to = self.redirects.get(&to).copied().unwrap_or(to);
         if self.is_partitioned(from, to)
             || self.is_partitioned(to, from)
             || self.blocked.contains(&(from, to))
@@ -386,6 +407,7 @@ impl SimNetwork {
             return;
         }
 
+        dial.to.set_ip(to);
         let result = match self.listeners.get(&dial.to).cloned() {
             Some(backlog) if backlog.lock().waiting.len() < BACKLOG => {
                 let (client_end, server_end) = self.connect(dial.from, dial.to);
@@ -466,6 +488,10 @@ impl SimNetwork {
 }
 
 impl Pipe {
+    fn is_from_client(&self) -> bool {
+        self.id < self.reverse_id
+    }
+
     fn abort(&mut self) {
         self.reset = true;
         self.in_flight.clear();
