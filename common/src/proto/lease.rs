@@ -93,6 +93,9 @@ pub enum Op {
         nonce: u64,
         /// As in `Grant`.
         ttl_seconds: u64,
+        /// A version that the sender has seen. The request fails with [`Error::StaleGrant`] if the
+        /// lease may have been removed or restored since, so that a late copy cannot undo that.
+        known_version: u64,
     },
     /// Like `Spans`, but also returns [`Response::fence`], and delays puts with the lease for a
     /// second. The lease loses the fence with its next put or leader.

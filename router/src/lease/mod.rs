@@ -95,10 +95,22 @@ impl<'a> Leases<'a> {
     /// Makes `id` an open lease of the caller, whether or not it exists. Only for restores.
     pub(crate) async fn restore(self, id: LeaseId, ttl_seconds: u64) -> Result<(), RequestError> {
         let (call, nonce) = (self.call(id), clock::random_id());
-        while call.lease(Op::Restore { nonce, ttl_seconds }).await?.state != LeaseState::Open {
-            clean_up_if_ended(self.sender, id, self.deadline).await?;
+        let cached_version = self.sender.known_lease_version();
+        loop {
+            let op = Op::Restore {
+                nonce,
+                ttl_seconds,
+                known_version: cached_version.load(Relaxed),
+            };
+            match call.lease(op).await {
+                Ok(lease) if lease.state == LeaseState::Open => return Ok(()),
+                Ok(_) => clean_up_if_ended(self.sender, id, self.deadline).await?,
+                Err(error) => match error.failure {
+                    AttemptFailure::StaleGrant(version) => cached_version.store(version, Relaxed),
+                    _ => return Err(error),
+                },
+            }
         }
-        Ok(())
     }
 
     /// Restarts a lease's TTL.

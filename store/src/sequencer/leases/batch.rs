@@ -122,6 +122,7 @@ impl Batch<'_> {
                 };
                 if restored != row {
                     row = restored;
+                    self.table.superseded.push(id.0, self.counters.version);
                     self.write(id, Some(row.clone()));
                 }
             }
@@ -148,22 +149,25 @@ impl Batch<'_> {
         Ok(self.table.describe(id, &row))
     }
 
-    /// Rejects a grant if an earlier copy may have created a lease that no longer exists.
+    /// Rejects a grant or restore that may be a late copy, which would undo a later change.
     fn check_stale_grant(&self, request: &Request) -> Result<(), Error> {
-        let Op::Grant {
-            nonce,
-            known_version,
-            ..
-        } = request.op
-        else {
-            return Ok(());
+        let has_nonce = |nonce| self.read(request.id).is_some_and(|row| row.nonce == nonce);
+        let (changes, key, known_version) = match request.op {
+            Op::Grant {
+                nonce,
+                known_version,
+                ..
+            } if !has_nonce(nonce) => (&self.table.removals, nonce, known_version),
+            Op::Restore { known_version, .. } => {
+                (&self.table.superseded, request.id.0, Some(known_version))
+            }
+            _ => return Ok(()),
         };
-        let exists = self.read(request.id).is_some_and(|row| row.nonce == nonce);
 
         // A version above the current one is from before an unsafe recovery.
         let current = self.table.committed.version;
-        let is_new = |known| known <= current && !self.table.removals.may_include(nonce, known);
-        match exists || known_version.is_some_and(is_new) {
+        let is_new = |known| known <= current && !changes.may_include(key, known);
+        match known_version.is_some_and(is_new) {
             true => Ok(()),
             false => Err(Error::StaleGrant(current)),
         }
@@ -175,11 +179,9 @@ impl Batch<'_> {
             Op::Grant {
                 nonce, ttl_seconds, ..
             }
-            | Op::Restore { nonce, ttl_seconds }
-                if request.id.is_some() =>
-            {
-                (nonce, ttl_seconds)
-            }
+            | Op::Restore {
+                nonce, ttl_seconds, ..
+            } if request.id.is_some() => (nonce, ttl_seconds),
             Op::Reattach(nonce, _) if request.id.is_some() => (nonce, 1),
             _ => return Err(Error::NotFound),
         };
@@ -224,6 +226,7 @@ impl Batch<'_> {
             self.table
                 .removals
                 .push(removed.nonce, self.counters.version);
+            self.table.superseded.push(id.0, self.counters.version);
         }
         self.table.usage.replace(old.as_ref(), row.as_ref());
         self.command.leases.insert(id, row);

@@ -102,6 +102,8 @@ pub(super) struct LeaseTable {
     pub usage: Usage,
     /// Also includes the batch in flight.
     pub removals: RecentRemovals,
+    /// Like `removals`, but by lease ID, and also lists leases whose TTL or owner was replaced.
+    pub superseded: RecentRemovals,
     pub committed: LeaseCounters,
     entries: BTreeMap<LeaseId, Entry>,
     timers: BTreeSet<(u64, LeaseId)>,
@@ -118,6 +120,7 @@ impl LeaseTable {
         Self {
             committed,
             removals: RecentRemovals::after(committed.version),
+            superseded: RecentRemovals::after(committed.version),
             started_ms: committed.clock_ms,
             ..Self::default()
         }

@@ -60,8 +60,11 @@ impl Model {
     }
 
     fn request(&self, id: u64, mut op: Op) -> Request {
-        if let Op::Grant { known_version, .. } = &mut op {
-            *known_version = Some(self.table.committed.version);
+        let version = self.table.committed.version;
+        match &mut op {
+            Op::Grant { known_version, .. } => *known_version = Some(version),
+            Op::Restore { known_version, .. } => *known_version = version,
+            _ => {}
         }
         let (caller, id) = (Some(self.caller), LeaseId(id));
         Request { caller, id, op }
@@ -136,12 +139,30 @@ fn late_grant_does_not_bring_back_a_removed_lease() {
     }
 }
 
-#[test]
-fn restored_lease_keeps_its_keys_and_starts_its_new_ttl() {
-    let restore = |ttl_seconds| Op::Restore {
+fn restore(ttl_seconds: u64) -> Op {
+    Op::Restore {
         nonce: 9,
         ttl_seconds,
-    };
+        known_version: 0,
+    }
+}
+
+#[test]
+fn late_restore_does_not_undo_a_revocation_or_the_final_ttl() {
+    for change in [Op::Revoke(9, None), restore(10)] {
+        let mut model = Model::with_lease(1);
+        let late = [model.request(2, restore(u64::MAX))];
+        assert!(model.commit(&late)[0].is_ok());
+        model.send(2, change).unwrap();
+        assert!(matches!(
+            model.commit(&late)[..],
+            [Err(Error::StaleGrant(_))]
+        ));
+    }
+}
+
+#[test]
+fn restored_lease_keeps_its_keys_and_starts_its_new_ttl() {
     let mut model = Model::with_lease(1);
     model.caller = Tenant(2);
     for id in [1, 2] {
