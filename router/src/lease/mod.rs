@@ -92,15 +92,26 @@ impl<'a> Leases<'a> {
         }
     }
 
-    /// Makes `id` an open lease of the caller, whether or not it exists. Only for restores.
+    /// Makes `id` an open lease of the caller, whether or not it exists.
+    ///
+    /// # Errors
+    /// No restore is in progress.
     pub(crate) async fn restore(self, id: LeaseId, ttl_seconds: u64) -> Result<(), RequestError> {
         let (call, nonce) = (self.call(id), clock::random_id());
         let cached_version = self.sender.known_lease_version();
         loop {
+            // Read the version first. If this request stalls after the check, the sequencer then
+            // rejects it instead of undoing what happened to the lease meanwhile.
+            let known_version = cached_version.load(Relaxed);
+            let bounds = self.sender.revision_bounds(self.deadline).await?;
+            if !bounds.is_restoring {
+                return Err(AttemptFailure::StaleGrant(known_version).into());
+            }
+
             let op = Op::Restore {
                 nonce,
                 ttl_seconds,
-                known_version: cached_version.load(Relaxed),
+                known_version,
             };
             match call.lease(op).await {
                 Ok(lease) if lease.state == LeaseState::Open => return Ok(()),
