@@ -12,8 +12,7 @@ use crate::transport::encoding;
 pub struct IngestLease {
     /// The lease ID.
     pub id: u64,
-    /// Time to live in seconds. If the lease exists with another TTL, its countdown restarts with
-    /// this TTL.
+    /// Time to live in seconds. It starts when the restore ends.
     pub ttl: u64,
     /// ID of the user toward whose share the lease counts.
     pub owner: Option<u64>,

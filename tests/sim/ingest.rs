@@ -9,8 +9,8 @@ use holdfast_common::proto::sequencer::Request;
 use holdfast_common::rpc::{self, ClusterIdCell, PeerInfo};
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::ClusterId;
-use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
 use holdfast_common::types::role::Role;
+use holdfast_tests::coordination::RESTORED_LEASE as LEASE;
 use holdfast_tests::workload::KEY_PREFIXES;
 use holdfast_tests::{Admin, Client};
 use reqwest::Method;
@@ -25,8 +25,8 @@ const BATCHES: u64 = 6;
 /// Pause before each batch, which spreads the batches over the faults.
 const INTERVAL: Duration = Duration::from_millis(1_500);
 
-/// The lease of every other batch.
-const LEASE: &str = "4611686018427387904";
+/// The TTL of the lease of every other batch. It is much shorter than the restore.
+const TTL_SECONDS: u64 = 1;
 
 fn item(prefix: &str, batch: u64) -> Value {
     // Only revision 1 is at or below the compact revision in every run.
@@ -47,25 +47,7 @@ fn item(prefix: &str, batch: u64) -> Value {
 /// Allows ingest writes, and returns a mark for [`verify`]. `PUT /v1/restore` would also stop
 /// merges, and discard the history that the other clients check.
 pub(crate) async fn begin(admin: &Admin) -> anyhow::Result<Value> {
-    let (mut cluster, mut stores) = (Value::Null, Value::Null);
-    // A crash point can make a request fail.
-    for _ in 0..200 {
-        if let (Ok(summary), Ok(list)) = (admin.cluster().await, admin.get("/v1/stores").await) {
-            (cluster, stores) = (summary, list);
-            break;
-        }
-        sleep(Duration::from_millis(250)).await;
-    }
-    let id = ClusterId(cluster["id"].as_str().context("no cluster ID")?.parse()?);
-    let identity = PeerInfo::new(Role::Placement, 0, "restore");
-    let client = rpc::Client::new(Default::default(), ClusterIdCell::known(id), identity);
-    let sequencer = SequencerClient::new(client, move || {
-        let stores = stores["items"].as_array().into_iter().flatten();
-        stores
-            .filter_map(|store| Some(store["rpc"].as_str()?.into()))
-            .collect()
-    });
-
+    let sequencer = sequencer_client(admin).await?;
     let deadline = clock::now() + Duration::from_secs(60);
     let recent = sequencer.current(deadline).await?.current;
     sequencer
@@ -79,16 +61,15 @@ pub(crate) async fn load() -> anyhow::Result<()> {
     for batch in 0..BATCHES {
         sleep(INTERVAL).await;
         let items = KEY_PREFIXES.map(|prefix| item(prefix, batch));
-        let body = json!({"items": items, "leases": [{"id": LEASE, "ttl": MAX_LEASE_TTL_SECONDS}]});
+        let body = json!({"items": items, "leases": [{"id": LEASE, "ttl": TTL_SECONDS}]});
         let response = send(Method::POST, "/v1/ingest?timeout_ms=2000", Some(body)).await?;
         ensure!(response["conflicts"] == 0, "ingest conflict: {response}");
     }
     Ok(())
 }
 
-/// Checks that all records have their metadata, and that the lease lists all its keys. Then revokes
-/// the lease, because the run ends only when no lease is left. Also checks that no fault since
-/// `mark` looks like a rollback of the whole cluster.
+/// Checks that all records have their metadata, and that the lease lists all its keys. Also checks
+/// that no fault since `mark` looks like a rollback of the whole cluster.
 pub(crate) async fn verify(mark: Value) -> anyhow::Result<()> {
     let marked = send(Method::POST, "/v1/marks", Some(json!({"previous": mark}))).await?;
     let is_kept = matches!(
@@ -98,14 +79,9 @@ pub(crate) async fn verify(mark: Value) -> anyhow::Result<()> {
     ensure!(is_kept, "the sequencer has lost mark {mark}: {marked}");
 
     for prefix in KEY_PREFIXES {
-        let page = send(
-            Method::GET,
-            &format!("/v1/kv?prefix={prefix}-ingest-"),
-            None,
-        )
-        .await?;
+        let items = scan(prefix).await?;
         let expected = Value::from_iter((0..BATCHES).map(|batch| item(prefix, batch)));
-        ensure!(page["items"] == expected, "ingested records differ: {page}");
+        ensure!(items == expected, "ingested records differ: {items}");
     }
     let lease = send(Method::GET, &format!("/v1/leases/{LEASE}"), None).await?;
     let keys = lease["keys"].as_array().context("the lease has no keys")?;
@@ -113,8 +89,54 @@ pub(crate) async fn verify(mark: Value) -> anyhow::Result<()> {
         keys.len() == KEY_PREFIXES.len() * BATCHES as usize / 2,
         "ingested keys are not attached: {lease}"
     );
-    send(Method::DELETE, &format!("/v1/leases/{LEASE}"), None).await?;
     Ok(())
+}
+
+/// Ends the restore, and checks that the lease then expires. This discards the history, so the
+/// other clients must have stopped.
+pub(crate) async fn end(admin: &Admin) -> anyhow::Result<()> {
+    let (sequencer, limit) = (sequencer_client(admin).await?, Duration::from_secs(60));
+    sequencer
+        .call(Request::EndRestore, clock::now() + limit)
+        .await?;
+
+    let has_expired = async || {
+        let mut is_gone = send(Method::GET, "/v1/leases", None).await?["items"] == json!([]);
+        for prefix in KEY_PREFIXES {
+            let unleased = (1..BATCHES).step_by(2).map(|batch| item(prefix, batch));
+            is_gone &= scan(prefix).await? == Value::from_iter(unleased);
+        }
+        Ok(is_gone)
+    };
+    admin
+        .wait_until("the restored lease expires", limit, has_expired)
+        .await
+}
+
+async fn scan(prefix: &str) -> anyhow::Result<Value> {
+    let path = format!("/v1/kv?prefix={prefix}-ingest-");
+    Ok(send(Method::GET, &path, None).await?["items"].take())
+}
+
+async fn sequencer_client(admin: &Admin) -> anyhow::Result<SequencerClient> {
+    let (mut cluster, mut stores) = (Value::Null, Value::Null);
+    // A crash point can make a request fail.
+    for _ in 0..200 {
+        if let (Ok(summary), Ok(list)) = (admin.cluster().await, admin.get("/v1/stores").await) {
+            (cluster, stores) = (summary, list);
+            break;
+        }
+        sleep(Duration::from_millis(250)).await;
+    }
+    let id = ClusterId(cluster["id"].as_str().context("no cluster ID")?.parse()?);
+    let identity = PeerInfo::new(Role::Placement, 0, "restore");
+    let client = rpc::Client::new(Default::default(), ClusterIdCell::known(id), identity);
+    Ok(SequencerClient::new(client, move || {
+        let stores = stores["items"].as_array().into_iter().flatten();
+        stores
+            .filter_map(|store| Some(store["rpc"].as_str()?.into()))
+            .collect()
+    }))
 }
 
 /// Sends a request to the routers in turn until one serves it.
@@ -126,12 +148,6 @@ async fn send(method: Method, path: &str, body: Option<Value>) -> anyhow::Result
             request = request.json(body);
         }
         match timeout(Duration::from_secs(3), client.send(request)).await {
-            // An earlier attempt may have been applied.
-            Ok(Ok(response))
-                if method == Method::DELETE && matches!(response.status, 204 | 404) =>
-            {
-                return Ok(Value::Null);
-            }
             Ok(Ok(response)) if !matches!(response.status, 408 | 429 | 502..) => {
                 let json: Value = serde_json::from_slice(&response.body)?;
                 ensure!(response.status == 200, "{path}: {json}");

@@ -165,6 +165,10 @@ impl Scenario {
         self.results.lock().coordination = coordination;
         recovered?;
         compared.context("failed to verify each replica")?;
+        // Only some runs end the restore, because that leaves less history to compare on the disks.
+        if !self.options.directed && self.options.collects_history {
+            ingest::end(admin).await?;
+        }
         if !self.options.directed && !self.options.wipe_store {
             let result = links::run(&admins, &self.world, seed).await;
             self.results.lock().link_fault = Some(result);

@@ -85,17 +85,13 @@ pub enum Op {
     /// Waits up to a second for ended leases, and returns up to this many. The leader offers each
     /// again if it is not removed within a few seconds.
     ClaimEnded(u32),
-    /// Like `Grant`, but an open lease with this ID gets the caller as its owner and this TTL. If
-    /// the TTL changes, the leader restarts it. A router sends this only for an admin who restores
-    /// a backup.
+    /// Like `Grant`, but an open lease with this ID gets the caller as its owner and this TTL. The
+    /// TTL starts when the restore ends. Outside a restore, this fails with [`Error::NotFound`].
     Restore {
         /// The nonce for a new lease.
         nonce: u64,
         /// As in `Grant`.
         ttl_seconds: u64,
-        /// A version that the sender has seen. The request fails with [`Error::StaleGrant`] if the
-        /// lease may have been removed or restored since, so that a late copy cannot undo that.
-        known_version: u64,
     },
     /// Like `Spans`, but also returns [`Response::fence`], and delays puts with the lease for a
     /// second. The lease loses the fence with its next put or leader.

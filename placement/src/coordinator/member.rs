@@ -60,6 +60,8 @@ pub struct Member {
     pub client: Client,
     /// Signs the configuration backups that stores retain.
     pub backup_key: BackupKey,
+    /// Serializes the start and the end of a restore, which each change two Raft groups.
+    pub restore_lock: tokio::sync::Mutex<()>,
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
     /// True once the reports suffice to trust the access rules after [`ROLLBACK_CHECK_TIMEOUT`].
@@ -89,6 +91,7 @@ impl Member {
             group,
             client,
             backup_key,
+            restore_lock: tokio::sync::Mutex::default(),
             state_verified: CancellationToken::new(),
             has_minimum_reports: AtomicBool::new(false),
             seen_auth: RwLock::default(),

@@ -92,36 +92,13 @@ impl<'a> Leases<'a> {
         }
     }
 
-    /// Makes `id` an open lease of the caller, whether or not it exists.
-    ///
-    /// # Errors
-    /// No restore is in progress.
+    /// Makes `id` an open lease of the caller, whether or not it exists. Only for restores.
     pub(crate) async fn restore(self, id: LeaseId, ttl_seconds: u64) -> Result<(), RequestError> {
         let (call, nonce) = (self.call(id), clock::random_id());
-        let cached_version = self.sender.known_lease_version();
-        loop {
-            // Read the version first. If this request stalls after the check, the sequencer then
-            // rejects it instead of undoing what happened to the lease meanwhile.
-            let known_version = cached_version.load(Relaxed);
-            let bounds = self.sender.revision_bounds(self.deadline).await?;
-            if !bounds.is_restoring {
-                return Err(AttemptFailure::StaleGrant(known_version).into());
-            }
-
-            let op = Op::Restore {
-                nonce,
-                ttl_seconds,
-                known_version,
-            };
-            match call.lease(op).await {
-                Ok(lease) if lease.state == LeaseState::Open => return Ok(()),
-                Ok(_) => clean_up_if_ended(self.sender, id, self.deadline).await?,
-                Err(error) => match error.failure {
-                    AttemptFailure::StaleGrant(version) => cached_version.store(version, Relaxed),
-                    _ => return Err(error),
-                },
-            }
+        while call.lease(Op::Restore { nonce, ttl_seconds }).await?.state != LeaseState::Open {
+            clean_up_if_ended(self.sender, id, self.deadline).await?;
         }
+        Ok(())
     }
 
     /// Restarts a lease's TTL.

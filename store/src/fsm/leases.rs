@@ -19,6 +19,9 @@ use crate::storage::corruption::Corruption;
 use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
+/// The deadline of a lease that a restore has loaded. Its TTL starts when the restore ends.
+pub(crate) const PAUSED: u64 = u64::MAX;
+
 /// The counters that continue from one leader to the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeaseCounters {
@@ -35,10 +38,17 @@ pub(crate) struct LeaseRow {
     pub owner: PrincipalId,
     pub ttl_seconds: u64,
     pub state: LeaseState,
-    /// The deadline on the lease clock. While it is set, a keep-alive must be logged.
+    /// The deadline on the lease clock. While it is set, a keep-alive must be logged, unless
+    /// it is [`PAUSED`].
     pub checkpoint_ms: Option<u64>,
     /// The spans in which the lease accepts keys. They never shrink.
     pub spans: SpanSet,
+}
+
+impl LeaseRow {
+    pub(crate) fn is_paused(&self) -> bool {
+        self.checkpoint_ms == Some(PAUSED)
+    }
 }
 
 /// The rows that a batch of lease requests writes. `None` deletes a row.

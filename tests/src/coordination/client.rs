@@ -175,7 +175,11 @@ impl CoordinationClient {
     pub(super) async fn have_leases_ended(&mut self) -> Option<bool> {
         super::pause(100).await;
         let leases = self.recorder.fetch("/v1/leases", None, parse::json).await?;
-        if leases["items"] != json!([]) {
+        let items = leases["items"].as_array()?;
+        if items
+            .iter()
+            .any(|lease| lease["id"] != super::RESTORED_LEASE)
+        {
             return Some(false);
         }
         let records = self.recorder.scan(all_keys(), false, None).await?;

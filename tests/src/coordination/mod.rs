@@ -33,6 +33,9 @@ const SET_END: &str = "m6";
 /// Keys at which to split. The first divides both [`LEASED`] and [`SET`].
 pub const SPLIT_KEYS: [&str; 3] = ["m5", "m4-2", "m7"];
 
+/// The ID of a lease that may outlive the clients, because an unfinished restore has loaded it.
+pub const RESTORED_LEASE: &str = "4611686018427387904";
+
 /// Prefix of the key that a range comparison sets to `RESULT OPERAND`.
 const COMPARISON: &str = "m8";
 

@@ -128,6 +128,8 @@ pub(crate) async fn begin_restore(
         ..RestoreStatus::default()
     };
 
+    let _guard = ctx.member.restore_lock.lock().await;
+
     // The counts are estimates as of the last heartbeats, so a caller can override them.
     let force = Query::parse(raw_query.as_deref(), &["force"])?.flag("force")?;
     let is_in_use = ctx.with_view(|view| {
@@ -174,6 +176,7 @@ async fn allow_ingest(sequencer: &SequencerClient) -> Result<(), sequencer::Erro
 
 /// `DELETE /v1/restore`
 pub(crate) async fn end_restore(ctx: LeaderContext, _: NoQuery) -> Reply<RestoreStatus> {
+    let _guard = ctx.member.restore_lock.lock().await;
     let (sequencer, deadline) = (sequencer_client(&ctx), clock::now() + SEQUENCER_TIMEOUT);
     let ended = sequencer.call(Request::EndRestore, deadline).await;
     let current = ended.map_err(unfinished)?.current;

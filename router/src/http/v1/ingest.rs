@@ -44,7 +44,7 @@ pub(crate) struct IngestRequest {
     items: Vec<IngestItem>,
 }
 
-/// A lease. If it exists with another TTL, the new TTL starts with this request.
+/// A lease. Its TTL starts when the restore ends.
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]

@@ -4,13 +4,14 @@ use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::span_set::SpanSet;
 
 use super::spans;
 use super::table::LeaseTable;
-use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow};
+use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow, PAUSED};
 
-/// Maximum number of timers that one batch handles.
+/// Maximum number of timers, and of paused leases, that one batch handles.
 const MAX_TIMERS: usize = 512;
 
 /// An evaluated batch. Its results are valid once its command is committed.
@@ -43,6 +44,7 @@ pub(super) fn evaluate<'a>(
         },
         expirations: 0,
     };
+    batch.start_paused_leases();
     batch.fire_timers();
     let results = requests
         .into_iter()
@@ -65,6 +67,15 @@ struct Batch<'a> {
 }
 
 impl Batch<'_> {
+    fn start_paused_leases(&mut self) {
+        for id in self.table.ready_to_start(MAX_TIMERS) {
+            if let Some(mut row) = self.read(id) {
+                row.checkpoint_ms = None;
+                self.write(id, Some(row));
+            }
+        }
+    }
+
     fn fire_timers(&mut self) {
         for _ in 0..MAX_TIMERS {
             let Some((id, mut entry)) = self.table.fire_timer() else {
@@ -99,6 +110,10 @@ impl Batch<'_> {
         let id = request.id;
         self.expire_if_due(id);
         self.check_stale_grant(request)?;
+        if matches!(request.op, Op::Restore { .. }) && !self.table.is_restoring {
+            return Err(Error::NotFound);
+        }
+
         let Some(mut row) = self.read(id) else {
             return self.grant(request);
         };
@@ -107,7 +122,7 @@ impl Batch<'_> {
             Op::Revoke(nonce, _) | Op::Remove(nonce) if *nonce != row.nonce => {
                 return Err(Error::NotFound);
             }
-            Op::KeepAlive if is_open => {
+            Op::KeepAlive if is_open && !row.is_paused() => {
                 self.table.renew(id);
                 if row.checkpoint_ms.take().is_some() {
                     self.write(id, Some(row.clone()));
@@ -117,12 +132,11 @@ impl Batch<'_> {
                 let restored = LeaseRow {
                     owner: request.caller.unwrap_or_default(),
                     ttl_seconds: (*ttl_seconds).clamp(1, MAX_LEASE_TTL_SECONDS),
-                    checkpoint_ms: None,
+                    checkpoint_ms: Some(PAUSED),
                     ..row.clone()
                 };
                 if restored != row {
                     row = restored;
-                    self.table.superseded.push(id.0, self.counters.version);
                     self.write(id, Some(row.clone()));
                 }
             }
@@ -149,25 +163,22 @@ impl Batch<'_> {
         Ok(self.table.describe(id, &row))
     }
 
-    /// Rejects a grant or restore that may be a late copy, which would undo a later change.
+    /// Rejects a grant if an earlier copy may have created a lease that no longer exists.
     fn check_stale_grant(&self, request: &Request) -> Result<(), Error> {
-        let has_nonce = |nonce| self.read(request.id).is_some_and(|row| row.nonce == nonce);
-        let (changes, key, known_version) = match request.op {
-            Op::Grant {
-                nonce,
-                known_version,
-                ..
-            } if !has_nonce(nonce) => (&self.table.removals, nonce, known_version),
-            Op::Restore { known_version, .. } => {
-                (&self.table.superseded, request.id.0, Some(known_version))
-            }
-            _ => return Ok(()),
+        let Op::Grant {
+            nonce,
+            known_version,
+            ..
+        } = request.op
+        else {
+            return Ok(());
         };
+        let exists = self.read(request.id).is_some_and(|row| row.nonce == nonce);
 
         // A version above the current one is from before an unsafe recovery.
         let current = self.table.committed.version;
-        let is_new = |known| known <= current && !changes.may_include(key, known);
-        match known_version.is_some_and(is_new) {
+        let is_new = |known| known <= current && !self.table.removals.may_include(nonce, known);
+        match exists || known_version.is_some_and(is_new) {
             true => Ok(()),
             false => Err(Error::StaleGrant(current)),
         }
@@ -179,9 +190,11 @@ impl Batch<'_> {
             Op::Grant {
                 nonce, ttl_seconds, ..
             }
-            | Op::Restore {
-                nonce, ttl_seconds, ..
-            } if request.id.is_some() => (nonce, ttl_seconds),
+            | Op::Restore { nonce, ttl_seconds }
+                if request.id.is_some() =>
+            {
+                (nonce, ttl_seconds)
+            }
             Op::Reattach(nonce, _) if request.id.is_some() => (nonce, 1),
             _ => return Err(Error::NotFound),
         };
@@ -189,7 +202,16 @@ impl Batch<'_> {
         if self.is_disk_full {
             return Err(Error::DiskFull);
         }
-        if self.table.usage.available(owner).leases == 0 {
+
+        // A tenant's share depends on the order of the grants. A restore therefore has the limit of
+        // the default principal, which is not a tenant.
+        let is_restore = matches!(request.op, Op::Restore { .. });
+        let principal = if is_restore {
+            PrincipalId::default()
+        } else {
+            owner
+        };
+        if self.table.usage.available(principal).leases == 0 {
             return Err(Error::TooManyLeases);
         }
         let mut row = LeaseRow {
@@ -197,7 +219,7 @@ impl Batch<'_> {
             owner,
             ttl_seconds: ttl_seconds.clamp(1, MAX_LEASE_TTL_SECONDS),
             state: LeaseState::Open,
-            checkpoint_ms: None,
+            checkpoint_ms: is_restore.then_some(PAUSED),
             spans: SpanSet::default(),
         };
 
@@ -226,7 +248,6 @@ impl Batch<'_> {
             self.table
                 .removals
                 .push(removed.nonce, self.counters.version);
-            self.table.superseded.push(id.0, self.counters.version);
         }
         self.table.usage.replace(old.as_ref(), row.as_ref());
         self.command.leases.insert(id, row);

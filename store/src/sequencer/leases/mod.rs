@@ -259,7 +259,7 @@ impl LeaseService {
     ) -> Result<(), Error> {
         loop {
             let mut first = None;
-            if self.table.lock().has_due_timer() {
+            if self.table.lock().needs_batch() {
                 tokio::task::yield_now().await;
             } else {
                 first = clock::timeout(TICK_INTERVAL, queued.recv())
@@ -291,7 +291,16 @@ impl LeaseService {
     }
 
     async fn commit_batch(&self, requests: &[Request]) -> Result<Vec<Result<Lease, Error>>, Error> {
-        let is_disk_full = self.leadership.replica.is_disk_full();
+        let replica = &self.leadership.replica;
+        let (state, _) = replica
+            .shared
+            .read()
+            .sequencer
+            .clone()
+            .ok_or_else(not_leader)?;
+        self.table.lock().is_restoring = state.is_restoring;
+
+        let is_disk_full = replica.is_disk_full();
         let batch = batch::evaluate(&mut self.table.lock(), requests, is_disk_full);
         if self.table.lock().has_claimable() {
             self.claimable.notify_waiters();

@@ -2,9 +2,6 @@
 //!
 //! A lease's nonce identifies the duplicates of its grant only while the lease exists. Without this
 //! list, a late duplicate would bring back a lease that has ended.
-//!
-//! A second list does the same for restores. Each attempt at a restore has its own nonce, so that
-//! list holds lease IDs instead, and counts a replaced TTL or owner as a removal.
 
 use std::collections::{BTreeSet, VecDeque};
 

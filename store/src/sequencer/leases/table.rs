@@ -17,7 +17,7 @@ use holdfast_common::types::ids::LeaseId;
 
 use super::removals::RecentRemovals;
 use super::usage::Usage;
-use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow};
+use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow, PAUSED};
 
 /// The longest gap between two leadership checks that counts in full. During a longer one the
 /// leader was paused or had no quorum, so clients could not renew.
@@ -75,6 +75,11 @@ impl Entry {
     }
 
     fn restart_ttl(&mut self, now_ms: u64) {
+        if self.row.is_paused() {
+            (self.deadline_ms, self.timer_ms) = (PAUSED, PAUSED);
+            return;
+        }
+
         let ttl_ms = ttl_ms(&self.row);
         // Add 1 ms because `now_ms` is rounded down, and a lease must never end early.
         self.deadline_ms = now_ms.saturating_add(ttl_ms).saturating_add(1);
@@ -102,9 +107,9 @@ pub(super) struct LeaseTable {
     pub usage: Usage,
     /// Also includes the batch in flight.
     pub removals: RecentRemovals,
-    /// Like `removals`, but by lease ID, and also lists leases whose TTL or owner was replaced.
-    pub superseded: RecentRemovals,
     pub committed: LeaseCounters,
+    /// True if a restore was in progress when the latest batch began.
+    pub is_restoring: bool,
     entries: BTreeMap<LeaseId, Entry>,
     timers: BTreeSet<(u64, LeaseId)>,
     claimable: BTreeSet<OfferOrder>,
@@ -120,7 +125,6 @@ impl LeaseTable {
         Self {
             committed,
             removals: RecentRemovals::after(committed.version),
-            superseded: RecentRemovals::after(committed.version),
             started_ms: committed.clock_ms,
             ..Self::default()
         }
@@ -281,7 +285,21 @@ impl LeaseTable {
         claimed
     }
 
-    pub(super) fn has_due_timer(&self) -> bool {
+    /// Returns up to `limit` leases that are still paused although their restore has ended.
+    pub(super) fn ready_to_start(&self, limit: usize) -> Vec<LeaseId> {
+        if self.is_restoring {
+            return Vec::new();
+        }
+        let timers = self.timers.range((PAUSED, LeaseId(0))..);
+        timers.take(limit).map(|(_, id)| *id).collect()
+    }
+
+    /// Returns true if a batch has work to do even without requests.
+    pub(super) fn needs_batch(&self) -> bool {
+        self.has_due_timer() || !self.ready_to_start(1).is_empty()
+    }
+
+    fn has_due_timer(&self) -> bool {
         self.timers
             .first()
             .is_some_and(|(ms, _)| *ms <= self.now_ms())
@@ -307,7 +325,8 @@ impl LeaseTable {
     /// Updates the table after `command` has been applied.
     pub(super) fn commit(&mut self, command: &LeaseCommand) {
         self.committed = command.counters.unwrap_or(self.committed);
-        let timing = |row: &LeaseRow| (row.nonce, row.state, row.ttl_seconds);
+        // The TTL needs no comparison, because it changes only while the lease is paused.
+        let timing = |row: &LeaseRow| (row.nonce, row.state, row.is_paused());
         for (id, row) in &command.leases {
             let entry = row.clone().map(|row| match self.get(*id) {
                 Some(old) if timing(&old.row) == timing(&row) => Entry {

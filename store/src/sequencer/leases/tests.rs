@@ -39,6 +39,7 @@ impl Model {
     fn elect(&mut self) {
         let old = std::mem::take(&mut self.table);
         self.table = LeaseTable::new(old.committed);
+        self.table.is_restoring = old.is_restoring;
         for (id, row) in &self.rows {
             self.table.load(*id, row.clone());
         }
@@ -60,11 +61,8 @@ impl Model {
     }
 
     fn request(&self, id: u64, mut op: Op) -> Request {
-        let version = self.table.committed.version;
-        match &mut op {
-            Op::Grant { known_version, .. } => *known_version = Some(version),
-            Op::Restore { known_version, .. } => *known_version = version,
-            _ => {}
+        if let Op::Grant { known_version, .. } = &mut op {
+            *known_version = Some(self.table.committed.version);
         }
         let (caller, id) = (Some(self.caller), LeaseId(id));
         Request { caller, id, op }
@@ -139,48 +137,77 @@ fn late_grant_does_not_bring_back_a_removed_lease() {
     }
 }
 
-fn restore(ttl_seconds: u64) -> Op {
-    Op::Restore {
-        nonce: 9,
-        ttl_seconds,
-        known_version: 0,
-    }
-}
+const RESTORE: Op = Op::Restore {
+    nonce: NONCE,
+    ttl_seconds: 3,
+};
 
 #[test]
-fn late_restore_does_not_undo_a_revocation_or_the_final_ttl() {
-    for change in [Op::Revoke(9, None), restore(10)] {
+fn ttl_of_a_restored_lease_starts_when_the_restore_ends() {
+    for has_election in [false, true] {
+        // Lease 1 exists already, and lease 2 does not.
         let mut model = Model::with_lease(1);
-        let late = [model.request(2, restore(u64::MAX))];
-        assert!(model.commit(&late)[0].is_ok());
-        model.send(2, change).unwrap();
-        assert!(matches!(
-            model.commit(&late)[..],
-            [Err(Error::StaleGrant(_))]
-        ));
+        model.table.is_restoring = true;
+        for id in [1, 2] {
+            for op in [RESTORE, register("a"), RESTORE, Op::KeepAlive] {
+                assert_eq!(model.send(id, op), Ok(Open));
+            }
+        }
+        model.run(10_000);
+        if has_election {
+            model.elect();
+            model.run(10_000);
+        }
+
+        model.table.is_restoring = false;
+        if has_election {
+            model.elect();
+        }
+        for (ms, state) in [(3_000, Open), (150, Expired)] {
+            model.run(ms);
+            assert_eq!(
+                [1, 2].map(|id| model.send(id, Op::Get).unwrap()),
+                [state; 2]
+            );
+        }
     }
 }
 
 #[test]
-fn restored_lease_keeps_its_keys_and_starts_its_new_ttl() {
+fn restore_replaces_the_owner_but_does_not_reopen_a_lease() {
     let mut model = Model::with_lease(1);
-    model.caller = Tenant(2);
-    for id in [1, 2] {
-        assert_eq!(model.send(id, restore(u64::MAX)), Ok(Open));
-        model.send(id, register("a")).unwrap();
+    (model.caller, model.table.is_restoring) = (Tenant(2), true);
+    for op in [RESTORE, register("a"), Op::Revoke(NONCE, None)] {
+        model.send(1, op).unwrap();
     }
-    model.elect();
-    model.run(5_000);
-    assert_eq!(model.send(1, restore(3)), Ok(Open));
-    model.run(3_000);
-    assert_eq!(model.send(1, Op::Get), Ok(Open));
-    model.run(100);
-    assert_eq!(model.send(1, restore(3)), Ok(Expired));
-    // The checkpoint of the old TTL must not outlast the change.
-    model.send(2, restore(3)).unwrap();
-    model.elect();
-    model.run(3_100);
-    assert_eq!(model.send(2, Op::Get), Ok(Expired));
+    assert_eq!(model.rows[&LeaseId(1)].owner, Tenant(2));
+    assert_eq!(model.send(1, RESTORE), Ok(Revoked));
+}
+
+#[test]
+fn many_restored_leases_start_without_delay() {
+    let mut model = Model::with_lease(1);
+    model.table.is_restoring = true;
+    model.commit(&Vec::from_iter(
+        (1..2_000).map(|id| model.request(id, RESTORE)),
+    ));
+    assert!(!model.table.needs_batch());
+
+    model.table.is_restoring = false;
+    while model.table.needs_batch() {
+        model.commit(&[]);
+    }
+    assert!(!model.rows.values().any(LeaseRow::is_paused));
+}
+
+#[test]
+fn restore_request_has_no_effect_outside_a_restore() {
+    let mut model = Model::with_lease(1);
+    let rows = model.rows.clone();
+    for id in [1, 2] {
+        assert_eq!(model.send(id, RESTORE), Err(Error::NotFound));
+    }
+    assert_eq!(model.rows, rows);
 }
 
 #[test]

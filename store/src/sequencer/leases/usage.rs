@@ -56,7 +56,8 @@ impl Usage {
 
     fn count(&mut self, row: &LeaseRow, op: fn(usize, usize) -> usize) {
         self.open = op(self.open, (row.state == LeaseState::Open).into());
-        self.checkpoints = op(self.checkpoints, row.checkpoint_ms.is_some().into());
+        let has_checkpoint = row.checkpoint_ms.is_some() && !row.is_paused();
+        self.checkpoints = op(self.checkpoints, has_checkpoint.into());
         let bytes = spans::size(&row.spans);
         let held = self.by_owner.entry(row.owner).or_default();
         for amount in [&mut self.total, &mut *held] {

@@ -10,7 +10,7 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::sequencer::skip_revisions;
 use holdfast_common::text::rfc3339::format_ms;
 use holdfast_common::types::key::Span;
-use holdfast_common::types::limits::{MAX_BATCH_OPS, MAX_LEASE_TTL_SECONDS};
+use holdfast_common::types::limits::MAX_BATCH_OPS;
 use holdfast_common::types::revision::Revision;
 
 use super::config::{SavedConfig, require_auth};
@@ -71,7 +71,8 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
     let status = cluster.admin.restore_status().await?;
     let is_resumed = has_keys(client, Scan::all()).await?;
     check_target(status.restore.as_ref(), Some(&record), is_resumed)?;
-    let action = status.restore.map_or("starting", |_| "resuming");
+    let is_new = status.restore.is_none();
+    let action = if is_new { "starting" } else { "resuming" };
     let (revision, keys, size) = (
         point.revision,
         plan.keys,
@@ -84,8 +85,9 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
 
     // Record the restore before the first write. A later attempt can then tell a partly loaded
     // cluster from one that is in use. The check above is exact, unlike the placement driver's.
+    // A resumed restore is not forced, because another command may have finished it since.
     let mut admin = cluster.admin.with_retries(cluster.timeout);
-    admin.start_restore(&record, true).await?;
+    admin.start_restore(&record, is_new).await?;
 
     let steps = async {
         // The cluster ingests only records whose revision does not exceed the compact revision.
@@ -100,13 +102,15 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
             plan.splits.execute(cluster).await?;
         }
         let progress = cluster.progress("restoring", restore.rate_limit);
-        let load = async |rows| load_batch(client, rows, is_resumed).await;
+        let load = async |rows| load_batch(client, rows, &plan.leases, is_resumed).await;
         let keys = for_each_batch(state.rows(), progress, load).await?;
 
         // The bound has grown during the load.
         if discard_history(client, &point, &config).await? >= LUA_EXACT_LIMIT {
             cluster.note("warning: revisions now have over 14 digits, which Lua clients round");
         }
+
+        // Send all leases, because the batches had only those with keys.
         for leases in Vec::from_iter(plan.leases.into_values()).chunks(MAX_BATCH_OPS) {
             client.ingest(&[], leases).await?;
         }
@@ -240,6 +244,7 @@ fn unowned_lease(id: u64, ttl: u64) -> IngestLease {
 async fn load_batch(
     client: &Client,
     mut rows: Vec<ScanItem>,
+    leases: &BTreeMap<u64, IngestLease>,
     is_resumed: bool,
 ) -> Result<KeyCounts> {
     let mut counts = KeyCounts::default();
@@ -262,13 +267,8 @@ async fn load_batch(
         counts.existing = (total - rows.len()) as u64;
     }
 
-    // The leases have the maximum TTL until the load ends, so that they cannot expire during the
-    // restore or while it is interrupted.
     let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| row.record.lease));
-    let leases = Vec::from_iter(
-        ids.into_iter()
-            .map(|id| unowned_lease(id, MAX_LEASE_TTL_SECONDS)),
-    );
+    let leases = Vec::from_iter(ids.iter().filter_map(|id| leases.get(id).copied()));
     counts.conflicts = client.ingest(&rows, &leases).await?;
     counts.restored = (rows.len() as u64).saturating_sub(counts.conflicts);
     Ok(counts)
