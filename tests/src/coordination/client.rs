@@ -170,8 +170,8 @@ impl CoordinationClient {
         Some(())
     }
 
-    /// Returns true if no lease and no leased key is left. It sends no request for a particular
-    /// lease, since that would make the router delete the keys.
+    /// Returns true if none of the clients' leases and leased keys is left. It sends no request for
+    /// a particular lease, since that would make the router delete the keys.
     pub(super) async fn have_leases_ended(&mut self) -> Option<bool> {
         super::pause(100).await;
         let leases = self.recorder.fetch("/v1/leases", None, parse::json).await?;

@@ -191,6 +191,10 @@ fn many_restored_leases_start_without_delay() {
     model.commit(&Vec::from_iter(
         (1..2_000).map(|id| model.request(id, RESTORE)),
     ));
+    assert_eq!(
+        model.rows.values().filter(|row| row.is_paused()).count(),
+        1_999
+    );
     assert!(!model.table.needs_batch());
 
     model.table.is_restoring = false;

@@ -69,8 +69,8 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
 
     // Check the cluster again, because reading the backup can take hours.
     let status = cluster.admin.restore_status().await?;
-    let is_resumed = has_keys(client, Scan::all()).await?;
-    check_target(status.restore.as_ref(), Some(&record), is_resumed)?;
+    let has_data = has_keys(client, Scan::all()).await?;
+    check_target(status.restore.as_ref(), Some(&record), has_data)?;
     let is_new = status.restore.is_none();
     let action = if is_new { "starting" } else { "resuming" };
     let (revision, keys, size) = (
@@ -98,11 +98,11 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
         }
 
         // Scattering ranges that have data would only cost time.
-        if !is_resumed {
+        if !has_data {
             plan.splits.execute(cluster).await?;
         }
         let progress = cluster.progress("restoring", restore.rate_limit);
-        let load = async |rows| load_batch(client, rows, &plan.leases, is_resumed).await;
+        let load = async |rows| load_batch(client, rows, &plan.leases, has_data).await;
         let keys = for_each_batch(state.rows(), progress, load).await?;
 
         // The bound has grown during the load.
@@ -132,9 +132,15 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
             token,
         })
     };
-    steps
-        .await
-        .map_err(|error| Error::Unfinished(revision, Box::new(error)))
+    steps.await.map_err(|error| match error {
+        // Routers reject ingest requests this way once no restore is in progress.
+        Error::Client(cause) if cause.is_precondition_failed() => Error::PreconditionFailed(
+            "the restore is no longer in progress, probably because another command finished it: \
+             check `holdfast status`"
+                .to_owned(),
+        ),
+        error => Error::Unfinished(revision, Box::new(error)),
+    })
 }
 
 /// Checks that the cluster is empty, or that its unfinished restore is the requested one.
@@ -240,12 +246,12 @@ fn unowned_lease(id: u64, ttl: u64) -> IngestLease {
     }
 }
 
-/// Ingests the unexpired `rows`. If `is_resumed`, skips those that an earlier attempt has loaded.
+/// Ingests the unexpired `rows`. If `has_data`, skips those that an earlier attempt has loaded.
 async fn load_batch(
     client: &Client,
     mut rows: Vec<ScanItem>,
     leases: &BTreeMap<u64, IngestLease>,
-    is_resumed: bool,
+    has_data: bool,
 ) -> Result<KeyCounts> {
     let mut counts = KeyCounts::default();
     if rows.iter().any(|row| row.record.expires_ms.is_some()) {
@@ -256,7 +262,7 @@ async fn load_batch(
             .count() as u64;
     }
 
-    if is_resumed {
+    if has_data {
         let total = rows.len();
         // A leased key is sent again, because its lease may not list it yet.
         let loaded = compare_with_cluster(client, &rows, Scan::keys_only, |saved, live| {
