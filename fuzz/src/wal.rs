@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::{fs, io};
 
-use holdfast_raft::storage::wal;
-use holdfast_raft::storage::wal::{MARKER_KEY, OpenError, SequenceMarker, WalCheckResult};
+use holdfast_lsm::wal;
+use holdfast_lsm::wal::{MARKER_KEY, OpenError, SequenceMarker, WalCheckResult};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::input::{Input, with_temp_dir};

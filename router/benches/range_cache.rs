@@ -8,7 +8,7 @@ use holdfast_common::proto::placement::RangeRoute;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
-use holdfast_router::routing::range_cache::RangeCache;
+use holdfast_router::cluster::routing::range_cache::RangeCache;
 
 const RANGES: [u64; 3] = [8, 1_000, 100_000];
 

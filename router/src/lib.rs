@@ -8,18 +8,11 @@
 //! The modules form layers. Each imports only the layers below it.
 //! ```text
 //! server               startup, worker threads, HTTP/1 and HTTP/2 connections, shutdown
-//! http, etcd           the two APIs: parsing requests and encoding responses
-//! request              request context, authorization, the audit log, resource budgets
-//! transport            request and response bodies, connection timeouts
-//! memory               the memory budget: its pools, waiting, and aborting slow clients
-//! membership           readiness and heartbeats to the placement driver
-//! lease, watch         client leases; changes from any number of ranges, in revision order
-//! txn                  transactions over any number of ranges (2PC), lock resolution
-//! kv, probe            point reads and writes, scans, counts, key history; the readiness probe
-//! dispatch             the attempts of one operation: retries and write sessions
-//! diagnostics          the timeline of a request, for traces and the slow-request log
+//! api                  the HTTP API and the etcd API, with their budgets and timeouts
+//! data                 reads, writes, transactions, leases and watches
+//! cluster              routing, retries and readiness: the calls to the other roles
 //! problem              client-facing errors and their codes
-//! routing, auth        the cached range map; the cached access rules and per-principal quotas
+//! auth                 the cached access rules and per-principal quotas
 //! config, metrics      startup configuration and instrumentation
 //! ```
 //!
@@ -35,29 +28,18 @@
 //! only for `limits.access_stale_ms`.
 #![forbid(unsafe_code)]
 
+mod api;
 mod auth;
+pub mod cluster;
 mod config;
-mod diagnostics;
-mod dispatch;
-mod etcd;
-mod http;
-mod kv;
-mod lease;
-mod membership;
-mod memory;
+mod data;
 pub mod metrics;
-mod probe;
 mod problem;
-mod request;
-pub mod routing;
 mod server;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
-mod transport;
-mod txn;
-mod watch;
 
 use futures::future::BoxFuture;
 use holdfast_common::process::Process;

@@ -229,8 +229,8 @@ mod tests {
     use http::header::{CONTENT_TYPE, RETRY_AFTER};
 
     use super::*;
-    use crate::dispatch::retry::AttemptFailure;
-    use crate::dispatch::sender::RequestError;
+    use crate::cluster::dispatch::retry::AttemptFailure;
+    use crate::cluster::dispatch::sender::RequestError;
 
     #[test]
     fn names_are_distinct_and_statuses_are_valid() {

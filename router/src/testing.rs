@@ -8,18 +8,18 @@ use holdfast_common::types::revision::Revision;
 use http::HeaderMap;
 use serde::de::DeserializeOwned;
 
-pub use crate::etcd::testing::{gateway, grpc};
-use crate::http::codec::query::Query;
-use crate::http::codec::{etag, idempotency};
-use crate::http::resource::Resource;
-use crate::http::v1::batch::BatchRequest;
-use crate::http::v1::history::HistoryQuery;
-use crate::http::v1::ingest::IngestRequest;
-use crate::http::v1::operations::ValidatedOp;
-use crate::http::v1::{kv, operations, scan, txn};
-use crate::kv::scan_cursor::ScanCursor;
+pub use crate::api::etcd::testing::{gateway, grpc};
+use crate::api::http::codec::query::Query;
+use crate::api::http::codec::{etag, idempotency};
+use crate::api::http::resource::Resource;
+use crate::api::http::v1::batch::BatchRequest;
+use crate::api::http::v1::history::HistoryQuery;
+use crate::api::http::v1::ingest::IngestRequest;
+use crate::api::http::v1::operations::ValidatedOp;
+use crate::api::http::v1::{kv, operations, scan, txn};
+use crate::api::request::id::RequestIdGenerator;
+use crate::data::kv::scan_cursor::ScanCursor;
 use crate::problem::Problem;
-use crate::request::id::RequestIdGenerator;
 
 /// A request that failed to parse.
 #[derive(Clone, Debug, PartialEq, Eq)]

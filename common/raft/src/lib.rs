@@ -1,9 +1,8 @@
-//! Raft and storage support for the stores and the placement driver: openraft with Holdfast's
+//! Raft support for the stores and the placement driver: openraft with Holdfast's
 //! types, log storage and network transport.
 //!
 //! # Modules
 //! * [`types`] configures openraft with Holdfast's IDs, entries and snapshots.
-//! * [`storage`] wraps the LSM engine and verifies its WAL.
 //! * [`log`] stores the Raft logs of all groups of a process, with group commit.
 //! * [`network`] carries Raft messages and snapshots over the internal RPC.
 //! * [`fortification`] lets a leader keep its lease without heartbeats for each group.
@@ -19,5 +18,4 @@ pub mod log;
 pub mod metrics;
 pub mod network;
 pub mod rollback;
-pub mod storage;
 pub mod types;

@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 
 use holdfast_common::types::role::Role;
 use holdfast_common::{declare_labels, declare_metrics};
+use holdfast_lsm::stats::IoDelta;
 
 /// Returns the metrics of the placement member or of the store. The first call creates the series.
 pub(crate) fn of(role: Role) -> &'static RaftMetrics {
@@ -19,6 +20,15 @@ pub fn init(role: Role) {
 /// Records that `role` wrote `bytes` to a WAL.
 pub fn record_wal_write(role: Role, bytes: u64) {
     of(role).record_write(DiskIoKind::Wal, bytes);
+}
+
+/// Adds the bytes of `activity` to the disk I/O metrics of `role`.
+pub fn record_sst_activity(role: Role, activity: &IoDelta) {
+    let metrics = of(role);
+    metrics.record_write(DiskIoKind::Flush, activity.flushed_bytes);
+    metrics.record_read(DiskIoKind::Compaction, activity.compaction_read_bytes);
+    metrics.record_write(DiskIoKind::Compaction, activity.compaction_written_bytes);
+    metrics.record_read(DiskIoKind::Foreground, activity.loaded_bytes);
 }
 
 declare_metrics! {

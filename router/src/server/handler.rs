@@ -6,15 +6,15 @@ use holdfast_common::env::clock::Instant;
 use http::Response;
 use http::request::Parts;
 
-use crate::diagnostics::timeline;
-use crate::dispatch::progress;
-use crate::etcd;
-use crate::http::resource::Resource;
+use crate::api::etcd;
+use crate::api::http::resource::Resource;
+use crate::api::request::{RequestContext, Service};
+use crate::api::transport::body::Body;
+use crate::api::transport::incoming_body::IncomingBody;
+use crate::api::transport::timeout_io::ConnState;
+use crate::cluster::diagnostics::timeline;
+use crate::cluster::dispatch::progress;
 use crate::problem::Problem;
-use crate::request::{RequestContext, Service};
-use crate::transport::body::Body;
-use crate::transport::incoming_body::IncomingBody;
-use crate::transport::timeout_io::ConnState;
 
 /// Serves a request that arrived at `started`. Not an `async fn`, whose future would store the
 /// arguments twice; there is one such future per in-flight request.
@@ -49,5 +49,5 @@ async fn dispatch(
     {
         return Ok(Box::pin(etcd::handle(ctx, conn_state, protocol)).await);
     }
-    crate::http::handle(ctx, conn_state, resource).await
+    crate::api::http::handle(ctx, conn_state, resource).await
 }

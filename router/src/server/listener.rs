@@ -22,14 +22,14 @@ use tokio_util::task::TaskTracker;
 
 use super::workers::Workers;
 use super::{handler, http2};
+use crate::api::memory::HeldResource;
+use crate::api::request::Service;
+use crate::api::transport::incoming_body::IncomingBody;
+use crate::api::transport::timeout_io::{ConnState, ConnTimeouts, TimeoutSocket};
+use crate::api::transport::{ConnError, MAX_HEAD_BYTES};
 use crate::auth::conn_quota::ConnOwner;
 use crate::config::Limits;
-use crate::memory::HeldResource;
 use crate::metrics::RejectionReason;
-use crate::request::Service;
-use crate::transport::incoming_body::IncomingBody;
-use crate::transport::timeout_io::{ConnState, ConnTimeouts, TimeoutSocket};
-use crate::transport::{ConnError, MAX_HEAD_BYTES};
 
 /// Maximum bytes that an HTTP/1 connection buffers in each direction.
 const MAX_BUFFER_BYTES: usize = 128 * 1024;

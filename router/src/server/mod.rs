@@ -29,18 +29,18 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::workers::Workers;
+use crate::api::request::Service;
 use crate::auth::authorizer::Authorizer;
+use crate::cluster::diagnostics::Diagnostics;
+use crate::cluster::dispatch::sender::RequestSender;
+use crate::cluster::membership::{self, Membership};
+use crate::cluster::probe;
+use crate::cluster::routing::directory::RoutingTable;
+use crate::cluster::routing::map_feed;
 use crate::config::{self, Config, Limits};
-use crate::diagnostics::Diagnostics;
-use crate::dispatch::sender::RequestSender;
-use crate::lease;
-use crate::membership::{self, Membership};
+use crate::data::lease;
+use crate::data::txn::{self, TxnSender};
 use crate::metrics::RouterMetrics;
-use crate::probe;
-use crate::request::Service;
-use crate::routing::directory::RoutingTable;
-use crate::routing::map_feed;
-use crate::txn::{self, TxnSender};
 
 /// Router startup error.
 #[derive(Debug, thiserror::Error)]

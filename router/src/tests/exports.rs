@@ -11,7 +11,7 @@ use super::cross_range_txn::{abandon_locks, start_split_at, wait_until};
 use super::mock_cluster::Fault;
 use super::slow_readers::{connect_with_window, send_http2};
 use super::*;
-use crate::request::service::MAX_EXPORTS;
+use crate::api::request::service::MAX_EXPORTS;
 
 /// Two keys per range.
 const KEYS: [&str; 6] = ["a", "b", "m", "n", "y", "z"];

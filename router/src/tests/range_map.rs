@@ -3,8 +3,8 @@
 use holdfast_common::types::ids::{RangeId, StoreId};
 
 use super::*;
+use crate::cluster::routing::directory::{ReplicaSelector, RouteKey, RoutingTable};
 use crate::metrics::RouterMetrics;
-use crate::routing::directory::{ReplicaSelector, RouteKey, RoutingTable};
 
 /// Returns a cluster split at "m", with the second range led by store 2, and a routing table that
 /// has its full map.

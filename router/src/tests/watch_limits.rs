@@ -13,10 +13,10 @@ use super::watches::{
     LONG_IDLE_TIMEOUT_MS, WatchClient, start_with_idle_timeout, wait_for_subscriptions,
 };
 use super::*;
-use crate::dispatch::sender::RequestSender;
+use crate::cluster::dispatch::sender::RequestSender;
+use crate::cluster::routing::directory::RoutingTable;
+use crate::data::watch::{self, Feeds, Watch, WatchEvent, WatchFilter};
 use crate::metrics::RouterMetrics;
-use crate::routing::directory::RoutingTable;
-use crate::watch::{self, Feeds, Watch, WatchEvent, WatchFilter};
 
 /// Starts two watches of all keys, without HTTP and its socket buffers.
 async fn start_watches(cluster: &MockCluster, budgets: [&Budget; 2]) -> [Watch; 2] {

@@ -20,8 +20,9 @@ use std::path::{Path, PathBuf};
 
 use holdfast_common::env::{clock, data_dir};
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_lsm::file::remove_if_exists;
+use holdfast_lsm::wal;
 use holdfast_raft::identity::QUARANTINE_DIR_PREFIX;
-use holdfast_raft::storage::{remove_if_exists, wal};
 use rustix::fs::Advice;
 use serde::{Deserialize, Serialize};
 

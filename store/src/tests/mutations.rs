@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_lsm::wal;
 use holdfast_raft::log::{self, LocalWrite, LogBounds, LogEngine};
-use holdfast_raft::storage::wal;
 use holdfast_raft::types::{Command, Entry, LogId, Payload, Vote};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use tempfile::TempDir;

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fs;
 
 use crate::imports::{self, Imports};
-use crate::workspace::crates;
+use crate::workspace::{ROOT, crates};
 
 /// The workspace crates that each crate depends on, as shown in `ARCHITECTURE.md`.
 const DEPENDENCIES: &[(&str, &str)] = &[
@@ -17,13 +17,17 @@ const DEPENDENCIES: &[(&str, &str)] = &[
     ),
     ("client", "api"),
     ("common", ""),
-    ("fuzz", "api backup cli common placement raft router store"),
+    (
+        "fuzz",
+        "api backup cli common lsm placement raft router store",
+    ),
     ("grpc", ""),
+    ("lsm", "common"),
     ("placement", "api common raft"),
-    ("raft", "common"),
+    ("raft", "common lsm"),
     ("router", "backup common grpc"),
     ("soak", "grpc"),
-    ("store", "common raft"),
+    ("store", "common lsm raft"),
     (
         "tests",
         "backup cli client common grpc placement raft router store",
@@ -40,14 +44,23 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "router",
-        "config metrics < routing auth < problem < diagnostics < dispatch < kv probe < txn \
-         < lease watch < membership < memory < transport < request < http etcd < server testing",
+        "config metrics < auth < problem < cluster < data < api < server testing",
     ),
     (
         "placement",
         "operator < fsm < cluster < execution < schedule stats < config metrics < membership \
          < coordinator < recovery < api < server",
     ),
+];
+
+/// The layers within top-level modules of the router, as described in their `mod.rs`.
+const ROUTER_LAYERS: &[(&str, &str)] = &[
+    ("api", "memory < transport < request < http etcd"),
+    (
+        "cluster",
+        "routing < diagnostics < dispatch < probe < membership",
+    ),
+    ("data", "kv < txn < lease watch"),
 ];
 
 fn lookup<'a>(table: &[(&str, &'a str)], name: &str) -> Option<&'a str> {
@@ -119,6 +132,21 @@ fn modules_import_only_lower_layers() {
         }
     }
     assert!(report.is_empty(), "{report}");
+}
+
+#[test]
+fn router_submodules_import_only_lower_layers() {
+    for (module, layers) in ROUTER_LAYERS {
+        // Scan the module as if it were a crate, and the rest of the router another one.
+        let read = |file: &str| {
+            let text = fs::read_to_string(format!("{ROOT}/router/src/{module}/{file}")).ok()?;
+            let text = text.replace("crate::", "router::");
+            Some(text.replace(&format!("router::{module}::"), "crate::"))
+        };
+        let imports = imports::scan("mod.rs", &read);
+        assert!(!imports.is_empty(), "{module}");
+        assert_eq!(violations(&imports, Some(layers)), [""; 0], "{module}");
+    }
 }
 
 /// Checks a crate in which `high` imports `low`, and `code` is the module `low::inner`.

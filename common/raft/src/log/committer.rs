@@ -23,6 +23,7 @@ use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
+use holdfast_lsm::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -33,7 +34,6 @@ use super::health::LogHealth;
 use super::keys::{self, GroupId};
 use super::queue::{LogWrite, LogWriteQueue, TakeResult};
 use crate::metrics::{DiskIoKind, RaftMetrics};
-use crate::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 
 /// Minimum fsync latency of a simulated disk. The maximum is twice as long.
 #[cfg(feature = "simulation")]

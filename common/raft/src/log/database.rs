@@ -7,14 +7,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use fjall::PersistMode;
 use fjall::util::prefix_to_range;
+use holdfast_lsm as lsm;
+use holdfast_lsm::wal::OpenError;
+use holdfast_lsm::{GarbageFilter, KeyspaceWrite};
 
 use super::LogOptions;
 use super::compaction_filter::PurgeFilter;
 use super::error::Error;
 use super::keys::{self, GroupId};
-use crate::storage::lsm;
-use crate::storage::lsm::{GarbageFilter, KeyspaceWrite};
-use crate::storage::wal::OpenError;
 
 /// Number of keyspaces.
 pub(super) const KEYSPACES: usize = 2;

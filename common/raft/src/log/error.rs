@@ -2,8 +2,9 @@
 
 use std::io;
 
+use holdfast_lsm::wal;
+
 use super::keys::GroupId;
-use crate::storage::wal;
 
 /// Error from a Raft log operation. After [`Error::Failed`] no operation succeeds again, and the
 /// process must exit.

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use crate::storage::wal::OpenError;
+use holdfast_lsm::wal::OpenError;
 
 const FILE_NAME: &str = "FORMAT";
 /// Contents of the file. Increment the version whenever an older build could misread what a newer

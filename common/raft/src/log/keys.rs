@@ -3,7 +3,7 @@
 //!
 //! | keyspace | key | value ([`records`](super::records)) |
 //! |---|---|---|
-//! | `raft` | `"\0seal"` | [`SequenceMarker`](crate::storage::wal::SequenceMarker) of the last batch |
+//! | `raft` | `"\0seal"` | [`SequenceMarker`](holdfast_lsm::wal::SequenceMarker) of the last batch |
 //! | `raft` | `0x10`, caller's key | local record |
 //! | `raft` | `0x20`, range, replica, `1` | vote |
 //! | `raft` | `0x20`, range, replica, `2` | last purged log ID, if any; a group's first row |

@@ -46,6 +46,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use holdfast_lsm::stats::SstStatsTracker;
+pub use holdfast_lsm::wal::OpenError;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -68,8 +70,6 @@ use holdfast_common::types::role::Role;
 use self::keys::GroupRow;
 use self::queue::{LogWrite, LogWriteQueue, WriteCompletion};
 use self::state::GroupLogState;
-use crate::storage::stats::SstStatsTracker;
-pub use crate::storage::wal::OpenError;
 use crate::types::{Entry, LogId, Vote};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 
@@ -423,7 +423,7 @@ impl LogEngine {
 
         let mut trackers = self.shared.sst_stats.lock();
         for (tracker, stats) in trackers.iter_mut().zip(self.shared.database.stats()) {
-            tracker.observe(&stats).record_metrics(self.shared.role);
+            crate::metrics::record_sst_activity(self.shared.role, &tracker.observe(&stats));
         }
     }
 

@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
+use holdfast_lsm::stats::SstStatsTracker;
+use holdfast_lsm::wal;
+use holdfast_lsm::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
@@ -22,9 +25,6 @@ use super::records::{self, MalformedRecord};
 use super::state::GroupLogState;
 use super::term_index::TermIndex;
 use super::{CachedGroup, LogOptions, LogShared, OpenError, format};
-use crate::storage::stats::SstStatsTracker;
-use crate::storage::wal;
-use crate::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use crate::types::{Entry, LogId};
 
 /// Opens or creates the log in `dir`. The caller starts the committer.

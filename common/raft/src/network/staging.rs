@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_common::env::blocking;
 use holdfast_common::types::role::Role;
+use holdfast_lsm::file::remove_if_exists;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::rate_limiter::RateLimiter;
-use crate::storage::remove_if_exists;
 
 /// Maximum number of concurrent snapshot transfers in each direction.
 const MAX_TRANSFERS: usize = 2;

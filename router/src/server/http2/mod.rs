@@ -23,11 +23,11 @@ use holdfast_common::env::clock::Instant;
 use http::Request;
 
 use super::handler;
-use crate::request::Service;
-use crate::request::id::X_REQUEST_ID;
-use crate::transport::incoming_body::{ConnWindow, IncomingBody, STREAM_WINDOW_BYTES};
-use crate::transport::timeout_io::{ConnState, TimeoutSocket};
-use crate::transport::{ConnError, MAX_HEAD_BYTES};
+use crate::api::request::Service;
+use crate::api::request::id::X_REQUEST_ID;
+use crate::api::transport::incoming_body::{ConnWindow, IncomingBody, STREAM_WINDOW_BYTES};
+use crate::api::transport::timeout_io::{ConnState, TimeoutSocket};
+use crate::api::transport::{ConnError, MAX_HEAD_BYTES};
 
 /// Maximum number of concurrent streams per connection. A gRPC client uses one connection for all
 /// its watches, lock waits and other calls.

@@ -21,10 +21,10 @@ use http_body_util::BodyExt;
 use tokio::sync::oneshot;
 
 use super::date;
-use crate::etcd::Trailers;
-use crate::memory::Pace;
-use crate::transport::body;
-use crate::transport::body::{Body, BodyAborted};
+use crate::api::etcd::Trailers;
+use crate::api::memory::Pace;
+use crate::api::transport::body;
+use crate::api::transport::body::{Body, BodyAborted};
 
 /// Bytes of a long response handed to the connection at a time. The next chunk follows once this
 /// one is on its way to the socket, whose buffer keeps the link busy in the meantime.

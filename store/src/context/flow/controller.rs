@@ -143,7 +143,7 @@ fn rate_factor(runs: usize) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_raft::storage::stats::CompactionBacklog;
+    use holdfast_lsm::stats::CompactionBacklog;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{CountRequest, CountResponse, Error};
 use holdfast_common::rpc::Reply;
-use holdfast_raft::storage::lsm::ScannedKey;
+use holdfast_lsm::ScannedKey;
 
 use super::history::{read_blocking, spawn_read};
 use super::scan::deleted_keys;

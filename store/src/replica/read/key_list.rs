@@ -12,7 +12,7 @@ use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{MAX_ENTRY_BYTES, MAX_ENTRY_WRITES};
 use holdfast_common::types::revision::Revision;
-use holdfast_raft::storage::lsm::BYTES_PER_COST;
+use holdfast_lsm::BYTES_PER_COST;
 
 use super::history::{read_blocking, spawn_read};
 use crate::fsm::transactions::LockTable;

@@ -25,7 +25,7 @@ use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
-use holdfast_raft::storage::lsm::ScannedKey;
+use holdfast_lsm::ScannedKey;
 
 use super::count;
 use super::history::{open_view, range_row, read_failed};

@@ -16,9 +16,9 @@ use holdfast_common::env::clock;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::role::Role;
-use holdfast_raft::storage::lsm::{Database, KeyspaceWrite};
-use holdfast_raft::storage::stats::SstStatsTracker;
-use holdfast_raft::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
+use holdfast_lsm::stats::SstStatsTracker;
+use holdfast_lsm::wal::{AckFile, MARKER_KEY, SequenceMarker};
+use holdfast_lsm::{Database, KeyspaceWrite};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 

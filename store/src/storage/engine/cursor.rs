@@ -4,7 +4,7 @@
 use std::mem;
 
 use bytes::Bytes;
-use holdfast_raft::storage::lsm::{SEEK_COST, Scan, ScannedKey};
+use holdfast_lsm::{SEEK_COST, Scan, ScannedKey};
 
 use super::{EngineSnapshot, Error};
 use crate::storage::keys::{self, Interval};

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use holdfast_raft::storage::wal;
+use holdfast_lsm::wal;
 
 use crate::storage::corruption::Corruption;
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use holdfast_common::types::revision::Revision;
-use holdfast_raft::storage::lsm::{GarbageFilter, KeyspaceWrite};
+use holdfast_lsm::{GarbageFilter, KeyspaceWrite};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::value_gc::ValueGc;

@@ -40,8 +40,8 @@ pub(crate) use cursor::Cursor;
 pub use error::{Error, OpenError};
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::types::role::Role;
-use holdfast_raft::storage::lsm::{KeyspaceId, KeyspaceStats};
-use holdfast_raft::storage::stats::CompactionBacklog;
+use holdfast_lsm::stats::CompactionBacklog;
+use holdfast_lsm::{KeyspaceId, KeyspaceStats};
 pub use ingest::IngestRequest;
 pub use snapshot::{EngineSnapshot, RowIter};
 use tokio::sync::{oneshot, watch};
@@ -249,7 +249,7 @@ impl Engine {
     /// Adds the SST and block cache activity since the last call to the metrics.
     pub(crate) fn record_metrics(&self) {
         let activity = self.0.shared.sst_stats.lock().observe(&self.stats());
-        activity.record_metrics(Role::Store);
+        holdfast_raft::metrics::record_sst_activity(Role::Store, &activity);
         METRICS.cache_requests[Cache::Blocks][Lookup::Hit].increment(activity.blocks_cached);
         METRICS.cache_requests[Cache::Blocks][Lookup::Miss].increment(activity.blocks_loaded);
     }

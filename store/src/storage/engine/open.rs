@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use holdfast_common::types::revision::Revision;
-use holdfast_raft::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
-use holdfast_raft::storage::{lsm, wal};
+use holdfast_lsm::wal::{AckFile, MARKER_KEY, SequenceMarker};
+use holdfast_lsm::{self as lsm, wal};
 
 use super::committer::{Committer, EngineShared};
 use super::error::OpenError;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_common::proto::kv::Record;
 use holdfast_common::types::revision::Revision;
-use holdfast_raft::storage::lsm;
-use holdfast_raft::storage::lsm::Snapshot;
+use holdfast_lsm as lsm;
+use holdfast_lsm::Snapshot;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

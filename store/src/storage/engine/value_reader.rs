@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use holdfast_common::types::key::Span;
-use holdfast_raft::storage::lsm::{BYTES_PER_COST, SEEK_COST, Scan};
+use holdfast_lsm::{BYTES_PER_COST, SEEK_COST, Scan};
 
 use super::{EngineSnapshot, Error};
 use crate::storage::keys::{self, Interval};

@@ -6,7 +6,7 @@ use std::iter::Peekable;
 use bytes::Bytes;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
-use holdfast_raft::storage::lsm::{BYTES_PER_COST, SEEK_COST, Scan, ScannedKey};
+use holdfast_lsm::{BYTES_PER_COST, SEEK_COST, Scan, ScannedKey};
 
 use super::format::{self, UndoKey};
 use super::read::{ReadError, check_retained, replaced_after};

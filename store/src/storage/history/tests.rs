@@ -8,7 +8,7 @@ use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest};
 use holdfast_common::proto::kv::{Record, TargetRange};
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
-use holdfast_raft::storage::lsm::SEEK_COST;
+use holdfast_lsm::SEEK_COST;
 use rand::prelude::*;
 use tempfile::TempDir;
 

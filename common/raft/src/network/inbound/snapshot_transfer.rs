@@ -13,6 +13,7 @@ use holdfast_common::proto::raft::{
     MAX_CHUNK_BYTES, RaftRejection, SnapshotAck, SnapshotHeader, SnapshotMessage, Vote,
 };
 use holdfast_common::rpc::Reply;
+use holdfast_lsm::file::hash_file;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
@@ -20,7 +21,6 @@ use super::{RaftGroups, respond};
 use crate::metrics::{Direction, DiskIoKind, RaftMetrics, SnapshotPhase, TransferResult};
 use crate::network::convert;
 use crate::network::staging::TempFile;
-use crate::storage::hash_file;
 use crate::types::{Raft, Snapshot, SnapshotData, StateMachine};
 
 /// A transfer that receives no message for this long is abandoned and its file removed.

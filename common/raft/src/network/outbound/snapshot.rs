@@ -24,6 +24,7 @@ use holdfast_common::proto::raft::{
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Call, Lane, Peer};
 use holdfast_common::types::ids::StoreId;
+use holdfast_lsm::file::hash_file;
 use openraft::errors::StreamingError;
 
 use super::OutboundShared;
@@ -31,7 +32,6 @@ use super::failure::{SendFailure, decode_response};
 use crate::metrics::{Direction, DiskIoKind, MessageType, SnapshotPhase, TransferResult};
 use crate::network::convert;
 use crate::network::staging::{SnapshotStaging, TempFile};
-use crate::storage::hash_file;
 use crate::types::{Snapshot, SnapshotData, Spool, TypeConfig, Vote};
 
 /// Chunk size in bytes.

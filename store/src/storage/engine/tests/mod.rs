@@ -1,6 +1,6 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use holdfast_raft::storage::wal;
+use holdfast_lsm::wal;
 use tempfile::TempDir;
 
 use super::*;

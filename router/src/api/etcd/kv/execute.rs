@@ -1,0 +1,390 @@
+//! Authorizes a transaction, and runs it as a snapshot read, as a native transaction, or under
+//! span locks.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::sync::Arc;
+
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto;
+use holdfast_common::proto::kv::{Action, ActionKind, Condition, Txn};
+use holdfast_common::proto::sequencer::RevisionBounds;
+use holdfast_common::security::acl::AccessAction::{Read, Write};
+use holdfast_common::security::budget::Reservation;
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::Key;
+use holdfast_common::types::limits::MAX_TXN_BYTES;
+use holdfast_common::types::revision::Revision;
+use holdfast_common::types::span_set::SpanSet;
+use holdfast_grpc::etcdserverpb::TxnResponse;
+use parking_lot::Mutex;
+use tonic::Status;
+
+use super::check_revision;
+use super::evaluate::{Evaluation, InitialState, put_action};
+use super::reader::Reader;
+use super::request::{Comparison, Op, Put, Transaction, single_key};
+use crate::api::etcd::call::Call;
+use crate::api::memory::SMALL_BYTES;
+use crate::cluster::dispatch::sender::RequestError;
+use crate::data::txn::{self, ActionResult, SpanTxn};
+use crate::metrics::{OperationKind, RequestOp};
+use crate::problem::{Problem, check_value_limit};
+
+/// Maximum number of keys that the commit of a native transaction reads, per branch.
+const MAX_READS_IN_COMMIT: usize = 2;
+
+/// Checks the principal's rights and the value limit for all branches, whichever will run.
+pub(super) fn admit(call: &Call, txn: &Transaction) -> Result<(), Problem> {
+    for span in txn.compared_spans() {
+        call.authorize_span(Read, Some(span))?;
+    }
+    txn.all_ops().try_for_each(|op| match op {
+        Op::Range(range) => call.authorize_span(Read, range.span.as_ref()),
+        Op::Put(put) => admit_put(call, put),
+        Op::Delete(delete) => {
+            call.authorize_span(Write, delete.span.as_ref())?;
+            call.authorize_span(Read, delete.span.as_ref().filter(|_| delete.prev_kv))
+        }
+        Op::Txn(_) => Ok(()),
+    })
+}
+
+/// Like [`admit`], for one put.
+pub(super) fn admit_put(call: &Call, put: &Put) -> Result<(), Problem> {
+    call.authorize_key(Write, put.key.as_ref())?;
+    if put.prev_kv {
+        call.authorize_key(Read, put.key.as_ref())?;
+    }
+    if let Some(value) = &put.value {
+        check_value_limit(value, call.service.read_limits.bytes)?;
+    }
+    Ok(())
+}
+
+/// Runs an admitted transaction.
+///
+/// # Errors
+/// Nothing was applied, unless the error is that of an unknown outcome.
+pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, Status> {
+    let (txn, deadline) = (Arc::new(txn), call.deadline());
+
+    // An attempt whose reads do not fit in memory applies nothing, and releases its locks.
+    let (revision, mut evaluation) = loop {
+        match commit(call, &txn, deadline).await {
+            Ok(committed) => break committed,
+            Err(error) => call.wait_for_memory(error, deadline).await?,
+        }
+    };
+
+    // Range reads come last. The writes are committed, so only the reads may be repeated.
+    let ops = evaluation.ops(&txn);
+    let writes = ops.iter().filter_map(|op| op.written_span()).count();
+    let response = loop {
+        let error = match evaluation.respond(&txn, revision).await {
+            Ok(response) => break response,
+            Err(error) => error,
+        };
+        evaluation = evaluation.without_rows(Reader::new(call), revision);
+        match call.wait_for_memory(error, call.memory_deadline()).await {
+            Err(error) if writes > 0 => {
+                return Err(Problem::results_lost(revision, error.message()).into());
+            }
+            waited => waited?,
+        }
+    };
+    call.end_read();
+
+    // The transport counts a Put as one write.
+    if call.method.op != RequestOp::Put {
+        let metrics = &call.sender().metrics;
+        let reads = txn.comparisons.len() + ops.len() - writes;
+        metrics.record_operations(OperationKind::Read, 200, reads);
+        metrics.record_operations(OperationKind::Write, 200, writes);
+    }
+    let header = call.header(revision);
+    Ok(TxnResponse { header, ..response })
+}
+
+/// Selects the branches and commits their writes, if any, in the cheapest way.
+async fn commit(
+    call: &Call,
+    txn: &Arc<Transaction>,
+    deadline: Instant,
+) -> Result<(Revision, Evaluation), Status> {
+    if !has_writes(txn.all_ops()) {
+        let (bounds, mut evaluation) = select_on_snapshot(call, txn, deadline).await?;
+        plan(&mut evaluation, txn, Some(bounds)).await?;
+        Ok((bounds.current, evaluation))
+    } else if let Some(native) = native_txn(txn) {
+        commit_native(call, native, deadline).await
+    } else {
+        // Boxed to keep the future of a native transaction small.
+        Box::pin(lock_if_needed(call, txn.clone(), deadline)).await
+    }
+}
+
+fn has_writes<'a>(ops: impl IntoIterator<Item = &'a Op>) -> bool {
+    ops.into_iter().any(|op| op.written_span().is_some())
+}
+
+/// Selects the branches at the current revision.
+async fn select_on_snapshot(
+    call: &Call,
+    txn: &Transaction,
+    deadline: Instant,
+) -> Result<(RevisionBounds, Evaluation), Status> {
+    let bounds = call.sender().revision_bounds(deadline).await?;
+    let initial = InitialState::At(bounds.current);
+    let mut evaluation = Evaluation::new(Reader::new(call), initial);
+    evaluation.select_branches(txn).await?;
+    Ok((bounds, evaluation))
+}
+
+/// Runs `txn` as a snapshot read if its comparisons select no write, or else under span locks.
+async fn lock_if_needed(
+    call: &Call,
+    txn: Arc<Transaction>,
+    deadline: Instant,
+) -> Result<(Revision, Evaluation), Status> {
+    let _latches;
+    if txn.compared_spans().next().is_some() && !has_writes(&txn.failure) {
+        let written: SpanSet = txn.all_ops().filter_map(Op::written_span).collect();
+        let swapped = txn
+            .compared_spans()
+            .filter_map(|it| written.within(it).next()?.first_key())
+            .collect();
+        _latches = call
+            .sender()
+            .manager
+            .latches
+            .acquire(swapped, deadline)
+            .await;
+
+        let (bounds, mut evaluation) = select_on_snapshot(call, &txn, deadline).await?;
+        if !has_writes(evaluation.ops(&txn)) {
+            plan(&mut evaluation, &txn, Some(bounds)).await?;
+            return Ok((bounds.current, evaluation));
+        }
+    }
+    commit_locked(call, txn, deadline).await
+}
+
+/// Evaluates the writes of the selected branches. Then checks the revisions that their range reads
+/// request against `bounds`.
+async fn plan(
+    evaluation: &mut Evaluation,
+    txn: &Transaction,
+    bounds: Option<RevisionBounds>,
+) -> Result<(), Status> {
+    evaluation.evaluate_writes(txn).await?;
+    let Some(bounds) = bounds else { return Ok(()) };
+    let mut revisions = evaluation
+        .ops(txn)
+        .into_iter()
+        .filter_map(explicit_revision);
+    revisions.try_for_each(|revision| check_revision(bounds, revision))
+}
+
+/// Returns the revision that a range read requests. This includes a negative one, because etcd
+/// checks that too within a transaction.
+fn explicit_revision(op: &Op) -> Option<i64> {
+    match op {
+        Op::Range(range) if range.options.revision != 0 => Some(range.options.revision),
+        _ => None,
+    }
+}
+
+/// Translates `txn` to a native transaction, whose conditions the stores evaluate. Returns `None`
+/// if it needs span locks, for example for a range delete or a nested transaction.
+fn native_txn(txn: &Transaction) -> Option<Txn> {
+    let condition = |comparison: &Comparison| {
+        let condition = Condition::Compare(comparison.relation, comparison.operand.clone());
+        Some((single_key(comparison.span.as_ref()?)?, condition))
+    };
+    let conditions: Vec<_> = txn
+        .comparisons
+        .iter()
+        .map(condition)
+        .collect::<Option<_>>()?;
+    let native = Txn {
+        then: native_branch(&txn.success, &conditions)?,
+        otherwise: native_branch(&txn.failure, &conditions)?,
+        conditions,
+    };
+    (proto::encoded_len(&native) <= MAX_TXN_BYTES).then_some(native)
+}
+
+fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Action>> {
+    let (mut actions, mut keys, mut reads) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut add = |Action { key, kind }| {
+        if keys.insert(key.clone()) {
+            actions.push(Action { key, kind });
+        }
+    };
+    for op in ops {
+        match op {
+            Op::Put(put) => add(put_action(put, None)?),
+            Op::Delete(delete) => add(Action {
+                key: single_key(delete.span.as_ref()?)?,
+                kind: ActionKind::Delete,
+            }),
+            Op::Range(range) if range.options.revision == 0 => {
+                reads.extend(range.span.as_ref().and_then(single_key));
+            }
+            Op::Range(_) | Op::Txn(_) => return None,
+        }
+    }
+    // Reading a compared key in the commit saves a round trip. Other keys are read after the
+    // commit, because including them could require more locks, or exceed the size limit for the
+    // results of a commit.
+    let compared = conditions.iter().filter(|(key, _)| reads.contains(key));
+    for (key, _) in compared.take(MAX_READS_IN_COMMIT) {
+        let (key, kind) = (key.clone(), ActionKind::Get);
+        add(Action { key, kind });
+    }
+    Some(actions)
+}
+
+async fn commit_native(
+    call: &Call,
+    native: Txn,
+    deadline: Instant,
+) -> Result<(Revision, Evaluation), Status> {
+    let (read_memory, write_memory) = (
+        call.response_memory.clone(),
+        reserve_writes(call, proto::encoded_len(&native)),
+    );
+    let result = txn::execute(
+        call.sender(),
+        native.clone(),
+        None,
+        deadline,
+        (call.reserve_txn()?, write_memory),
+        move |bytes| read_memory.cover(bytes).is_ok(),
+    )
+    .await?;
+
+    // The commit reads only keys that the branch does not write, so these records are valid both
+    // before and after it.
+    let (revision, mut reader) = (result.revision, Reader::new(call));
+    for (action, result) in native.branch(result.succeeded).iter().zip(result.results) {
+        if let ActionResult::Read(record) = result {
+            reader.known.insert(action.key.clone(), record);
+        }
+    }
+
+    let mut evaluation = Evaluation::new(reader, InitialState::At(revision.previous()));
+    evaluation.succeeded.push(result.succeeded);
+    Ok((revision, evaluation))
+}
+
+/// The failure of a transaction under span locks.
+struct Failure {
+    status: Status,
+    /// Leases that etcd would have checked before it found the request invalid.
+    leases: Vec<LeaseId>,
+}
+
+impl Failure {
+    fn of_plan(status: Status, writes: &[Action]) -> Self {
+        let leases = writes.iter().map(|write| write.kind.lease()).collect();
+        Self { status, leases }
+    }
+}
+
+impl From<RequestError> for Failure {
+    fn from(error: RequestError) -> Self {
+        Self::of_plan(error.into(), &[])
+    }
+}
+
+async fn commit_locked(
+    call: &Call,
+    txn: Arc<Transaction>,
+    deadline: Instant,
+) -> Result<(Revision, Evaluation), Status> {
+    let sender = call.sender();
+
+    // Range reads run after the commit, but an invalid revision must prevent it.
+    let has_revisions = txn.all_ops().find_map(explicit_revision).is_some();
+    let bounds = match has_revisions {
+        true => Some(sender.revision_bounds(deadline).await?),
+        false => None,
+    };
+
+    // The branch is not known until the locks are held, so lock what any branch compares or writes.
+    // Range reads need no locks, because no write depends on them.
+    let mut spans = Vec::from_iter(txn.compared_spans().cloned());
+    spans.extend(txn.all_ops().filter_map(Op::written_span));
+    let leases = txn
+        .all_ops()
+        .filter_map(|op| match op {
+            Op::Put(put) => put.lease,
+            _ => None,
+        })
+        .collect();
+    let locking = SpanTxn {
+        spans,
+        leases,
+        max_wait: None,
+    };
+
+    // The closure lives until all writes are applied. It keeps the tenant's transaction slot and
+    // the memory of the writes, but not the call, whose quota slot the client's next request needs.
+    let held = Arc::new((call.reserve_txn()?, Mutex::new(None)));
+    let request = Arc::new((call.clone(), txn));
+    let weak_request = Arc::downgrade(&request);
+    let attempt = move |locked| {
+        let (request, held) = (weak_request.upgrade(), held.clone());
+        async move {
+            let Some((call, txn)) = request.as_deref() else {
+                return Err(Failure::of_plan(
+                    Status::cancelled("the call has ended"),
+                    &[],
+                ));
+            };
+
+            // Each attempt evaluates again, because the data can change while the locks are
+            // released.
+            let reader = Reader::new(call);
+            let mut evaluation = Evaluation::new(reader, InitialState::Locked(locked));
+            evaluation.reader.locked_until = Some(deadline);
+            let selected = evaluation.select_branches(txn).await;
+            selected.map_err(|status| Failure::of_plan(status, &[]))?;
+            let planned = plan(&mut evaluation, txn, bounds).await;
+            planned.map_err(|status| Failure::of_plan(status, &evaluation.writes))?;
+            evaluation.reader.locked_until = None;
+
+            let written = evaluation.ops(txn).into_iter().filter_map(Op::written_span);
+            for span in written.filter(|span| single_key(span).is_none()) {
+                call.audit_range_delete(&span);
+            }
+            *held.1.lock() = reserve_writes(call, proto::encoded_len(&evaluation.writes));
+            Ok((mem::take(&mut evaluation.writes), evaluation))
+        }
+    };
+
+    match txn::execute_locked(sender, locking, deadline, attempt).await {
+        Ok(committed) => Ok(committed),
+        // etcd reports a missing lease before other errors. The router checks this only after the
+        // transaction has ended, because deleting the keys of an ended lease needs locks.
+        Err(Failure { status, leases }) => check_leases(call, leases).await.and(Err(status)),
+    }
+}
+
+/// Checks that each of `leases` is open. Skips [`LeaseId::NONE`].
+pub(super) async fn check_leases(call: &Call, leases: Vec<LeaseId>) -> Result<(), Status> {
+    for id in leases {
+        if id != LeaseId::NONE {
+            call.leases(call.deadline()).get(id).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Reserves memory for writes that the router finishes after the call has released its request.
+/// Until then the bytes are charged twice, so a failure to reserve them does not reject the call.
+fn reserve_writes(call: &Call, bytes: usize) -> Option<Reservation> {
+    (bytes > SMALL_BYTES).then(|| call.share(&call.service.memory.uploads).reserve(bytes))?
+}

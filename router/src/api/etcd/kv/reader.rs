@@ -1,0 +1,337 @@
+//! The snapshot reads of one request, with their memory and scan slots.
+
+use std::collections::BTreeMap;
+use std::iter;
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::kv::{Consistency, Record, Row};
+use holdfast_common::security::budget::Reservation;
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
+use holdfast_common::types::revision::Revision;
+use holdfast_grpc::etcdserverpb::RangeResponse;
+use tonic::Status;
+
+use super::key_value;
+use super::request::{Range, single_key};
+use super::selection::Selection;
+use crate::api::etcd::call::Call;
+use crate::cluster::dispatch::sender::RequestError;
+use crate::data::kv::count::{self, RemainingCount};
+use crate::data::kv::point::{GetOp, ReadConsistency};
+use crate::data::kv::scan::{ScanOptions, Scanner};
+use crate::problem::ProblemCode;
+
+/// Bytes of keys and values that a request may scan before it needs a scan slot.
+const SMALL_SCAN_BYTES: usize = 64 * 1024;
+
+/// Time limit for counting the pages that other routers served. The request does not need their
+/// ranges, so it must succeed even if they are unavailable.
+const SKIPPED_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Disjoint spans in key order, each with the revision at which to read it.
+pub(super) type Parts = Vec<(Span, Revision)>;
+
+/// Reads for one request, and charges the rows to its response. If they do not fit, a read fails
+/// and the caller passes the error to `Call::wait_for_memory`.
+pub(super) struct Reader {
+    call: Call,
+    /// Records that the commit returned. The transaction has not changed them.
+    pub known: BTreeMap<Key, Option<Record>>,
+    /// The transaction's deadline, while it holds locks. It then waits for no scan slot, because
+    /// the requests that have the slots may be waiting for those locks.
+    pub locked_until: Option<Instant>,
+    /// True if the client depends on the revision of the running read.
+    pub is_historical: bool,
+    scanned_bytes: usize,
+    /// Memory of the results of the earlier reads.
+    kept_bytes: usize,
+}
+
+/// The position of a Range request in one span.
+#[derive(Clone)]
+pub(super) struct SpanScan {
+    scanner: Scanner,
+    revision: Revision,
+    scanned_rows: u64,
+    last_key: Option<Key>,
+    /// The number of keys in the span, if the client's previous page has counted them.
+    known_total: Option<u64>,
+}
+
+impl SpanScan {
+    pub(super) fn new(
+        selection: &Selection,
+        span: Span,
+        revision: Revision,
+        known_total: Option<u64>,
+    ) -> Self {
+        let options = ScanOptions {
+            reverse: selection.is_reverse(),
+            limit: selection.rows_wanted(),
+            ..scan_options((span, revision), !selection.needs_values())
+        };
+        Self {
+            scanner: match known_total {
+                Some(_) => Scanner::new(options),
+                None => Scanner::new(options).with_count(),
+            },
+            revision,
+            scanned_rows: 0,
+            last_key: None,
+            known_total,
+        }
+    }
+
+    pub(super) fn is_finished(&self, selection: &Selection) -> bool {
+        self.scanner.is_finished() || selection.rows_wanted() == 0
+    }
+}
+
+fn scan_options((span, revision): (Span, Revision), keys_only: bool) -> ScanOptions {
+    ScanOptions {
+        keys_only,
+        ..ScanOptions::all(Some(span), ReadConsistency::snapshot(revision))
+    }
+}
+
+impl Reader {
+    pub(super) fn new(call: &Call) -> Self {
+        Self {
+            call: call.clone(),
+            known: BTreeMap::new(),
+            locked_until: None,
+            is_historical: false,
+            scanned_bytes: 0,
+            kept_bytes: 0,
+        }
+    }
+
+    /// Serves `range`, whose span consists of `parts`. The response has no header.
+    pub(super) async fn range(
+        &mut self,
+        range: &Range,
+        mut parts: Parts,
+    ) -> Result<RangeResponse, Status> {
+        self.is_historical = range.revision().is_some();
+        let (mut selection, mut count) = (Selection::new(&range.options), 0);
+        if selection.is_reverse() {
+            parts.reverse();
+        }
+        for (span, revision) in parts {
+            let Some(key) = single_key(&span) else {
+                // Boxed to keep the future of a point read small.
+                count += Box::pin(self.select(&mut selection, span, revision)).await?;
+                continue;
+            };
+            if let Some(row) = self.get(key, revision, !selection.needs_values()).await? {
+                count += 1;
+                if selection.rows_wanted() > 0 {
+                    selection.offer(iter::once(key_value(row.key, row.record)));
+                    self.cover(selection.size())?;
+                }
+            }
+        }
+        self.kept_bytes = self.cover(selection.size())?;
+        Ok(selection.finish(count))
+    }
+
+    /// Scans as much of `span` as `selection` needs, and returns the number of keys in all of it.
+    async fn select(
+        &mut self,
+        selection: &mut Selection,
+        span: Span,
+        revision: Revision,
+    ) -> Result<u64, Status> {
+        let owner = self.call.principal.id();
+        let counts = &self.call.service.remaining_counts;
+        let known_total = match counts.take(owner, &span, revision) {
+            Some((count, None)) => Some(count),
+            // A transaction that holds locks must not wait for other keys.
+            Some((count, Some(skipped))) if self.is_historical && self.locked_until.is_none() => {
+                match clock::timeout(SKIPPED_COUNT_TIMEOUT, self.count(skipped, revision)).await {
+                    Ok(Ok(skipped)) => count.checked_sub(skipped),
+                    _ => None,
+                }
+            }
+            _ => None,
+        };
+
+        let mut scan = SpanScan::new(selection, span.clone(), revision, known_total);
+        while !scan.is_finished(selection) {
+            self.select_page(&mut scan, selection).await?;
+        }
+        let total = self.total(&scan).await?;
+
+        // The client's next page starts directly after the last key.
+        let count = total.saturating_sub(scan.scanned_rows);
+        let next_span = scan.last_key.and_then(|key| match selection.is_reverse() {
+            false => span.after(&Span::single(&key)),
+            true => span.before(key.as_bytes()),
+        });
+        if let Some(span) = next_span.filter(|_| count > 0).map(|span| span.copied()) {
+            let remaining = RemainingCount {
+                owner,
+                span,
+                revision,
+                count,
+            };
+            self.call.service.remaining_counts.insert(remaining);
+        }
+        Ok(total)
+    }
+
+    /// Offers the next page of `scan` to `selection`.
+    pub(super) async fn select_page(
+        &mut self,
+        scan: &mut SpanScan,
+        selection: &mut Selection,
+    ) -> Result<(), Status> {
+        let rows = self.scan_page(&mut scan.scanner).await?;
+        scan.scanned_rows += rows.len() as u64;
+        if let Some(last) = rows.last() {
+            scan.last_key = Some(last.key.copied());
+        }
+        selection.offer(rows.into_iter().map(|row| key_value(row.key, row.record)));
+        self.cover(selection.size()).map(drop)
+    }
+
+    /// Returns the number of keys in the whole span, which etcd reports whatever the limit.
+    pub(super) async fn total(&self, scan: &SpanScan) -> Result<u64, Status> {
+        if let Some(total) = scan.known_total {
+            return Ok(total);
+        }
+        let rest = match scan.scanner.cursor() {
+            Some(cursor) => self.count(cursor.remaining, scan.revision).await?,
+            None => 0,
+        };
+        Ok(scan.scanned_rows + scan.scanner.counted() + rest)
+    }
+
+    /// Returns the number of keys in `span` at `revision`.
+    pub(super) async fn count(&self, span: Span, revision: Revision) -> Result<u64, Status> {
+        let _slot = match self
+            .call
+            .sender()
+            .routing
+            .split_by_range(&span, false, 2)
+            .len()
+        {
+            ..=1 => None,
+            _ => self.scan_slot().await?,
+        };
+        let (mut total, mut remaining) = (0, Some(span));
+        while let Some(span) = remaining {
+            self.call.check_credential()?;
+            let counted = count::count_next(self.call.sender(), &span, revision, self.deadline());
+            let (count, rest) = counted.await.map_err(|error| self.read_error(error))?;
+            (total, remaining) = (total + count, rest);
+        }
+        Ok(total)
+    }
+
+    /// Passes the rows of `parts` to `visit` in key order, until it returns false.
+    pub(super) async fn for_each(
+        &mut self,
+        parts: Parts,
+        keys_only: bool,
+        mut visit: impl FnMut(&mut Self, Row) -> Result<bool, Status>,
+    ) -> Result<(), Status> {
+        for (span, revision) in parts {
+            if let Some(key) = single_key(&span) {
+                if let Some(row) = self.get(key, revision, keys_only).await?
+                    && !visit(self, row)?
+                {
+                    return Ok(());
+                }
+                continue;
+            }
+            let mut scanner = Scanner::new(scan_options((span, revision), keys_only));
+            while !scanner.is_finished() {
+                for row in self.scan_page(&mut scanner).await? {
+                    if !visit(self, row)? {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn get(
+        &self,
+        key: Key,
+        revision: Revision,
+        keys_only: bool,
+    ) -> Result<Option<Row>, Status> {
+        let mut record = match self.known.get(&key) {
+            Some(record) => record.clone(),
+            None => {
+                let sender = self.call.sender();
+                let mut get = GetOp::new(sender, key.clone(), Consistency::Snapshot(revision))
+                    .with_keys_only(keys_only);
+                let response = sender.send(&mut get, self.deadline()).await;
+                response.map_err(|error| self.read_error(error))?.record
+            }
+        };
+        if keys_only && let Some(record) = &mut record {
+            record.value = Bytes::new();
+        }
+        Ok(record.map(|record| Row { key, record }))
+    }
+
+    async fn scan_page(&mut self, scanner: &mut Scanner) -> Result<Vec<Row>, Status> {
+        // A scan that finds no free slot starts with a small page, which is all that most need.
+        let (_slot, max_bytes) = match self.call.share(&self.call.service.etcd_scans).reserve(1) {
+            None if self.scanned_bytes < SMALL_SCAN_BYTES => (None, SMALL_SCAN_BYTES),
+            None => (self.scan_slot().await?, MAX_SCAN_PAGE_BYTES),
+            slot => (slot, MAX_SCAN_PAGE_BYTES),
+        };
+
+        self.call.check_credential()?;
+        let page = scanner.next_page(self.call.sender(), max_bytes, self.deadline());
+        let rows = page.await.map_err(|error| self.read_error(error))?;
+        self.scanned_bytes += rows.iter().map(row_bytes).sum::<usize>();
+        Ok(rows)
+    }
+
+    async fn scan_slot(&self) -> Result<Option<Reservation>, Status> {
+        match self.locked_until {
+            Some(_) => Ok(None),
+            None => self.call.scan_slot().await.map(Some),
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        self.locked_until
+            .unwrap_or_else(|| self.call.read_deadline())
+    }
+
+    /// Charges a row that the request keeps until it ends.
+    pub(super) fn keep(&mut self, row: &Row) -> Result<(), Status> {
+        self.kept_bytes = self.cover((1, row_bytes(row)))?;
+        Ok(())
+    }
+
+    /// Charges the earlier results and `rows` more, and returns the total in bytes.
+    fn cover(&self, (rows, bytes): (usize, usize)) -> Result<usize, Status> {
+        let total = self.kept_bytes + self.call.response_bytes(rows, bytes);
+        self.call.response_memory.cover(total)?;
+        Ok(total)
+    }
+
+    fn read_error(&self, mut error: RequestError) -> Status {
+        if error.code == ProblemCode::Compacted && !self.is_historical {
+            // The router chose the revision, so the client's retry gets a newer one and can
+            // succeed.
+            error.code = ProblemCode::Unavailable;
+        }
+        error.into()
+    }
+}
+
+fn row_bytes(row: &Row) -> usize {
+    row.key.as_bytes().len() + row.record.value.len()
+}

@@ -1,0 +1,213 @@
+//! `Maintenance/Snapshot`: streams a full backup as one file (`docs/operations/backup.md`).
+//!
+//! The router reads the next page only when the client has taken the output so far. The checksum
+//! comes last, so a stream that fails cannot pass for a complete one.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use holdfast_backup::format::{Position, SavedLease};
+use holdfast_backup::snapshot::SnapshotWriter;
+use holdfast_common::env::clock;
+use holdfast_common::proto::method;
+use holdfast_common::proto::sequencer::{Mark, Request};
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::MAX_DEADLINE;
+use holdfast_common::types::principal::PrincipalId;
+use holdfast_common::types::revision::Revision;
+use holdfast_grpc::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use tokio::sync::OwnedSemaphorePermit;
+use tonic::Status;
+
+use super::call::Call;
+use super::status;
+use crate::api::memory::SMALL_BYTES;
+use crate::api::request::page_size::LARGE_PAGE_BYTES;
+use crate::cluster::dispatch::hold::HistoryHold;
+use crate::cluster::dispatch::sender::RequestError;
+use crate::cluster::membership::ETCD_VERSION;
+use crate::data::kv::point::ReadConsistency;
+use crate::data::kv::scan::{ScanOptions, Scanner};
+use crate::problem::Problem;
+
+/// Maximum bytes of the file in one message. A larger message would compete with watches for
+/// memory.
+const BLOB_BYTES: usize = SMALL_BYTES - 128;
+
+const LEASES_PER_PAGE: u32 = 1_000;
+
+/// Time for which a complete snapshot waits for the placement driver to record it.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Waits for a free slot, and starts a snapshot at the revision that is current then.
+pub(super) async fn start(
+    call: Call,
+    _: SnapshotRequest,
+) -> Result<BoxStream<'static, Result<SnapshotResponse, Status>>, Status> {
+    call.authorize_admin()?;
+    tracing::info!(
+        target: "audit",
+        principal = call.principal.to_string(),
+        method = call.method.path,
+        action = "snapshot",
+        decision = "allowed",
+        from = %call.remote_addr,
+        request_id = call.id.as_str(),
+        "snapshot"
+    );
+
+    let snapshot = Snapshot::begin(call).await?;
+    let messages = stream::try_unfold(Some(snapshot), |snapshot| async move {
+        let Some(mut snapshot) = snapshot else {
+            return Ok(None);
+        };
+        let header = snapshot.call.header(snapshot.revision);
+        let (blob, rest) = match snapshot.next_blob().await? {
+            Some(blob) => (blob, Some(snapshot)),
+            None => (snapshot.finish().await?, None),
+        };
+        let message = SnapshotResponse {
+            header,
+            // Some clients stop reading at 0.
+            remaining_bytes: rest.is_some().into(),
+            blob,
+            version: ETCD_VERSION.to_owned(),
+        };
+        Ok(Some((message, rest)))
+    });
+    Ok(messages.boxed())
+}
+
+/// A running snapshot.
+struct Snapshot {
+    call: Call,
+    revision: Revision,
+    time_ms: u64,
+    /// A mark that precedes all reads.
+    mark: Mark,
+    /// The lease after which the listing continues, until it ends.
+    lease_cursor: Option<LeaseId>,
+    scanner: Scanner,
+    writer: SnapshotWriter,
+    _hold: ReleaseOnDrop,
+    _slot: OwnedSemaphorePermit,
+}
+
+/// Unlike an export, an interrupted snapshot cannot be resumed.
+struct ReleaseOnDrop(Option<HistoryHold>);
+
+impl Drop for ReleaseOnDrop {
+    fn drop(&mut self) {
+        if let Some(hold) = self.0.take() {
+            hold.release();
+        }
+    }
+}
+
+impl Snapshot {
+    async fn begin(call: Call) -> Result<Self, Status> {
+        let slot = call.service.snapshots.clone().acquire_owned().await;
+        let _slot = slot.map_err(|_| status::stopped())?;
+
+        let (sender, time_ms) = (call.sender(), clock::wall_ms());
+        let marked = sender.sequencer.call(Request::Mark, call.deadline()).await;
+        let bounds = marked.map_err(RequestError::from)?;
+        let revision = bounds.current;
+
+        // A concurrent `Compact` can pass even this revision. Clients retry after `Unavailable`.
+        let hold =
+            HistoryHold::acquire(sender, call.principal.id(), revision, call.deadline()).await;
+        let hold = hold.map_err(|error| Status::unavailable(Problem::from(error).detail))?;
+        let _hold = ReleaseOnDrop(Some(hold));
+
+        // This call has already been retried, so the code is one that clients report at once.
+        let placement = &call.service.membership.placement;
+        let config = placement.call(method::PLACEMENT_BACKUP_CONFIG, &(), call.deadline());
+        let config = config.await.map_err(|error| {
+            Status::failed_precondition(format!("cannot read the settings and users: {error}"))
+        })?;
+        let cluster = placement.cluster_id().to_string();
+        let position = Position {
+            revision: revision.0,
+            time_ms,
+        };
+        let writer = SnapshotWriter::new(&cluster, position, config).await;
+        let consistency = ReadConsistency::snapshot(revision);
+
+        Ok(Self {
+            call,
+            revision,
+            time_ms,
+            mark: bounds.mark,
+            lease_cursor: Some(LeaseId::NONE),
+            scanner: Scanner::new(ScanOptions::all(Some(Span::everything()), consistency)),
+            writer: writer.map_err(unwritable)?,
+            _hold,
+            _slot,
+        })
+    }
+
+    /// Returns the next bytes before the trailer. Leases come first, because they have no history.
+    async fn next_blob(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            let blob = self.writer.read(BLOB_BYTES);
+            if blob.is_some() || self.scanner.is_finished() {
+                return Ok(blob);
+            }
+
+            // A failure loses the whole transfer, so each page gets the longest timeout.
+            let (sender, deadline) = (self.call.sender(), clock::now() + MAX_DEADLINE);
+            if let Some(after) = self.lease_cursor {
+                let listing = self.call.leases(deadline).list(after, LEASES_PER_PAGE);
+                let (page, next) = listing.await?;
+                let leases = Vec::from_iter(page.iter().map(|lease| SavedLease {
+                    id: lease.id.to_string(),
+                    owner: match lease.owner {
+                        PrincipalId::Tenant(owner) => Some(owner),
+                        _ => None,
+                    },
+                    ttl: lease.ttl_seconds,
+                }));
+                self.writer.push_leases(&leases).await.map_err(unwritable)?;
+                self.lease_cursor = next;
+                continue;
+            }
+
+            let rows = self
+                .scanner
+                .next_page(sender, LARGE_PAGE_BYTES, deadline)
+                .await?;
+            self.writer.push_rows(rows).await.map_err(unwritable)?;
+            if self.scanner.is_finished() {
+                self.writer.commit().await.map_err(unwritable)?;
+            }
+        }
+    }
+
+    /// Updates the cluster's backup age and returns the trailer. Fails if a rollback or a restore
+    /// may have changed the rows at the revision between two pages.
+    async fn finish(self) -> Result<Bytes, Status> {
+        let (sequencer, deadline) = (&self.call.sender().sequencer, clock::now() + MAX_DEADLINE);
+        let checked = sequencer
+            .call(Request::CheckMark(self.mark), deadline)
+            .await;
+        checked
+            .and_then(|bounds| bounds.check(self.revision))
+            .map_err(RequestError::from)?;
+
+        let placement = &self.call.service.membership.placement;
+        let (report, deadline) = ((self.revision, self.time_ms), clock::now() + REPORT_TIMEOUT);
+        let reported = placement.call::<_, ()>(method::PLACEMENT_REPORT_BACKUP, &report, deadline);
+        if let Err(error) = reported.await {
+            tracing::warn!(%error, "cannot update the backup age after a snapshot");
+        }
+        Ok(self.writer.trailer())
+    }
+}
+
+fn unwritable(error: holdfast_backup::Error) -> Status {
+    Status::internal(format!("cannot write the snapshot: {error}"))
+}

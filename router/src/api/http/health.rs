@@ -1,0 +1,119 @@
+//! Operational endpoints: liveness, readiness, `/version`, `/metrics` and `/openapi.json`.
+
+use http::{Response, StatusCode};
+use serde_json::json;
+
+use crate::api::request::{RequestContext, Service};
+use crate::api::transport::body::{Body, JSON};
+use crate::cluster::membership::ETCD_VERSION;
+use crate::problem::{Problem, ProblemCode};
+
+/// The name of a check, and a function that returns the reason why it fails.
+type Check = (&'static str, fn(&Service) -> Option<String>);
+
+/// Restarting a router repairs no other process, so it is live while it runs.
+const LIVENESS_CHECKS: &[Check] = &[("serializable_read", |_| None)];
+
+/// etcd's checks. A router has no data that could be corrupt. A server that is catching up is the
+/// equivalent of a learner.
+const READINESS_CHECKS: &[Check] = &[
+    ("data_corruption", |_| None),
+    ("serializable_read", |it| it.membership.rejection_reason()),
+    ("linearizable_read", |it| it.membership.not_ready_reason()),
+    ("non_learner", catch_up_reason),
+];
+
+fn catch_up_reason(service: &Service) -> Option<String> {
+    let reason = "the server is catching up after its start";
+    service.process.is_catching_up().then(|| reason.to_owned())
+}
+
+/// Returns the checks for `/livez` or `/readyz`, or the one that a further path segment names.
+pub(super) fn checks(path: &str) -> Option<&'static [Check]> {
+    let (all, rest) = match path.strip_prefix("/livez") {
+        Some(rest) => (LIVENESS_CHECKS, rest),
+        None => (READINESS_CHECKS, path.strip_prefix("/readyz")?),
+    };
+    match rest.strip_prefix('/') {
+        Some(name) => all.chunks(1).find(|check| check[0].0 == name),
+        None => rest.is_empty().then_some(all),
+    }
+}
+
+/// Runs the [`checks`] that are not in an `exclude` parameter, and responds in etcd's format.
+pub(super) fn run_checks(ctx: &RequestContext<'_>) -> Response<Body> {
+    let (mut text, mut status) = (String::new(), StatusCode::OK);
+    for (name, check) in checks(ctx.head.uri.path()).unwrap_or_default() {
+        if has_parameter(ctx, &format!("exclude={name}")) {
+            continue;
+        }
+        match check(ctx.service) {
+            None => text += &format!("[+]{name} ok\n"),
+            Some(reason) => {
+                text += &format!("[-]{name} failed: {reason}\n");
+                status = StatusCode::SERVICE_UNAVAILABLE;
+            }
+        }
+    }
+
+    if status.is_success() {
+        if !has_parameter(ctx, "verbose") {
+            text.clear();
+        }
+        text += "ok\n";
+    }
+    let mut response = Body::full(text).respond("text/plain; charset=utf-8");
+    *response.status_mut() = status;
+    response
+}
+
+/// Readiness probe in etcd's format. Deployments of etcd check liveness with `serializable=true`.
+pub(super) fn health(ctx: &RequestContext<'_>) -> Response<Body> {
+    let reason = ctx.service.membership.not_ready_reason();
+    let Some(reason) = reason.filter(|_| !has_parameter(ctx, "serializable=true")) else {
+        return Body::full(r#"{"status":"ok","health":"true"}"#).respond(JSON);
+    };
+    let json = json!({"status": "not ready", "health": "false", "reason": reason});
+    let mut response = Body::full(json.to_string()).respond(JSON);
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response
+}
+
+/// Returns true if the query contains `wanted`, which is a name or a `name=value` pair. Probes
+/// ignore unknown parameters, as in etcd.
+fn has_parameter(ctx: &RequestContext<'_>, wanted: &str) -> bool {
+    let query = ctx.head.uri.query().unwrap_or_default();
+    query
+        .split('&')
+        .any(|pair| pair == wanted || pair.split('=').next() == Some(wanted))
+}
+
+/// Returns the version from which etcd clients infer the available API.
+pub(super) fn version() -> Response<Body> {
+    let version = ETCD_VERSION;
+    let json = json!({"etcdserver": version, "etcdcluster": version, "storage": version});
+    Body::full(json.to_string()).respond(JSON)
+}
+
+/// Readiness probe: succeeds if the router can serve data requests, and its server has caught up.
+pub(super) fn ready(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    let reason = match has_parameter(ctx, "exclude=linearizable_read") {
+        true => ctx.service.membership.rejection_reason(),
+        false => ctx.service.membership.not_ready_reason(),
+    };
+    match reason.or_else(|| catch_up_reason(ctx.service)) {
+        Some(reason) => Err(Problem::new(ProblemCode::Unavailable, reason)),
+        None => Ok(Body::full(r#"{"status":"ready"}"#).respond(JSON)),
+    }
+}
+
+/// Returns all metrics of the process in the Prometheus text format.
+pub(super) fn metrics(ctx: &RequestContext<'_>) -> Response<Body> {
+    Body::full(ctx.service.process.render_metrics())
+        .respond("text/plain; version=0.0.4; charset=utf-8")
+}
+
+/// Returns the committed OpenAPI document, which a test in `openapi.rs` keeps up to date.
+pub(super) fn openapi() -> Response<Body> {
+    Body::full(include_str!("../../../../docs/reference/api/router.json")).respond(JSON)
+}

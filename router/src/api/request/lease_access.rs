@@ -1,0 +1,187 @@
+//! Authorizes the use of a lease. As in etcd, that needs rights to all of its keys.
+//!
+//! A client with rights to all keys needs no check. For others, the router reads the spans in which
+//! the lease may have keys, and looks for one key in the parts that are outside the client's
+//! rights. Such a client registers only spans that it may write, so normally no part remains.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::lease::{Lease, Op};
+use holdfast_common::security::acl::{AccessAction, AccessTarget};
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::span_set::SpanSet;
+
+use super::Requester;
+use crate::cluster::dispatch::lease_call::only_lease;
+use crate::cluster::dispatch::sender::RequestError;
+use crate::data::kv::key_list::KeyLister;
+use crate::data::lease::{Leases, found};
+use crate::problem::Problem;
+
+/// Maximum number of leases that one request checks at once.
+const CONCURRENCY: usize = 32;
+
+impl Requester {
+    /// Checks that the principal may perform `action` on all keys of a lease, if it exists.
+    pub(crate) async fn authorize_lease(
+        &self,
+        action: AccessAction,
+        id: LeaseId,
+        deadline: Instant,
+    ) -> Result<(), Problem> {
+        if self.is_restricted(action) {
+            // Boxed to keep the future of a keep-alive small.
+            Box::pin(self.check_lease(action, id, BTreeSet::new(), deadline)).await?;
+        }
+        Ok(())
+    }
+
+    /// Revokes a lease, if the principal may write all keys that it has at that moment.
+    pub(crate) async fn revoke_lease(&self, id: LeaseId, deadline: Instant) -> Result<(), Problem> {
+        // A fence delays other clients, so only a principal that passes the check may set one.
+        let authorize = || self.authorize_lease(AccessAction::Write, id, deadline);
+        authorize().await?;
+        let _slot = self.reserve_txn()?;
+
+        let leases = self.leases(deadline);
+        loop {
+            let op = match self.is_restricted(AccessAction::Write) {
+                true => Op::Fence,
+                false => Op::Get,
+            };
+            let response = leases.call(id).send(op).await?;
+            let lease = only_lease(&response)?;
+            authorize().await?;
+            if leases.revoke(lease, response.fence).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Checks that the principal may attach each key, which it may write, to its lease. Skips
+    /// [`LeaseId::NONE`].
+    pub(crate) fn authorize_attachments<'k>(
+        &self,
+        puts: impl IntoIterator<Item = (LeaseId, &'k Key)>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(), Problem>> + Send {
+        let mut leases = BTreeMap::<_, BTreeSet<_>>::new();
+        for (id, key) in puts {
+            if id.is_some() && self.is_restricted(AccessAction::Write) {
+                leases.entry(id).or_default().insert(key.clone());
+            }
+        }
+        async move {
+            if leases.is_empty() {
+                return Ok(());
+            }
+            let check = |(id, keys)| self.check_lease(AccessAction::Write, id, keys, deadline);
+            stream::iter(leases)
+                .map(check)
+                .buffered(CONCURRENCY)
+                .try_collect()
+                .await
+        }
+    }
+
+    /// Returns those of `leases` whose keys the principal may read.
+    pub(crate) async fn readable_leases(
+        &self,
+        leases: Vec<Lease>,
+        deadline: Instant,
+    ) -> Result<Vec<Lease>, RequestError> {
+        if !self.is_restricted(AccessAction::Read) {
+            return Ok(leases);
+        }
+        let if_readable = |lease: Lease| async move {
+            let (_, denied) = self
+                .find_denied_key(AccessAction::Read, lease.id, deadline)
+                .await?;
+            Ok::<_, RequestError>(denied.is_none().then_some(lease))
+        };
+        let checked: Vec<_> = stream::iter(leases)
+            .map(if_readable)
+            .buffered(CONCURRENCY)
+            .try_collect()
+            .await?;
+        Ok(checked.into_iter().flatten().collect())
+    }
+
+    fn is_restricted(&self, action: AccessAction) -> bool {
+        self.principal
+            .authorize(action, AccessTarget::Span(&Span::everything()))
+            .is_err()
+    }
+
+    /// Checks the keys of a lease, and then registers spans for `new_keys`.
+    async fn check_lease(
+        &self,
+        action: AccessAction,
+        id: LeaseId,
+        new_keys: BTreeSet<Key>,
+        deadline: Instant,
+    ) -> Result<(), Problem> {
+        // A stream can gain the right to the key meanwhile, and the search must then continue.
+        let mut spans = loop {
+            match self.find_denied_key(action, id, deadline).await? {
+                (_, Some(key)) => self.authorize_key(action, key.as_bytes())?,
+                (spans, None) => break spans,
+            }
+        };
+
+        let (call, rights) = (self.leases(deadline).call(id), self.principal.rights());
+        for key in new_keys {
+            let range = call.sender.routing.range_span_or_key(&key);
+            let span = rights
+                .write
+                .within(&range)
+                .find(|it| it.contains(key.as_ref()));
+            if let Some(span) = span.filter(|_| !spans.contains(key.as_ref())) {
+                spans.insert(span.clone());
+                found(call.send(Op::Register(span)).await)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the spans of a lease, and its first key on which the principal may not act.
+    async fn find_denied_key(
+        &self,
+        action: AccessAction,
+        id: LeaseId,
+        deadline: Instant,
+    ) -> Result<(SpanSet, Option<Key>), RequestError> {
+        let (call, rights) = (self.leases(deadline).call(id), self.principal.rights());
+        let spans = found(call.send(Op::Spans).await)?.unwrap_or_default().spans;
+        let denied = Vec::from_iter(
+            spans
+                .iter()
+                .flat_map(|it| rights.keys(action).missing_from(it)),
+        );
+        if denied.is_empty() {
+            return Ok((spans, None));
+        }
+
+        // With a revision, the listing includes every acknowledged put.
+        let revision = call.sender.revision_bounds(deadline).await?.current;
+        let mut lister = KeyLister::new(&denied, id, Some(revision));
+        while let Some((page, _)) = lister.next_page(call.sender, deadline).await? {
+            if let Some((key, _)) = page.keys.into_iter().next() {
+                return Ok((spans, Some(key)));
+            }
+        }
+        Ok((spans, None))
+    }
+
+    /// Returns the lease operations, which the caller must authorize.
+    pub(crate) fn leases(&self, deadline: Instant) -> Leases<'_> {
+        Leases {
+            sender: &self.service.sender,
+            caller: self.principal.id(),
+            deadline,
+        }
+    }
+}

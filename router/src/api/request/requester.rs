@@ -1,0 +1,233 @@
+//! Authorization, the audit log and resource reservations for the client of a request. Each
+//! decision is made here, before anything is sent to a store.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use holdfast_common::proto::kv::Condition;
+use holdfast_common::security::acl::{
+    AccessAction, AccessDenied, AccessTarget, Principal, count_decision, key_tag,
+};
+use holdfast_common::security::budget::{Budget, Reservation};
+use holdfast_common::security::redact::without_secrets;
+use holdfast_common::telemetry::LogLimit;
+use holdfast_common::types::key::{Key, Span};
+use http::Method;
+
+use super::Service;
+use super::id::RequestId;
+use crate::api::memory::ResponseMemory;
+use crate::auth::authorizer::AuthError;
+use crate::metrics::RejectionReason;
+use crate::problem::{Problem, ProblemCode};
+
+/// Rate limit for denials in the audit log. Further denials in the same second are only counted.
+static DENIAL_LOG: LogLimit = LogLimit::new(100);
+
+/// The client of an HTTP request or a gRPC call, with the details that the audit log records.
+#[derive(Clone)]
+pub(crate) struct Requester {
+    pub service: Arc<Service>,
+    /// The authenticated principal; `Anonymous` until the request is admitted.
+    pub principal: Principal,
+    pub method: Method,
+    /// Replaces `method` in the audit log.
+    pub grpc_path: Option<&'static str>,
+    pub remote_addr: SocketAddr,
+    pub id: RequestId,
+    pub response_memory: Arc<ResponseMemory>,
+}
+
+impl Requester {
+    /// Returns the principal's share of a resource.
+    pub(crate) fn share(&self, budget: &Budget) -> Budget {
+        budget.share(self.principal.id())
+    }
+
+    /// Returns the principal's share of the memory for watch events.
+    pub(crate) fn watch_memory(&self) -> Budget {
+        self.share(&self.service.memory.watches)
+    }
+
+    /// Reserves one of the principal's slots for concurrent scans.
+    pub(crate) fn reserve_scan(&self) -> Result<Reservation, Problem> {
+        let slot = self.share(&self.service.scans).reserve(1);
+        slot.ok_or_else(|| self.too_many_scans())
+    }
+
+    /// Counts and returns the rejection of a request that got no scan slot.
+    pub(crate) fn too_many_scans(&self) -> Problem {
+        let detail = "too many concurrent scans (limits.max_scans); retry later";
+        self.overloaded(RejectionReason::Scans, detail)
+    }
+
+    /// Reserves one of the principal's slots for concurrent exports.
+    pub(crate) fn reserve_export(&self) -> Result<Reservation, Problem> {
+        let detail = "too many concurrent exports; retry later";
+        let slot = self.share(&self.service.exports).reserve(1);
+        slot.ok_or_else(|| self.overloaded(RejectionReason::Scans, detail))
+    }
+
+    /// Reserves one of the principal's slots for concurrent watches, and more for long bounds.
+    pub(crate) fn reserve_watch(&self, span: &Span) -> Result<Reservation, Problem> {
+        let detail = "too many concurrent watches on this router (limits.max_watches); retry later";
+        let slots = 1 + (span.start().len() + span.end().len()) / 1024;
+        let slot = self.share(&self.service.watches).reserve(slots);
+        slot.ok_or_else(|| self.overloaded(RejectionReason::Watches, detail))
+    }
+
+    /// Reserves one of a tenant's slots for concurrent transactions.
+    pub(crate) fn reserve_txn(&self) -> Result<Option<Reservation>, Problem> {
+        self.reserve_in_flight(&self.service.txns, 1)
+    }
+
+    /// Charges in-flight work to a tenant. Other principals are not charged, because a lower layer
+    /// enforces the overall limit.
+    pub(crate) fn reserve_in_flight(
+        &self,
+        budget: &Budget,
+        amount: usize,
+    ) -> Result<Option<Reservation>, Problem> {
+        if !self.principal.id().is_tenant() {
+            return Ok(None);
+        }
+        let detail = "the credential has used its share of in-flight requests; retry later";
+        let slots = self.share(budget).reserve(amount).map(Some);
+        slots.ok_or_else(|| self.overloaded(RejectionReason::InFlight, detail))
+    }
+
+    fn overloaded(&self, reason: RejectionReason, detail: &'static str) -> Problem {
+        self.service.metrics.rejections[reason].increment(1);
+        Problem::new(ProblemCode::Overloaded, detail)
+    }
+
+    /// Fails if the principal would no longer be admitted.
+    pub(crate) fn revalidate(&self) -> Result<(), Problem> {
+        Ok(self.service.authorizer.revalidate(&self.principal)?)
+    }
+
+    /// Checks that the principal may perform `action` on a key.
+    pub(crate) fn authorize_key(&self, action: AccessAction, key: &[u8]) -> Result<(), Problem> {
+        self.authorize(action, AccessTarget::Key(key))
+    }
+
+    /// Returns true if the principal may read a key that it did not request. A denial is not
+    /// audited.
+    pub(crate) fn may_read(&self, key: &[u8]) -> bool {
+        self.principal
+            .authorize(AccessAction::Read, AccessTarget::Key(key))
+            .is_ok()
+    }
+
+    /// Checks that the principal may perform `action` on every key in a span. An empty span
+    /// (`None`) is always allowed.
+    pub(crate) fn authorize_span(
+        &self,
+        action: AccessAction,
+        span: Option<&Span>,
+    ) -> Result<(), Problem> {
+        match span {
+            Some(span) => self.authorize(action, AccessTarget::Span(span)),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the principal is an admin.
+    pub(crate) fn authorize_admin(&self) -> Result<(), Problem> {
+        self.authorize(AccessAction::Administer, AccessTarget::Cluster)
+    }
+
+    /// Checks that the principal may write a key. A condition also reads it.
+    pub(crate) fn authorize_write(&self, key: &Key, condition: &Condition) -> Result<(), Problem> {
+        if *condition != Condition::None {
+            self.authorize_key(AccessAction::Read, key.as_bytes())?;
+        }
+        self.authorize_key(AccessAction::Write, key.as_bytes())
+    }
+
+    /// Checks that the principal may perform `action` on `target`. A denial is audited.
+    fn authorize(&self, action: AccessAction, target: AccessTarget<'_>) -> Result<(), Problem> {
+        let tag = || match target {
+            AccessTarget::Key(key) => key_tag(key),
+            AccessTarget::Span(span) => key_tag(span.start()),
+            AccessTarget::Cluster => String::new(),
+        };
+        let verb = match action {
+            AccessAction::Read => "read",
+            AccessAction::Write => "write",
+            AccessAction::Administer => "administer",
+        };
+        self.principal.authorize(action, target).map_err(|denied| {
+            self.audit_denial(&self.principal.to_string(), verb, tag(), denied);
+            Problem::from(AuthError::from(denied))
+        })
+    }
+
+    /// Writes the start of a range delete to the audit log. The rate limit does not apply, so that
+    /// a client cannot hide a delete behind denied requests.
+    pub(crate) fn audit_range_delete(&self, span: &Span) {
+        let tag = |bound: &[u8]| match bound {
+            [] => "unbounded".to_owned(),
+            key => key_tag(key),
+        };
+        tracing::info!(
+            target: "audit",
+            principal = self.principal.to_string(),
+            method = self.grpc_path.unwrap_or(self.method.as_str()),
+            action = "delete_range",
+            key_tag = tag(span.start()),
+            end_key_tag = tag(span.end()),
+            decision = "allowed",
+            from = %self.remote_addr,
+            request_id = self.id.as_str(),
+            "range delete"
+        );
+    }
+
+    /// Writes a login, or a change to users or roles, to the audit log.
+    pub(crate) fn audit_auth_call(&self, principal: &str, object: &str) {
+        tracing::info!(
+            target: "audit",
+            principal,
+            method = self.grpc_path,
+            object = without_secrets(object),
+            decision = "allowed",
+            from = %self.remote_addr,
+            request_id = self.id.as_str(),
+            "auth request"
+        );
+    }
+
+    /// Audits a missing or invalid credential.
+    pub(crate) fn audit_unauthenticated(&self, denied: AccessDenied) {
+        self.audit_denial("unknown", "-", String::new(), denied);
+    }
+
+    /// Counts a denial and writes it to the audit log with the principal, the action and the client
+    /// address. The key is logged only as its tag.
+    pub(crate) fn audit_denial(
+        &self,
+        principal: &str,
+        action: &str,
+        key_tag: String,
+        denied: AccessDenied,
+    ) {
+        let decision = count_decision(Err(denied));
+        if !DENIAL_LOG.allows() {
+            return;
+        }
+        let (from, request_id) = (self.remote_addr, self.id.as_str());
+        let method = self.grpc_path.unwrap_or(self.method.as_str());
+        tracing::info!(
+            target: "audit",
+            principal,
+            method,
+            action,
+            key_tag,
+            decision,
+            %from,
+            request_id,
+            "request denied"
+        );
+    }
+}

@@ -1,0 +1,279 @@
+//! Snapshot revisions: turns "now", a time or a client's revision into a revision that is safe to
+//! read at (`docs/internals/mvcc.md`).
+//!
+//! A store trusts that a snapshot revision has been allocated. Otherwise a later write could appear
+//! below it, so every revision that comes from a client is checked here.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::method;
+use holdfast_common::proto::sequencer::{
+    self, Mark, Request, RevisionBounds, generation_of, skip_revisions,
+};
+use holdfast_common::types::revision::Revision;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::retry::AttemptFailure;
+use super::sender::{RequestError, RequestSender};
+use crate::cluster::diagnostics::timeline::CallTimer;
+
+/// Maximum wait for the sequencer by a request that can proceed without its response.
+const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Interval and timeout of the checks for a rollback of the whole cluster.
+const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The point in the history that a client wants to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadPoint {
+    /// The current revision.
+    Latest,
+    /// A revision that has not been validated.
+    Revision(Revision),
+    /// A time in milliseconds since the Unix epoch.
+    Time(u64),
+}
+
+/// A validated read point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Snapshot {
+    /// The revision to read at.
+    pub revision: Revision,
+    /// The compact revision at the time of validation.
+    pub compact: Revision,
+}
+
+/// The highest allocated, compact and retained revisions that any worker has seen.
+#[derive(Debug, Default)]
+pub(super) struct KnownRevisions {
+    allocated: AtomicU64,
+    compact: AtomicU64,
+    retained: AtomicU64,
+    /// A mark whose log includes all marks that were verified before it.
+    mark: Mutex<Mark>,
+    lease_version: AtomicU64,
+    /// Starts the next check for a rollback at once.
+    pub(super) suspect_rollback: Notify,
+}
+
+impl KnownRevisions {
+    /// Records that the sequencer has allocated `revision`.
+    pub(super) fn observe_allocated(&self, revision: Revision) {
+        // Most reads return an older revision, and then need not write to the shared cache line.
+        if revision.0 > self.allocated.load(Relaxed) {
+            self.allocated.fetch_max(revision.0, Relaxed);
+        }
+    }
+
+    fn observe(&self, bounds: &RevisionBounds) {
+        self.observe_allocated(bounds.current);
+        self.compact.fetch_max(bounds.compact.0, Relaxed);
+        self.retained.fetch_max(bounds.retained.0, Relaxed);
+    }
+
+    fn bounds(&self) -> RevisionBounds {
+        RevisionBounds {
+            current: Revision(self.allocated.load(Relaxed)),
+            compact: Revision(self.compact.load(Relaxed)),
+            ..RevisionBounds::default()
+        }
+    }
+}
+
+impl RequestSender {
+    /// Returns the highest revision that this router knows to be allocated.
+    pub(crate) fn known_revision(&self) -> Revision {
+        Revision(self.known_revisions.allocated.load(Relaxed))
+    }
+
+    /// Returns the highest retained revision that this router has seen.
+    pub(crate) fn known_retained(&self) -> Revision {
+        Revision(self.known_revisions.retained.load(Relaxed))
+    }
+
+    /// Fails if this router knows that the changes after `revision` are no longer retained.
+    pub(crate) fn check_retained(&self, revision: Revision) -> Result<(), RequestError> {
+        match revision.next() < self.known_retained() {
+            true => Err(AttemptFailure::Compacted(self.known_revisions.bounds().compact).into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the version of the leases that this router's last rejected grant received.
+    pub(crate) fn known_lease_version(&self) -> &AtomicU64 {
+        &self.known_revisions.lease_version
+    }
+
+    /// Returns the current and compact revisions as of some instant during this call.
+    ///
+    /// # Errors
+    /// The sequencer did not respond by `deadline`.
+    pub(crate) async fn revision_bounds(
+        &self,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, RequestError> {
+        let timer = CallTimer::start_system(method::SEQUENCER);
+        let bounds = self.sequencer.current(deadline).await;
+        timer.finish(
+            bounds
+                .is_err()
+                .then_some(AttemptFailure::SequencerUnavailable),
+        );
+        let bounds = bounds?;
+        self.known_revisions.observe(&bounds);
+        Ok(bounds)
+    }
+
+    /// Checks periodically that the cluster still has the history that this router has seen. Never
+    /// returns.
+    pub(crate) async fn detect_rollbacks(&self) {
+        let mut ticks = clock::every(ROLLBACK_CHECK_INTERVAL);
+        loop {
+            tokio::select! {
+                biased;
+                _ = ticks.tick() => {}
+                () = self.known_revisions.suspect_rollback.notified() => {}
+            }
+            let _ = self
+                .verified_bounds(clock::now() + ROLLBACK_CHECK_INTERVAL)
+                .await;
+        }
+    }
+
+    /// Like [`revision_bounds`](Self::revision_bounds), but first discards the cluster's history if
+    /// it has lost a known mark or revision. Watches and caches, here and in clients, would
+    /// otherwise keep changes that no longer exist.
+    pub(crate) async fn verified_bounds(
+        &self,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, RequestError> {
+        let (known, seen) = (self.known_revision(), *self.known_revisions.mark.lock());
+        let mut bounds = self.revision_bounds(deadline).await?;
+
+        // A sequencer of an earlier generation was not rolled back, but replaced.
+        let mut is_lost =
+            bounds.current < known && generation_of(bounds.current) == generation_of(known);
+        let follows = |new: Mark, old: Mark| new.timeline == old.timeline && new.index >= old.index;
+        if !is_lost && !follows(bounds.mark, seen) {
+            match Box::pin(self.sequencer.call(Request::CheckMark(seen), deadline)).await {
+                Ok(_) | Err(sequencer::Error::MarkUnknown) => {}
+                Err(sequencer::Error::MarkLost) => is_lost = true,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if is_lost {
+            bounds = Box::pin(self.discard_history(known, deadline)).await?;
+        }
+
+        // A concurrent call may have stored a newer mark.
+        let mut mark = self.known_revisions.mark.lock();
+        if *mark == seen || follows(bounds.mark, *mark) {
+            *mark = bounds.mark;
+        }
+        Ok(bounds)
+    }
+
+    /// Discards the cluster's history because a range lacks a change at `revision` that it once
+    /// returned, unless a compaction or a restore explains that.
+    ///
+    /// # Errors
+    /// The sequencer did not respond by `deadline`.
+    pub(crate) async fn report_lost_change(
+        &self,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let bounds = self.revision_bounds(deadline).await?;
+        if revision > bounds.retained && !bounds.is_restoring {
+            self.discard_history(revision.max(bounds.current), deadline)
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn discard_history(
+        &self,
+        known: Revision,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, RequestError> {
+        tracing::error!(%known, "the cluster was rolled back and has lost writes; discarding its \
+            history, so that watchers read their keys again");
+        self.known_lease_version().store(0, Relaxed);
+        let bounds = self
+            .sequencer
+            .call(Request::DiscardHistory(skip_revisions(known, 0)), deadline)
+            .await?;
+        self.known_revisions.observe(&bounds);
+        Ok(bounds)
+    }
+
+    /// Returns the revision to read at for `point`.
+    ///
+    /// # Errors
+    /// The point is compacted or in the future, or the sequencer is needed and unavailable.
+    pub(crate) async fn resolve_snapshot(
+        &self,
+        point: ReadPoint,
+        deadline: Instant,
+    ) -> Result<Snapshot, RequestError> {
+        let revision = match point {
+            ReadPoint::Latest => {
+                let RevisionBounds {
+                    current, compact, ..
+                } = self.revision_bounds(deadline).await?;
+                return Ok(Snapshot {
+                    revision: current,
+                    compact,
+                });
+            }
+            ReadPoint::Revision(revision) => revision,
+            ReadPoint::Time(unix_ms) => self.sequencer.revision_at(unix_ms, deadline).await?,
+        };
+
+        let known = self.known_revisions.bounds();
+        let bounds = if revision <= known.current {
+            // The revision is known to be allocated, so this call only refreshes the compact
+            // revision. If the call fails, the read is still correct: a store rejects a revision
+            // for which it may lack history.
+            let bounds = self.revision_bounds(optional_call_deadline(deadline));
+            bounds.await.unwrap_or(known)
+        } else {
+            self.revision_bounds(deadline).await?
+        };
+
+        bounds.check(revision)?;
+        Ok(Snapshot {
+            revision,
+            compact: bounds.compact,
+        })
+    }
+}
+
+/// Returns the deadline for a sequencer call that the request can proceed without. The call gets at
+/// most half of the remaining time.
+pub(super) fn optional_call_deadline(deadline: Instant) -> Instant {
+    let now = clock::now();
+    now + OPTIONAL_CALL_TIMEOUT.min(deadline.saturating_duration_since(now) / 2)
+}
+
+impl From<sequencer::Error> for RequestError {
+    fn from(error: sequencer::Error) -> Self {
+        match error {
+            sequencer::Error::Compacted(compact) => AttemptFailure::Compacted(compact).into(),
+            sequencer::Error::Future(current) => AttemptFailure::FutureRevision(current).into(),
+            sequencer::Error::TargetTooHigh(_)
+            | sequencer::Error::MarkLost
+            | sequencer::Error::MarkUnknown => AttemptFailure::InvalidRequest.into(),
+            sequencer::Error::TooManyHolds => AttemptFailure::TooManyHolds.into(),
+            sequencer::Error::Unavailable(reason) => {
+                tracing::debug!(reason, "sequencer call failed");
+                AttemptFailure::SequencerUnavailable.into()
+            }
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Client leases, independent of the client's protocol (`docs/internals/leases.md`).
+//!
+//! The system range stores the leases and decides when they end. Stores have no range map, so
+//! routers delete the keys. A router reports a lease as not found only after that deletion has
+//! committed, except in [`Leases::keep_alive_with_max_wait`].
+//!
+//! `revocation` deletes the keys of ended leases.
+
+mod revocation;
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::lease::{Lease, LeaseState, Op};
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::Key;
+use holdfast_common::types::principal::PrincipalId;
+
+use self::revocation::clean_up_if_ended;
+pub(crate) use self::revocation::{clean_up_ended_leases, found};
+use crate::cluster::dispatch::lease_call::{LeaseCall, only_lease};
+use crate::cluster::dispatch::retry::AttemptFailure;
+use crate::cluster::dispatch::sender::RequestError;
+use crate::data::kv::key_list::KeyLister;
+use crate::data::txn::TxnSender;
+use crate::problem::ProblemCode;
+
+/// Memory that a listed key needs in addition to its bytes.
+const KEY_OVERHEAD_BYTES: usize = 64;
+
+/// Limits on the cleanup that one page of `list` does: its concurrency and its duration.
+const LIST_CLEANUPS: usize = 16;
+const LIST_CLEANUP_TIME: Duration = Duration::from_secs(1);
+
+/// The lease operations of one request.
+#[derive(Clone, Copy)]
+pub(crate) struct Leases<'a> {
+    pub sender: &'a TxnSender,
+    /// The principal to which the operations are charged.
+    pub caller: PrincipalId,
+    pub deadline: Instant,
+}
+
+impl<'a> Leases<'a> {
+    /// Returns the arguments of a request about the lease `id`.
+    pub(crate) fn call(self, id: LeaseId) -> LeaseCall<'a> {
+        LeaseCall::new(self.sender, Some(self.caller), id, self.deadline)
+    }
+
+    /// Grants a lease. If `id` is [`LeaseId::NONE`], the lease gets a random ID below 2^63.
+    ///
+    /// # Errors
+    /// The ID is in use, or the caller has too many leases.
+    pub(crate) async fn grant(self, id: LeaseId, ttl_seconds: u64) -> Result<Lease, RequestError> {
+        // If the client chose the ID, the first request only obtains the current version. A
+        // rejection of the second then means that a duplicate is possible, not that the cached
+        // version was old.
+        let cached_version = self.sender.known_lease_version();
+        let mut known_version = (!id.is_some()).then(|| cached_version.load(Relaxed));
+        loop {
+            let nonce = clock::random_id();
+            let new_id = if id.is_some() {
+                id
+            } else {
+                LeaseId((nonce >> 1).max(1))
+            };
+            let op = Op::Grant {
+                nonce,
+                ttl_seconds,
+                known_version,
+            };
+            match self.call(new_id).lease(op).await {
+                Ok(lease) if lease.nonce == nonce => return Ok(lease),
+                Ok(lease) if lease.state == LeaseState::Open => {
+                    return Err(AttemptFailure::LeaseExists(new_id).into());
+                }
+                Ok(_) => clean_up_if_ended(self.sender, new_id, self.deadline).await?,
+                Err(error) => match error.failure {
+                    // A grant under a new random ID cannot bring back a lease that has ended.
+                    AttemptFailure::StaleGrant(version)
+                        if known_version.is_none() || !id.is_some() =>
+                    {
+                        cached_version.store(version, Relaxed);
+                        known_version = Some(version);
+                    }
+                    _ => return Err(outcome_unknown_if_unavailable(error)),
+                },
+            }
+        }
+    }
+
+    /// Makes `id` an open lease of the caller, whether or not it exists. Only for restores.
+    pub(crate) async fn restore(self, id: LeaseId, ttl_seconds: u64) -> Result<(), RequestError> {
+        let (call, nonce) = (self.call(id), clock::random_id());
+        while call.lease(Op::Restore { nonce, ttl_seconds }).await?.state != LeaseState::Open {
+            clean_up_if_ended(self.sender, id, self.deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Restarts a lease's TTL.
+    ///
+    /// # Errors
+    /// The lease does not exist. The same holds for the functions below.
+    pub(crate) async fn keep_alive(self, id: LeaseId) -> Result<Lease, RequestError> {
+        let lease = self.call(id).lease(Op::KeepAlive).await?;
+        self.require_open(lease).await
+    }
+
+    /// Like [`Self::keep_alive`], but reports an ended lease after `max_wait` even if its keys
+    /// still exist.
+    pub(crate) async fn keep_alive_with_max_wait(
+        self,
+        id: LeaseId,
+        max_wait: Duration,
+    ) -> Result<Lease, RequestError> {
+        let lease = self.call(id).lease(Op::KeepAlive).await?;
+        match clock::timeout(max_wait, self.require_open(lease)).await {
+            Ok(Ok(lease)) => Ok(lease),
+            _ => Err(AttemptFailure::LeaseNotFound(id).into()),
+        }
+    }
+
+    /// Returns a lease with its remaining time.
+    pub(crate) async fn get(self, id: LeaseId) -> Result<Lease, RequestError> {
+        self.require_open(self.call(id).lease(Op::Get).await?).await
+    }
+
+    /// Returns a lease and its keys in order, if `reserve` accepts their total size. As in etcd, a
+    /// key that is attached or detached during the call may or may not be listed.
+    pub(crate) async fn keys(
+        self,
+        id: LeaseId,
+        reserve: impl Fn(usize) -> bool,
+    ) -> Result<(Lease, Vec<Key>), RequestError> {
+        // Get the revision first, so that the spans contain every key that was attached at it.
+        let revision = self.sender.revision_bounds(self.deadline).await?.current;
+        let response = self.call(id).send(Op::Spans).await?;
+        let nonce = self.require_open(only_lease(&response)?).await?.nonce;
+
+        let mut lister = KeyLister::new(&response.spans, id, Some(revision));
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        while let Some((page, _)) = lister.next_page(self.sender, self.deadline).await? {
+            for (key, _) in page.keys {
+                bytes += KEY_OVERHEAD_BYTES + key.as_bytes().len();
+                keys.push(key);
+            }
+            if !reserve(bytes) {
+                return Err(AttemptFailure::RouterOverloaded.into());
+            }
+        }
+
+        // If the lease has ended meanwhile, some of its keys may be missing.
+        match self.get(id).await? {
+            lease if lease.nonce == nonce => Ok((lease, keys)),
+            _ => Err(AttemptFailure::LeaseNotFound(id).into()),
+        }
+    }
+
+    /// Ends `lease` and deletes its keys at one revision. Returns false, and changes nothing, if
+    /// the lease has lost `fence`.
+    pub(crate) async fn revoke(
+        self,
+        lease: Lease,
+        fence: Option<u64>,
+    ) -> Result<bool, RequestError> {
+        // The nonce keeps a delayed request from revoking a later lease with the same ID.
+        let Lease { id, nonce, .. } = self.require_open(lease).await?;
+        let revoked = found(self.call(id).lease(Op::Revoke(nonce, fence)).await);
+        let revoked = revoked.map_err(outcome_unknown_if_unavailable)?;
+        if revoked.is_some_and(|lease| lease.state == LeaseState::Open) {
+            return Ok(false);
+        }
+
+        let cleanup = clean_up_if_ended(self.sender, id, self.deadline).await;
+        // The lease has ended, so the error must not mean "not applied".
+        cleanup.map(|()| true).map_err(|error| RequestError {
+            code: ProblemCode::OutcomeUnknown,
+            ..error
+        })
+    }
+
+    /// Returns up to `limit` leases in ID order after `after`. If there may be more, also returns
+    /// the ID after which to continue.
+    pub(crate) async fn list(
+        self,
+        after: LeaseId,
+        limit: u32,
+    ) -> Result<(Vec<Lease>, Option<LeaseId>), RequestError> {
+        let leases = self.call(after).send(Op::List(limit)).await?.leases;
+        let next = leases
+            .last()
+            .filter(|_| leases.len() >= limit as usize)
+            .map(|last| last.id);
+
+        // A lease is listed for as long as its keys may exist.
+        let sender = self.sender;
+        let deadline = self.deadline.min(clock::now() + LIST_CLEANUP_TIME);
+        let unless_gone = move |lease: Lease| async move {
+            let is_gone = lease.state != LeaseState::Open
+                && clock::now() < deadline
+                && clean_up_if_ended(sender, lease.id, deadline).await.is_ok();
+            (!is_gone).then_some(lease)
+        };
+        let leases: Vec<_> = stream::iter(leases)
+            .map(unless_gone)
+            .buffered(LIST_CLEANUPS)
+            .collect()
+            .await;
+        Ok((leases.into_iter().flatten().collect(), next))
+    }
+
+    /// Returns `lease` if it is open. Otherwise deletes its keys and reports it as not found.
+    async fn require_open(self, lease: Lease) -> Result<Lease, RequestError> {
+        if lease.state == LeaseState::Open {
+            return Ok(lease);
+        }
+        clean_up_if_ended(self.sender, lease.id, self.deadline).await?;
+        Err(AttemptFailure::LeaseNotFound(lease.id).into())
+    }
+}
+
+fn outcome_unknown_if_unavailable(mut error: RequestError) -> RequestError {
+    if error.code == ProblemCode::Unavailable {
+        error.code = ProblemCode::OutcomeUnknown;
+    }
+    error
+}

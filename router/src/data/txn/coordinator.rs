@@ -1,0 +1,215 @@
+//! The coordinator of transactions on a known set of keys. It chooses how each attempt locks, and
+//! uses the idempotency key to determine whether a failed attempt or an earlier request committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use holdfast_common::proto::kv::{Condition, Txn};
+use holdfast_common::proto::txn::{TxnId, TxnStep};
+use holdfast_common::types::key::Key;
+
+use super::attempt::TxnAttempt;
+use super::context::{ReserveReadBytes, TxnContext, TxnOutcome};
+use super::driver::{self, AttemptResult, Driver, NextStep, Protocol};
+use super::lock_order::LockStrategy;
+use super::requests::{self, AnchorOp, send_despite_overload};
+use super::sender::TxnSender;
+use super::snapshot;
+use crate::cluster::dispatch::retry::AttemptFailure;
+use crate::cluster::dispatch::sender::{RequestError, RequestSender};
+use crate::problem::ProblemCode;
+
+/// Commits in one phase if one range holds all keys. With an idempotency key, this also returns the
+/// result of an earlier execution, even one that spanned several ranges. Returns `None` if neither
+/// applies.
+pub(super) async fn try_one_phase(
+    sender: &RequestSender,
+    ctx: &TxnContext,
+) -> Result<Option<TxnOutcome>, RequestError> {
+    match requests::commit(sender, ctx, Condition::None).await {
+        Ok(committed) => {
+            let outcome = TxnOutcome::new(&ctx.txn, &Condition::None, committed, BTreeMap::new());
+            Ok(Some(outcome))
+        }
+        Err(error) if driver::after_commit_failure(&error) == NextStep::LockMore => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Commits in two phases, unless the conditions already fail on a snapshot.
+pub(super) async fn execute(
+    sender: &TxnSender,
+    ctx: Arc<TxnContext>,
+    reservation: impl Send + 'static,
+    mut reserve_reads: ReserveReadBytes,
+) -> Result<TxnOutcome, RequestError> {
+    // With an idempotency key, the conditions may fail because of the request's own earlier write.
+    // Only the anchor range can tell.
+    let txn = &ctx.txn;
+    let _latches;
+    if ctx.idempotency_key.is_none()
+        && !txn.conditions.is_empty()
+        && !txn.otherwise.iter().any(|action| action.kind.is_write())
+    {
+        _latches = sender
+            .manager
+            .latches
+            .acquire(swapped_keys(txn), ctx.deadline)
+            .await;
+
+        // A transaction that may write must first commit the expiry of an overdue record.
+        let (outcome, has_overdue) = snapshot::evaluate_conditions(sender, &ctx).await?;
+        if !outcome.succeeded && !has_overdue {
+            let outcome = snapshot::read_branch(sender, &ctx, outcome, &mut reserve_reads).await?;
+            if !outcome.reads.values().flatten().any(snapshot::is_overdue) {
+                return Ok(outcome);
+            }
+        }
+    }
+
+    let protocol = KeyLocks {
+        ctx: ctx.clone(),
+        order: LockStrategy::Parallel,
+        timeouts: 0,
+        reserve_reads,
+        reservation: Box::new(reservation),
+    };
+    let (anchor, disconnected) = (ctx.anchor.clone(), ctx.client_disconnected.clone());
+    driver::spawn(sender, anchor, ctx.deadline, disconnected, protocol)?.await
+}
+
+/// Returns the keys that `txn` tests, and writes if the tests succeed.
+fn swapped_keys(txn: &Txn) -> BTreeSet<Key> {
+    let tested = BTreeSet::from_iter(txn.conditions.iter().map(|(key, _)| key));
+    let swaps = txn
+        .then
+        .iter()
+        .filter(|it| it.kind.is_write() && tested.contains(&it.key));
+    swaps.map(|action| action.key.clone()).collect()
+}
+
+/// The state that a transaction under key locks keeps between attempts.
+struct KeyLocks {
+    ctx: Arc<TxnContext>,
+    order: LockStrategy,
+    /// Number of attempts that timed out waiting for a response.
+    timeouts: u32,
+    reserve_reads: ReserveReadBytes,
+    reservation: Box<dyn Send>,
+}
+
+impl Protocol<TxnOutcome, RequestError> for KeyLocks {
+    const WAITS_FOR_UNLOCK: bool = true;
+
+    fn into_cleanup_guard(self) -> impl Send {
+        self.reservation
+    }
+
+    async fn attempt(&mut self, driver: &mut Driver) -> AttemptResult<TxnOutcome, RequestError> {
+        let (sender, ctx) = (&driver.sender.clone(), &*self.ctx);
+        let has_idempotency_key = ctx.idempotency_key.is_some();
+
+        // This may be a client's retry, which need not wait for every range: only the anchor range
+        // knows the outcome of the original.
+        let fail_fast = has_idempotency_key && driver.failures == 0;
+        let reserve = &mut self.reserve_reads;
+        let attempt = TxnAttempt::new(sender, ctx, self.timeouts, fail_fast, self.order, reserve);
+        let id = attempt.id;
+        let (next, error) = match attempt.run(driver).await {
+            Ok(outcome) => return Ok(ControlFlow::Break(outcome)),
+            Err(failure) => failure,
+        };
+
+        // Later attempts lock sequentially and wait for conflicting locks, so that no transaction
+        // starves. They must start after the abort floor, or the anchor range rejects them too.
+        self.order = LockStrategy::Sequential;
+        self.timeouts += u32::from(error.failure == AttemptFailure::ResponseTimeout);
+        if let AttemptFailure::TxnAborted { floor } = error.failure {
+            sender.manager.advance_clock(floor);
+        }
+        if ctx.client_disconnected.is_cancelled() {
+            return Err(error);
+        }
+
+        // Without an idempotency key an ambiguous commit stays ambiguous: a range that has dropped
+        // the router's session rejects it in the same way whether or not it was applied.
+        if !has_idempotency_key {
+            return Ok(ControlFlow::Continue((next, error)));
+        }
+
+        // If this attempt or an earlier request committed, the client must get that result.
+        let committed = match next {
+            NextStep::Resolve => resolve_ambiguous_commit(sender, ctx, id, &error).await?,
+            _ if may_have_committed_before(next, &error, fail_fast) => {
+                match try_one_phase(sender, ctx).await {
+                    // The range checks the idempotency key before it returns this error, regardless
+                    // of any earlier lost response.
+                    Err(error) if error.failure == AttemptFailure::CrossRange => None,
+                    lookup => lookup?,
+                }
+            }
+            _ => None,
+        };
+        if let Some(outcome) = committed {
+            return Ok(ControlFlow::Break(outcome));
+        }
+
+        let next = match next {
+            // The anchor range has confirmed that the attempt will never commit.
+            NextStep::Resolve => NextStep::Restart,
+            // The attempt failed fast and did not use the full deadline.
+            NextStep::Fail if fail_fast && error.code == ProblemCode::Unavailable => {
+                NextStep::Restart
+            }
+            next => next,
+        };
+        Ok(ControlFlow::Continue((next, error)))
+    }
+}
+
+/// Returns true if a transaction with an idempotency key may have been committed by an earlier
+/// request. The anchor range then aborts any other attempt with that key. No other failure may be
+/// reported as "not applied" until this has been checked, and after the first attempt it has not
+/// been checked yet.
+fn may_have_committed_before(next: NextStep, error: &RequestError, is_first: bool) -> bool {
+    match next {
+        NextStep::Restart => is_first || matches!(error.failure, AttemptFailure::TxnAborted { .. }),
+        NextStep::Fail => error.code != ProblemCode::IdempotencyKeyReused,
+        NextStep::LockMore | NextStep::RestartSequential | NextStep::Resolve => false,
+    }
+}
+
+/// Determines the outcome of an ambiguous commit that has an idempotency key. Returns `None` if it
+/// has not committed and never will.
+///
+/// # Errors
+/// The outcome cannot be determined.
+async fn resolve_ambiguous_commit(
+    sender: &RequestSender,
+    ctx: &TxnContext,
+    id: TxnId,
+    error: &RequestError,
+) -> Result<Option<TxnOutcome>, RequestError> {
+    // After this, the range rejects any copy of the commit that is still in flight.
+    let mut decide = AnchorOp(ctx.anchor.clone(), TxnStep::Decide(id));
+    if send_despite_overload(sender, &mut decide, ctx.deadline)
+        .await
+        .is_err()
+    {
+        return Err(error.clone());
+    }
+
+    // The range checks the commit's sequence number before it returns these errors. The idempotency
+    // key alone is not proof, because its window may be shorter than the request's timeout.
+    let is_known_uncommitted = matches!(
+        error.failure,
+        AttemptFailure::TxnAborted { .. } | AttemptFailure::CrossRange
+    );
+    match try_one_phase(sender, ctx).await {
+        Ok(Some(result)) => Ok(Some(result)),
+        Ok(None) if is_known_uncommitted => Ok(None),
+        // A failure of the lookup says nothing about the commit, so return the original error.
+        _ => Err(error.clone()),
+    }
+}

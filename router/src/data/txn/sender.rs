@@ -1,0 +1,128 @@
+//! The state that a router's transactions share: their IDs, their limits and deferred cleanups.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use holdfast_common::env::clock;
+use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
+use holdfast_common::types::key::{Key, Span};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::task::TaskTracker;
+
+use super::clock::TxnClock;
+use super::finish::CLEANUP_TIMEOUT;
+use super::latches::Latches;
+use super::lock_order::ContentionTracker;
+use super::lock_resolver::resolve_txn;
+use crate::cluster::dispatch::sender::RequestSender;
+
+/// Maximum number of the router's own transactions with a deferred cleanup, and the number of
+/// retries for each. The backoff starts at the cleanup timeout and doubles.
+const MAX_DEFERRED_CLEANUPS: usize = 64;
+
+/// Number of keys of ended leases that a router deletes at a time.
+pub(crate) const MAX_REVOKING_KEYS: usize = 1_024;
+const MAX_CLEANUP_RETRIES: u32 = 6;
+
+/// Maximum number of in-flight cross-range transactions, including those whose clients have
+/// disconnected.
+pub(crate) const MAX_IN_FLIGHT_TXNS: u32 = 4_096;
+
+/// A [`RequestSender`] that can also coordinate transactions.
+#[derive(Clone)]
+pub(crate) struct TxnSender {
+    sender: RequestSender,
+    /// The state that the transactions of all workers share.
+    pub manager: Arc<TxnManager>,
+}
+
+impl TxnSender {
+    /// Creates the sender of the first worker.
+    pub(crate) fn new(sender: RequestSender) -> Self {
+        let manager = Arc::new(TxnManager {
+            clock: TxnClock::new(clock::random_id(), clock::wall_ms(), clock::now()),
+            detached_tasks: TaskTracker::new(),
+            in_flight_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_TXNS as usize)),
+            cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
+            contention: ContentionTracker::default(),
+            latches: Latches::default(),
+            revocation_permits: Semaphore::new(MAX_REVOKING_KEYS),
+        });
+        Self { sender, manager }
+    }
+
+    /// See [`RequestSender::for_worker`].
+    pub(crate) fn for_worker(&self, worker: usize) -> Self {
+        let (sender, manager) = (self.sender.for_worker(worker), self.manager.clone());
+        Self { sender, manager }
+    }
+}
+
+impl Deref for TxnSender {
+    type Target = RequestSender;
+
+    fn deref(&self) -> &RequestSender {
+        &self.sender
+    }
+}
+
+/// The state of the transactions that this router coordinates.
+pub(crate) struct TxnManager {
+    /// Tasks that outlive their requests and may still start transactions.
+    pub detached_tasks: TaskTracker,
+    clock: TxnClock,
+    in_flight_permits: Arc<Semaphore>,
+    cleanup_permits: Arc<Semaphore>,
+    pub(super) contention: ContentionTracker,
+    pub latches: Latches,
+    /// One permit for each of [`MAX_REVOKING_KEYS`].
+    pub revocation_permits: Semaphore,
+}
+
+impl TxnManager {
+    /// Returns the ID for an attempt that starts now.
+    pub(super) fn next_id(&self) -> TxnId {
+        self.clock.next_id(clock::now())
+    }
+
+    /// Advances the clock past `floor`. Attempts that started at or before it can no longer commit.
+    pub(super) fn advance_clock(&self, floor: TxnTimestamp) {
+        self.clock.advance_to(floor, clock::now());
+    }
+
+    /// Returns a permit for one in-flight transaction, or `None` at the limit.
+    pub(super) fn try_acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.in_flight_permits.clone().try_acquire_owned().ok()
+    }
+
+    /// Waits until no transaction holds an in-flight permit, which includes committing or releasing
+    /// its secondaries.
+    pub(crate) async fn wait_idle(&self) {
+        self.detached_tasks.close();
+        self.detached_tasks.wait().await;
+        // The semaphore is never closed.
+        let _ = self
+            .in_flight_permits
+            .acquire_many(MAX_IN_FLIGHT_TXNS)
+            .await;
+    }
+}
+
+/// Retries the cleanup of one of this router's transactions in the background, after a range was
+/// unavailable. Otherwise its locks might stay, because no other request may ever touch those keys.
+pub(super) fn schedule_cleanup(sender: &TxnSender, id: TxnId, anchor: Key, locked: Vec<Span>) {
+    // Without a permit, the locks are resolved by the next request that hits them.
+    let Ok(permit) = sender.manager.cleanup_permits.clone().try_acquire_owned() else {
+        return;
+    };
+    let sender = sender.clone();
+    tokio::spawn(async move {
+        let _permit = permit;
+        for doublings in 0..MAX_CLEANUP_RETRIES {
+            clock::sleep(clock::jittered(CLEANUP_TIMEOUT * (1 << doublings))).await;
+            if resolve_txn(&sender, id, &anchor, &locked, CLEANUP_TIMEOUT).await {
+                return;
+            }
+        }
+    });
+}

@@ -1,0 +1,404 @@
+//! Transactions under span locks: lock first, then read, compute the writes and commit.
+//!
+//! They serve requests whose keys or values depend on the data, such as range deletes. All keys are
+//! locked, and the commit finishes those of the anchor range (`docs/internals/transactions.md`).
+
+use std::mem;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::kv::{Action, CommittedTxn, Condition, Mutation, Txn, WriteOutcome};
+use holdfast_common::proto::txn::{
+    AttachedLeases, LockKeys, PreparedTxn, SecondaryActions, TxnId, TxnStep,
+};
+use holdfast_common::proto::{self, method};
+use holdfast_common::testing::failpoint;
+use holdfast_common::testing::failpoint::CrashPoint;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::{MAX_LOCK_SPANS, MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES};
+use holdfast_common::types::revision::Revision;
+use tokio_util::sync::CancellationToken;
+
+use super::driver::{
+    self, AttemptResult, Driver, Failure, NextStep, Protocol, after_commit_failure,
+    after_lock_failure,
+};
+use super::lock_order::may_be_locked;
+use super::requests::sessionless_request;
+use super::sender::TxnSender;
+use crate::cluster::dispatch::retry::AttemptFailure;
+use crate::cluster::dispatch::sender::{INVALID_RESPONSE, Operation, RequestError};
+use crate::cluster::routing::directory::RouteKey;
+use crate::cluster::routing::range_cache::CachedRoute;
+use crate::data::kv::point::WriteOp;
+
+/// Maximum grace period of a lock, and thus the longest additional wait after a router failure.
+const MAX_GRACE: Duration = Duration::from_secs(30);
+
+/// The spans that a transaction has locked, in key order, with the revisions of their locks.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LockedSpans(Arc<[(Span, Revision)]>);
+
+impl LockedSpans {
+    /// Returns the locked parts of `span` in key order, each with the revision to read it at. A
+    /// read at a later revision would wait for the transaction's own locks.
+    pub(crate) fn parts(&self, span: &Span) -> Vec<(Span, Revision)> {
+        let first = self
+            .0
+            .partition_point(|(locked, _)| ends_by(locked, span.start()));
+        self.0[first..]
+            .iter()
+            .map_while(|(locked, revision)| Some((locked.intersection(span)?, *revision)))
+            .collect()
+    }
+}
+
+/// A transaction to run under span locks.
+pub(crate) struct SpanTxn {
+    /// The keys that it may compare or write.
+    pub spans: Vec<Span>,
+    /// The leases that the puts may add keys to.
+    pub leases: AttachedLeases,
+    /// If set, the transaction fails instead of waiting longer for a range while it holds locks.
+    pub max_wait: Option<Duration>,
+}
+
+/// Locks the spans, calls `plan`, and commits the writes that it returns. Returns the revision of
+/// the commit and the plan's other result.
+///
+/// The writes must have distinct keys within the spans. `plan` is called again after a restart, and
+/// is dropped when all writes are applied.
+///
+/// # Errors
+/// As for any write, nothing was applied unless the code is `OutcomeUnknown`.
+pub(crate) async fn execute_locked<T, E, F>(
+    sender: &TxnSender,
+    mut txn: SpanTxn,
+    deadline: Instant,
+    mut plan: impl FnMut(LockedSpans) -> F + Send + 'static,
+) -> Result<(Revision, T), E>
+where
+    T: Send + 'static,
+    E: From<RequestError> + Send + 'static,
+    F: Future<Output = Result<(Vec<Action>, T), E>> + Send + 'static,
+{
+    txn.spans = normalize(txn.spans);
+    let Some(anchor) = txn.spans.first().and_then(Span::first_key) else {
+        let (_, output) = plan(LockedSpans::default()).await?;
+        return Ok((sender.revision_bounds(deadline).await?.current, output));
+    };
+
+    let protocol = SpanLocks {
+        // The plan needs about one read per span, so allow 0.25 ms for each.
+        grace: Duration::from_millis(txn.spans.len() as u64 / 4),
+        txn,
+        plan,
+    };
+    driver::spawn(sender, anchor, deadline, CancellationToken::new(), protocol)?.await
+}
+
+/// The state that a transaction under span locks keeps between attempts.
+struct SpanLocks<P> {
+    /// Its spans are [normalized](normalize).
+    txn: SpanTxn,
+    /// See [`LockKeys::grace_ms`].
+    grace: Duration,
+    plan: P,
+}
+
+impl<T: Send, E: Send, F, P> Protocol<(Revision, T), E> for SpanLocks<P>
+where
+    P: FnMut(LockedSpans) -> F + Send + 'static,
+    F: Future<Output = Result<(Vec<Action>, T), E>> + Send,
+{
+    const WAITS_FOR_UNLOCK: bool = false;
+
+    fn into_cleanup_guard(self) -> impl Send {
+        self.plan
+    }
+
+    async fn attempt(&mut self, driver: &mut Driver) -> AttemptResult<(Revision, T), E> {
+        let started = clock::now();
+        let mut attempt = SpanAttempt {
+            id: driver.sender.manager.next_id(),
+            driver,
+            txn: &self.txn,
+            grace: self.grace,
+            held: Vec::new(),
+        };
+
+        // Each attempt plans again, because the data can change while the spans are unlocked.
+        let (next, error) = match attempt.lock(self.txn.spans.clone()).await {
+            Ok(locked) => {
+                let planned = (self.plan)(locked).await;
+                let (writes, output) = planned.inspect_err(|_| attempt.abandon(NextStep::Fail))?;
+                match attempt.commit(writes).await {
+                    Ok(revision) => return Ok(ControlFlow::Break((revision, output))),
+                    Err(failure) => failure,
+                }
+            }
+            Err(error) if self.txn.max_wait.is_some() => (NextStep::Fail, error),
+            Err(error) => (after_lock_failure(&error, false), error),
+        };
+        attempt.abandon(next);
+
+        if let AttemptFailure::TxnAborted { floor } = error.failure {
+            driver.sender.manager.advance_clock(floor);
+            // Extend the grace period, or waiting requests would abort every attempt of a slow
+            // transaction.
+            self.grace = self.grace.max(2 * started.elapsed()).min(MAX_GRACE);
+        }
+        Ok(ControlFlow::Continue((next, error)))
+    }
+}
+
+/// One attempt under one transaction ID.
+struct SpanAttempt<'a> {
+    driver: &'a mut Driver,
+    id: TxnId,
+    txn: &'a SpanTxn,
+    grace: Duration,
+    /// Spans that the attempt has or may have locked.
+    held: Vec<Span>,
+}
+
+impl SpanAttempt<'_> {
+    /// Locks one range at a time from the largest key down, which prevents deadlocks.
+    async fn lock(&mut self, mut remaining: Vec<Span>) -> Result<LockedSpans, RequestError> {
+        let mut locked = Vec::new();
+        while let Some(last) = remaining.last() {
+            let mut op = LockSpansOp {
+                attempt: self,
+                remaining: &remaining,
+                end: last.end(),
+                requested: Vec::new(),
+            };
+            let result = self.driver.sender.send(&mut op, self.deadline()).await;
+
+            // If the outcome is unknown, the spans may be locked and must be released later.
+            let requested = op.requested;
+            if may_be_locked(&result) {
+                self.held.extend_from_slice(&requested);
+            }
+            let (WriteOutcome::Locked(response), Some(first)) = (result?, requested.first()) else {
+                return Err(INVALID_RESPONSE);
+            };
+
+            truncate_at(&mut remaining, first.start());
+            locked.extend(
+                requested
+                    .into_iter()
+                    .rev()
+                    .map(|span| (span, response.revision)),
+            );
+        }
+        failpoint::reached(CrashPoint::KeysLocked);
+        Ok(LockedSpans(locked.into_iter().rev().collect()))
+    }
+
+    /// Commits at the anchor range and starts applying the writes. A commit without writes is still
+    /// needed, to prove that the locks were held while the plan was reading.
+    async fn commit(&mut self, writes: Vec<Action>) -> Result<Revision, Failure> {
+        if !fits_in_commit(&writes) {
+            return Err((NextStep::Fail, AttemptFailure::TxnTooLarge.into()));
+        }
+
+        // The commit carries all writes, so that any router can apply them if this one fails.
+        let committed = self.send_commit(writes.clone()).await;
+        let committed = committed.map_err(|error| (after_commit_failure(&error), error))?;
+        failpoint::reached(CrashPoint::TxnDecided);
+
+        let is_large = writes.iter().any(|action| action.kind.is_span_delete());
+        let (revision, mut actions) = (committed.revision, Vec::from_iter((0..).zip(writes)));
+        actions.sort_by(|(_, a), (_, b)| a.key.cmp(&b.key));
+        let (pending, locked) = (
+            SecondaryActions { revision, actions },
+            mem::take(&mut self.held),
+        );
+        self.driver
+            .finish(self.id, pending, locked, committed.finished.as_ref());
+
+        // A large delete keeps its keys locked for seconds. The client's next request would have to
+        // wait for them, so this one does, as long as it can still report its success in time.
+        if is_large {
+            let time_left = self.driver.deadline.saturating_duration_since(clock::now());
+            let _ = clock::timeout(time_left * 3 / 4, self.driver.wait_for_cleanup()).await;
+        }
+        Ok(revision)
+    }
+
+    async fn send_commit(&self, writes: Vec<Action>) -> Result<CommittedTxn, RequestError> {
+        let condition = Condition::Prepared(Box::new(PreparedTxn {
+            txn: self.id,
+            first_locked_key: self.driver.anchor.clone(),
+            conditions_met: true,
+        }));
+        let mutation = Mutation::Txn(Box::new(Txn {
+            conditions: Vec::new(),
+            then: writes,
+            otherwise: Vec::new(),
+        }));
+        let (sender, anchor) = (&self.driver.sender, self.driver.anchor.clone());
+        let mut write = WriteOp::new(sender, anchor, condition, mutation);
+        match sender.send(&mut write, self.deadline()).await? {
+            WriteOutcome::Committed(committed) => Ok(*committed),
+            _ => Err(INVALID_RESPONSE),
+        }
+    }
+
+    fn abandon(&mut self, next: NextStep) {
+        self.driver
+            .abandon(self.id, mem::take(&mut self.held), next);
+    }
+
+    /// Returns the deadline for a request that is sent now.
+    fn deadline(&self) -> Instant {
+        match self.txn.max_wait {
+            Some(wait) if !self.held.is_empty() => self.driver.deadline.min(clock::now() + wait),
+            _ => self.driver.deadline,
+        }
+    }
+}
+
+/// Locks the parts of `remaining` that are in its last range. Like a request for key locks, it is
+/// not resent after an unknown outcome.
+struct LockSpansOp<'a> {
+    attempt: &'a SpanAttempt<'a>,
+    remaining: &'a [Span],
+    /// The end of the last remaining span.
+    end: &'a Bytes,
+    /// The spans of the last request.
+    requested: Vec<Span>,
+}
+
+impl Operation for LockSpansOp<'_> {
+    type Response = WriteOutcome;
+    const METHOD: u16 = method::KV_WRITE;
+    const RETRY_IF_AMBIGUOUS: bool = false;
+
+    fn route_key(&self) -> RouteKey<'_> {
+        RouteKey::Before(self.end)
+    }
+
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
+        self.requested = spans_in_range(self.remaining, &route.span);
+        let key = self.requested.first().and_then(Span::first_key);
+        let step = TxnStep::Lock(Box::new(LockKeys {
+            txn: self.attempt.id,
+            anchor: self.attempt.driver.anchor.clone(),
+            conditions: Vec::new(),
+            reads: Vec::new(),
+            writes: Vec::new(),
+            spans: self.requested.clone(),
+            leases: self.attempt.txn.leases,
+            grace_ms: self.attempt.grace.as_millis() as u32,
+            wait: true,
+        }));
+        let key = key.as_ref().unwrap_or(&self.attempt.driver.anchor);
+        proto::encode(&sessionless_request(route, key, step))
+    }
+
+    fn prior_timeouts(&self) -> u32 {
+        self.attempt.driver.failures
+    }
+
+    fn is_awaited(&self) -> bool {
+        !self.attempt.driver.client_disconnected.is_cancelled()
+    }
+}
+
+/// Returns sorted, disjoint spans with the same keys, each of which starts with a valid key.
+fn normalize(spans: Vec<Span>) -> Vec<Span> {
+    let trim = |span: Span| Span::new(span.first_key()?, span.end().clone()).ok();
+    let mut spans: Vec<_> = spans.into_iter().filter_map(trim).collect();
+    spans.sort_unstable_by(|a, b| a.start().cmp(b.start()));
+    spans.dedup_by(|next, merged| {
+        let overlaps = merged.overlaps(next);
+        if overlaps {
+            *merged = merged.covering(next);
+        }
+        overlaps
+    });
+    spans
+}
+
+/// Returns the parts of the sorted `spans` in `range`, which contains the end of the last one. If
+/// there are too many, returns one span that covers them (lock escalation).
+fn spans_in_range(spans: &[Span], range: &Span) -> Vec<Span> {
+    let first = spans.partition_point(|span| ends_by(span, range.start()));
+    let parts: Vec<_> = spans[first..]
+        .iter()
+        .filter_map(|span| span.intersection(range))
+        .collect();
+    match &parts[..] {
+        [first, .., last] if parts.len() > MAX_LOCK_SPANS => vec![first.covering(last)],
+        _ => parts,
+    }
+}
+
+/// Removes all keys from `start` on from the sorted `spans`.
+fn truncate_at(spans: &mut Vec<Span>, start: &Bytes) {
+    spans.truncate(spans.partition_point(|span| span.start() < start));
+    if let Some(last) = spans.pop_if(|last| !ends_by(last, start)) {
+        spans.extend(Span::new(last.start().clone(), start.clone()));
+    }
+}
+
+/// Returns true if all keys of `span` are less than `bound`.
+fn ends_by(span: &Span, bound: &Bytes) -> bool {
+    !span.end().is_empty() && span.end() <= bound
+}
+
+fn fits_in_commit(writes: &[Action]) -> bool {
+    let sizes = writes.iter().map(Action::size);
+    writes.len() <= MAX_SPAN_TXN_WRITES && sizes.sum::<usize>() <= MAX_TXN_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Returns a span of one-byte keys. The bound 0 stands for no bound.
+    fn span(start: u8, end: u8) -> Option<Span> {
+        let bound = |byte| if byte == 0 { vec![] } else { vec![byte] };
+        Span::new(bound(start), bound(end)).ok()
+    }
+
+    proptest! {
+        #[test]
+        fn each_requested_key_is_locked_once(bounds in vec((0..20u8, 0..20u8), 0..6)) {
+            let spans: Vec<_> =
+                bounds.iter().filter_map(|(start, end)| span(*start, *end)).collect();
+            let (mut remaining, mut locked) = (normalize(spans.clone()), Vec::new());
+            for range in [span(12, 0), span(5, 12), span(0, 5)].into_iter().flatten() {
+                let requested = spans_in_range(&remaining, &range);
+                if let Some(first) = requested.first() {
+                    truncate_at(&mut remaining, first.start());
+                }
+                locked.splice(..0, requested.into_iter().map(|span| (span, Revision(1))));
+            }
+            prop_assert!(remaining.is_empty());
+            let locked = LockedSpans(locked.into());
+            for key in 0..22 {
+                let is_requested = spans.iter().any(|span| span.contains(&[key]));
+                let parts = locked.parts(&Span::prefix(vec![key]));
+                prop_assert_eq!(parts.len(), usize::from(is_requested));
+            }
+        }
+    }
+
+    #[test]
+    fn many_spans_in_one_range_become_one_lock() {
+        let spans: Vec<_> = (1..100).filter_map(|i| span(2 * i, 2 * i + 1)).collect();
+        let locks = |start| spans_in_range(&spans, &span(start, 0).expect("valid span"));
+        assert_eq!(locks(9), Vec::from_iter(span(10, 199)));
+        assert_eq!(locks(100), spans[49..]);
+    }
+}
