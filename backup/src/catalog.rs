@@ -219,7 +219,8 @@ impl Catalog {
             return Err(target.unrestorable(format!("starts at {oldest}")));
         };
 
-        let (mut earlier, mut last) = (Vec::new(), self.manifest(base.sequence).await?);
+        let mut earlier = Vec::new();
+        let mut last = self.manifest(base.sequence).await?;
         if (last.kind, last.end) != (Kind::Full, base.position) {
             let reason = "not the full backup that a manifest builds on";
             return Err(damaged(&manifest_name(base.sequence), reason));

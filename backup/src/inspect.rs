@@ -47,10 +47,12 @@ impl Report {
         read_data: bool,
         observer: &dyn Observer,
     ) -> Result<Self> {
-        let (mut report, mut progress) = (Self::default(), Progress::new(observer, "checking", 0));
+        let mut report = Self::default();
+        let mut progress = Progress::new(observer, "checking", 0);
         report.record(catalog.require_latest())?;
         report.record(catalog.storage.read::<u64>(OLDEST).await)?;
-        let (mut previous, mut seen) = (None::<Manifest>, catalog.first - 1);
+        let mut previous = None::<Manifest>;
+        let mut seen = catalog.first - 1;
 
         // Fetch each batch of manifests completely. Read-ahead requests would not be polled while
         // the data files are read, and could time out.
@@ -108,8 +110,10 @@ impl Report {
             return;
         }
 
-        let (kind, end) = (manifest.kind, manifest.end);
-        let (rows, bytes) = (manifest.rows(), manifest.stored_bytes());
+        let kind = manifest.kind;
+        let end = manifest.end;
+        let rows = manifest.rows();
+        let bytes = manifest.stored_bytes();
         let is_incremental = kind == Kind::Incremental;
         match self.intervals.last_mut() {
             Some(last) if is_incremental && last.kind == kind => {

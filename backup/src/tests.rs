@@ -457,7 +457,8 @@ async fn timeline_has_each_revision_shortly_after_its_time() -> Result {
 
 #[tokio::test(start_paused = true)]
 async fn rate_limit_paces_a_transfer() {
-    let (started, mut progress) = (Instant::now(), Progress::new(&Silent, "test", 1_000));
+    let started = Instant::now();
+    let mut progress = Progress::new(&Silent, "test", 1_000);
     for _ in 0..550 {
         progress.advance(1, 10).await;
     }

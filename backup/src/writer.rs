@@ -109,7 +109,8 @@ impl Writer {
 
     /// Returns the next manifest, without its chunks.
     pub fn manifest(&self, kind: Kind, end: Position, metadata: Metadata) -> Manifest {
-        let (sequence, previous) = (self.next_sequence(), self.predecessor(kind));
+        let sequence = self.next_sequence();
+        let previous = self.predecessor(kind);
         let own = Base {
             sequence,
             position: end,

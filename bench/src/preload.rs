@@ -25,7 +25,8 @@ pub async fn load(workload: &Workload, target: &Target) -> Result<LoadReport, Er
     let keys = KeySpace::new(workload.keys);
 
     // Each client takes the next unclaimed key until none are left.
-    let (start, next_index) = (Instant::now(), Cell::new(0));
+    let start = Instant::now();
+    let next_index = Cell::new(0);
     let loader = async |(mut generator, mut session): (OperationGenerator, Session)| {
         let mut retries = 0;
         while next_index.get() < workload.keys {

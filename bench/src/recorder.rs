@@ -138,7 +138,8 @@ mod tests {
     fn merge_equals_recording_together() {
         let mut merged = recorder_with(1..300);
         merged.merge(recorder_with(300..1000));
-        let (merged, combined) = (merged.total(), recorder_with(1..1000).total());
+        let merged = merged.total();
+        let combined = recorder_with(1..1000).total();
         assert_eq!(merged, combined);
         assert_eq!((merged.len(), merged.value_at_quantile(0.5)), (999, 500));
     }

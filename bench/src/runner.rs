@@ -54,7 +54,8 @@ fn run_on_threads(workload: Workload, target: &Target) -> Result<LatencyRecorder
         connected.push((runtime, numbers, sessions));
     }
 
-    let (start, mut threads) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut threads = Vec::new();
     for (runtime, numbers, sessions) in connected {
         let body = move || runtime.block_on(run_clients(workload, numbers, sessions, start));
         threads.push(thread::Builder::new().name("load".to_owned()).spawn(body)?);
@@ -74,7 +75,8 @@ async fn run_clients(
     sessions: Vec<Session>,
     start: Instant,
 ) -> Result<LatencyRecorder, Error> {
-    let (recorder, mut tasks) = (Arc::<Mutex<LatencyRecorder>>::default(), JoinSet::new());
+    let recorder = Arc::<Mutex<LatencyRecorder>>::default();
+    let mut tasks = JoinSet::new();
     let generators = OperationGenerator::for_clients(workload).skip(numbers.start);
     for ((number, session), generator) in numbers.zip(sessions).zip(generators) {
         let pacer = Pacer::new(workload.rate, number, workload.clients, start)?;
@@ -120,7 +122,8 @@ impl LoadClient {
                 () = &mut timer => Err(Failure::Timeout),
             };
 
-            let (kind, in_window) = (operation.into(), window.contains(&due));
+            let kind = operation.into();
+            let in_window = window.contains(&due);
             self.recorder
                 .lock()
                 .record(kind, in_window, due.elapsed(), result);

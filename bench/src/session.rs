@@ -85,7 +85,8 @@ impl Target {
 
     /// Connects a session for each of the clients with these numbers.
     pub async fn connect(&self, clients: Range<usize>) -> Result<Vec<Session>, Error> {
-        let (api, mut connections) = (self.api, Vec::new());
+        let api = self.api;
+        let mut connections = Vec::new();
         for group in Vec::from_iter(clients).chunks(self.clients_per_connection) {
             let servers = Servers {
                 endpoints: self.endpoints.clone(),
@@ -147,7 +148,8 @@ impl Session {
     pub async fn put_over_http(&mut self, key: Key, value: &[u8]) -> Result<(), Failure> {
         let request = Request::builder().method(Method::PUT);
         let request = request.header(header::CONTENT_LENGTH, value.len());
-        let (path, body) = (["/v1/kv/", key.as_str()], Bytes::copy_from_slice(value));
+        let path = ["/v1/kv/", key.as_str()];
+        let body = Bytes::copy_from_slice(value);
         match self.send(request, &path, body).await?.status().as_u16() {
             201 | 204 => Ok(()),
             status => Err(Failure::Status(status)),

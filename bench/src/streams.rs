@@ -85,7 +85,9 @@ impl StreamRun<'_> {
 
         // Each value starts with the scheduled time of its write, from which the watcher computes
         // the latency.
-        let (start, writes, received) = (Instant::now(), &Cell::new(0), &watch::Sender::new(0));
+        let start = Instant::now();
+        let writes = &Cell::new(0);
+        let received = &watch::Sender::new(0);
         let watchers = streams.into_iter().map(|mut stream| async move {
             while let Some(response) = stream.message().await? {
                 ensure!(!response.canceled, "a watch was canceled: {response:?}");
@@ -183,10 +185,8 @@ impl StreamRun<'_> {
         let channel = |client: usize| channels[client % connections].clone();
 
         let grant = async |client: usize| {
-            let (mut leases, mut kv) = (
-                LeaseClient::new(channel(client)),
-                KvClient::new(channel(client)),
-            );
+            let mut leases = LeaseClient::new(channel(client));
+            let mut kv = KvClient::new(channel(client));
             let mut ids = Vec::new();
             for index in (client..self.count).step_by(clients) {
                 let grant = LeaseGrantRequest {
@@ -209,7 +209,8 @@ impl StreamRun<'_> {
 
         let start = Instant::now();
         let renew = async |client: usize| {
-            let (mut leases, ids) = (LeaseClient::new(channel(client)), &ids[client]);
+            let mut leases = LeaseClient::new(channel(client));
+            let ids = &ids[client];
             // etcd sends the response headers only after the first request.
             let (mut requests, receiver) = mpsc::channel(1);
             requests.try_send(LeaseKeepAliveRequest { id: ids[0] })?;
@@ -266,7 +267,8 @@ impl StreamRun<'_> {
 
     /// Records a message by its time of arrival, so that a backlog does not count as throughput.
     fn record(&self, start: Instant, due: Duration) {
-        let (now, warm_up) = (start.elapsed(), self.workload.warm_up);
+        let now = start.elapsed();
+        let warm_up = self.workload.warm_up;
         let in_window = (warm_up..warm_up + self.workload.duration).contains(&now);
         self.recorder.borrow_mut().record(
             OperationKind::StreamMessage,

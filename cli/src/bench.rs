@@ -45,7 +45,8 @@ pub(crate) struct BenchArgs {
 
 /// Loads the key set, runs the workload and prints the report.
 pub(crate) fn run(args: BenchArgs) -> CliResult {
-    let (workload, target) = (args.workload, args.target()?);
+    let workload = args.workload;
+    let target = args.target()?;
     if !args.no_load {
         let loaded = holdfast_bench::load(&workload, &target).map_err(to_cli_error)?;
         output::note(format!(

@@ -37,7 +37,9 @@ impl Cli {
     ) -> Result<Self, clap::Error> {
         let mut root = Self::command();
         let root_matches = root.try_get_matches_from_mut(argv)?;
-        let (mut command, mut matches, mut path) = (&root, &root_matches, Vec::new());
+        let mut command = &root;
+        let mut matches = &root_matches;
+        let mut path = Vec::new();
         while let Some((name, inner)) = matches.subcommand()
             && let Some(subcommand) = command.find_subcommand(name)
         {
@@ -311,7 +313,8 @@ mod tests {
     fn commands_quoted_in_messages_exist() {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let crates = ["cli", "client", "common", "placement", "router", "store"];
-        let (mut paths, mut checked) = (Vec::from(crates.map(|name| root.join(name))), 0);
+        let mut paths = Vec::from(crates.map(|name| root.join(name)));
+        let mut checked = 0;
         paths.push(root.join("docs/operations/runbook.md"));
         while let Some(path) = paths.pop() {
             paths.extend(

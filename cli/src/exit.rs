@@ -157,7 +157,8 @@ impl From<holdfast_backup::Error> for CliError {
 /// Builds the error for a rejected request. Only a `not_found` problem code means that an object
 /// does not exist. Any other 404 means that the server does not serve this API, and gets `hint`.
 pub(crate) fn rejection(problem: &Problem, hint: &str) -> CliError {
-    let (status, detail) = (problem.status, escape::single_line(&problem.detail));
+    let status = problem.status;
+    let detail = escape::single_line(&problem.detail);
     if matches!(status, 404 | 405) && !matches!(&*problem.code, "not_found" | "lease_not_found") {
         return CliError::usage(format!(
             "the server does not serve this API ({detail}): {hint}"

@@ -74,10 +74,8 @@ impl Client {
         revision: u64,
     ) -> Result<bool, Error> {
         // Only the etcd API has an atomic range delete.
-        let (key, end) = (
-            STANDARD.encode(first),
-            STANDARD.encode([last, &[0]].concat()),
-        );
+        let key = STANDARD.encode(first);
+        let end = STANDARD.encode([last, &[0]].concat());
         let txn = json!({
             "compare": [
                 {"key": key, "target": "VERSION", "result": "GREATER", "version": "0"},
@@ -117,7 +115,8 @@ impl DeleteRangeState {
                 Some(lines) => lines,
                 None => {
                     self.deleted_earlier = self.deleted;
-                    let (client, path) = (&self.client, &self.path);
+                    let client = &self.client;
+                    let path = &self.path;
                     let opened = client
                         .open_ndjson(&client.http, Method::DELETE, path)
                         .await?;

@@ -100,7 +100,8 @@ impl Session {
 
     /// Creates this session's key, or returns `None` if it exists.
     async fn enqueue(&self, name: &[u8], value: Bytes) -> Result<Option<Lock>, Error> {
-        let (session, key) = (self.clone(), self.key(name));
+        let session = self.clone();
+        let key = self.key(name);
         // If the caller is cancelled, the task still finishes and drops the lock.
         let task = tokio::spawn(async move {
             let put = session.client.write(&key, value).lease(session.lease());

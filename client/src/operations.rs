@@ -406,7 +406,8 @@ mod tests {
         let parse = |operation: &Operation, result: Value| {
             OperationResult::parse(operation, &result, false).expect("parse the result")
         };
-        let (get, put) = (Operation::get("a"), Operation::put("a", "1"));
+        let get = Operation::get("a");
+        let put = Operation::put("a", "1");
         let mut found = item("a", 7, "1");
         found["status"] = 200.into();
         assert_eq!(
@@ -434,7 +435,8 @@ mod tests {
 
     #[test]
     fn rejection_after_lost_attempt_is_outcome_unknown() {
-        let (get, put) = (Operation::get("a"), Operation::put("a", "1"));
+        let get = Operation::get("a");
+        let put = Operation::put("a", "1");
         let status_of = |operation: &Operation, status: u16, maybe_applied: bool| {
             let error = json!({"status": status, "code": "c", "detail": "d", "request_id": "r"});
             let result = json!({"status": status, "error": error});

@@ -203,7 +203,8 @@ impl Client {
     /// # Errors
     /// See [`Error`], [`Error::is_compacted`] and [`Error::is_future_revision`].
     pub async fn count(&self, scan: Scan) -> Result<Count, Error> {
-        let (mut keys, mut query) = (0, scan.span_query() + &scan.snapshot_param());
+        let mut keys = 0;
+        let mut query = scan.span_query() + &scan.snapshot_param();
         loop {
             let page = self.get_json(&format!("/v1/kv?count=true&{query}")).await?;
             keys += encoding::number(&page, "count")?;

@@ -100,7 +100,9 @@ impl Watch {
     }
 
     fn path(&self) -> String {
-        let (keys, keys_only, previous) = (&self.keys, self.keys_only, self.previous);
+        let keys = &self.keys;
+        let keys_only = self.keys_only;
+        let previous = self.previous;
         let path = format!("/v1/watch?{keys}&keys_only={keys_only}&prev={previous}");
         match self.start_revision {
             Some(revision) => format!("{path}&from_revision={revision}"),

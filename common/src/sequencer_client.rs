@@ -235,7 +235,8 @@ impl SequencerClient {
             _ => rpc::Lane::Fast,
         };
 
-        let (mut reason, mut pause) = (NO_LEADER.to_owned(), MIN_SEARCH_INTERVAL);
+        let mut reason = NO_LEADER.to_owned();
+        let mut pause = MIN_SEARCH_INTERVAL;
         loop {
             if let Some(leader) = self.lease_address() {
                 let client = &self.transport.parent;
@@ -403,8 +404,10 @@ impl Transport {
         let known = self.leader.lock().address.clone();
         let mut attempts = FuturesUnordered::new();
         attempts.push(self.attempt(known.clone(), request, deadline));
-        let (mut in_flight, mut failed_in_round) = (vec![known], Vec::new());
-        let (mut next_round, mut interval) = (clock::now() + HEDGE_DELAY, MIN_SEARCH_INTERVAL);
+        let mut in_flight = vec![known];
+        let mut failed_in_round = Vec::new();
+        let mut next_round = clock::now() + HEDGE_DELAY;
+        let mut interval = MIN_SEARCH_INTERVAL;
         let mut last_error = None;
 
         loop {
@@ -461,7 +464,8 @@ impl Transport {
         let response = match &target {
             None => OptionFuture::from(self.locator.clone().call_local(request.clone())).await,
             Some(address) => {
-                let (lane, body) = (rpc::Lane::Fast, proto::encode(request));
+                let lane = rpc::Lane::Fast;
+                let body = proto::encode(request);
                 let call = self
                     .client
                     .call(address, lane, request.method(), body, deadline);
@@ -473,7 +477,8 @@ impl Transport {
 
     /// Records the leader. Returns false if it leads a group that unsafe recovery has replaced.
     fn accept(&self, target: &Target, bounds: RevisionBounds) -> bool {
-        let (mut leader, generation) = (self.leader.lock(), generation_of(bounds.current));
+        let mut leader = self.leader.lock();
+        let generation = generation_of(bounds.current);
         if generation < leader.generation {
             return false;
         }
@@ -639,10 +644,8 @@ mod tests {
 
     #[tokio::test]
     async fn search_passes_a_paused_leader_and_follows_hints() {
-        let (paused, leader) = (
-            serve(None).await,
-            serve(Some(Ok((bounds(5), Vec::new())))).await,
-        );
+        let paused = serve(None).await;
+        let leader = serve(Some(Ok((bounds(5), Vec::new())))).await;
         let follower = serve(Some(Err(Rejection::NotLeader(Some(leader.to_string()))))).await;
         let stores = vec![paused.clone(), follower];
         let client = SequencerClient::new(rpc_client(), move || stores.clone());

@@ -42,8 +42,9 @@ fn stream(mut input: Input<'_>) {
 
 /// Decodes the frames of a stream, up to the first error.
 fn frames(bytes: &[u8], chunk: usize) -> Vec<Frame> {
-    let (decoder, mut buffer, mut frames) =
-        (Decoder::new(MAX_BODY_BYTES), BytesMut::new(), Vec::new());
+    let decoder = Decoder::new(MAX_BODY_BYTES);
+    let mut buffer = BytesMut::new();
+    let mut frames = Vec::new();
     for chunk in bytes.chunks(chunk) {
         buffer.extend_from_slice(chunk);
         loop {

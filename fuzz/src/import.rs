@@ -27,7 +27,8 @@ const FLAGS: [&str; 8] = [
 /// reads.
 pub(crate) fn target(data: &[u8]) {
     let mut input = Input::new(data);
-    let (flags, file) = (input.byte(), input.rest());
+    let flags = input.byte();
+    let file = input.rest();
     let plain = read(flags, file.to_vec());
 
     // A read ends at the end of each gzip member.

@@ -52,7 +52,8 @@ fn image(file: &[u8]) -> Option<StateSnapshot> {
 
 /// Builds a snapshot with a valid checksum and applies the rest of the input as its log.
 fn checksummed_image(mut input: Input<'_>) {
-    let (format, body) = (input.byte(), input.section());
+    let format = input.byte();
+    let body = input.section();
     let mut file = b"HFPLACE".to_vec();
     file.push(format);
     file.extend((body.len() as u64).to_le_bytes());

@@ -72,7 +72,8 @@ pub(crate) fn target(data: &[u8]) {
 
 /// Reads the range's rows and its log commands from the input.
 fn read_rows_and_commands(input: &mut Input<'_>, applied: u64) -> (MemoryRows, Vec<Command>) {
-    let (mut rows, mut commands) = (BTreeMap::new(), Vec::new());
+    let mut rows = BTreeMap::new();
+    let mut commands = Vec::new();
     while !input.is_empty() && (commands.len() as u64) < MAX_ENTRIES {
         match input.byte() % 6 {
             OUTCOMES => {

@@ -289,7 +289,9 @@ impl Config {
     /// # Errors
     /// Fails if only some of them are set.
     pub fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
-        let (ca, cert, key) = (&self.tls_ca, &self.tls_cert, &self.tls_key);
+        let ca = &self.tls_ca;
+        let cert = &self.tls_cert;
+        let key = &self.tls_key;
         TlsFiles::from_paths(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| ConfigError::Tls)
     }
 

@@ -223,7 +223,9 @@ impl Config {
     /// # Errors
     /// Only some of the three files are set.
     pub fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
-        let (ca, cert, key) = (&self.tls_ca, &self.tls_cert, &self.tls_key);
+        let ca = &self.tls_ca;
+        let cert = &self.tls_cert;
+        let key = &self.tls_key;
         TlsFiles::from_paths(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| ConfigError::Tls)
     }
 
@@ -232,7 +234,8 @@ impl Config {
     /// # Errors
     /// Only one of the certificate and its key is set, or a file is set while TLS is disabled.
     pub fn client_tls_files(&self) -> Result<ClientTlsFiles, ConfigError> {
-        let (cert, key) = (self.client_tls_cert.clone(), self.client_tls_key.clone());
+        let cert = self.client_tls_cert.clone();
+        let key = self.client_tls_key.clone();
         let needs_tls = cert.is_some() || self.client_ca.is_some();
         if cert.is_some() != key.is_some() || (needs_tls && self.tls_ca.is_none()) {
             return Err(ConfigError::ClientTls);

@@ -52,7 +52,8 @@ pub(crate) fn subscribe(host: Arc<Host>, id: SubscriberId, reply: Reply) {
     let Some(signal) = subscriptions.lock().open(id) else {
         return reply.fail(ErrorCode::BadRequest, "the subscriber ID is in use");
     };
-    let (mut stream, mut trims) = (reply.into_stream(), clock::every(TRIM_INTERVAL));
+    let mut stream = reply.into_stream();
+    let mut trims = clock::every(TRIM_INTERVAL);
     tokio::spawn(async move {
         loop {
             tokio::select! {
@@ -132,7 +133,8 @@ async fn resolve<'a>(
     request: &FeedRequest,
     response: &mut FeedResponse,
 ) -> Vec<RangeRead<'a>> {
-    let (after, through) = (request.start.last_whole(), request.end.last_started());
+    let after = request.start.last_whole();
+    let through = request.end.last_started();
     let waits = ranges
         .iter()
         .map(|it| it.replica.resolve(it.target, it.span, through));

@@ -149,7 +149,8 @@ async fn move_to_wrong_address(admin: &Admin, world: &SimWorld) -> anyhow::Resul
     // Both stores must be without a replica of the range.
     admin.configure(json!({"replication_factor": 1})).await?;
     let ranges = admin.wait_settled(1, Duration::from_secs(30)).await?;
-    let (range, source) = (ranges[0].id, ranges[0].voters()[0]);
+    let range = ranges[0].id;
+    let source = ranges[0].voters()[0];
     let names = admin.store_names().await?.into_iter();
     let mut others = names
         .filter(|(id, _)| *id != source)
@@ -253,7 +254,8 @@ impl Schedules<'_> {
         make_leader(self.admin, &self.admin.range_of(RIGHT).await?, self.left.id).await?;
         let stop = CancellationToken::new();
         for _ in 0..MERGE_WRITERS {
-            let (mut recorder, stop) = (self.recorder.clone(), stop.clone());
+            let mut recorder = self.recorder.clone();
+            let stop = stop.clone();
             self.operations.spawn(async move {
                 while !stop.is_cancelled() {
                     recorder.put(&[&key(RIGHT)]).await;
@@ -284,7 +286,8 @@ impl Schedules<'_> {
     /// jumped ahead. That router has its own session, so only the idempotency key identifies the
     /// duplicate. The key must not have expired.
     async fn retry_across_clock_jump(&mut self) {
-        let (router, client) = (SimCluster::router_ip(0), SimCluster::client_ip());
+        let router = SimCluster::router_ip(0);
+        let client = SimCluster::client_ip();
         self.warm_up().await;
         self.permit(self.right, 0);
         let write = WriteRequest {
@@ -544,7 +547,8 @@ impl Schedules<'_> {
     async fn read(&mut self) {
         let (mut first, mut second) = (self.recorder.clone(), self.recorder.clone());
         self.operations.spawn(async move {
-            let (right, both) = (key(RIGHT), vec![key(LEFT), key(RIGHT)]);
+            let right = key(RIGHT);
+            let both = vec![key(LEFT), key(RIGHT)];
             tokio::join!(first.get(&right), second.get_many(both));
         });
         tokio::time::sleep(2 * STEP).await;

@@ -302,7 +302,8 @@ impl FaultSchedule {
         let store = stores.choose(&mut self.rng).copied().unwrap_or_default();
         let downtime_ms = self.rng.random_range(20..1_000);
         cluster.wipe(store, downtime_ms);
-        let (now, name) = (cluster.now, &cluster.machines[store].name);
+        let now = cluster.now;
+        let name = &cluster.machines[store].name;
         self.log.push(format!("{now} ms: {name} wiped"));
         true
     }

@@ -95,7 +95,8 @@ pub(crate) async fn verify(mark: Value) -> anyhow::Result<()> {
 /// Ends the restore, and checks that the lease then expires. This discards the history, so the
 /// other clients must have stopped.
 pub(crate) async fn end(admin: &Admin) -> anyhow::Result<()> {
-    let (sequencer, limit) = (sequencer_client(admin).await?, Duration::from_secs(60));
+    let sequencer = sequencer_client(admin).await?;
+    let limit = Duration::from_secs(60);
     sequencer
         .call(Request::EndRestore, clock::now() + limit)
         .await?;
@@ -119,7 +120,8 @@ async fn scan(prefix: &str) -> anyhow::Result<Value> {
 }
 
 async fn sequencer_client(admin: &Admin) -> anyhow::Result<SequencerClient> {
-    let (mut cluster, mut stores) = (Value::Null, Value::Null);
+    let mut cluster = Value::Null;
+    let mut stores = Value::Null;
     // A crash point can make a request fail.
     for _ in 0..200 {
         if let (Ok(summary), Ok(list)) = (admin.cluster().await, admin.get("/v1/stores").await) {

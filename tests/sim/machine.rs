@@ -214,7 +214,8 @@ impl Machine {
         if hit_crash_point {
             return; // The crash point already crashed its disks.
         }
-        let (mut volumes, mut rng) = (world.volumes(), world.random());
+        let mut volumes = world.volumes();
+        let mut rng = world.random();
         volumes.crash(&self.dir, crash, &mut *rng);
     }
 }

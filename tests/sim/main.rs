@@ -161,7 +161,8 @@ fn run_single_seed(seed: u64, args: &Args) -> anyhow::Result<()> {
 /// Runs all seeds, then repeats the first to check determinism.
 fn run_seeds(args: &Args) -> anyhow::Result<()> {
     let started = Instant::now();
-    let (mut failed_seeds, mut first_fingerprint) = (Vec::new(), None);
+    let mut failed_seeds = Vec::new();
+    let mut first_fingerprint = None;
     for seed in (args.from..args.from + args.seeds).chain([args.from]) {
         let output = child_command(seed, args)?.stderr(Stdio::piped()).output()?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -198,13 +199,15 @@ fn run_seeds(args: &Args) -> anyhow::Result<()> {
 
 /// Runs seeds until every crash point has been hit the requested number of times.
 fn run_crash_points(args: &Args) -> anyhow::Result<()> {
-    let (started, min_crashes) = (Instant::now(), args.crash_points.unwrap_or(1));
+    let started = Instant::now();
+    let min_crashes = args.crash_points.unwrap_or(1);
     for step in CrashPoint::ALL {
         let step_args = Args {
             crash_at: Some(*step),
             ..args.clone()
         };
-        let (mut crashes, mut runs) = (0, 0);
+        let mut crashes = 0;
+        let mut runs = 0;
         for seed in args.from..args.from + args.seeds {
             let output = child_command(seed, &step_args)?
                 .stderr(Stdio::piped())

@@ -74,7 +74,8 @@ impl Session<'_> {
 /// Withdraws the access of one user for each placement member, while that member is isolated.
 pub(crate) async fn run(admin_urls: &[String], world: &SimWorld, seed: u64) -> Result<()> {
     let routers = Vec::from_iter(SimCluster::router_urls().into_iter().map(Client::new));
-    let (anonymous, read) = (Session(&routers[0], ""), &json!({"key": OWN_KEY}));
+    let anonymous = Session(&routers[0], "");
+    let read = &json!({"key": OWN_KEY});
     let grant = json!({"name": "app", "perm": {"permType": "READWRITE", "key": OWN_KEY}});
     anonymous
         .change("auth/role/add", json!({"name": "app"}))
@@ -85,7 +86,8 @@ pub(crate) async fn run(admin_urls: &[String], world: &SimWorld, seed: u64) -> R
     let root = &anonymous.log_in("root").await?;
 
     for (round, member) in (seed as usize..).zip(admin_urls) {
-        let (router, name) = (&routers[round / 2 % routers.len()], &round.to_string());
+        let router = &routers[round / 2 % routers.len()];
+        let name = &round.to_string();
         Session(&routers[0], root).add_user(name, "app").await?;
         let user = &anonymous.log_in(name).await?;
         let expect_everywhere = async |status| {

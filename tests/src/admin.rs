@@ -96,7 +96,8 @@ impl Admin {
 
     /// Returns all ranges in key order.
     pub async fn ranges(&self) -> anyhow::Result<Vec<Range>> {
-        let (mut ranges, mut cursor) = (Vec::new(), String::new());
+        let mut ranges = Vec::new();
+        let mut cursor = String::new();
         loop {
             let page = self.get(&format!("/v1/ranges?limit=500{cursor}")).await?;
             ranges.extend(serde_json::from_value::<Vec<Range>>(page["items"].clone())?);
@@ -197,7 +198,8 @@ impl Admin {
     pub async fn run_operator(&self, path: &str, body: Value) -> anyhow::Result<Value> {
         let request = self.http.post(format!("{}{path}?wait=true", self.base));
         let response = self.transport.send(request.json(&body)).await?;
-        let (status, text) = (response.status, response.text());
+        let status = response.status;
+        let text = response.text();
         ensure!(status.is_success(), "{path} {body}: {status}: {text}");
         let operator: Value = serde_json::from_str(&text)?;
         ensure!(operator["state"] == "done", "{path} {body}: {operator}");
@@ -236,7 +238,8 @@ impl Admin {
         loop {
             let request = self.http.patch(&url).json(&patch);
             let response = self.transport.send(request).await?;
-            let (status, text) = (response.status, response.text());
+            let status = response.status;
+            let text = response.text();
             if status.is_success() {
                 return Ok(());
             }
@@ -294,7 +297,8 @@ impl Admin {
     pub async fn get(&self, path: &str) -> anyhow::Result<Value> {
         let request = self.http.get(format!("{}{path}", self.base));
         let response = self.transport.send(request).await?;
-        let (status, text) = (response.status, response.text());
+        let status = response.status;
+        let text = response.text();
         ensure!(status.is_success(), "{path}: {status}: {text}");
         serde_json::from_str(&text).context(text)
     }

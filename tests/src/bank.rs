@@ -98,7 +98,8 @@ impl Bank {
     ) -> anyhow::Result<()> {
         let transferred = || self.auditor.transfers.load(Ordering::Relaxed);
         let scanned = || self.auditor.scans.load(Ordering::Relaxed);
-        let (target, scans) = (transferred() + transfers, scanned());
+        let target = transferred() + transfers;
+        let scans = scanned();
         let is_done = async || transferred() >= target && scanned() > scans;
         retry_until("transfers and scans make progress", timeout, is_done).await
     }
@@ -188,10 +189,8 @@ impl BankClient {
         let from = rng.random_range(0..count);
         let to = (from + rng.random_range(1..count)) % count;
         let (from, to) = (&self.accounts[from], &self.accounts[to]);
-        let (payer, payee) = (
-            self.recorder.get(from).await??,
-            self.recorder.get(to).await??,
-        );
+        let payer = self.recorder.get(from).await??;
+        let payee = self.recorder.get(to).await??;
         let amount = rng.random_range(1..=MAX_AMOUNT);
         let request = WriteRequest {
             conditions: vec![

@@ -106,7 +106,8 @@ impl Client {
 
     /// Returns all keys and values, using a paginated scan.
     pub async fn scan_all(&self) -> anyhow::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let (mut rows, mut cursor) = (Vec::new(), String::new());
+        let mut rows = Vec::new();
+        let mut cursor = String::new();
         loop {
             let response = self
                 .send(self.request(Method::GET, &format!("/v1/kv?limit=5000{cursor}")))

@@ -247,7 +247,8 @@ impl Cluster {
         };
         let url = format!("{scheme}://{}/api/control/{path}", self.control_address());
         let response = client.post(url).json(&body).send().await?;
-        let (status, text) = (response.status(), response.text().await?);
+        let status = response.status();
+        let text = response.text().await?;
         ensure!(status.is_success(), "{path}: {status}: {text}");
         Ok(())
     }

@@ -165,7 +165,8 @@ impl LinkTest<'_> {
     async fn name(&self, end: End) -> anyhow::Result<String> {
         let admin = &self.admins[0];
         let ranges = admin.wait_settled(3, REPORT_TIMEOUT).await?;
-        let (cluster, stores) = (admin.cluster().await?, admin.store_names().await?);
+        let cluster = admin.cluster().await?;
+        let stores = admin.store_names().await?;
         let sequencer = cluster["sequencer"]["leader_store"].as_u64();
         let store_name = |id: Option<u64>| stores.get(&id?).map(String::as_str);
 
@@ -202,7 +203,8 @@ impl LinkTest<'_> {
     /// Checks that no leadership flaps, and waits until a store that accepts no connections leads
     /// nothing.
     async fn check_leaders(&self, fault: &LinkFault<String>) -> anyhow::Result<()> {
-        let (started, mut history) = (Instant::now(), BTreeMap::<_, Vec<_>>::new());
+        let started = Instant::now();
+        let mut history = BTreeMap::<_, Vec<_>>::new();
         loop {
             sleep(POLL_INTERVAL).await;
             ensure!(
@@ -243,7 +245,8 @@ async fn broken_links(admin: &Admin) -> Option<String> {
 
 /// Returns the name of each range's leading store.
 async fn leaders(admin: &Admin) -> anyhow::Result<BTreeMap<u64, String>> {
-    let (mut ranges, names) = (admin.ranges().await?, admin.store_names().await?);
+    let mut ranges = admin.ranges().await?;
+    let names = admin.store_names().await?;
     ranges.push(admin.system_range().await?);
     let leaders = ranges
         .iter()

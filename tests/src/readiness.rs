@@ -87,7 +87,8 @@ impl ReadinessObserver {
 }
 
 async fn observe(client: Client, admins: Vec<Admin>, stop: CancellationToken) -> Vec<Sample> {
-    let (started, mut samples) = (clock::now(), JoinSet::new());
+    let started = clock::now();
+    let mut samples = JoinSet::new();
     for admin in admins.iter().cycle().take_while(|_| !stop.is_cancelled()) {
         samples.spawn(sample(client.clone(), admin.clone(), started.elapsed()));
         clock::sleep(SAMPLE_INTERVAL).await;

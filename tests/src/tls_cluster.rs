@@ -124,7 +124,8 @@ impl TlsCluster {
         let request = json!({"name": name, "role": role, "prefixes": prefixes});
         let url = format!("{}/v1/tokens", self.url("placement-1")?);
         let response = self.admin.post(url).json(&request).send().await?;
-        let (status, created) = (response.status(), response.json::<Value>().await?);
+        let status = response.status();
+        let created = response.json::<Value>().await?;
         ensure!(status.is_success(), "{status}: {created}");
         let token = created["token"]
             .as_str()

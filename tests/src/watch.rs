@@ -139,7 +139,8 @@ mod tests {
             block(None, "end", "{}"),
         ];
         for size in 1..=text.len() {
-            let (mut parser, mut parsed) = (SseParser::default(), Vec::new());
+            let mut parser = SseParser::default();
+            let mut parsed = Vec::new();
             for chunk in text.as_bytes().chunks(size) {
                 parser.buffer.extend_from_slice(chunk);
                 parsed.extend(std::iter::from_fn(|| parser.next()));

@@ -167,7 +167,9 @@ impl Writers {
         let acknowledged = Arc::new(AtomicUsize::new(0));
         let prefixes: Vec<String> = prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
         let tasks = (0..count).map(|writer| {
-            let (client, stop, prefixes) = (client.clone(), stop.clone(), prefixes.clone());
+            let client = client.clone();
+            let stop = stop.clone();
+            let prefixes = prefixes.clone();
             let acknowledged = acknowledged.clone();
             tokio::spawn(write(client, stop, acknowledged, prefixes, writer, keys))
         });

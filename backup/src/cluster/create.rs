@@ -200,7 +200,8 @@ impl Backup<'_> {
     async fn attempt(&self) -> Result {
         // Fails before the manifests are read if the cluster is still unavailable.
         self.source.position().await?;
-        let (storage, scope) = (self.storage.clone(), &self.options.scope);
+        let storage = self.storage.clone();
+        let scope = &self.options.scope;
         let writer =
             &mut Writer::open(storage, &self.source.id, scope, self.needs_full.get()).await?;
         self.resume(writer).await?;
@@ -240,10 +241,8 @@ impl Backup<'_> {
         };
 
         // A revision must name one state in the location, even if the cluster would reuse it.
-        let (saved, mut end) = (
-            writer.latest.position.revision,
-            self.source.position().await?,
-        );
+        let saved = writer.latest.position.revision;
+        let mut end = self.source.position().await?;
         if end.revision <= saved {
             self.cluster.client.advance_revision(saved).await?;
             end = self.source.position().await?;
@@ -496,7 +495,8 @@ impl Backup<'_> {
         feed: &mut ChangeFeed,
         end: Position,
     ) -> Result {
-        let (kind, start) = (Kind::Incremental, writer.latest.position);
+        let kind = Kind::Incremental;
+        let start = writer.latest.position;
         let metadata = self
             .source
             .write_metadata(writer, kind, self.options.follow)

@@ -184,7 +184,8 @@ impl<'a> Source<'a> {
     }
 
     async fn leases(&self, writer: &Writer, kind: Kind) -> Result<Vec<DataFile>> {
-        let (mut files, mut leases) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut leases = Vec::new();
         let mut listed = pin!(self.cluster.client.leases());
         while let Some(Lease { id, ttl, owner, .. }) = listed.try_next().await? {
             let lease = SavedLease {
@@ -264,7 +265,8 @@ pub(crate) async fn bisect(
     end: Position,
     revision_at: impl AsyncFn(u64) -> Result<u64>,
 ) -> Result<Vec<Position>> {
-    let (mut timeline, mut pending) = (Vec::new(), vec![end]);
+    let mut timeline = Vec::new();
+    let mut pending = vec![end];
     while let Some(next) = pending.pop() {
         let has_advanced = next.revision > start.revision;
         if has_advanced && next.time_ms.saturating_sub(start.time_ms) > TIMELINE_STEP_MS {

@@ -89,7 +89,8 @@ impl Archive {
         }
 
         let length = file.metadata()?.len().saturating_sub(HASH_BYTES as u64);
-        let (mut hash, mut expected) = (Sha256::new(), Vec::new());
+        let mut hash = Sha256::new();
+        let mut expected = Vec::new();
         io::copy(
             &mut BufReader::with_capacity(64 << 10, (&file).take(length)),
             &mut hash,
@@ -127,7 +128,8 @@ fn read_index(file: &File, length: u64) -> io::Result<BTreeMap<String, (u64, u64
     // Snapshots have no extended headers, which could be of any size.
     for entry in tar::Archive::new(file).entries_with_seek()?.raw(true) {
         let entry = entry?;
-        let (offset, size) = (entry.raw_file_position(), entry.size());
+        let offset = entry.raw_file_position();
+        let size = entry.size();
         if size > length.saturating_sub(offset).min(MAX_FILE_BYTES as u64) {
             return Err(io::Error::other("an entry has an invalid size"));
         }

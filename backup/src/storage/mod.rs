@@ -183,7 +183,8 @@ impl Storage {
 
     /// Creates a file. Fails if another writer has created it.
     pub async fn write_new(&self, name: &str, value: &impl Serialize) -> Result {
-        let (path, contents) = (name.into(), format::encode(value)?);
+        let path = name.into();
+        let contents = format::encode(value)?;
         match self
             .store()?
             .put_opts(&path, contents.clone().into(), PutMode::Create.into())

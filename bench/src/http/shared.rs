@@ -59,7 +59,8 @@ impl SharedConnection {
             Box::pin(self.reconnect()).await?
         };
 
-        let (server, mut uri) = (self.own.servers.current(), String::with_capacity(96));
+        let server = self.own.servers.current();
+        let mut uri = String::with_capacity(96);
         uri.push_str(&server.origin);
         uri.extend(path.iter().copied());
         let response = round_trip(sender, server.build(request.uri(uri), ())?, body).await;

@@ -48,7 +48,9 @@ pub(crate) struct MockServer {
 
 impl MockServer {
     pub(crate) fn start(fault: ServerFault) -> Self {
-        let (values, requests, connections) = (Values::default(), Arc::default(), Arc::default());
+        let values = Values::default();
+        let requests = Arc::default();
+        let connections = Arc::default();
         let handler = Handler {
             fault,
             values: Arc::clone(&values),
@@ -114,10 +116,12 @@ async fn accept(listener: std::net::TcpListener, handler: Handler, accepted: Arc
 
 /// Serves HTTP/1.1 or HTTP/2, whichever the client starts.
 async fn serve_connection(socket: TcpStream, handler: Handler) {
-    let (served, limit_reached) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
+    let served = Arc::new(AtomicUsize::new(0));
+    let limit_reached = Arc::new(Notify::new());
     let close_signal = Arc::clone(&limit_reached);
     let service = service_fn(move |request| {
-        let (handler, close_signal) = (handler.clone(), Arc::clone(&close_signal));
+        let handler = handler.clone();
+        let close_signal = Arc::clone(&close_signal);
         let number = served.fetch_add(1, Ordering::Relaxed) + 1;
         async move {
             if matches!(handler.fault, ServerFault::CloseAfter(limit) if number == limit) {

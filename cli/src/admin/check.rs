@@ -86,7 +86,9 @@ fn rows(outcome: &Outcome, names: &StoreNames) -> Vec<Vec<String>> {
         Ok(report) => report,
         Err((id, reason)) => return vec![cells![id, "failed", "", "", "", "", "", "", reason]],
     };
-    let (id, verdict, index) = (report.range_id, report.verdict, report.index);
+    let id = report.range_id;
+    let verdict = report.verdict;
+    let index = report.index;
     if report.replicas.is_empty() {
         return vec![cells![id, verdict, index, "", "", "", "", "", ""]];
     }

@@ -89,7 +89,9 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
     }
 
     // The bundle quotes errors, which must not contain a password from a URL.
-    let (mut bases, mut members, mut scheme) = (Vec::new(), BTreeMap::new(), String::new());
+    let mut bases = Vec::new();
+    let mut members = BTreeMap::new();
+    let mut scheme = String::new();
     for url in args.admin.auth.urls(args.admin.url.split(',')) {
         let url = Url::parse(&url)
             .map_err(|error| CliError::usage(format!("invalid --placement: {error}")))?;
@@ -163,7 +165,8 @@ async fn add_cluster(
             }
             ("cluster", Ok(cluster)) => {
                 let cluster = Cluster::deserialize(&*cluster).unwrap_or_default();
-                let (members, routers) = (cluster.members.into_iter(), cluster.routers.into_iter());
+                let members = cluster.members.into_iter();
+                let routers = cluster.routers.into_iter();
                 processes.extend(members.map(|member| (member.http, "placement")));
                 processes.extend(routers.map(|router| (router.address, "router")));
             }
@@ -234,10 +237,8 @@ async fn with_timeout<T>(fetch: impl Future<Output = CliResult<T>>) -> CliResult
 fn add_logs(bundle: &mut Bundle, dir: &Path) -> io::Result<()> {
     for entry in dir.read_dir()? {
         let entry = entry?;
-        let (path, name) = (
-            entry.path(),
-            format!("logs/{}", entry.file_name().display()),
-        );
+        let path = entry.path();
+        let name = format!("logs/{}", entry.file_name().display());
         if name.ends_with(".log") && path.is_file() {
             bundle.add(name, tail(&path, LOG_TAIL_BYTES).map_err(CliError::from))?;
         }
@@ -247,7 +248,8 @@ fn add_logs(bundle: &mut Bundle, dir: &Path) -> io::Result<()> {
 
 /// Reads the end of a file. Skips a partial first line, in which a secret might not be recognized.
 pub(crate) fn tail(path: &Path, max_bytes: u64) -> io::Result<String> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut bytes = Vec::new();
     let start = file.metadata()?.len().saturating_sub(max_bytes);
     file.seek(SeekFrom::Start(start))?;
     file.take(max_bytes).read_to_end(&mut bytes)?;
@@ -260,7 +262,8 @@ pub(crate) fn tail(path: &Path, max_bytes: u64) -> io::Result<String> {
 
 /// Removes tokens, private keys in PEM format, and lines that set the OTLP headers.
 fn redact(text: &str) -> String {
-    let (mut redacted, mut is_in_key) = (String::new(), false);
+    let mut redacted = String::new();
+    let mut is_in_key = false;
     for line in text.lines() {
         let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/=".contains(c);
         // A log collector can add a prefix to each line.
@@ -305,7 +308,8 @@ impl Bundle {
     fn add(&mut self, name: String, content: CliResult<String>) -> io::Result<()> {
         match content {
             Ok(text) => {
-                let (text, mut header) = (redact(&text), tar::Header::new_gnu());
+                let text = redact(&text);
+                let mut header = tar::Header::new_gnu();
                 header.set_size(text.len() as u64);
                 header.set_mode(0o600);
                 header.set_mtime(clock::wall_ms() / 1_000);

@@ -41,7 +41,9 @@ async fn plan(admin: &AdminArgs, id: u64, action: Action, names: &StoreNames) ->
 }
 
 fn print_plan(name: &str, plan: &EvacuationPlan, names: &StoreNames) -> CliResult {
-    let (ranges, size, leaders) = (plan.ranges, output::bytes(plan.size_bytes), plan.leaders);
+    let ranges = plan.ranges;
+    let size = output::bytes(plan.size_bytes);
+    let leaders = plan.leaders;
     output::line(format!(
         "store {name} has {ranges} replicas ({size}) and {leaders} leaders"
     ))?;
@@ -52,7 +54,8 @@ fn print_plan(name: &str, plan: &EvacuationPlan, names: &StoreNames) -> CliResul
     }
 
     for planned in &plan.moves {
-        let (range, to) = (planned.range_id, names.name(planned.to_store));
+        let range = planned.range_id;
+        let to = names.name(planned.to_store);
         let size = output::bytes(planned.size_bytes);
         output::line(format!("range {range} would move to store {to} ({size})"))?;
     }
@@ -103,7 +106,8 @@ pub(super) async fn wait(api: &AdminClient, id: u64, action: Action) -> CliResul
         Action::Drain => "leaders transferred",
         Action::Decommission => "replicas moved",
     };
-    let (progress, mut total) = (output::progress_bar(0), 0);
+    let progress = output::progress_bar(0);
+    let mut total = 0;
     loop {
         let store = poll_store(api, id).await?;
         let Some(remaining) = remaining_work(&store, action)? else {
@@ -141,7 +145,8 @@ async fn poll_store(api: &AdminClient, id: u64) -> CliResult<Store> {
 /// # Errors
 /// Fails if the action was cancelled or replaced by another one.
 fn remaining_work(store: &Store, action: Action) -> CliResult<Option<usize>> {
-    let (name, state) = (&store.name, store.state);
+    let name = &store.name;
+    let state = store.state;
     match (action, state, &store.drain) {
         (Action::Drain, _, Some(drain)) => Ok(Some(drain.leaders_left).filter(|left| *left > 0)),
         (Action::Decommission, StoreState::Removed, _) => Ok(None),

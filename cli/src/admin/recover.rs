@@ -75,7 +75,8 @@ async fn wait_for_operators(api: &AdminClient, response: &mut Recovery) -> CliRe
 
 /// Counts the ranges that cannot be recovered or whose recovery failed.
 fn count_unrecovered(response: &Recovery) -> usize {
-    let (items, operators) = (response.items.iter(), response.operators.iter().flatten());
+    let items = response.items.iter();
+    let operators = response.operators.iter().flatten();
     let stuck = items.filter(|item| matches!(item.verdict, Verdict::Gone | Verdict::Wait));
     let failed = operators.filter(|operator| !matches!(operator.state, Done | Running));
     stuck.count() + failed.count()

@@ -104,7 +104,8 @@ pub(crate) async fn run(command: RoleCommand) -> CliResult {
             return print::line(&admin, &json!({"deleted": name}), format!("deleted {name}"));
         }
         RoleCommand::GrantPermission { role, access, keys } => {
-            let (api, keys) = (role.admin.api()?, keys.range());
+            let api = role.admin.api()?;
+            let keys = keys.range();
             (
                 api.grant_permission(&role.name, &Permission { access, keys })
                     .await?,
@@ -112,7 +113,8 @@ pub(crate) async fn run(command: RoleCommand) -> CliResult {
             )
         }
         RoleCommand::RevokePermission { role, keys } => {
-            let (api, keys) = (role.admin.api()?, keys.range());
+            let api = role.admin.api()?;
+            let keys = keys.range();
             (api.revoke_permission(&role.name, &keys).await?, role.admin)
         }
     };

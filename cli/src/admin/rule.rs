@@ -103,7 +103,8 @@ pub(crate) async fn run(command: RuleCommand) -> CliResult {
 }
 
 async fn set(args: SetArgs) -> CliResult {
-    let (api, spec) = (args.change.admin.api()?, args.rule.to_spec()?);
+    let api = args.change.admin.api()?;
+    let spec = args.rule.to_spec()?;
     let mut rule = match args.dry_run {
         true => api.check_rule(&args.name, &spec).await?,
         false => api.set_rule(&args.name, &spec, args.force).await?,

@@ -72,7 +72,8 @@ pub(crate) async fn run(ServerCommand::Remove { name, admin }: ServerCommand) ->
         }
     }
 
-    let (text, state) = (format!("{name}: removed"), Outcome::Removed);
+    let text = format!("{name}: removed");
+    let state = Outcome::Removed;
     print::line(&admin, &MemberRemoved { name, state }, text)
 }
 
@@ -90,7 +91,8 @@ async fn remove_member(api: &AdminClient, cluster: &Cluster, name: &str) -> CliR
 }
 
 async fn wait_until_gone(api: &AdminClient, name: &str) -> CliResult {
-    let (api, deadline) = (api.polling(), clock::now() + STEP_TIMEOUT);
+    let api = api.polling();
+    let deadline = clock::now() + STEP_TIMEOUT;
     while api
         .cluster()
         .await?

@@ -81,7 +81,8 @@ pub(crate) async fn run(
 }
 
 async fn check_router(args: &AdminArgs, url: String) -> ProcessReadiness {
-    let (mut ready, mut reason) = (None, None);
+    let mut ready = None;
+    let mut reason = None;
     if let Ok(api) = args.auth.admin_client(&url).map(|api| api.with_timeout(TIMEOUT))
         // The client returns the same error for a 503 and for a failed connection.
         && api.get_bytes("/livez").await.is_ok()

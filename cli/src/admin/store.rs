@@ -114,7 +114,8 @@ fn print(admin: &AdminArgs, stores: &[Store]) -> CliResult {
 }
 
 fn row(store: &Store) -> Vec<String> {
-    let (capacity, labels) = (store.capacity.as_ref(), store.labels.iter());
+    let capacity = store.capacity.as_ref();
+    let labels = store.labels.iter();
     let role = if store.sequencer_leader {
         "leader"
     } else {

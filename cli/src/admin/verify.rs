@@ -17,7 +17,8 @@ pub(super) async fn run(dir: &Path, output: OutputFormat) -> CliResult {
     let progress = ProgressBar::new_spinner();
     let spinner = progress.clone();
     let report = verify(dir, move |report: &VerifyReport| {
-        let (entries, records) = (report.entries, report.records);
+        let entries = report.entries;
+        let records = report.records;
         spinner.set_message(format!("{entries} entries, {records} records"));
         spinner.tick();
     });

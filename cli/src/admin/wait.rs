@@ -28,8 +28,10 @@ pub(super) async fn run_operator<E: Into<CliError>>(
     }
     progress.finish_and_clear();
 
-    let (id, state) = (operator.id, operator.state);
-    let (kind, range) = (operator.kind, operator.range_id);
+    let id = operator.id;
+    let state = operator.state;
+    let kind = operator.kind;
+    let range = operator.range_id;
     let text = format!("operator {id}: {kind} of range {range}: {state}");
     print::line(&args.admin, &operator, text)?;
 

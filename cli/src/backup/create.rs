@@ -111,7 +111,8 @@ fn print(format: OutputFormat, end: Position, manifest: Option<&Manifest>) -> Cl
     let kind = manifest.map_or("unchanged", |manifest| manifest.kind.name());
     let rows = manifest.map_or(0, Manifest::rows);
     let bytes = manifest.map_or(0, Manifest::stored_bytes);
-    let (revision, size) = (end.revision, output::bytes(bytes));
+    let revision = end.revision;
+    let size = output::bytes(bytes);
 
     match format {
         OutputFormat::Table => output::line(match manifest {

@@ -159,7 +159,8 @@ pub(crate) fn run(command: CertCommand) -> CliResult {
     match command {
         CertCommand::CreateCa(args) => create_ca(&args),
         CertCommand::CreateNode(args) => args.name.iter().try_for_each(|name| {
-            let (kind, hosts) = (args.role.into(), args.hosts.clone());
+            let kind = args.role.into();
+            let hosts = args.hosts.clone();
             create(kind, name, hosts, &args.signing, &args.validity)
         }),
         CertCommand::CreateClient(args) => {
@@ -260,7 +261,8 @@ mod tests {
     #[test]
     fn ca_file_names_are_reserved() {
         let dir = tempfile::tempdir().unwrap();
-        let (ca, out) = (dir.path().to_owned(), dir.path().to_owned());
+        let ca = dir.path().to_owned();
+        let out = dir.path().to_owned();
         let validity = ValidityArgs {
             days: None,
             force: true,

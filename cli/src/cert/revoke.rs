@@ -46,7 +46,8 @@ pub(super) fn run(args: RevokeArgs) -> CliResult {
     directory.lock()?;
 
     let path = args.ca.join(tls::CRL_FILE);
-    let (mut revoked, mut has_other_issuer) = (BTreeMap::new(), false);
+    let mut revoked = BTreeMap::new();
+    let mut has_other_issuer = false;
     tls::read_crls(&path, |crl| {
         has_other_issuer |= crl.issuer().to_string() != authority.subject;
         for entry in crl.iter_revoked_certificates() {

@@ -61,7 +61,9 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
     let (mut encoder, header) = Encoder::start(format, revision);
     out.write(header.as_bytes())?;
     let has_two_columns = matches!(format, FileFormat::Tsv | FileFormat::Csv);
-    let (mut text, mut lost_ttls, mut omitted) = (Vec::new(), 0u64, 0u64);
+    let mut text = Vec::new();
+    let mut lost_ttls = 0u64;
+    let mut omitted = 0u64;
     while let Some(entry) = rows.try_next().await? {
         // Without its lease, an imported lock or registration would never be deleted.
         if has_two_columns && entry.lease.is_some() {

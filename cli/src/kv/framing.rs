@@ -53,7 +53,9 @@ impl Digest {
 
     /// Returns the last line of the export, without its newline.
     pub(super) fn trailer(&self, format: LineFormat) -> String {
-        let (prefix, rows, crc) = (trailer_prefix(format), self.rows, self.crc.sum());
+        let prefix = trailer_prefix(format);
+        let rows = self.rows;
+        let crc = self.crc.sum();
         match format {
             LineFormat::Ndjson => format!(r#"{prefix},"rows":{rows},"crc32":"{crc:08x}"}}"#),
             LineFormat::Tsv => format!("{prefix} rows={rows} crc32={crc:08x}"),
@@ -173,7 +175,8 @@ mod tests {
 
     /// Returns the rows that an import from a pipe would write, and its result.
     fn verify(format: LineFormat, text: &str) -> (Vec<&str>, Result<(), Error>) {
-        let (mut verifier, mut rows) = (Verifier::new(format), Vec::new());
+        let mut verifier = Verifier::new(format);
+        let mut rows = Vec::new();
         let result = text.split_inclusive('\n').try_for_each(|line| {
             let row = verifier.check(line.as_bytes())?;
             rows.extend(row.map(|row| str::from_utf8(row).unwrap()));

@@ -98,7 +98,8 @@ async fn run_command(
         .spawn()?;
 
     let mut updates = interval(Duration::from_secs(args.ttl) / 20);
-    let (mut lost, mut is_lost) = (std::pin::pin!(lock.lost()), false);
+    let mut lost = std::pin::pin!(lock.lost());
+    let mut is_lost = false;
     let status = loop {
         let message = tokio::select! {
             status = supervisor.wait() => break status?,

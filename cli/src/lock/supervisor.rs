@@ -50,7 +50,8 @@ pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
     let mut exits = signal(SignalKind::child())?;
     let mut messages = BufReader::new(pipe::OpenOptions::new().open_receiver(&args.pipe)?).lines();
     let ttl = Duration::from_secs(args.ttl);
-    let (term_margin, kill_margin) = (ttl / 4, ttl / 10);
+    let term_margin = ttl / 4;
+    let kill_margin = ttl / 10;
     let until = |deadline: Duration, margin| deadline.saturating_sub(monotonic_now() + margin);
 
     // If the lease is close to its deadline, wait for a keep-alive before starting the command.

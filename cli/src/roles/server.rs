@@ -84,7 +84,8 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
         router,
         ..
     } = configs;
-    let (process, threads) = (&context.process, context.threads);
+    let process = &context.process;
+    let threads = context.threads;
     let mut roles = RunningRoles::new(process.clone());
     process.set_catching_up(Role::Store, true);
 
@@ -126,7 +127,8 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
 
 /// Finds the errors that would otherwise stop a role after the member has joined its cluster.
 fn check_can_start(configs: &RoleConfigs) -> RoleResult {
-    let (store, router) = (&configs.store, &configs.router);
+    let store = &configs.store;
+    let router = &configs.router;
     check_data_dir(&configs.data_dir)?;
     for address in [&router.http.to_string(), &store.http, &store.rpc] {
         TcpListener::bind(address)
@@ -183,7 +185,8 @@ impl RunningRoles {
         threads: Option<usize>,
         body: impl AsyncFn(Process, CancellationToken) -> RoleResult + Send + 'static,
     ) -> std::io::Result<()> {
-        let (process, exits) = (self.process.clone(), self.exit_sender.clone());
+        let process = self.process.clone();
+        let exits = self.exit_sender.clone();
         let stop = CancellationToken::new();
         self.running.push((role, stop.clone()));
 

@@ -223,7 +223,8 @@ impl Config {
         T: Serialize + DeserializeOwned,
     {
         // Unlike TOML, JSON includes the settings that are not set.
-        let (known, mut settings) = (serde_json::to_value(role)?, Table::try_from(role)?);
+        let known = serde_json::to_value(role)?;
+        let mut settings = Table::try_from(role)?;
         for (name, value) in &self.shared {
             if known.get(name).is_some() && !ROLE_ONLY_SETTINGS.contains(&name.as_str()) {
                 settings.insert(name.clone(), value.clone());

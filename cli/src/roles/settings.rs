@@ -124,7 +124,8 @@ fn read(file: &Path) -> CliResult<Table> {
         // The full error quotes the line, which may contain a secret.
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
         let line = 1 + before.filter(|byte| *byte == b'\n').count();
-        let (file, message) = (file.display(), error.message());
+        let file = file.display();
+        let message = error.message();
         CliError::usage(format!("{file}: line {line}: {message}"))
     })?;
     // Accept the hyphenated spelling that flags use.

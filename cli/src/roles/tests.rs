@@ -242,10 +242,8 @@ fn sections() -> Vec<(&'static str, String)> {
 fn regenerate(committed: &str) -> String {
     let mut text = committed.to_owned();
     for (name, section) in sections() {
-        let (begin, end) = (
-            format!("<!-- begin: {name} -->\n"),
-            format!("<!-- end: {name} -->"),
-        );
+        let begin = format!("<!-- begin: {name} -->\n");
+        let end = format!("<!-- end: {name} -->");
         let (before, rest) = text
             .split_once(&begin)
             .unwrap_or_else(|| panic!("missing marker {begin}"));

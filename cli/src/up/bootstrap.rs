@@ -108,7 +108,8 @@ mod tests {
 
         let mut first = placement(dir);
         std::fs::create_dir(first.raft_dir()).unwrap();
-        let (cluster, member) = (ClusterId(7), MemberId(1));
+        let cluster = ClusterId(7);
+        let member = MemberId(1);
         first
             .set_phase(JoinPhase::Founding { cluster, member })
             .unwrap();

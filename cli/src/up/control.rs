@@ -126,7 +126,8 @@ async fn reject_cross_site(
     request: HttpRequest,
     next: Next,
 ) -> Response {
-    let (headers, uri) = (request.headers(), request.uri());
+    let headers = request.headers();
+    let uri = request.uri();
     if !allowed_hosts.allows(headers, uri) {
         let reason = "Host header not allowed: use the launcher's IP address or localhost";
         return (StatusCode::FORBIDDEN, Json(json!({"error": reason}))).into_response();

@@ -143,7 +143,8 @@ impl Launcher {
     async fn supervise(&mut self) -> CliResult {
         let port = self.args.base_port + plan::CONTROL_PORT_OFFSET;
         let tls = self.args.tls.then(|| pki::control_tls(self.members.dir()));
-        let (launcher, probe) = (self.control.clone(), self.probe.clone());
+        let launcher = self.control.clone();
+        let probe = self.probe.clone();
         let served = control::serve(port, launcher, probe, tls.transpose()?).await;
         served.map_err(|error| {
             CliError::usage(format!(
@@ -184,7 +185,8 @@ impl Launcher {
             let Err(error) = self.start_members().await else {
                 return Ok(());
             };
-            let (timeout, mut any_removed) = (STARTUP_REMOVAL_CHECK_TIMEOUT, false);
+            let timeout = STARTUP_REMOVAL_CHECK_TIMEOUT;
+            let mut any_removed = false;
             for store in self.members.with_role(MemberRole::Store) {
                 any_removed |= self.drop_if_removed(&store, timeout).await?;
             }
@@ -272,10 +274,8 @@ impl Launcher {
             1 => format!("1 {noun}"),
             n => format!("{n} {noun}s"),
         };
-        let (routers, placements) = (
-            self.members.with_role(MemberRole::Router),
-            self.members.with_role(MemberRole::Placement),
-        );
+        let routers = self.members.with_role(MemberRole::Router);
+        let placements = self.members.with_role(MemberRole::Placement);
 
         let mut out = std::io::stdout().lock();
         writeln!(
@@ -292,7 +292,8 @@ impl Launcher {
         // With TLS, every client needs the CA and the admin certificate.
         let dir = self.members.dir().display().to_string();
         let dir = escape::single_line(dir);
-        let (mut flags, mut variables) = (String::new(), String::new());
+        let mut flags = String::new();
+        let mut variables = String::new();
         if self.args.tls {
             let quoted = dir.replace('\'', r"'\''");
             let file = |name| format!("'{quoted}/{}/{name}.pem'", plan::PKI_DIR);
@@ -301,7 +302,8 @@ impl Launcher {
             variables = format!(" HOLDFAST_CA={ca} HOLDFAST_CERT={cert} HOLDFAST_CERT_KEY={key}");
         }
 
-        let (router, placement) = (&routers[0].http, &placements[0].http);
+        let router = &routers[0].http;
+        let placement = &placements[0].http;
         let endpoint = router.trim_start_matches("http://");
         writeln!(out, "  etcd     etcdctl{flags} --endpoints {endpoint}")?;
         for member in &placements {

@@ -58,7 +58,8 @@ pub(super) fn start(
     let pid = child
         .id()
         .ok_or_else(|| io::Error::other("process exited immediately after starting"))?;
-    let (name, exit_tx) = (spec.name.clone(), exit_tx.clone());
+    let name = spec.name.clone();
+    let exit_tx = exit_tx.clone();
     tokio::spawn(async move {
         let status = child.wait().await;
         // The receiver is dropped only when the launcher exits.

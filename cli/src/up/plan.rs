@@ -45,7 +45,8 @@ impl MemberSpec {
             MemberRole::Store => ("store", 20, Some(60)),
         };
         let own_address = |offset| address(args.base_port + offset + number - 1);
-        let (http, rpc) = (own_address(http_offset), rpc_offset.map(own_address));
+        let http = own_address(http_offset);
+        let rpc = rpc_offset.map(own_address);
         let mut spec = Self {
             role,
             name: name.to_owned(),

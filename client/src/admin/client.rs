@@ -181,7 +181,8 @@ impl AdminClient {
         path: &str,
         add_body: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Bytes, Error> {
-        let (started, mut unknown) = (Instant::now(), None);
+        let started = Instant::now();
+        let mut unknown = None;
         loop {
             let error = match self.send_to_any(&method, path, &add_body).await {
                 Ok(body) => return Ok(body),
@@ -240,7 +241,8 @@ impl AdminClient {
         path: &str,
         add_body: &impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Bytes, Error> {
-        let (mut untried, mut first_reason) = (Vec::from_iter(0..self.members.len()), None);
+        let mut untried = Vec::from_iter(0..self.members.len());
+        let mut first_reason = None;
         while !untried.is_empty() {
             let index = match self.select_member(&untried).await {
                 Ok(index) => index,
@@ -288,7 +290,8 @@ impl AdminClient {
         };
         let response = response.map_err(lost)?;
 
-        let (status, body) = (response.status(), response.bytes().await);
+        let status = response.status();
+        let body = response.bytes().await;
         if status.is_success() {
             return body.map_err(lost);
         }

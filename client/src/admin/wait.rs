@@ -50,7 +50,8 @@ impl AdminClient {
         scatter: bool,
         mut progress: Option<impl FnMut(u64)>,
     ) -> Result<Vec<String>, Error> {
-        let (mut done, mut failed) = (0, Vec::new());
+        let mut done = 0;
+        let mut failed = Vec::new();
         for chunk in chunks(keys) {
             let request = SplitRequest {
                 keys_base64: chunk.iter().map(|key| STANDARD.encode(key)).collect(),
@@ -81,7 +82,9 @@ impl AdminClient {
 
 /// Divides the keys into chunks that fit the request limits.
 fn chunks(keys: &[Vec<u8>]) -> Vec<&[Vec<u8>]> {
-    let (mut chunks, mut start, mut bytes) = (Vec::new(), 0, 0);
+    let mut chunks = Vec::new();
+    let mut start = 0;
+    let mut bytes = 0;
     for (i, key) in keys.iter().enumerate() {
         bytes += key.len();
         if i > start && (bytes > CHUNK_BYTES || i - start >= CHUNK_KEYS) {

@@ -389,7 +389,8 @@ async fn send_once(request: RequestBuilder) -> Result<Response, AttemptError> {
 /// Sends a request once and reads the complete body of a successful response.
 async fn send_once_buffered(request: RequestBuilder) -> Result<BufferedResponse, AttemptError> {
     let mut response = send_once(request).await?;
-    let (status, headers) = (response.status(), std::mem::take(response.headers_mut()));
+    let status = response.status();
+    let headers = std::mem::take(response.headers_mut());
     let body = response.bytes().await.map_err(AttemptError::Transport)?;
     Ok(BufferedResponse {
         status,
@@ -720,10 +721,8 @@ mod tests {
     #[tokio::test]
     async fn client_fails_over_to_a_live_router() {
         let written = reply(204, "ETag: \"7\"\r\n", "");
-        let (alive, dropping) = (
-            MockRouter::start(vec![written]).await,
-            MockRouter::start(vec![dropped_connection()]).await,
-        );
+        let alive = MockRouter::start(vec![written]).await;
+        let dropping = MockRouter::start(vec![dropped_connection()]).await;
         let options = ClientOptions {
             unreachable_timeout: Duration::ZERO,
             ..ClientOptions::default()

@@ -110,7 +110,8 @@ mod tests {
             event("end", Some(""), None),
         ];
         for size in 1..=text.len() {
-            let (mut parser, mut parsed) = (SseParser::default(), Vec::new());
+            let mut parser = SseParser::default();
+            let mut parsed = Vec::new();
             for chunk in text.as_bytes().chunks(size) {
                 parser.push(chunk);
                 while let Some(event) = parser.next().expect("parse an event") {

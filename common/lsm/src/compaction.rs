@@ -108,7 +108,8 @@ pub(super) fn filters(
     control: &Arc<CompactionControl>,
     options: &Options,
 ) -> Arc<FilterByKeyspace> {
-    let (control, keyspaces) = (Arc::clone(control), options.keyspaces.clone());
+    let control = Arc::clone(control);
+    let keyspaces = options.keyspaces.clone();
     Arc::new(move |name| {
         let (_, is_garbage) = keyspaces.iter().find(|(candidate, _)| *candidate == name)?;
         Some(Arc::new(FilterFactory(AssertUnwindSafe(AbortingFilter {

@@ -8,7 +8,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// Hashes a whole file in constant memory. Blocks.
 pub fn hash_file(path: &Path) -> io::Result<Xxh3> {
-    let (mut file, mut hasher) = (File::open(path)?, Xxh3::new());
+    let mut file = File::open(path)?;
+    let mut hasher = Xxh3::new();
     let mut buffer = vec![0; 256 << 10];
     loop {
         match file.read(&mut buffer) {

@@ -125,7 +125,8 @@ impl Keyspace {
     }
 
     pub(super) fn stats(&self) -> KeyspaceStats {
-        let (version, metrics) = (self.version(), self.inner.metrics());
+        let version = self.version();
+        let metrics = self.inner.metrics();
         let in_memory: usize = version.memtables().map(|memtable| memtable.len()).sum();
         KeyspaceStats {
             ssts: version.ssts.clone(),

@@ -43,7 +43,9 @@ impl KeyScan {
     /// Consumes all versions of the key of `entry`, which is the first of them in scan order.
     fn read_key(&mut self, mut entry: InternalValue) -> Result<ScannedKey> {
         let key = entry.key.user_key.clone();
-        let (mut newest, mut value, mut cost) = (None, None, 0);
+        let mut newest = None;
+        let mut value = None;
+        let mut cost = 0;
         for _ in 0..MAX_VERSIONS {
             cost += 1 + (key.len() + entry.value.len()) / BYTES_PER_COST;
             if entry.key.seqno < self.snapshot.seqno && Some(entry.key.seqno) > newest {

@@ -119,7 +119,8 @@ impl CompactionBacklog {
     /// Estimates the backlog from the number of SSTs in level 0 and the size of each level in
     /// bytes.
     fn estimate(l0_ssts: usize, levels: &[u64; LEVELS]) -> Self {
-        let (l0, lower_levels) = (levels[0], &levels[1..]);
+        let l0 = levels[0];
+        let lower_levels = &levels[1..];
 
         let first_used = lower_levels.iter().position(|bytes| *bytes > 0);
         let used = &lower_levels[first_used.unwrap_or(lower_levels.len())..];

@@ -66,10 +66,8 @@ fn create(memtable_bytes: u64) -> (TempDir, FjallDatabase) {
 
 /// A database whose four keys have version 5, with a compaction that waits at the gate.
 fn compacting() -> (TempDir, FjallDatabase, Arc<CompactionGate>) {
-    let (dir, gate) = (
-        tempfile::tempdir().expect("create a temp directory"),
-        Arc::<CompactionGate>::default(),
-    );
+    let dir = tempfile::tempdir().expect("create a temp directory");
+    let gate = Arc::<CompactionGate>::default();
     gate.set_closed(true);
     let waiting = Arc::clone(&gate);
     let filter = move |_: &[u8]| {

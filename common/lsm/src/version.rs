@@ -107,7 +107,8 @@ impl Version {
             read_runs: Box::new(move |range| {
                 let overlapping = runs.iter().filter_map(|run| {
                     let (first, last) = run.range_overlap_indexes(range)?;
-                    let (run, range) = (Arc::clone(run), range.clone());
+                    let run = Arc::clone(run);
+                    let range = range.clone();
                     let entries = (first..=last).flat_map(move |sst| run[sst].range(range.clone()));
                     Some(Box::new(entries) as BoxedIterator<'static>)
                 });

@@ -240,7 +240,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn vote_waits_for_the_last_promise_to_expire() {
-        let (support, fortification) = (Arc::new(Support::new(LEASE)), Fortification::default());
+        let support = Arc::new(Support::new(LEASE));
+        let fortification = Fortification::default();
         let start = clock::now();
         let epoch = support.renew(start);
         assert!(fortification.fortify(3, &support));
@@ -263,7 +264,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn withdrawal_keeps_the_outstanding_promise() {
-        let (support, fortification) = (Arc::new(Support::new(LEASE)), Fortification::default());
+        let support = Arc::new(Support::new(LEASE));
+        let fortification = Fortification::default();
         let start = clock::now();
         let epoch = support.renew(start);
         assert!(fortification.fortify(3, &support));
@@ -283,7 +285,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn committed_vote_or_transfer_releases_immediately() {
-        let (support, fortification) = (Arc::new(Support::new(LEASE)), Fortification::default());
+        let support = Arc::new(Support::new(LEASE));
+        let fortification = Fortification::default();
         let start = clock::now();
         support.renew(start);
         assert!(fortification.fortify(3, &support));

@@ -222,7 +222,8 @@ impl<T: RoleFields> Identity<T> {
     }
 
     fn compute_checksum(&self) -> u64 {
-        let (name, fields) = (&self.name, self.fields.checksum_input());
+        let name = &self.name;
+        let fields = self.fields.checksum_input();
         xxh3_64(format!("{} {name:?} {} {fields}", self.format, self.directory).as_bytes())
     }
 }

@@ -92,7 +92,8 @@ impl axum::serve::Listener for HttpAcceptor {
                 biased;
                 Some(AcceptedConn { socket, addr, identity }) = self.ready.recv() => {
                     let socket = LimitedSocket::new(socket, self.limiter.acquire());
-                    let (addr, slot) = (Some(addr), Arc::downgrade(&socket.slot));
+                    let addr = Some(addr);
+                    let slot = Arc::downgrade(&socket.slot);
                     return (socket, RemotePeer { addr, identity, slot });
                 }
                 incoming = self.listener.accept() => incoming,

@@ -215,7 +215,8 @@ impl PlacementClient {
         on_attempt: impl Fn(bool),
     ) {
         loop {
-            let (request, deadline) = (request(), clock::now() + ATTEMPT_TIMEOUT);
+            let request = request();
+            let deadline = clock::now() + ATTEMPT_TIMEOUT;
             let call = self.call(method::PLACEMENT_HAS_CAUGHT_UP, &request, deadline);
             match call.await {
                 Ok(true) => return,
@@ -231,7 +232,8 @@ impl PlacementClient {
             clock::sleep(REPORT_INTERVAL).await;
             let (from, to) = (address.to_owned(), self.0.client.broken_links());
             if !to.is_empty() {
-                let (report, deadline) = (LinkReport { from, to }, clock::now() + ATTEMPT_TIMEOUT);
+                let report = LinkReport { from, to };
+                let deadline = clock::now() + ATTEMPT_TIMEOUT;
                 let call = self.call::<_, ()>(method::PLACEMENT_REPORT_LINKS, &report, deadline);
                 // The next report replaces a lost one.
                 let _ = call.await;
@@ -249,7 +251,8 @@ impl PlacementClient {
 
     /// Refreshes the member list from `member`. Leaves the list unchanged on failure.
     async fn refresh_members(&self, member: &str) {
-        let (request, deadline) = (proto::encode(&()), clock::now() + ATTEMPT_TIMEOUT);
+        let request = proto::encode(&());
+        let deadline = clock::now() + ATTEMPT_TIMEOUT;
         let client = &self.0.client;
         let response = client.call(
             member,
@@ -386,7 +389,8 @@ mod tests {
 
     #[test]
     fn failures_rotate_members_despite_leader_hints() {
-        let (mut selector, members) = (MemberSelector::default(), members());
+        let mut selector = MemberSelector::default();
+        let members = members();
         assert_eq!(selector.target(&members), "a");
         selector.on_failure("a", &members);
         assert_eq!(selector.target(&members), "b");

@@ -156,7 +156,8 @@ impl Watch {
     /// Opens the stream, or backs off if that fails.
     async fn open(&mut self, method: u16, request: Bytes) {
         self.member = self.client.target();
-        let (client, deadline) = (&self.client.0.client, clock::now() + ATTEMPT_TIMEOUT);
+        let client = &self.client.0.client;
+        let deadline = clock::now() + ATTEMPT_TIMEOUT;
         let opened = client.stream(&self.member, Lane::Fast, method, request, deadline);
         match opened.await {
             Ok(items) => self.items = Some(items),

@@ -133,7 +133,8 @@ pub struct KeyRange {
 impl KeyRange {
     /// Returns the range of the keys that start with `prefix`.
     pub fn prefix(prefix: &[u8]) -> Self {
-        let (span, zero) = (Span::prefix(prefix.to_vec()), Bytes::from_static(&[0]));
+        let span = Span::prefix(prefix.to_vec());
+        let zero = Bytes::from_static(&[0]);
         Self {
             key: span.start().max(&zero).clone(),
             range_end: span.end().max(&zero).clone(),

@@ -525,7 +525,8 @@ pub struct KeysResponse {
 impl KeysResponse {
     /// Returns the span from the first key to the last, or `None` for an empty page.
     pub fn span(&self) -> Option<Span> {
-        let ((first, _), (last, _)) = (self.keys.first()?, self.keys.last()?);
+        let (first, _) = self.keys.first()?;
+        let (last, _) = self.keys.last()?;
         Some(Span::single(first).covering(&Span::single(last)))
     }
 

@@ -690,7 +690,8 @@ mod tests {
         };
         for (term, index) in [(MAX_COUNTER + 1, 1), (1, MAX_COUNTER + 1)] {
             let commit = Some(LogId { term: 1, index });
-            let (prev, entries) = (None, Vec::new());
+            let prev = None;
+            let entries = Vec::new();
             assert!(
                 decode::<GroupHeartbeat>(&encode(&GroupHeartbeat {
                     route,

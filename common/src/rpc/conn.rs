@@ -401,10 +401,8 @@ mod tests {
     #[tokio::test]
     async fn close_signals_are_not_polled_on_every_read() {
         let (mut remote, local) = tokio::io::duplex(1_024);
-        let (wire, mut reader) = (
-            Wire::new(ClusterIdCell::default(), 1, 1),
-            FrameReader::new(local),
-        );
+        let wire = Wire::new(ClusterIdCell::default(), 1, 1);
+        let mut reader = FrameReader::new(local);
         let polls = AtomicU64::new(0);
         let close_signals = CloseSignals::new();
         close_signals.push(Box::pin(poll_fn(|_| {

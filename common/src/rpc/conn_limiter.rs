@@ -111,7 +111,8 @@ mod tests {
     #[test]
     fn connection_flood_does_not_evict_other_principals() {
         let limiter = ConnLimiter::new(4);
-        let (admin, tenant) = (limiter.acquire(), limiter.acquire());
+        let admin = limiter.acquire();
+        let tenant = limiter.acquire();
         admin.assign(PrincipalId::Admin(1));
         tenant.assign(PrincipalId::Tenant(2));
         let flood: Vec<_> = (0..10).map(|_| limiter.acquire()).collect();

@@ -197,7 +197,8 @@ impl Decoder {
         let (header, body_len) = self.decode_header(&buffer[..HEADER_LEN])?;
         let total = HEADER_LEN + body_len;
         if buffer.len() < total {
-            let (missing, available) = (total - buffer.len(), buffer.capacity() - buffer.len());
+            let missing = total - buffer.len();
+            let available = buffer.capacity() - buffer.len();
             if available < missing.min(INITIAL_BODY_CAPACITY) {
                 buffer.reserve(missing.min(INITIAL_BODY_CAPACITY.max(3 * buffer.len())));
             }

@@ -343,7 +343,8 @@ mod tests {
         let (socket_end, mut reader) = tokio::io::duplex(capacity);
         let writer = outbound.clone();
         let writing = tokio::spawn(async move { writer.write_to(socket_end).await });
-        let (mut buffer, mut read) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut read = Vec::new();
         while read.len() < count {
             match Decoder::new(MAX_BODY_BYTES)
                 .decode(&mut buffer)
@@ -408,7 +409,8 @@ mod tests {
         let outbound = Arc::new(SendBuffer::new(1 << 20));
         let sent = frames(&[10; 1_000]);
         let pushing = std::thread::spawn({
-            let (outbound, sent) = (outbound.clone(), sent.clone());
+            let outbound = outbound.clone();
+            let sent = sent.clone();
             move || push_all(&outbound, &sent)
         });
         assert_eq!(
@@ -476,7 +478,8 @@ mod tests {
 
     #[test]
     fn batch_reuses_its_buffer_after_reset() {
-        let (mut batch, body) = (FrameBatch::default(), Bytes::from_static(b"body"));
+        let mut batch = FrameBatch::default();
+        let body = Bytes::from_static(b"body");
         batch.append(&header(1), &body);
         let tail_ptr = batch.tail.as_ptr();
         batch.advance(HEADER_LEN + body.len());

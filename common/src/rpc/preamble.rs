@@ -26,7 +26,8 @@ pub(super) async fn write(
     ticket: &Ticket,
     sender: &PeerInfo,
 ) -> io::Result<()> {
-    let (role, node_id) = ([sender.role as u8], sender.node_id.to_be_bytes());
+    let role = [sender.role as u8];
+    let node_id = sender.node_id.to_be_bytes();
     let preamble = [&[MAGIC][..], ticket, &role, &node_id].concat();
     socket.write_all(&preamble).await
 }
@@ -45,7 +46,8 @@ pub(super) async fn read(socket: &mut TcpStream) -> io::Result<Option<Ticket>> {
     let mut ticket = Ticket::default();
     socket.read_u8().await?;
     socket.read_exact(&mut ticket).await?;
-    let (role, node_id) = (socket.read_u8().await?, socket.read_u64().await?);
+    let role = socket.read_u8().await?;
+    let node_id = socket.read_u64().await?;
     tracing::debug!(role, node_id, "accepted one end of a tunnel");
     Ok(Some(ticket))
 }

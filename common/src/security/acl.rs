@@ -302,7 +302,8 @@ impl AccessTable {
     /// Builds the table from `rules`. If `required` is true, a credential is required even while
     /// authentication is off.
     pub fn new(rules: &AccessRules, required: bool) -> Self {
-        let (users, credentials) = (rules.users.iter(), rules.credentials.iter());
+        let users = rules.users.iter();
+        let credentials = rules.credentials.iter();
         Self {
             rules: rules.clone(),
             required: required || rules.auth_required,
@@ -544,7 +545,8 @@ mod tests {
         rules.users.entry("app".into()).or_default().roles = ["role".into()].into();
         let role = rules.roles.entry("role".into()).or_default();
         for &(access, key, end) in permissions {
-            let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+            let key = key.to_owned().into();
+            let range_end = end.to_owned().into();
             role.permissions.push(Permission {
                 access,
                 keys: KeyRange { key, range_end },
@@ -621,7 +623,8 @@ mod tests {
         ] {
             let actual = [false, true].map(|is_on| {
                 rules.auth_required = is_on;
-                let (table, identity) = (AccessTable::new(&rules, true), certificate(kind, name));
+                let table = AccessTable::new(&rules, true);
+                let identity = certificate(kind, name);
                 assert_eq!(table.authenticate(None, None, 0).err(), Some(Missing));
                 assert!(
                     table
@@ -678,16 +681,16 @@ mod tests {
     #[tokio::test]
     async fn login_ends_when_it_is_idle_or_its_password_changes() {
         const HOUR_MS: u64 = 3_600_000;
-        let (hasher, mut rules) = (PasswordHasher::default(), rules(&[]));
+        let hasher = PasswordHasher::default();
+        let mut rules = rules(&[]);
         let mut set_password = async || {
             rules.users.get_mut("app").unwrap().password = hasher.hash("p".into()).await.ok();
             AccessTable::new(&rules, false)
         };
-        let (table, changed) = (set_password().await, set_password().await);
-        let (client, ttl) = (
-            ([10, 0, 0, 1].into(), "app"),
-            Duration::from_millis(3 * HOUR_MS),
-        );
+        let table = set_password().await;
+        let changed = set_password().await;
+        let client = ([10, 0, 0, 1].into(), "app");
+        let ttl = Duration::from_millis(3 * HOUR_MS);
         let log_in = |password: &str| table.log_in(&hasher, client, password.into(), ttl);
         assert_eq!(log_in("q").await, Err(PasswordError::Wrong));
         let header = format!("Bearer {}", log_in("p").await.unwrap());

@@ -67,9 +67,11 @@ impl BudgetUsage {
     /// Charges and wakes the waiters that now fit. The queue thus advances even if one of them is
     /// not being polled.
     fn serve_waiters(&mut self, limit: usize) {
-        let (mut next, mut blocked) = (0, BTreeSet::new());
+        let mut next = 0;
+        let mut blocked = BTreeSet::new();
         while let Some((&ticket, waiter)) = self.waiters.range(next..).next() {
-            let (principal, amount) = (waiter.principal, waiter.amount);
+            let principal = waiter.principal;
+            let amount = waiter.amount;
             next = ticket + 1;
             if !blocked.contains(&principal) && amount <= self.available(principal, limit) {
                 self.charge(principal, amount);
@@ -152,7 +154,8 @@ impl Budget {
         let (_wake, woken) = oneshot::channel();
         let ticket = {
             let mut usage = self.state.usage.lock();
-            let (principal, ticket) = (self.principal, usage.next_ticket);
+            let principal = self.principal;
+            let ticket = usage.next_ticket;
             usage.next_ticket += 1;
             usage.waiters.insert(
                 ticket,
@@ -295,7 +298,8 @@ mod tests {
     async fn tenant_waiting_at_its_share_blocks_no_other_waiter() {
         let budget = Budget::new(16);
         let tenant = budget.share(PrincipalId::Tenant(1));
-        let (own, rest) = (tenant.reserve(tenant.limit()), budget.reserve(8));
+        let own = tenant.reserve(tenant.limit());
+        let rest = budget.reserve(8);
         let mut at_share = pin!(tenant.reserve_when_available(1));
         let mut other = pin!(budget.reserve_when_available(1));
         assert!(futures::poll!(&mut at_share).is_pending());

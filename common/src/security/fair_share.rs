@@ -42,7 +42,9 @@ pub fn eviction_victim<E: Copy + Ord>(
     entries: impl IntoIterator<Item = (PrincipalId, E)>,
 ) -> Option<E> {
     let is_admin = |principal: &PrincipalId| matches!(principal, PrincipalId::Admin(_));
-    let (mut owners, mut total, mut of_admins) = (BTreeMap::new(), 0, 0);
+    let mut owners = BTreeMap::new();
+    let mut total = 0;
+    let mut of_admins = 0;
     for (principal, entry) in entries {
         let (count, oldest) = owners.entry(principal).or_insert((0_usize, entry));
         *count += 1;

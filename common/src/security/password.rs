@@ -87,7 +87,8 @@ impl PasswordHasher {
         if text.len() > MAX_PASSWORD_BYTES {
             return Err(PasswordError::TooLong);
         }
-        let (slot, salt) = (self.slot(0).await?, clock::random_secret());
+        let slot = self.slot(0).await?;
+        let salt = clock::random_secret();
         let hashing = blocking::run(move || {
             let _slot = slot;
             derive_key(&text, &salt)?
@@ -121,7 +122,8 @@ impl PasswordHasher {
         self.failures.lock().check(source, clock::now())?;
 
         // The task keeps the slot and records the result even if the client disconnects.
-        let (failures, now) = (self.failures.clone(), clock::now());
+        let failures = self.failures.clone();
+        let now = clock::now();
         let checking = blocking::run(move || {
             let _slot = slot;
             let key = derive_key(&text, &salt)
@@ -151,7 +153,8 @@ impl PasswordHasher {
 
 fn derive_key(text: &str, salt: &[u8; 16]) -> Option<Ed25519KeyPair> {
     let params = Params::new(MEMORY_KIB, PASSES, 1, None).ok()?;
-    let (memory, mut seed) = (vec![Block::new(); params.block_count()], [0; 32]);
+    let memory = vec![Block::new(); params.block_count()];
+    let mut seed = [0; 32];
     Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
         .hash_password_into_with_memory(text.as_bytes(), salt, &mut seed, memory)
         .ok()?;
@@ -254,7 +257,8 @@ mod tests {
 
     #[test]
     fn failures_limit_only_their_own_address() {
-        let (mut failures, start) = (Failures::default(), clock::now());
+        let mut failures = Failures::default();
+        let start = clock::now();
         let mut attempt = |host: u8, name: &str, is_right, seconds| {
             let source =
                 failures.source([10, 0, 0, host].into(), name, ("", clock::random_secret()));
@@ -286,10 +290,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn retries_of_an_old_password_do_not_block_the_new_one() {
-        let (hasher, client) = (
-            PasswordHasher::default(),
-            (IpAddr::from([10, 0, 0, 1]), "app"),
-        );
+        let hasher = PasswordHasher::default();
+        let client = (IpAddr::from([10, 0, 0, 1]), "app");
         let stored = hasher.hash("new".into()).await.ok();
         for _ in 0..30 {
             let result = hasher.check(client, "old".into(), stored).await;

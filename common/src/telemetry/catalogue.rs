@@ -78,7 +78,9 @@ impl Metric {
 /// Registers the unit and help text of each metric with the installed recorder.
 pub fn describe(metrics: &[Metric]) {
     for metric in metrics {
-        let (name, unit, help) = (metric.name, metric.unit(), metric.help);
+        let name = metric.name;
+        let unit = metric.unit();
+        let help = metric.help;
         match metric.kind {
             MetricKind::Counter => metrics::describe_counter!(name, unit, help),
             MetricKind::Gauge => metrics::describe_gauge!(name, unit, help),

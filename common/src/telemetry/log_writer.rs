@@ -142,7 +142,8 @@ mod tests {
     #[test]
     fn logging_never_blocks_and_final_flush_completes() {
         let writer: &'static LogWriter = Box::leak(Box::new(LogWriter::new()));
-        let ((written, received), (resume_sender, resume)) = (channel(), channel());
+        let (written, received) = channel();
+        let (resume_sender, resume) = channel();
         std::thread::spawn(move || writer.write_to(SlowOutput { written, resume }));
         let log = |line: &[u8]| {
             let mut writer = writer;

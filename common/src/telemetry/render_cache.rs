@@ -47,7 +47,9 @@ mod tests {
 
     #[test]
     fn slow_readers_extend_the_cache_ttl() {
-        let (mut cache, mut rendered, started) = (RenderCache::default(), 0, clock::now());
+        let mut cache = RenderCache::default();
+        let mut rendered = 0;
+        let started = clock::now();
         let mut at = |periods: u32| {
             cache.get_or_render(started + CACHE_TTL * periods, || {
                 rendered += 1;

@@ -60,7 +60,8 @@ impl Drop for GaugeGuard {
 
 /// Renders the exported series in the Prometheus text format.
 pub fn render() -> String {
-    let (mut text, mut previous) = (String::new(), "");
+    let mut text = String::new();
+    let mut previous = "";
     for (key, values) in SERIES.lock().iter() {
         let SeriesKey { name, help, .. } = *key;
         if std::mem::replace(&mut previous, name) != name {

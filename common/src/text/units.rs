@@ -48,7 +48,8 @@ impl Unit {
     /// 0 often disables a feature.
     pub fn parse<T: TryFrom<u64>>(self, text: &str) -> Result<T, UnitError> {
         let whole = |unit: Duration| {
-            let (nanos, unit) = (parse_duration(text)?.as_nanos(), unit.as_nanos());
+            let nanos = parse_duration(text)?.as_nanos();
+            let unit = unit.as_nanos();
             u64::try_from(nanos / unit)
                 .ok()
                 .filter(|_| nanos.is_multiple_of(unit))

@@ -423,7 +423,8 @@ mod tests {
 
     #[test]
     fn system_span_is_separate_from_user_spans() {
-        let (system, least) = (Span::system(), Key::new(vec![0]).unwrap());
+        let system = Span::system();
+        let least = Key::new(vec![0]).unwrap();
         let (left, right) = Span::everything().split_at(&least).unwrap();
         for user in [Span::everything(), left, right] {
             for (a, b) in [(&system, &user), (&user, &system)] {

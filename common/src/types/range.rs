@@ -167,16 +167,14 @@ mod tests {
 
     #[test]
     fn epochs_are_partially_ordered() {
-        let (a, b) = (
-            Epoch {
-                bounds: 2,
-                membership: 1,
-            },
-            Epoch {
-                bounds: 1,
-                membership: 2,
-            },
-        );
+        let a = Epoch {
+            bounds: 2,
+            membership: 1,
+        };
+        let b = Epoch {
+            bounds: 1,
+            membership: 2,
+        };
         assert!(a.is_newer_than(b) && b.is_newer_than(a));
         assert!(!a.is_at_least(b) && !b.is_at_least(a));
         assert!(!a.is_newer_than(a) && a.is_at_least(a));

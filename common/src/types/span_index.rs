@@ -82,7 +82,8 @@ impl<T: Copy + Ord> SpanIndex<T> {
         key: &Bytes,
         is_started: impl Fn(&Bytes) -> bool,
     ) -> impl Iterator<Item = T> {
-        let (mut next, mut ancestors) = (self.root.as_deref(), Vec::new());
+        let mut next = self.root.as_deref();
+        let mut ancestors = Vec::new();
         let in_order = iter::from_fn(move || {
             while let Some(node) = next.filter(|node| is_before(key, &node.max_end)) {
                 ancestors.push(node);

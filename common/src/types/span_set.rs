@@ -42,7 +42,8 @@ impl SpanSet {
 
     /// Returns the parts of `span` that are not in the set, in order.
     pub fn missing_from(&self, span: &Span) -> Vec<Span> {
-        let (mut missing, mut rest) = (Vec::new(), Some(span.clone()));
+        let mut missing = Vec::new();
+        let mut rest = Some(span.clone());
         for present in self.within(span) {
             missing.extend(rest.and_then(|rest| rest.before(present.start())));
             rest = span.after(&present);
@@ -71,7 +72,8 @@ impl Deref for SpanSet {
 impl FromIterator<Span> for SpanSet {
     fn from_iter<I: IntoIterator<Item = Span>>(spans: I) -> Self {
         // In ascending order, no insertion moves other spans.
-        let (mut set, mut spans) = (Self::default(), Vec::from_iter(spans));
+        let mut set = Self::default();
+        let mut spans = Vec::from_iter(spans);
         spans.sort_by(|a, b| a.start().cmp(b.start()));
         spans.into_iter().for_each(|span| set.insert(span));
         set.0.shrink_to_fit();

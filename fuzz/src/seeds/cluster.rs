@@ -351,7 +351,8 @@ fn placement_messages() -> Vec<Seed> {
 }
 
 fn steps() -> Vec<Seed> {
-    let (range, replica) = (RangeId(5), ReplicaId(14));
+    let range = RangeId(5);
+    let replica = ReplicaId(14);
     let recover = recovery::RecoverRequest {
         from: ReplicaId(11),
         to: replica,

@@ -231,8 +231,10 @@ fn writes() -> Vec<Seed> {
 }
 
 fn feeds() -> Vec<Seed> {
-    let (id, span) = (SubscriptionId(3), Span::prefix("a"));
-    let (subscriber, changed) = (SubscriberId(2), vec![(id, Revision(8))]);
+    let id = SubscriptionId(3);
+    let span = Span::prefix("a");
+    let subscriber = SubscriberId(2);
+    let changed = vec![(id, Revision(8))];
     let request = FeedRequest {
         ranges: vec![(TARGET, span.clone())],
         start: FeedCursor::after(Revision(7)),

@@ -368,7 +368,8 @@ fn ranges() -> Vec<Seed> {
 fn snapshot_files() -> Vec<Seed> {
     let header = [&5u64.to_le_bytes()[..], &range_row().encode()].concat();
     let mut rows = BytesMut::new();
-    let (mut count, mut bytes) = (0u64, 0);
+    let mut count = 0u64;
+    let mut bytes = 0;
     for name in ["b", "c", "d"] {
         let stored = keys::RecordKey::new(name.as_bytes());
         rows.put_u16_le(stored.as_ref().len() as u16);

@@ -61,7 +61,8 @@ fn lock_spans() -> Mutation {
 }
 
 fn finish() -> Mutation {
-    let (key, kind) = (key("b"), kv::ActionKind::Delete);
+    let key = key("b");
+    let kind = kv::ActionKind::Delete;
     let actions = vec![(0, kv::Action { key, kind })];
     Mutation::Step(TxnStep::finish(TXN, Span::prefix("b"), NOW, actions))
 }
@@ -169,7 +170,8 @@ fn rows() -> Vec<Seed> {
         txn_watermarks: watermarks,
         ..range_row()
     };
-    let (lock_key, decision_key) = (keys::lock(b"b\0c"), keys::decision(b"b\0c", TXN));
+    let lock_key = keys::lock(b"b\0c");
+    let decision_key = keys::decision(b"b\0c", TXN);
     let stored = |kind, key: &[u8], row: &[u8]| InputBuilder::new(kind).section(key).section(row);
     vec![
         seed(

@@ -96,10 +96,8 @@ mod tests {
     async fn session_ends_on_expiry_or_logout() {
         let registry = SessionRegistry::default();
         let start = clock::now();
-        let (first, second) = (
-            registry.open(OWNER, "hf_a", start),
-            registry.open(OWNER, "hf_b", start),
-        );
+        let first = registry.open(OWNER, "hf_a", start);
+        let second = registry.open(OWNER, "hf_b", start);
         assert_ne!(first, second);
         let (key, token) = registry.find(&first, start).expect("session exists");
         assert_eq!(token, "hf_a");

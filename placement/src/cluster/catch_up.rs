@@ -62,7 +62,8 @@ mod tests {
     use crate::tests::mock_cluster::MockCluster;
 
     fn range_waits(cluster: &MockCluster, store: u64, uptime: Millis) -> bool {
-        let (state, view) = (&cluster.state, cluster.view());
+        let state = &cluster.state;
+        let view = cluster.view();
         let range = state.map.get(RangeId(1)).unwrap();
         waits_for(range, &state.stores[&StoreId(store)], uptime, &view)
     }

@@ -264,7 +264,8 @@ fn duplicate_address(view: &ClusterView<'_>) -> Option<String> {
     let running = stores.filter(|it| view.reports.store(it.id).is_some() && !is_late(it, view));
     let mut names = BTreeMap::new();
     let pairs = join_truncated(running.filter_map(|store| {
-        let (name, address) = (&store.name, &store.rpc_address);
+        let name = &store.name;
+        let address = &store.rpc_address;
         let other = names.insert(address, name)?;
         Some(format!("{other} and {name} both advertise {address}"))
     }))?;
@@ -276,7 +277,8 @@ fn duplicate_address(view: &ClusterView<'_>) -> Option<String> {
 fn link_broken(view: &ClusterView<'_>) -> Option<String> {
     let links = view.reports.links.current(view.now);
     let links = join_truncated(links.filter_map(|(client, server)| {
-        let (client, server) = (client.label(view.state)?, server.label(view.state)?);
+        let client = client.label(view.state)?;
+        let server = server.label(view.state)?;
         Some(format!("{client} cannot reach {server}"))
     }))?;
     Some(format!("traffic is relayed around broken links: {links}"))
@@ -326,7 +328,8 @@ fn store_not_up(view: &ClusterView<'_>) -> Option<String> {
 /// Describes the servers, or else the separate stores, that are not up.
 fn hosts_not_up(servers: bool, view: &ClusterView<'_>) -> Option<String> {
     let kind = if servers { "server" } else { "store" };
-    let (mut hosts, mut needs_start) = (BTreeMap::new(), false);
+    let mut hosts = BTreeMap::new();
+    let mut needs_start = false;
     // A replacement has a higher ID, so its problem overwrites that of the lost store.
     for store in view.state.present_stores() {
         let is_replaced = || view.state.store_named(&store.name).is_some();
@@ -395,10 +398,8 @@ fn repair_disabled(view: &ClusterView<'_>) -> Option<String> {
 }
 
 fn no_redundancy(view: &ClusterView<'_>) -> Option<String> {
-    let (factor, stores) = (
-        view.state.replication_factor(),
-        view.state.target_voters(None),
-    );
+    let factor = view.state.replication_factor();
+    let stores = view.state.target_voters(None);
     if stores == 0 || stores >= factor {
         return None;
     }

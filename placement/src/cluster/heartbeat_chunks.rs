@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn chunks_are_applied_together_with_the_last() {
-        let (mut chunks, mut reports) = (HeartbeatChunks::default(), StoreReports::default());
+        let mut chunks = HeartbeatChunks::default();
+        let mut reports = StoreReports::default();
         reports.apply_heartbeat(&chunks.assemble(heartbeat(1, true)), 0);
         for (sequence, full) in [(2, true), (3, false), (3, false), (2, true)] {
             chunks.push(heartbeat(sequence, full)).unwrap();
@@ -131,7 +132,8 @@ mod tests {
             &[(1, true), (3, false)],
             &[(2, false), (3, false)],
         ] {
-            let (mut chunks, mut reports) = (HeartbeatChunks::default(), StoreReports::default());
+            let mut chunks = HeartbeatChunks::default();
+            let mut reports = StoreReports::default();
             for (sequence, full) in received {
                 chunks.push(heartbeat(*sequence, *full)).unwrap();
             }

@@ -26,7 +26,8 @@ pub(crate) enum Process {
 impl Process {
     /// Returns the process that is registered with this role and address.
     pub(crate) fn find(role: Role, address: &str, state: &ClusterState) -> Option<Self> {
-        let (mut stores, mut members) = (state.live_stores(), state.members.iter());
+        let mut stores = state.live_stores();
+        let mut members = state.members.iter();
         Some(match role {
             Role::Store => Self::Store(stores.find(|store| store.rpc_address == address)?.id),
             Role::Placement => {

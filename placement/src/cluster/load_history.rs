@@ -71,7 +71,8 @@ struct StoreHistory {
 impl LoadHistory {
     /// Returns the history of `view`, extended to the present.
     pub(crate) fn observe(view: &ClusterView<'_>, wall_ms: u64) -> Self {
-        let (old, now) = (&view.reports.history, view.now);
+        let old = &view.reports.history;
+        let now = view.now;
         let sequencer = view.sequencer_store().map(|store| {
             let unchanged = old.sequencer.filter(|(previous, _)| *previous == store);
             unchanged.unwrap_or((store, now))
@@ -123,7 +124,8 @@ impl LoadHistory {
 
         let counts = view.reports.leader_counts();
         let observe = |store| {
-            let (old, used) = (self.stores.get(&store), view.reports.utilization(store));
+            let old = self.stores.get(&store);
+            let used = view.reports.utilization(store);
             let leaders = counts.get(&store).copied().unwrap_or(0);
             let is_saturated =
                 leaders > 0 && used.total() >= threshold && used.own() >= QUIET_PERCENT;

@@ -42,7 +42,8 @@ impl RangeLoads {
         let Some(stats) = &report.leader_stats else {
             return;
         };
-        let (range, span) = (report.descriptor.id, &report.descriptor.span);
+        let range = report.descriptor.id;
+        let span = &report.descriptor.span;
         let bounds = report.descriptor.epoch.bounds;
         let new_entry = |load, is_measured| LoadEntry {
             bounds,

@@ -185,7 +185,9 @@ impl<'a> RuleStatus<'a> {
 
     /// Returns the reasons why the cluster's stores cannot satisfy the rule, even if all are up.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let (name, replicas, stores) = (&self.rule.name, self.replicas, self.stores.len());
+        let name = &self.rule.name;
+        let replicas = self.replicas;
+        let stores = self.stores.len();
         let mut problems = Vec::new();
         if stores < replicas {
             problems.push(format!(

@@ -85,7 +85,8 @@ mod tests {
     #[test]
     fn removed_and_unknown_stores_get_different_errors() {
         let mut cluster = MockCluster::new(&["a", "b"]);
-        let (store, directory) = (StoreId(2), register(2, "b").directory_id);
+        let store = StoreId(2);
+        let directory = register(2, "b").directory_id;
         let lost = cluster.apply(Command::MarkStoreLost {
             store,
             directory_id: directory,

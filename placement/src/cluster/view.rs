@@ -543,10 +543,8 @@ mod tests {
         let mut cluster = MockCluster::new(&["a", "b"]);
         cluster.replicate(&[2]);
         let status = |cluster: &MockCluster| {
-            let (view, range) = (
-                cluster.view(),
-                cluster.state.map.iter().next().expect("a range"),
-            );
+            let view = cluster.view();
+            let range = cluster.state.map.iter().next().expect("a range");
             let health = view.range_health(range);
             (
                 health,

@@ -35,10 +35,8 @@ pub(crate) async fn commit(
         return Err(Error::Unavailable("unexpected command result".to_owned()));
     };
 
-    let (version, deadline) = (
-        member.state().access.rules.version,
-        clock::now() + ROUTER_WAIT,
-    );
+    let version = member.state().access.rules.version;
+    let deadline = clock::now() + ROUTER_WAIT;
     let withdraws = replaces || may_withdraw(change, nonce, &member.state().access.rules);
     if withdraws && is_in_effect(&result) && !wait_for_backups(member).await {
         result = Err(AccessError::NotBackedUp);

@@ -157,9 +157,11 @@ async fn coordinate(member: &Arc<Member>) {
     tracing::info!(member = %member.name, "became placement leader");
 
     let conf_change = ConfChangeInFlight::default();
-    let (mut gauges, mut logged) = (Vec::new(), String::new());
-    let (mut ticks, mut last_scheduled, mut last_stats_update) =
-        (clock::every(TICK_INTERVAL), None, None);
+    let mut gauges = Vec::new();
+    let mut logged = String::new();
+    let mut ticks = clock::every(TICK_INTERVAL);
+    let mut last_scheduled = None;
+    let mut last_stats_update = None;
     let mut schedule_interval = interval::MIN_INTERVAL;
     let mut stats_interval = STATS_INTERVAL;
     loop {
@@ -313,7 +315,9 @@ async fn advance_operators(member: &Member, leader: &LeaderState) -> Result<(), 
                 continue;
             }
 
-            let (id, step, now_ms) = (operator.id, operator.current, clock::wall_ms());
+            let id = operator.id;
+            let step = operator.current;
+            let now_ms = clock::wall_ms();
             let command = Command::AdvanceOperator { id, step, now_ms };
             member.group.propose(&command).await?;
             failpoint::reached(failpoint::CrashPoint::OperatorAdvanced);
@@ -381,7 +385,9 @@ fn on_operator_ended(
 ) {
     let duration = Duration::from_millis(clock::wall_ms().saturating_sub(operator.created_ms));
     observe::operator_ended(operator, status, duration);
-    let (id, range, kind) = (operator.id, operator.range(), operator.intent.kind.name());
+    let id = operator.id;
+    let range = operator.range();
+    let kind = operator.intent.kind.name();
     match status.reason() {
         None => tracing::info!(operator = %id, %range, kind, "operator finished"),
         Some(reason) => {
@@ -406,7 +412,8 @@ async fn reassign_initial_range(member: &Member, leader: &LeaderState) -> Result
     let Some(intent) = member.with_view(leader, execution::reassign_initial_range) else {
         return Ok(());
     };
-    let (reason, now_ms) = (intent.reason.clone(), clock::wall_ms());
+    let reason = intent.reason.clone();
+    let now_ms = clock::wall_ms();
     let command = Command::StartOperator { intent, now_ms };
     if let PlacementResult::Started(Ok(operator)) = member.group.propose(&command).await? {
         tracing::warn!(%operator, reason, "reassigned creation of an initial range to another \

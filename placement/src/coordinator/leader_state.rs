@@ -148,7 +148,8 @@ impl LeaderState {
 
         let heartbeat = self.heartbeat_chunks.lock().assemble(heartbeat);
         let state = member.state();
-        let (now, mut reports) = (member.now(), self.reports.lock());
+        let now = member.now();
+        let mut reports = self.reports.lock();
         let accepted = reports.apply_heartbeat(&heartbeat, now);
 
         // Changing the map takes a Raft command. Leave that to the coordinator, which batches the

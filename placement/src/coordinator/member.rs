@@ -113,7 +113,8 @@ impl Member {
 
     /// Sends a request to the store or member at the address `to`.
     pub fn call(&self, to: &str, method: u16, request: &impl Serialize, timeout: Duration) -> Call {
-        let (body, deadline) = (proto::encode(request), clock::now() + timeout);
+        let body = proto::encode(request);
+        let deadline = clock::now() + timeout;
         self.client.call(to, Lane::Fast, method, body, deadline)
     }
 
@@ -217,7 +218,8 @@ impl Member {
 
     /// Describes each member that is not a responsive, up-to-date voter. Valid only on the leader.
     pub(crate) fn member_problems(&self) -> Vec<MemberProblem> {
-        let (list, responsive) = (self.group.member_list(), self.responsive_members());
+        let list = self.group.member_list();
+        let responsive = self.responsive_members();
         let metrics = self.group.raft().metrics().borrow_watched().clone();
         let configs = metrics.membership_config.membership().get_joint_config();
         let lag = |id| {

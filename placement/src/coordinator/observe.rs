@@ -130,7 +130,8 @@ fn stores(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
 
     // A replacement has the name of a lost store and a higher ID, so it takes over the series.
     let by_name = BTreeMap::from_iter(view.state.present_stores().map(|it| (&it.name, it)));
-    let (leaders, loads) = (view.reports.leader_counts(), current_store_loads(view));
+    let leaders = view.reports.leader_counts();
+    let loads = current_store_loads(view);
     let mut gauges = Vec::new();
     for (name, store) in by_name {
         gauges.push(METRICS.store_state.with(name.clone())[state(store)].export(1));

@@ -66,7 +66,8 @@ mod tests {
         let order = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = JoinSet::new();
         for _ in 0..3 {
-            let (queue, order) = (queue.clone(), order.clone());
+            let queue = queue.clone();
+            let order = order.clone();
             tasks.spawn(async move {
                 let item = || {
                     order.lock().push("item");

@@ -138,7 +138,8 @@ impl Group {
         }
 
         let admitted = BTreeSet::from_iter(self.admitted.keys().copied());
-        let (voters, learners) = (&self.voters - &admitted, &self.learners - &admitted);
+        let voters = &self.voters - &admitted;
+        let learners = &self.learners - &admitted;
         if !voters.is_empty() && voters.len() < self.voters.len() {
             return Some(ChangeMembers::RemoveVoters(voters));
         }
@@ -204,7 +205,8 @@ pub fn reconcile(member: &Arc<Member>, leader: &LeaderState, in_flight: &ConfCha
     if in_flight.0.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (member, in_flight) = (member.clone(), in_flight.clone());
+    let member = member.clone();
+    let in_flight = in_flight.clone();
     tokio::spawn(async move {
         tracing::info!(?change, "changing placement group membership");
         if let Err(error) = apply(&member, change).await {
@@ -230,7 +232,8 @@ async fn apply(member: &Member, change: Change) -> Result<(), Box<dyn std::error
 /// Transfers leadership, if this member has it, so that the others need not wait for an election
 /// timeout.
 pub async fn transfer_leadership(member: &Member) {
-    let (raft, me) = (member.group.raft(), replica_id(&member.id));
+    let raft = member.group.raft();
+    let me = replica_id(&member.id);
     let metrics = raft.metrics().borrow_watched().clone();
     if metrics.current_leader != Some(me) {
         return;

@@ -158,7 +158,8 @@ fn was_merged_away(report: &ReplicaReport, store: &StoreReport, view: &ClusterVi
         // created for ranges in the map.
         return true;
     }
-    let (start, version) = (source.span.start(), source.epoch.bounds);
+    let start = source.span.start();
+    let version = source.epoch.bounds;
     let owner = view
         .state
         .map
@@ -184,7 +185,8 @@ fn is_abandoned(report: &ReplicaReport, view: &ClusterView<'_>) -> bool {
 }
 
 fn destroy_step(orphan: &ReplicaReport, view: &ClusterView<'_>) -> Step {
-    let (range, replica) = (orphan.descriptor.id, orphan.replica);
+    let range = orphan.descriptor.id;
+    let replica = orphan.replica;
     if is_abandoned(orphan, view) {
         Step::Fence { range, replica }
     } else {
@@ -510,7 +512,8 @@ mod tests {
             .start(5, OperatorKind::Merge { into: RangeId(1) })
             .unwrap();
         cluster.run();
-        let (range, replica) = (RangeId(5), ReplicaId(9));
+        let range = RangeId(5);
+        let replica = ReplicaId(9);
         cluster
             .stores
             .execute(StoreId(4), Step::CreateReplica { range, replica });

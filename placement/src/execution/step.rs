@@ -88,14 +88,16 @@ pub fn next_command(operator: &Operator, view: &ClusterView<'_>) -> Option<(Stor
 
     match operator.current_step()? {
         OperatorStep::CreateFirst { replica } => {
-            let (store, replica) = (replica.store, replica.id);
+            let store = replica.store;
+            let replica = replica.id;
             match range {
                 SYSTEM_RANGE => Some((store, Step::CreateSystem { range, replica })),
                 _ => Some((store, Step::CreateFirst { range, replica })),
             }
         }
         OperatorStep::CreateReplica { replica } => {
-            let (store, replica) = (replica.store, replica.id);
+            let store = replica.store;
+            let replica = replica.id;
             Some((store, Step::CreateReplica { range, replica }))
         }
         OperatorStep::AddLearner { replica } => to_leader(Step::AddLearner {
@@ -111,7 +113,10 @@ pub fn next_command(operator: &Operator, view: &ClusterView<'_>) -> Option<(Stor
             right,
             replicas,
         } => {
-            let (bounds, at, right, replicas) = (*bounds, at.clone(), *right, replicas.clone());
+            let bounds = *bounds;
+            let at = at.clone();
+            let right = *right;
+            let replicas = replicas.clone();
             to_leader(Step::Split {
                 range,
                 bounds,
@@ -121,7 +126,8 @@ pub fn next_command(operator: &Operator, view: &ClusterView<'_>) -> Option<(Stor
             })
         }
         OperatorStep::DestroyReplica { replica } => {
-            let (store, replica) = (replica.store, replica.id);
+            let store = replica.store;
+            let replica = replica.id;
             Some((store, Step::DestroyReplica { range, replica }))
         }
         OperatorStep::Merge { bounds } => to_leader(Step::Merge {

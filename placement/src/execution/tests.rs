@@ -192,7 +192,8 @@ fn shut_down(cluster: &mut MockCluster, store: u64) {
 
 #[test]
 fn stopping_store_is_suspect_until_it_restarts() {
-    let (mut cluster, store) = (replicated_cluster(), StoreId(2));
+    let mut cluster = replicated_cluster();
+    let store = StoreId(2);
     let late = cluster.stores.heartbeat(store, 2, 1_000);
     let restarted = cluster.stores.heartbeat(store, 77, 1);
     shut_down(&mut cluster, 2);
@@ -217,7 +218,8 @@ fn operators_do_not_wait_for_stopped_stores() {
         ),
     ] {
         let mut cluster = replicated_cluster();
-        let (id, started) = (cluster.start(1, kind).unwrap(), cluster.now);
+        let id = cluster.start(1, kind).unwrap();
+        let started = cluster.now;
         for store in stores {
             match is_killed {
                 true => cluster.stores.stop(StoreId(*store)),

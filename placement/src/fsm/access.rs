@@ -86,10 +86,8 @@ impl AccessControl {
         if next.rules.auth_required && self.has_admin() && !next.has_admin() {
             return Err(AccessError::LastAdmin);
         }
-        let (size, before) = (
-            proto::encoded_len(&next.rules),
-            proto::encoded_len(&self.rules),
-        );
+        let size = proto::encoded_len(&next.rules);
+        let before = proto::encoded_len(&self.rules);
         check(
             size <= MAX_RULES_BYTES.max(before),
             "users, roles and tokens exceed 8 MiB: delete some",
@@ -417,7 +415,8 @@ impl AccessControl {
         credentials: Vec<Credential>,
         now: Generation,
     ) -> Result<u64> {
-        let (saved_id, created_ms) = (saved.id, saved.created_ms);
+        let saved_id = saved.id;
+        let created_ms = saved.created_ms;
         let is_other = |user: &User| user.created_ms != created_ms;
         if name.starts_with(TOKEN_NAME_PREFIX) && self.rules.users.get(&name).is_some_and(is_other)
         {
@@ -551,10 +550,8 @@ pub(crate) mod tests {
 
     #[test]
     fn late_retry_does_not_bring_back_a_user() {
-        let (access, add) = (
-            &mut AccessControl::default(),
-            AddUser("a".into(), None, false),
-        );
+        let access = &mut AccessControl::default();
+        let add = AddUser("a".into(), None, false);
         assert_eq!(access.apply(&add, (1, 7)), Ok(1));
         apply(access, AddCredential(credential("t", "a"))).unwrap();
         apply(access, DeleteUser("a".into())).unwrap();

@@ -44,7 +44,8 @@ impl AddressBook {
 
     /// Sets the address of a member's slot, unless a later member has taken the slot.
     fn record(&self, member_id: MemberId, address: &str) {
-        let (slot, mut addresses) = (MemberSlot::of(member_id), self.0.write());
+        let slot = MemberSlot::of(member_id);
+        let mut addresses = self.0.write();
         if addresses
             .get(&slot)
             .is_none_or(|(latest, _)| *latest <= member_id)

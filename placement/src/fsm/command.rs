@@ -397,7 +397,8 @@ impl ClusterState {
     /// Chooses the ID of a new member. A separate member's slot is its position in `join.members`.
     /// A server takes the first free slot after those.
     fn member_id_for(&self, join: &JoinRequest) -> Result<MemberId, Error> {
-        let (name, mut slots) = (&join.name, MemberSlot::all());
+        let name = &join.name;
+        let mut slots = MemberSlot::all();
         let is_free =
             |slot: &MemberSlot| self.members.keys().all(|id| MemberSlot::of(*id) != *slot);
         let (slot, remedy) = if join.kind == MemberKind::Separate {
@@ -664,7 +665,8 @@ impl ClusterState {
         let id = OperatorId(next.operator);
         next.operator += 1;
         self.next_ids = next;
-        let (intent, status) = (intent.clone(), OperatorStatus::Running);
+        let intent = intent.clone();
+        let status = OperatorStatus::Running;
         self.operators.start(Operator {
             id,
             intent,

@@ -174,7 +174,8 @@ impl WatchHub {
         state: &ClusterState,
     ) -> Result<Vec<MapPage>, PositionLost> {
         let (changes, version) = self.changes_since(from)?;
-        let (mut ranges, mut stores) = (Vec::new(), Vec::new());
+        let mut ranges = Vec::new();
+        let mut stores = Vec::new();
         for change in changes {
             match change {
                 MapChange::Range(id) => ranges.push(id),
@@ -301,7 +302,8 @@ mod tests {
 
     #[test]
     fn watcher_receives_changes_since_its_position() {
-        let (cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
+        let cluster = MockCluster::new(&["a"]);
+        let hub = WatchHub::default();
         let events = resolve(hub.full_map(&cluster.state), &cluster);
         assert_eq!(
             (
@@ -338,7 +340,8 @@ mod tests {
 
     #[test]
     fn map_with_holes_is_not_marked_full() {
-        let (mut cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
+        let mut cluster = MockCluster::new(&["a"]);
+        let hub = WatchHub::default();
         let is_full = |state: &ClusterState| hub.full_map(state)[0].event.full;
         assert!(!is_full(&ClusterState::default()), "the map is empty");
         assert!(is_full(&cluster.state));
@@ -361,7 +364,8 @@ mod tests {
 
     #[test]
     fn foreign_or_evicted_position_is_lost() {
-        let (cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
+        let cluster = MockCluster::new(&["a"]);
+        let hub = WatchHub::default();
         let from = hub.full_map(&cluster.state)[0].event.version;
         for _ in 0..=MIN_CAPACITY {
             hub.publish(changed(&[1]));
@@ -382,7 +386,8 @@ mod tests {
 
     #[test]
     fn position_survives_a_leader_report_for_every_range() {
-        let (cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
+        let cluster = MockCluster::new(&["a"]);
+        let hub = WatchHub::default();
         let from = hub.full_map(&cluster.state)[0].event.version;
         assert!(!hub.is_far_behind(from));
 
@@ -399,7 +404,8 @@ mod tests {
 
     #[test]
     fn large_map_is_paged_and_only_the_last_page_advances() {
-        let (mut cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
+        let mut cluster = MockCluster::new(&["a"]);
+        let hub = WatchHub::default();
         let whole = cluster.state.map.get(RangeId(1)).unwrap().clone();
         let bound = |i: u64| {
             if i == 0 || i > MAX_RANGES_PER_EVENT as u64 {
@@ -409,7 +415,8 @@ mod tests {
             }
         };
         for i in 0..=MAX_RANGES_PER_EVENT as u64 {
-            let (id, span) = (RangeId(i + 1), Span::new(bound(i), bound(i + 1)).unwrap());
+            let id = RangeId(i + 1);
+            let span = Span::new(bound(i), bound(i + 1)).unwrap();
             let epoch = Epoch {
                 bounds: 2,
                 ..whole.epoch

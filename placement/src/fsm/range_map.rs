@@ -408,11 +408,9 @@ mod tests {
 
     #[test]
     fn split_halves_can_be_reported_in_either_order() {
-        let (whole, left, right) = (
-            range(1, "a", "z", 1, 1),
-            range(1, "a", "m", 2, 1),
-            range(2, "m", "z", 2, 5),
-        );
+        let whole = range(1, "a", "z", 1, 1);
+        let left = range(1, "a", "m", 2, 1);
+        let right = range(2, "m", "z", 2, 5);
 
         let right_first = map(&[whole.clone(), right.clone()]);
         assert_eq!(spans(&right_first), ["1[a, m)", "2[m, z)"]);
@@ -437,11 +435,9 @@ mod tests {
 
     #[test]
     fn stale_report_does_not_undo_a_split() {
-        let (whole, left, right) = (
-            range(1, "a", "z", 1, 1),
-            range(1, "a", "m", 2, 1),
-            range(2, "m", "z", 2, 5),
-        );
+        let whole = range(1, "a", "z", 1, 1);
+        let left = range(1, "a", "m", 2, 1);
+        let right = range(2, "m", "z", 2, 5);
         let mut map = map(&[left, right]);
         let before = map.clone();
         assert_eq!(map.update(&whole), MapUpdate::default());
@@ -469,11 +465,9 @@ mod tests {
 
     #[test]
     fn merged_range_is_not_resurrected() {
-        let (left, right, merged) = (
-            range(1, "a", "m", 2, 1),
-            range(2, "m", "z", 4, 5),
-            range(1, "a", "z", 5, 1),
-        );
+        let left = range(1, "a", "m", 2, 1);
+        let right = range(2, "m", "z", 4, 5);
+        let merged = range(1, "a", "z", 5, 1);
         let mut map = map(&[left, right.clone()]);
         assert_eq!(map.update(&merged).removed, [RangeId(2)]);
         assert_eq!(map.update(&right), MapUpdate::default());

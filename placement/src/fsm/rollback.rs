@@ -134,7 +134,8 @@ mod tests {
         };
         let add_role = |name: &str| AccessChange::AddRole(name.into(), Vec::new());
         let restore = |state: &mut ClusterState, from: &ClusterState| {
-            let (ids, config) = (from.next_ids.watermarks(), from.config());
+            let ids = from.next_ids.watermarks();
+            let config = from.config();
             state.restore(ids, Some(&config), 0, &mut StateChanges::default())
         };
 
@@ -159,13 +160,15 @@ mod tests {
 
     #[test]
     fn revocation_of_a_lost_grant_wins_over_the_backup_that_has_it() {
-        let (mut lost, mut current) = (ClusterState::default(), ClusterState::default());
+        let mut lost = ClusterState::default();
+        let mut current = ClusterState::default();
         let grant = AccessChange::AddRole("app".into(), Vec::new());
         lost.access.apply(&grant, (1_000, 1)).unwrap();
         let revocation = AccessChange::DeleteRole("app".into());
         current.access.apply(&revocation, (2_000, 2)).unwrap_err();
 
-        let (ids, config) = (lost.next_ids.watermarks(), lost.config());
+        let ids = lost.next_ids.watermarks();
+        let config = lost.config();
         current.restore(ids, Some(&config), 0, &mut StateChanges::default());
         assert!(current.access.rules.roles.is_empty());
     }

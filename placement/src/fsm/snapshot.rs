@@ -125,7 +125,8 @@ impl StateSnapshot {
             )));
         }
 
-        let (length, checksum) = (u64::from_le_bytes(length), u64::from_le_bytes(checksum));
+        let length = u64::from_le_bytes(length);
+        let checksum = u64::from_le_bytes(checksum);
         if length > MAX_BODY_BYTES {
             return Err(corrupt("body length exceeds the limit"));
         }
@@ -186,7 +187,8 @@ impl SnapshotStore {
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
     pub fn load(&self) -> Result<Option<StateSnapshot>, Error> {
-        let (path, mut last_log_id) = (self.path(), self.last_log_id.lock());
+        let path = self.path();
+        let mut last_log_id = self.last_log_id.lock();
         match path.try_exists() {
             Ok(true) => {
                 let snapshot = StateSnapshot::read(&path)?;

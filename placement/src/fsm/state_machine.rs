@@ -335,9 +335,10 @@ mod tests {
 
     #[tokio::test]
     async fn follower_installs_the_leaders_snapshot() {
-        let (leader_dir, follower_dir) =
-            (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (mut leader, mut follower) = (populated(leader_dir.path()), open(follower_dir.path()));
+        let leader_dir = tempfile::tempdir().unwrap();
+        let follower_dir = tempfile::tempdir().unwrap();
+        let mut leader = populated(leader_dir.path());
+        let mut follower = open(follower_dir.path());
         assert!(follower.get_current_snapshot().await.unwrap().is_none());
         let current = leader.get_current_snapshot().await.unwrap().unwrap();
         let SnapshotData::Local(spool) = current.snapshot else {
@@ -367,9 +368,10 @@ mod tests {
 
     #[tokio::test]
     async fn mismatched_or_corrupt_snapshot_is_rejected() {
-        let (leader_dir, follower_dir) =
-            (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (mut leader, mut follower) = (populated(leader_dir.path()), open(follower_dir.path()));
+        let leader_dir = tempfile::tempdir().unwrap();
+        let follower_dir = tempfile::tempdir().unwrap();
+        let mut leader = populated(leader_dir.path());
+        let mut follower = open(follower_dir.path());
         let current = leader.get_current_snapshot().await.unwrap().unwrap();
         let SnapshotData::Local(spool) = current.snapshot else {
             panic!("expected a local snapshot")

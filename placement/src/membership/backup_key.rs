@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn altered_backup_is_not_restored() {
-        let (key, mut state) = (BackupKey::new(b"secret"), ClusterState::default());
+        let key = BackupKey::new(b"secret");
+        let mut state = ClusterState::default();
         let version = ConfigVersion {
             issuer: MemberId(1),
             number: 0,

@@ -384,7 +384,8 @@ impl Bootstrapper<'_> {
     }
 
     fn check_peer(&self, expected: &str, address: &str, status: MemberStatus) -> Result<(), Error> {
-        let (name, peer) = (&self.config.name, status.name);
+        let name = &self.config.name;
+        let peer = status.name;
         let reason = if peer != expected {
             format!("the member at {address} is named {peer}, expected {expected}: check --members")
         } else if let Some(cluster) = status.cluster {

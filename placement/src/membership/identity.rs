@@ -334,7 +334,8 @@ mod tests {
 
     #[test]
     fn copy_is_rejected_until_the_inode_is_removed() {
-        let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let original = tempfile::tempdir().unwrap();
+        let copy = tempfile::tempdir().unwrap();
         drop(claim(original.path()).unwrap());
         let identity = fs::read_to_string(original.path().join(IDENTITY_FILE)).unwrap();
         fs::write(copy.path().join(IDENTITY_FILE), &identity).unwrap();

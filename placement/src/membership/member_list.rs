@@ -97,7 +97,8 @@ impl MemberList {
         state: &ClusterState,
     ) -> Result<Vec<(MemberId, MemberRecord)>, ConfigError> {
         let invalid = |message: String| ConfigError::Members(message);
-        let (mut entries, mut reserved) = (self.0.clone(), Vec::new());
+        let mut entries = self.0.clone();
+        let mut reserved = Vec::new();
         for item in requested {
             let pair = item.split_once('=');
             let (name, address) =
@@ -223,7 +224,8 @@ mod tests {
 
     #[test]
     fn only_added_members_can_join_their_slots() {
-        let (mut state, configured) = (single_member_state(), peers(&["a=a:1"]));
+        let mut state = single_member_state();
+        let configured = peers(&["a=a:1"]);
         let all = ["a", "b", "c"];
         let early = MemberList::new(&configured, &state).check_join(&join_request("b", &all));
         assert!(early.unwrap_err().to_string().contains("placement add"));
@@ -257,7 +259,8 @@ mod tests {
 
     #[test]
     fn additions_are_validated() {
-        let (state, configured) = (single_member_state(), peers(&["a=a:1"]));
+        let state = single_member_state();
+        let configured = peers(&["a=a:1"]);
         let error_for = |requested: &[&str]| {
             let list = MemberList::new(&configured, &state);
             list.plan_additions(&strings(requested), &state)
@@ -272,7 +275,8 @@ mod tests {
 
     #[test]
     fn vacant_slot_is_filled_by_a_replacement() {
-        let (mut state, configured) = (single_member_state(), peers(&["a=a:1"]));
+        let mut state = single_member_state();
+        let configured = peers(&["a=a:1"]);
         let all = ["a", "b", "c"];
         add_members(&mut state, &configured, &["b=b:1", "c=c:1"]);
         apply(&mut state, &Command::RemoveMember { name: "b".into() });

@@ -288,7 +288,8 @@ impl MemberResolver {
 /// This member may need to reach them before it can learn that their entries are committed. Must be
 /// called before Raft starts.
 pub async fn load_addresses_from_log(log: &LogEngine, me: ReplicaId, shared: &SharedState) {
-    let (log, shared) = (log.clone(), shared.clone());
+    let log = log.clone();
+    let shared = shared.clone();
     let read = blocking::run(move || {
         log.read_entries(PLACEMENT_GROUP_ID, me, |entry| {
             if let Payload::Normal(Encoded(bytes)) = &entry.payload

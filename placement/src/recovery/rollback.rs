@@ -12,7 +12,8 @@ use crate::fsm::rollback::MAX_SEEN_ID;
 /// Checks that the store has seen no newer state than this member has. Otherwise the heartbeat must
 /// not be processed, so that the store receives no step that was planned from the old state.
 pub(crate) fn check_heartbeat(member: &Member, heartbeat: &StoreHeartbeat) -> Result<(), Error> {
-    let (state, seen) = (member.state(), heartbeat.seen);
+    let state = member.state();
+    let seen = heartbeat.seen;
     let registration = state
         .stores
         .get(&heartbeat.store)

@@ -66,7 +66,8 @@ pub(super) async fn unresponsive_stores(member: &Member) -> Vec<StoreId> {
     let stores: Vec<_> = member.state().live_stores().cloned().collect();
     let probes = stores.iter().map(|store| async move {
         let request = (store.id, RecoveryStatusRequest { ranges: Vec::new() });
-        let (address, method) = (&store.rpc_address, method::STORE_RECOVERY_STATUS);
+        let address = &store.rpc_address;
+        let method = method::STORE_RECOVERY_STATUS;
         let call = member.call(address, method, &request, PROBE_TIMEOUT);
         call.await.is_err().then_some(store.id)
     });
@@ -218,10 +219,8 @@ mod tests {
             directory_id: 12345,
             ..lost_request(2)
         };
-        let (unknown, removed) = (
-            Error::StateLost(StoreId(2)),
-            Error::UnknownStore(StoreId(2)),
-        );
+        let unknown = Error::StateLost(StoreId(2));
+        let removed = Error::UnknownStore(StoreId(2));
         assert_eq!(check_can_lose(&other, &[], &cluster.view()), Err(unknown));
         assert!(mark_lost(&mut cluster, 2));
         assert_eq!(

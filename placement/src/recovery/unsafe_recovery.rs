@@ -625,7 +625,8 @@ mod tests {
         for (lost, store) in [(&[1, 2][..], 3), (&[1, 2, 3], 4)] {
             let mut cluster = MockCluster::with_sequencer(&["a", "b", "c", "a"]);
             take_down(&mut cluster, lost);
-            let (lost, view) = (store_ids(lost), cluster.view());
+            let lost = store_ids(lost);
+            let view = cluster.view();
             let descriptor = view.state.map.system().unwrap().clone();
             let survivor = SurvivingReplica {
                 replica: descriptor.replica_on(StoreId(3)).unwrap().id,
@@ -645,7 +646,8 @@ mod tests {
         take_down(&mut cluster, &[1, 2, 3]);
         (cluster.state.map, cluster.state.was_rolled_back) = (Default::default(), true);
         let plan = |lost: &[u64], create_empty: bool| {
-            let (lost, view) = (store_ids(lost), cluster.view());
+            let lost = store_ids(lost);
+            let view = cluster.view();
             let reports = survivor_reports(&[(4, None)]);
             let mut plan = assess(&affected_ranges(&lost, &view), &lost, &reports, &view);
             if create_empty {
@@ -997,7 +999,8 @@ mod tests {
     #[test]
     fn child_of_an_unapplied_split_is_not_recreated_empty() {
         let mut cluster = five_stores();
-        let (left, store) = (RangeId(1), StoreId(1));
+        let left = RangeId(1);
+        let store = StoreId(1);
         let replica = cluster
             .state
             .map
@@ -1020,10 +1023,8 @@ mod tests {
         cluster.stores.stale_reports.insert(store, vec![unsplit]);
         take_down(&mut cluster, &[2, 3]);
         let decide = |lost: &[u64]| {
-            let (lost, reports) = (
-                store_ids(lost),
-                survivor_reports(&[(1, None), (4, None), (5, None)]),
-            );
+            let lost = store_ids(lost);
+            let reports = survivor_reports(&[(1, None), (4, None), (5, None)]);
             let mut assessments = assess(&[right], &lost, &reports, &cluster.view());
             plan_empty_ranges(&mut assessments, &lost, &cluster.view());
             assessments.remove(0).decision

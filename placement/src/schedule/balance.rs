@@ -91,7 +91,8 @@ struct ZoneSkewedRange<'a> {
 impl<'a> BalancePlan<'a> {
     fn new(view: &'a ClusterView<'a>) -> Self {
         let mut weights: BTreeMap<StoreId, u64> = schedulable_stores(view);
-        let (store_loads, space) = (StoreLoads::new(view), ProjectedSpace::new(view));
+        let store_loads = StoreLoads::new(view);
+        let space = ProjectedSpace::new(view);
 
         let stores: Vec<_> = weights
             .keys()
@@ -255,7 +256,8 @@ impl<'a> BalancePlan<'a> {
             self.view.zone(to)?;
             let gain = zone_gain(skewed.range, from, to, self.view).filter(|gain| *gain > 0)?;
             let is_follower = self.view.leader_store(skewed.range.id) != Some(from);
-            let (source_weight, target_weight) = (self.weights.get(&from)?, self.weights.get(&to)?);
+            let source_weight = self.weights.get(&from)?;
+            let target_weight = self.weights.get(&to)?;
             Some((
                 (gain, is_follower, source_weight, Reverse(target_weight)),
                 from,

@@ -53,7 +53,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     }
 
     // Preferences come first. Counts are balanced with the transfers that remain for this pass.
-    let (mut proposals, mut chosen) = (Vec::new(), BTreeSet::new());
+    let mut proposals = Vec::new();
+    let mut chosen = BTreeSet::new();
     if let Some(range) = view.state.map.system().filter(|range| view.is_idle(range))
         && let Some((from, to)) = preferred_transfer(range, &counts, view)
     {

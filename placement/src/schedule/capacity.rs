@@ -140,7 +140,8 @@ mod tests {
     fn fullness_does_not_depend_on_compaction() {
         let (one, other) = (StoreId(1), StoreId(2));
         let space = |used, free| {
-            let (reserve, usable) = (50, used + free);
+            let reserve = 50;
+            let usable = used + free;
             let disk = |free, usable| StoreSpace {
                 reserve,
                 free,

@@ -294,7 +294,8 @@ mod tests {
 
     #[test]
     fn one_scheduler_per_pass_moves_the_leaders_of_a_store() {
-        let (cluster, mut pass) = (four_range_cluster(), SchedulerPass::default());
+        let cluster = four_range_cluster();
+        let mut pass = SchedulerPass::default();
         let proposals = [(b"a", "hot"), (b"h", "hot"), (b"u", "balance_leaders")];
         let admitted = proposals.map(|(key, scheduler)| {
             let intent = OperatorIntent {
@@ -438,7 +439,8 @@ mod tests {
         let mut controller = OperatorController::default();
         let first = controller.run_schedulers(&cluster.view());
         for reviewed in first {
-            let (intent, now_ms) = (reviewed.result.unwrap(), cluster.now);
+            let intent = reviewed.result.unwrap();
+            let now_ms = cluster.now;
             let PlacementResult::Started(Ok(id)) =
                 cluster.apply(Command::StartOperator { intent, now_ms })
             else {
@@ -596,7 +598,8 @@ mod tests {
         let mut controller = OperatorController::default();
         assert_eq!(start_admitted(&mut controller, cluster), expected);
         let operator = cluster.state.operators.running().next().unwrap().clone();
-        let (id, now_ms) = (operator.id, cluster.now);
+        let id = operator.id;
+        let now_ms = cluster.now;
         let status = OperatorStatus::Failed("injected failure".into());
         controller.on_operator_finished(&operator, &status, now_ms);
         cluster.apply(Command::EndOperator { id, status, now_ms });
@@ -617,7 +620,8 @@ mod tests {
             (0..wait).for_each(|_| cluster.heartbeats());
             assert_eq!(start_admitted(&mut controller, &mut cluster), add(target));
             let operator = cluster.state.operators.running().next().unwrap().clone();
-            let (id, now_ms) = (operator.id, cluster.now);
+            let id = operator.id;
+            let now_ms = cluster.now;
             let status = OperatorStatus::TimedOut("injected timeout".into());
             controller.on_operator_finished(&operator, &status, now_ms);
             cluster.apply(Command::EndOperator { id, status, now_ms });
@@ -635,7 +639,8 @@ mod tests {
             let add = [OperatorKind::AddReplica { to: StoreId(2) }];
             assert_eq!(start_admitted(&mut controller, &mut cluster), add);
             let mut operator = cluster.state.operators.running().next().unwrap().clone();
-            let (id, now_ms) = (operator.id, cluster.now);
+            let id = operator.id;
+            let now_ms = cluster.now;
             operator.current = 1;
             assert!(matches!(
                 operator.current_step(),

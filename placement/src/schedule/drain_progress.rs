@@ -129,16 +129,14 @@ mod tests {
 
     #[test]
     fn eta_is_extrapolated_from_progress() {
-        let (all, partial) = (
-            RemainingWork {
-                count: 10,
-                bytes: 1_000,
-            },
-            RemainingWork {
-                count: 9,
-                bytes: 750,
-            },
-        );
+        let all = RemainingWork {
+            count: 10,
+            bytes: 1_000,
+        };
+        let partial = RemainingWork {
+            count: 9,
+            bytes: 750,
+        };
         let estimate = estimate_after(all, partial, 10);
         assert_eq!(estimate.bytes_per_second, 25.0);
         assert_eq!(estimate.seconds_left, Some(30.0));

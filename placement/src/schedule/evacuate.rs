@@ -41,7 +41,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         .filter(|range| view.range_health(range) != RangeHealth::NoLeader);
 
     // The counts include this pass's choices, so that they do not all go to the same store.
-    let (mut leaders, mut moves) = (projected_leader_counts(view), BTreeMap::new());
+    let mut leaders = projected_leader_counts(view);
+    let mut moves = BTreeMap::new();
 
     let proposal = |range: &Descriptor| {
         let replica_move = decommissioning

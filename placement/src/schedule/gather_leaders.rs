@@ -46,15 +46,15 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     }
     ranges.sort_by_cached_key(|range| std::cmp::Reverse(range_load(range.id, view) as u64));
 
-    let (loads, measured) = (current_store_loads(view), measured_stores(view));
-    let (mut gathered, mut added) = (gathered_leaders(view), BTreeMap::new());
+    let loads = current_store_loads(view);
+    let measured = measured_stores(view);
+    let mut gathered = gathered_leaders(view);
+    let mut added = BTreeMap::new();
     let proposals = ranges.into_iter().filter_map(|range| {
         let from = view.leader(range.id)?.store;
         let to = closer_store(range, from, sequencer, view)?;
-        let (gathered, added) = (
-            gathered.entry(to).or_default(),
-            added.entry(to).or_insert(0.0),
-        );
+        let gathered = gathered.entry(to).or_default();
+        let added = added.entry(to).or_insert(0.0);
         let [source, target] = [from, to].map(|store| view.reports.utilization(store));
         let cost = source.own() * leader_share(view.reports.load(range.id)?, *loads.get(&from)?);
 

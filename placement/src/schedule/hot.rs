@@ -61,7 +61,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     }
 
     let mut plan = HotPlan::new(view);
-    let (mut proposals, mut blocked) = (Vec::new(), Vec::new());
+    let mut proposals = Vec::new();
+    let mut blocked = Vec::new();
     let mut stuck = BTreeSet::new();
     while proposals.len() < MAX_CHANGES_PER_PASS
         && let Some((from, load)) = plan.next_source(&stuck)
@@ -195,13 +196,15 @@ impl<'a> HotPlan<'a> {
     /// Proposes one transfer off a saturated store, after which the target is still less utilized
     /// than the source is now.
     fn relieve_saturated_store(&mut self) -> Option<Proposal> {
-        let (view, measured) = (self.view, measured_stores(self.view));
+        let view = self.view;
+        let measured = measured_stores(self.view);
         let history = &view.reports.history;
         let mut saturated = measured
             .iter()
             .filter(|it| history.is_saturated(**it, view));
         let (from, load, solution) = saturated.find_map(|&from| {
-            let (load, source) = (self.store_loads.get(from)?, self.utilization(from));
+            let load = self.store_loads.get(from)?;
+            let source = self.utilization(from);
             let peak_after = |units: f64, to| {
                 let cost = source * units / load;
                 let target = self.utilization(to) + cost;

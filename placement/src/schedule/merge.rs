@@ -23,7 +23,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         return Vec::new();
     }
 
-    let (mut proposals, mut actionable) = (Vec::new(), 0);
+    let mut proposals = Vec::new();
+    let mut actionable = 0;
     // The previous range, if it is eligible and not yet part of a pair.
     let mut previous: Option<(&Descriptor, &LeaderStats)> = None;
     for range in view.state.map.iter() {

@@ -98,7 +98,8 @@ fn limit_proposals(
     proposals: impl Iterator<Item = Proposal>,
     view: &ClusterView<'_>,
 ) -> Vec<Proposal> {
-    let (mut actionable, mut blocked) = (Vec::new(), Vec::new());
+    let mut actionable = Vec::new();
+    let mut blocked = Vec::new();
     for proposal in proposals {
         if proposal.is_actionable(view) {
             actionable.push(proposal);

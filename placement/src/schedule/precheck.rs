@@ -44,7 +44,8 @@ pub fn plan_evacuation(
         }
     }
 
-    let (mut plan, omitted) = (planner.plan, planner.omitted_problems);
+    let mut plan = planner.plan;
+    let omitted = planner.omitted_problems;
     if omitted > 0 {
         plan.problems.push(format!("and {omitted} more"));
     }
@@ -100,7 +101,8 @@ impl EvacuationPlanner<'_> {
         for rule in state.rules.iter().filter(|rule| rule.allows(store)) {
             let others = state.stores.values().filter(stays);
             let allowed = others.filter(|other| rule.allows(other)).count();
-            let (name, replicas) = (&rule.name, state.required_voters(Some(rule)));
+            let name = &rule.name;
+            let replicas = state.required_voters(Some(rule));
             if allowed < replicas {
                 self.add_problem(format!(
                     "only {allowed} stores would remain for rule {name}, which needs {replicas}: \

@@ -88,7 +88,8 @@ fn spread_over_zones(range: &Descriptor, view: &ClusterView<'_>) -> Option<Propo
             view.store_health(voter.store),
         )
     })?;
-    let (from, peers) = (voter.store, zone_peers(voter.store, voter));
+    let from = voter.store;
+    let peers = zone_peers(voter.store, voter);
     let scores = rank_targets(range, Some(voter), view);
     let to = scores.first()?.store;
     let is_needed = 2 * (peers + 1) >= range.voters().count();
@@ -179,7 +180,8 @@ fn propose_repair(
             Some(Proposal::new(range, change, reason, Vec::new()))
         }
         RepairAction::AddVoter => {
-            let (count, target) = (voters(range).len(), view.target_voters(range));
+            let count = voters(range).len();
+            let target = view.target_voters(range);
             let reason = format!("under-replicated: {count} of {target} voters");
             Some(add_voter(range, None, reason, view))
         }
@@ -244,7 +246,8 @@ fn choose_target(scores: &[StoreScore], view: &ClusterView<'_>) -> Option<StoreI
 /// The leader is removed only if it would have to be moved anyway. A live voter is removed only if
 /// enough live voters remain and a majority of the rest are on stores that are up.
 fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
-    let (voters, limit) = (voters(range), view.max_voters(range));
+    let voters = voters(range);
+    let limit = view.max_voters(range);
     let leader = view.leader(range.id)?.replica;
     let is_down = |voter: &Replica| view.is_voter_down(range.id, voter);
     let live = voters.iter().filter(|voter| !is_down(voter)).count();
@@ -614,7 +617,8 @@ mod tests {
             };
             range.descriptor.replicas.clear();
             for store in stores {
-                let (replica, role) = (ReplicaId(id + store), Role::Voter);
+                let replica = ReplicaId(id + store);
+                let role = Role::Voter;
                 let held = cluster.stores.running.get_mut(&StoreId(store)).unwrap();
                 held.insert(replica, RangeId(id));
                 range.descriptor.replicas.push(Replica {

@@ -56,7 +56,8 @@ fn move_replica(
     assigned: &mut BTreeMap<StoreId, usize>,
     view: &ClusterView<'_>,
 ) -> Option<Proposal> {
-    let (rule, leader) = (view.rule(range)?, view.leader(range.id)?.replica);
+    let rule = view.rule(range)?;
+    let leader = view.leader(range.id)?.replica;
     // `repair` first removes surplus voters and leftover learners, which copies no data.
     if range.replicas.len() > view.max_voters(range) {
         return None;

@@ -154,7 +154,8 @@ mod tests {
             cluster.heartbeats();
             assert_eq!(cluster.operator(id).status, OperatorStatus::Done);
         }
-        let (mut replicas, mut leaders) = (BTreeMap::new(), BTreeMap::new());
+        let mut replicas = BTreeMap::new();
+        let mut leaders = BTreeMap::new();
         for range in cluster.state.map.iter() {
             let mut zones = BTreeSet::new();
             assert_eq!(range.replicas.len(), 3);

@@ -24,7 +24,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         .collect();
     oversized.sort_by_key(|(range, stats)| (std::cmp::Reverse(stats.size_bytes), range.id));
     let proposals = oversized.into_iter().map(|(range, stats)| {
-        let (size, keys) = (stats.size_bytes, stats.keys);
+        let size = stats.size_bytes;
+        let keys = stats.keys;
         let reason = match size > limit {
             true => format!("size of {size} bytes exceeds split_bytes ({limit})"),
             false => format!("{keys} keys exceed the limit of {max_keys}"),

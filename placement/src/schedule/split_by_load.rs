@@ -49,7 +49,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         let load = stats.load();
         let used = view.reports.utilization(leader.store).total();
         let overload = apply_bottleneck(stats.apply_percent, used).or_else(|| {
-            let (store, ratio) = (leader.store, store_loads.ratio_to_mean(load.units()));
+            let store = leader.store;
+            let ratio = store_loads.ratio_to_mean(load.units());
             let is_too_hot = stuck.contains(&store) && ratio > MAX_RANGE_LOAD_RATIO;
             is_too_hot.then(|| {
                 format!(

@@ -57,7 +57,8 @@ impl StoreLoads {
     /// Computes the loads that the stores will have after the running operators.
     pub(super) fn new(view: &ClusterView<'_>) -> Self {
         let mut loads: BTreeMap<StoreId, f64> = schedulable_stores(view);
-        let (mut unmeasured, mut total) = (BTreeSet::new(), 0.0);
+        let mut unmeasured = BTreeSet::new();
+        let mut total = 0.0;
         for range in view.state.map.iter() {
             let Some(leader) = projected_leader(range, view) else {
                 continue;

@@ -46,7 +46,8 @@ pub(super) fn record(member: &Member, report: &LinkReport, sender: &PeerInfo) ->
 /// Keeps the relays of the member's RPC client current, and reports its broken links. `address` is
 /// the member's advertised RPC address.
 pub(super) async fn report(member: &Member, address: String) -> Infallible {
-    let (client, group) = (&member.client, &member.group);
+    let client = &member.client;
+    let group = &member.group;
     loop {
         client.set_placement_members(&group.addresses());
         {

@@ -165,7 +165,8 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         source,
     })?;
 
-    let (group_slot, member) = (GroupSlot::default(), Arc::new(OnceLock::new()));
+    let group_slot = GroupSlot::default();
+    let member = Arc::new(OnceLock::new());
     let status = Arc::new(SharedStatus::default());
     let inbound = Inbound::new(Arc::new(group_slot.clone()), staging.clone());
     let service = Arc::new(PlacementService::new(
@@ -360,7 +361,8 @@ impl MemberParts<'_> {
             let coordinator = tokio::spawn(event_loop::run(member.clone(), stop_tasks.clone()));
 
             // A founder that has rejoined has no configured seeds, and no log until it announces.
-            let (nonce, seeds) = (dir.nonce(), [&self.config.seeds(), dir.peers()].concat());
+            let nonce = dir.nonce();
+            let seeds = [&self.config.seeds(), dir.peers()].concat();
             let probes = group.probe_addresses(&self.client, seeds.clone(), || member.is_cut_off());
             let exit = tokio::select! {
                 exit = self.announce_self(&member, nonce, &seeds, peers) => exit,

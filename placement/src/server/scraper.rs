@@ -35,7 +35,8 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Scrapes all processes whenever `member` is the leader.
 pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>) -> Infallible {
-    let (mut ticks, mut tick_count) = (clock::every(SCRAPE_INTERVAL), 0_u32);
+    let mut ticks = clock::every(SCRAPE_INTERVAL);
+    let mut tick_count = 0_u32;
     let mut sampler = Sampler::default();
     loop {
         ticks.tick().await;

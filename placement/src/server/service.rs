@@ -94,7 +94,8 @@ impl PlacementService {
 
     /// Handles a request. Returns `None` if decoding has rejected it.
     fn dispatch(&self, call: Call) -> Option<()> {
-        let (member, sender) = (call.member.clone(), call.request.peer.clone());
+        let member = call.member.clone();
+        let sender = call.request.peer.clone();
         let require_auth = self.require_auth;
         match call.request.method {
             // Streams.
@@ -269,7 +270,8 @@ impl Call {
     /// Compares names, because a certificate proves only a store's name. The ID in the handshake is
     /// self-reported, and a store has none until it registers.
     fn is_from(&self, id: StoreId) -> Option<bool> {
-        let (state, peer) = (self.member.state(), &self.request.peer);
+        let state = self.member.state();
+        let peer = &self.request.peer;
         let store = state.stores.get(&id).filter(|store| store.is_alive())?;
         Some(peer.role == Role::Store && peer.name == store.name)
     }
@@ -323,7 +325,8 @@ impl Call {
 
         let Self { member, reply, .. } = self;
         tokio::spawn(async move {
-            let (_permit, mut stream) = (permit, reply.into_stream());
+            let _permit = permit;
+            let mut stream = reply.into_stream();
             if let Some(error) = serve_stream(&member, kind, &mut stream).await {
                 // An error has the same encoding for every item type. Sending fails only if the
                 // watcher has disconnected.
@@ -359,7 +362,8 @@ fn admit_heartbeat(call: Call) {
 
 fn handle_heartbeat(call: Call) {
     let started = clock::now();
-    let (member, sender) = (call.member.clone(), call.request.peer.clone());
+    let member = call.member.clone();
+    let sender = call.request.peer.clone();
     let leader = match member.leader_state() {
         Ok(leader) => leader,
         Err(error) => return call.respond::<()>(Err(error)),
@@ -444,7 +448,8 @@ async fn register_store(
     }
     member.with_view(&leader, |view| check_not_running(&store, view))?;
 
-    let (name, now_ms) = (store.name.clone(), clock::wall_ms());
+    let name = store.name.clone();
+    let now_ms = clock::wall_ms();
     let command = Command::RegisterStore { store, now_ms };
     match member.group.propose(&command).await? {
         PlacementResult::Registered(response) => {

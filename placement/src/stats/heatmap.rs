@@ -241,7 +241,8 @@ fn coalesce(mut rows: Vec<HeatmapRow>) -> Vec<HeatmapRow> {
         let limit = *limit;
 
         let mut output: Vec<HeatmapRow> = Vec::with_capacity(rows.len());
-        let (mut merged, mut just_merged) = (0, false);
+        let mut merged = 0;
+        let mut just_merged = false;
         for row in rows {
             match output.last_mut() {
                 Some(last)
@@ -363,10 +364,8 @@ mod tests {
         }
         let grid = query_all(&heatmap);
         assert_eq!(grid.times.len(), MAX_FINE_COLUMNS + MAX_COARSE_COLUMNS);
-        let (first, last) = (
-            grid.times[0].0,
-            grid.times[MAX_FINE_COLUMNS + MAX_COARSE_COLUMNS - 1].0,
-        );
+        let first = grid.times[0].0;
+        let last = grid.times[MAX_FINE_COLUMNS + MAX_COARSE_COLUMNS - 1].0;
         let retained = last - first;
         assert!(
             (23 * HOUR..=25 * HOUR).contains(&retained),

@@ -99,7 +99,8 @@ impl ChaosTest {
     fn new() -> Self {
         let mut cluster = MockCluster::with_sequencer(&["a", "b", "c", "a", "b", "c"]);
         cluster.state.settings.store_replace_after_ms = 60_000;
-        let (leader_since, max_voters) = (cluster.now, BTreeMap::new());
+        let leader_since = cluster.now;
+        let max_voters = BTreeMap::new();
         Self {
             cluster,
             controller: OperatorController::default(),
@@ -149,7 +150,8 @@ impl ChaosTest {
                     .map(|operator| operator.id)
                     .collect();
                 if !running.is_empty() {
-                    let (id, now_ms) = (running[index.index(running.len())], self.cluster.now);
+                    let id = running[index.index(running.len())];
+                    let now_ms = self.cluster.now;
                     self.cluster.apply(Command::EndOperator {
                         id,
                         status: OperatorStatus::Cancelled("chaos".into()),
@@ -194,7 +196,8 @@ impl ChaosTest {
     /// steps that are due.
     fn schedule(&mut self) {
         for (operator, progress) in self.check_operators() {
-            let (id, now_ms) = (operator.id, self.cluster.now);
+            let id = operator.id;
+            let now_ms = self.cluster.now;
             match progress {
                 OperatorProgress::Wait => {}
                 OperatorProgress::Advance => drop(self.cluster.apply(Command::AdvanceOperator {

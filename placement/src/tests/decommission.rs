@@ -32,7 +32,8 @@ async fn only_one_of_four_stores_can_be_decommissioned() {
     let (placement, _stores) = settled_cluster(4).await;
     let mut statuses = join_all((1..=4).map(|store| decommission(&placement, store))).await;
     statuses.sort_unstable();
-    let (accepted, rejected) = (StatusCode::ACCEPTED, StatusCode::CONFLICT);
+    let accepted = StatusCode::ACCEPTED;
+    let rejected = StatusCode::CONFLICT;
     assert_eq!(statuses, [accepted, rejected, rejected, rejected]);
 }
 
@@ -77,7 +78,8 @@ async fn leave_needs_an_admin_token_and_a_spare_store() {
     let (_, created) = placement
         .post(0, "/v1/tokens", json!({"name": "root", "role": "admin"}))
         .await;
-    let (client, token) = (placement.client(), created["token"].as_str());
+    let client = placement.client();
+    let token = created["token"].as_str();
     let leave = async |store: &str, token: Option<&str>| -> LeaveResponse {
         let request = LeaveRequest {
             store: store.to_owned(),

@@ -24,7 +24,8 @@ async fn send(
 ) -> Result<Bytes, CallError> {
     let identity = PeerInfo::new(role, 0, name);
     let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
-    let (body, deadline) = (proto::encode(heartbeat), clock::now() + TIMEOUT);
+    let body = proto::encode(heartbeat);
+    let deadline = clock::now() + TIMEOUT;
     let address = &placement.configs[0].rpc;
     client
         .call(address, Lane::Fast, method, body, deadline)
@@ -155,7 +156,8 @@ async fn two_stores() -> (TestPlacement, u64) {
         let registered = register(&client, number, "127.0.0.1:9", None).await;
         assert_eq!(registered.unwrap().store.0, number);
     }
-    let (request, deadline) = (AllocateIdsRequest { count: 10 }, clock::now() + TIMEOUT);
+    let request = AllocateIdsRequest { count: 10 };
+    let deadline = clock::now() + TIMEOUT;
     let ids = client.call::<_, IdBlock>(method::PLACEMENT_ALLOCATE_IDS, &request, deadline);
     (placement, ids.await.unwrap().first)
 }
@@ -255,7 +257,8 @@ async fn abandoned_replica_is_fenced_in_the_first_response() {
         vec![sole_voter_report((1, free_id), 2, everything, OLD_EPOCH)],
     )
     .await;
-    let (range, replica) = (RangeId(1), ReplicaId(free_id));
+    let range = RangeId(1);
+    let replica = ReplicaId(free_id);
     assert!(steps.contains(&Step::Fence { range, replica }), "{steps:?}");
 }
 

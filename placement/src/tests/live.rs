@@ -27,7 +27,8 @@ impl LiveStream {
     async fn next(&mut self) -> Option<Value> {
         loop {
             while let Some((event, rest)) = self.buffer.split_once("\n\n") {
-                let (event, rest) = (event.to_owned(), rest.to_owned());
+                let event = event.to_owned();
+                let rest = rest.to_owned();
                 self.buffer = rest;
                 if let Some(data) = event.strip_prefix("event: state\ndata: ") {
                     return Some(serde_json::from_str(data).unwrap());

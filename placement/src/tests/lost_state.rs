@@ -28,7 +28,8 @@ async fn call_as_store<Resp: DeserializeOwned>(
 ) -> Result<Resp, PlacementError> {
     let identity = PeerInfo::new(Role::Store, number, format!("store-{number}"));
     let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
-    let (body, deadline) = (proto::encode(request), clock::now() + TIMEOUT);
+    let body = proto::encode(request);
+    let deadline = clock::now() + TIMEOUT;
     let address = &placement.configs[0].rpc;
     let response = client
         .call(address, Lane::Fast, method, body, deadline)
@@ -182,8 +183,10 @@ async fn adoption_keeps_existing_stores_and_ranges() {
 async fn first_access_update(placement: &TestPlacement) -> Option<AccessUpdate> {
     let identity = PeerInfo::new(Role::Router, 0, "router");
     let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
-    let (address, method) = (&placement.configs[0].rpc, method::PLACEMENT_WATCH_ACCESS);
-    let (body, deadline) = (proto::encode(&WatchAccessRequest), clock::now() + TIMEOUT);
+    let address = &placement.configs[0].rpc;
+    let method = method::PLACEMENT_WATCH_ACCESS;
+    let body = proto::encode(&WatchAccessRequest);
+    let deadline = clock::now() + TIMEOUT;
     let opened = client.stream(address, Lane::Fast, method, body, deadline);
     let mut items = opened.await.unwrap();
     let item = items.next().await.unwrap().unwrap();
@@ -231,7 +234,8 @@ async fn router_proxy_accepts_no_token_until_a_store_reports() {
     let mut placement = TestPlacement::started(1).await;
     register_store(&placement, 1, None).await.unwrap();
     let token = create_first_admin(&placement).await;
-    let (request, off) = ((Method::PUT, "/v1/auth"), json!({"required": false}));
+    let request = (Method::PUT, "/v1/auth");
+    let off = json!({"required": false});
     let (status, body) = request_with_token(&placement, 0, &token, request, off).await;
     assert_eq!(status, StatusCode::OK, "{body}");
     placement.configs[0].auth = true;
@@ -390,10 +394,8 @@ async fn revocation_is_acknowledged_only_after_most_stores_have_saved_it() {
     let root = create_unsaved_admin(&placement).await;
 
     // A grant needs no store.
-    let (create, app) = (
-        (Method::POST, "/v1/tokens"),
-        json!({"name": "app", "role": "admin"}),
-    );
+    let create = (Method::POST, "/v1/tokens");
+    let app = json!({"name": "app", "role": "admin"});
     let (status, app) = request_with_token(&placement, 0, &root, create, app).await;
     assert_eq!(status, StatusCode::CREATED, "{app}");
     let path = format!("/v1/tokens/{}", app["id"]);

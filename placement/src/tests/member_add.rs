@@ -52,10 +52,12 @@ async fn added_members_join_and_are_found_without_config_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_is_replaced_at_a_new_address() {
     let mut placement = TestPlacement::started(3).await;
-    let (client, port) = (placement.client(), ReservedPort::new().unwrap());
+    let client = placement.client();
+    let port = ReservedPort::new().unwrap();
     placement.kill(2).await;
     placement.wipe(2);
-    let (leader, entry) = (placement.leader().await, format!("p3={}", port.address()));
+    let leader = placement.leader().await;
+    let entry = format!("p3={}", port.address());
     for (path, body) in [
         ("/v1/placement/remove", json!({"name": "p3"})),
         ("/v1/placement/add", json!({"members": [entry]})),

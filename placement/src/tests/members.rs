@@ -213,10 +213,8 @@ async fn removed_member_exits_on_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_or_incomplete_directory_is_rejected() {
-    let (mut placement, mut other) = (
-        TestPlacement::started(1).await,
-        TestPlacement::started(1).await,
-    );
+    let mut placement = TestPlacement::started(1).await;
+    let mut other = TestPlacement::started(1).await;
     placement.stop(0).await;
     other.stop(0).await;
     let name = std::mem::replace(&mut placement.configs[0].name, "q".into());

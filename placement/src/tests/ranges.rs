@@ -16,7 +16,8 @@ pub(super) async fn start_cluster(
     stores: u64,
 ) -> (TestPlacement, SharedMockStores, Vec<FakeStore>) {
     let placement = TestPlacement::started(members).await;
-    let (mock_stores, mut running) = (SharedMockStores::default(), Vec::new());
+    let mock_stores = SharedMockStores::default();
+    let mut running = Vec::new();
     for number in 1..=stores {
         running.push(FakeStore::start(&placement, &mock_stores, number).await);
     }
@@ -93,7 +94,8 @@ async fn first_range_is_created_and_replicated_as_stores_join() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn first_range_is_reassigned_if_its_store_is_removed() {
-    let (placement, mock_stores) = (TestPlacement::started(1).await, SharedMockStores::default());
+    let placement = TestPlacement::started(1).await;
+    let mock_stores = SharedMockStores::default();
     // Store 1 is wiped before it receives the step.
     let wiped = register(&placement.client(), 1, "127.0.0.1:9", None).await;
     assert_eq!(wiped.unwrap().store.0, 1);

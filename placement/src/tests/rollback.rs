@@ -32,10 +32,8 @@ async fn snapshot_from_before_the_group_grew_does_not_lead_alone() {
     placement.wait_until_ready().await;
     placement.configs[0].bootstrap = false;
     placement.stop(0).await;
-    let (log, snapshot) = (
-        placement.path(0).join("raft"),
-        placement.path(0).with_extension("old"),
-    );
+    let log = placement.path(0).join("raft");
+    let snapshot = placement.path(0).with_extension("old");
     assert!(
         Command::new("cp")
             .arg("-a")

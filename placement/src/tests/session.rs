@@ -232,7 +232,8 @@ async fn session_ends_on_revocation_and_logout() {
     let mut placement = TestPlacement::started(1).await;
     let root = create_first_admin(&placement).await;
     let reader = create_token(&placement, 0, &root, "reader", "read-only").await;
-    let (mut admin, mut browser) = (Browser::at(&placement, 0), Browser::at(&placement, 0));
+    let mut admin = Browser::at(&placement, 0);
+    let mut browser = Browser::at(&placement, 0);
     admin.log_in(&root).await;
     let (_, principal) = browser.log_in(&reader).await;
     assert_eq!(

@@ -124,7 +124,8 @@ impl Authorizer {
                 );
             }
 
-            let (version, credentials) = (rules.version, rules.credentials.len());
+            let version = rules.version;
+            let credentials = rules.credentials.len();
             let table = AccessTable::new(&rules, self.always_require_auth);
             let table = Arc::new(table.replacing(self.table.read().as_deref()));
             tracing::info!(
@@ -147,7 +148,8 @@ impl Authorizer {
     /// driver that has lost its state, and would then admit every client or lack past revocations.
     /// It counts as unreachable until the stores confirm that the whole cluster has these rules.
     fn screen(&self, received: AccessUpdate) -> Option<AccessUpdate> {
-        let (mut unconfirmed, current_version) = (self.unconfirmed.lock(), self.version());
+        let mut unconfirmed = self.unconfirmed.lock();
+        let current_version = self.version();
         match received {
             AccessUpdate::Rules(rules) if rules.version < current_version => {
                 tracing::error!(
@@ -291,7 +293,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_for_rules_is_bounded_by_the_timeout() {
-        let (authorizer, start) = (Authorizer::new(false, None), clock::now());
+        let authorizer = Authorizer::new(false, None);
+        let start = clock::now();
         let timeout = Duration::from_millis(200);
         authorizer.wait_until_ready(timeout).await;
         authorizer.apply_update(rules(false));

@@ -30,7 +30,8 @@ impl Revocations {
     /// Records the next `rules`, and removes the access that only a rollback can have restored.
     /// Returns true if there was any.
     pub(super) fn restrict(&mut self, rules: &mut AccessRules) -> bool {
-        let (mut active, mut has_revoked) = (BTreeSet::new(), false);
+        let mut active = BTreeSet::new();
+        let mut has_revoked = false;
         let mut keep = |identity| {
             let is_revoked = self.is_revoked(identity);
             has_revoked |= is_revoked;
@@ -137,7 +138,8 @@ mod tests {
 
     #[test]
     fn overflow_revives_no_credential() {
-        let (seen, last) = (&mut Revocations::default(), MAX_REVOKED as u64 + 9);
+        let seen = &mut Revocations::default();
+        let last = MAX_REVOKED as u64 + 9;
         for id in 2..=last {
             apply(seen, id, true, &[1, id]);
         }

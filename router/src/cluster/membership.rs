@@ -138,7 +138,8 @@ impl Membership {
 
     /// Keeps the router registered until shutdown, and then deregisters it.
     pub(crate) async fn run(&self, client: &Client, sender: &RequestSender) {
-        let (incarnation, mut is_registered) = (clock::random_id(), false);
+        let incarnation = clock::random_id();
+        let mut is_registered = false;
         let heartbeats = self.send_heartbeats(incarnation, &mut is_registered);
         tokio::select! {
             biased;
@@ -244,7 +245,8 @@ impl Membership {
             let probes = stores.into_iter().map(|(store, connections)| async move {
                 let address = connections.address();
                 self.failed_probes.lock().entry(store).or_default();
-                let (body, deadline) = (proto::encode(&store), clock::now() + CALL_TIMEOUT);
+                let body = proto::encode(&store);
+                let deadline = clock::now() + CALL_TIMEOUT;
                 let result = client
                     .call(address, Lane::Fast, method::STORE_PROBE, body, deadline)
                     .await;

@@ -111,8 +111,10 @@ enum Target {
 
 /// Probes the data path, and publishes each change of the result.
 pub(crate) async fn run(sender: &RequestSender, result: &watch::Sender<DataPath>) -> Infallible {
-    let (mut sequencer, mut ranges) = (Tracker::default(), Tracker::default());
-    let (mut requests, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut sequencer = Tracker::default();
+    let mut ranges = Tracker::default();
+    let mut requests = FuturesUnordered::new();
+    let mut in_flight = BTreeSet::new();
     let mut chosen = Target::Range(Bytes::new());
     let mut ticks = clock::every(TICK_INTERVAL);
     ticks.reset_immediately();

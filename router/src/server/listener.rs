@@ -48,7 +48,8 @@ pub(crate) async fn serve(
     service: &Service,
     limits: &Limits,
 ) {
-    let (shutdown, abort) = (&service.shutdown, CancellationToken::new());
+    let shutdown = &service.shutdown;
+    let abort = CancellationToken::new();
     let worker = |(index, runtime)| HttpWorker {
         runtime,
         connections: TaskTracker::new(),
@@ -145,7 +146,9 @@ async fn serve_connection(
     let Some(Some(accepted)) = shutdown.run_until_cancelled(incoming.handshake()).await else {
         return;
     };
-    let (socket, addr, identity) = (accepted.socket, accepted.addr, accepted.identity);
+    let socket = accepted.socket;
+    let addr = accepted.addr;
+    let identity = accepted.identity;
     if let Err(error) = set_tcp_options(&socket) {
         return tracing::debug!(%error, "client disconnected before it was served");
     }

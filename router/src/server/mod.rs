@@ -182,18 +182,22 @@ impl Router {
     /// requests and transactions finish within the grace period, and closes the connections to the
     /// stores.
     pub async fn serve(mut self, shutdown: CancellationToken) {
-        let (service, limits) = (&self.service, &self.limits);
-        let (sender, membership) = (&service.sender, &service.membership);
+        let service = &self.service;
+        let limits = &self.limits;
+        let sender = &service.sender;
+        let membership = &service.membership;
         let authorizer = service.authorizer.clone();
         while let Some(Some(update)) = self.access.next().now_or_never() {
             authorizer.apply_update(update);
         }
 
-        let (mut tasks, mut until_shutdown) = (JoinSet::new(), JoinSet::new());
+        let mut tasks = JoinSet::new();
+        let mut until_shutdown = JoinSet::new();
         tasks.spawn(authorizer.follow_updates(self.access));
         tasks.spawn(map_feed::apply_events(self.events, sender.routing.clone()));
         if self.sends_own_requests {
-            let (detector, prober) = (sender.clone(), sender.clone());
+            let detector = sender.clone();
+            let prober = sender.clone();
             let result = membership.data_path.clone();
             until_shutdown.spawn(lease::clean_up_ended_leases(sender.clone()));
             until_shutdown.spawn(async move { detector.detect_rollbacks().await });

@@ -533,7 +533,8 @@ async fn connections_are_limited_per_principal() {
         send_as(client, token, "GET", "/v1/kv/a/k", b"").await
     };
     assert_eq!(get(&mut first, "reader").await.status, 404);
-    let (mut second, mut third) = (router.client().await, router.client().await);
+    let mut second = router.client().await;
+    let mut third = router.client().await;
     assert_eq!(get(&mut second, "reader").await.status, 404);
     let rejected = get(&mut third, "reader").await;
     assert_eq!(

@@ -328,7 +328,8 @@ pub(super) fn abandon_locks(cluster: &MockCluster, keys: &[impl AsRef<str>], has
         let (key, anchor) = (key(name.as_ref()), key("a"));
         let locks = &mut state.transactions.locks;
         locks.insert(key.as_bytes().clone(), (FOREIGN_TXN, anchor));
-        let (value, ttl_ms) = ("theirs".into(), 0);
+        let value = "theirs".into();
+        let ttl_ms = 0;
         let act = ActionKind::Put {
             value,
             ttl_ms,
@@ -469,7 +470,8 @@ async fn read_only_txn_is_a_snapshot_without_locks() {
     let (cluster, _router, mut client) = start_split_at(&["m"], Limits::default()).await;
     cluster.put(b"a", b"old");
     cluster.put(b"z", b"old");
-    let (gate, before) = (CancellationToken::new(), cluster.state.lock().requests);
+    let gate = CancellationToken::new();
+    let before = cluster.state.lock().requests;
     cluster.state.lock().gate = Some(gate.clone());
     let body = json!({
         "if": [{"key": "a", "value_equals": "old"}, {"key": "a", "exists": true}],

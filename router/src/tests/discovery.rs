@@ -58,7 +58,8 @@ async fn start_member(
 
 #[tokio::test]
 async fn router_discovers_cluster_and_map_from_the_leader() {
-    let (cluster, stop) = (MockCluster::start().await, CancellationToken::new());
+    let cluster = MockCluster::start().await;
+    let stop = CancellationToken::new();
     let _shutdown_guard = stop.clone().drop_guard();
     let redirect = |leader| Err(PlacementError::NotLeader { leader });
     let leader = start_member(CLUSTER, Ok(cluster.map()), &stop).await;
@@ -88,7 +89,8 @@ async fn router_discovers_cluster_and_map_from_the_leader() {
     let router = Router::bind(config, 1, Default::default())
         .await
         .expect("start the router");
-    let (address, shutdown) = (router.local_addr(), CancellationToken::new());
+    let address = router.local_addr();
+    let shutdown = CancellationToken::new();
     let serving = tokio::spawn(router.serve(shutdown.clone()));
     let mut client = TestClient::connect(address).await;
     // The request waits for the map, and the stores accept the router's cluster ID.

@@ -155,7 +155,8 @@ async fn progress_never_goes_back_and_ignores_other_ranges() {
     cluster.split("m", 1);
     cluster.set_leader(1, None);
     let created = cluster.write("other", "").1;
-    let (mut watches, mut other) = (Watches::open(&router).await, Watches::open(&router).await);
+    let mut watches = Watches::open(&router).await;
+    let mut other = Watches::open(&router).await;
     other.create(notifying("a", 0)).await;
 
     // Watch 0 cannot catch up, so the progress request stays pending while the revision advances.
@@ -182,7 +183,8 @@ async fn stalled_clients_lose_their_values_and_later_get_them_again() {
     let (cluster, router) = start_small().await;
     let mut stalled = Vec::new();
     for key in ["a", "b", "c", "d"] {
-        let (mut watches, value) = (Watches::open(&router).await, key.repeat(6 << 20));
+        let mut watches = Watches::open(&router).await;
+        let value = key.repeat(6 << 20);
         watches.create(watch(key, "")).await;
         cluster.write(key, &value);
         watches.receive(1).await;
@@ -199,7 +201,8 @@ async fn stalled_clients_lose_their_values_and_later_get_them_again() {
 async fn revision_larger_than_the_memory_is_one_response_for_each_watcher() {
     let (cluster, router) = start_small().await;
     let write = |n| cluster.write(&format!("k{n:03}"), &"x".repeat(30_000)).0;
-    let (keys, mut streams) = (Vec::from_iter((0..300).map(write)), Vec::new());
+    let keys = Vec::from_iter((0..300).map(write));
+    let mut streams = Vec::new();
     for end in ["l", "l", "m"] {
         let mut watches = Watches::open(&router).await;
         watches

@@ -110,7 +110,8 @@ pub(super) async fn messages_of<T: Message + Default>(
             .expect("release capacity");
     }
 
-    let (mut rest, mut messages) = (Bytes::from(received), Vec::new());
+    let mut rest = Bytes::from(received);
+    let mut messages = Vec::new();
     while !rest.is_empty() {
         let len = rest.get_uint(5) as usize;
         messages.push(T::decode(rest.split_to(len)).expect("valid message"));
@@ -378,10 +379,12 @@ async fn stream_can_resume_after_authentication_is_turned_on() {
 
 #[tokio::test]
 async fn login_token_is_accepted_as_a_password() {
-    let (hasher, mut rules) = (PasswordHasher::default(), access::rules(1));
+    let hasher = PasswordHasher::default();
+    let mut rules = access::rules(1);
     let user = rules.users.get_mut("writer").expect("user exists");
     user.password = hasher.hash("p".into()).await.ok();
-    let (table, ttl) = (AccessTable::new(&rules, false), std::time::Duration::MAX);
+    let table = AccessTable::new(&rules, false);
+    let ttl = std::time::Duration::MAX;
     let login = table.log_in(&hasher, ([10, 0, 0, 1].into(), "writer"), "p".into(), ttl);
     let request = AuthenticateRequest {
         name: "any".into(),

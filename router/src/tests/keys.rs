@@ -55,7 +55,8 @@ async fn key_is_created_read_replaced_and_deleted() {
 #[tokio::test]
 async fn failed_preconditions_change_nothing() {
     let (cluster, _router, mut client) = start().await;
-    let (absent, any) = ("if-none-match: *", "if-match: *");
+    let absent = "if-none-match: *";
+    let any = "if-match: *";
     assert_eq!(
         client
             .send("PUT", "/v1/kv/a", &[any], b"x")

@@ -60,7 +60,8 @@ impl MockStoreService {
         if state.feeds.stalled == Some(self.id) {
             return state.feeds.parked_replies.push(reply);
         }
-        let (mut page, mut failures) = (FeedPage::empty(request.end.clone()), Vec::new());
+        let mut page = FeedPage::empty(request.end.clone());
+        let mut failures = Vec::new();
         for (index, (target, span)) in request.ranges.iter().enumerate() {
             match self.read_changes(state, &request, *target, span) {
                 Ok(part) => page.merge(part, request.max_bytes as usize),
@@ -121,10 +122,8 @@ impl MockStoreService {
     }
 
     fn poll(&self, state: &MockState, request: PollRequest) -> Option<PollResponse> {
-        let (spans, mut changed) = (
-            state.feeds.subscribers.get(&request.subscriber)?,
-            Vec::new(),
-        );
+        let spans = state.feeds.subscribers.get(&request.subscriber)?;
+        let mut changed = Vec::new();
         let ranges = request.ranges.iter().map(|(target, span, after)| {
             self.check_epoch_and_leader(state, *target, span, Consistency::Linearizable)?;
             let changes = state
@@ -148,8 +147,10 @@ impl MockStoreService {
     /// Sends notices for the changes on all stores.
     fn subscribe(&self, state: &mut MockState, id: SubscriberId, reply: Reply) {
         state.feeds.subscribers.insert(id, BTreeMap::new());
-        let (mut changed, mut sent) = (state.changed.subscribe(), state.history.len());
-        let (state, mut stream) = (self.state.clone(), reply.into_stream());
+        let mut changed = state.changed.subscribe();
+        let mut sent = state.history.len();
+        let state = self.state.clone();
+        let mut stream = reply.into_stream();
         tokio::spawn(async move {
             let mut notice = FeedNotice::Refresh;
             while stream.send(proto::encode(&notice)).await.is_ok() {

@@ -147,7 +147,8 @@ impl MockStoreService {
         state: &MockState,
         request: HistoryRequest,
     ) -> Result<HistoryResponse, kv::Error> {
-        let (span, key) = (Span::single(&request.key), request.key.as_bytes());
+        let span = Span::single(&request.key);
+        let key = request.key.as_bytes();
         self.check_epoch_and_leader(state, request.target, &span, Consistency::Linearizable)?;
         let at_compact = state.rows_in(&span, Consistency::Snapshot(request.compact))?;
         let oldest = at_compact

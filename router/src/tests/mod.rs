@@ -126,7 +126,8 @@ impl TestRouter {
         .await
         .expect("start the router");
         router.sends_own_requests = sends_own_requests;
-        let (address, shutdown) = (router.local_addr(), CancellationToken::new());
+        let address = router.local_addr();
+        let shutdown = CancellationToken::new();
         let serving = tokio::spawn(router.serve(shutdown.clone()));
         let _shutdown_guard = shutdown.clone().drop_guard();
         Self {

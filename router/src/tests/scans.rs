@@ -200,7 +200,8 @@ async fn large_response_is_truncated_with_cursor() {
         cluster.put(format!("k{number:02}").as_bytes(), &vec![b'x'; 600_000]);
     }
     let first = client.get("/v1/kv").await;
-    let (items, bytes) = (keys_of(&first).len(), first.body.len());
+    let items = keys_of(&first).len();
+    let bytes = first.body.len();
     assert!(
         items > 1 && bytes < 6 * 1024 * 1024,
         "{items} items, {bytes} bytes"

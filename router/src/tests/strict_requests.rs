@@ -33,7 +33,8 @@ async fn key_can_be_passed_as_query_parameter() {
 async fn unsupported_conditional_header_is_rejected() {
     let (cluster, _router, mut client) = start().await;
     cluster.put(b"a", b"0123456789");
-    let (matches, absent) = ("if-match: \"7\"", "if-none-match: *");
+    let matches = "if-match: \"7\"";
+    let absent = "if-none-match: *";
     for (method, path, header, body) in [
         ("GET", "/v1/kv/a", matches, ""),
         ("HEAD", "/v1/kv/a", matches, ""),

@@ -110,7 +110,8 @@ async fn principals_do_not_share_a_feed() {
 
 #[tokio::test]
 async fn different_filters_share_one_copy_of_a_value() {
-    let (cluster, budget) = (MockCluster::start().await, Budget::new(64 << 20));
+    let cluster = MockCluster::start().await;
+    let budget = Budget::new(64 << 20);
     let [mut wide, mut narrow] =
         start_prefix_watches(&cluster, [(&budget, "", true), (&budget, "a", false)]).await;
     for bytes in [2_000, 200_000] {
@@ -129,7 +130,8 @@ async fn different_filters_share_one_copy_of_a_value() {
 /// Together, the two values exceed the maximum size of an RPC message.
 #[tokio::test]
 async fn largest_value_is_delivered_with_its_predecessor() {
-    let (cluster, budget) = (MockCluster::start().await, Budget::new(MAX_VALUE_BYTES));
+    let cluster = MockCluster::start().await;
+    let budget = Budget::new(MAX_VALUE_BYTES);
     let [old, new] = ["o", "n"].map(|letter| letter.repeat(MAX_VALUE_BYTES));
     cluster.write("a", &old);
     let watches = start_watches(&cluster, [&budget; 2]).await;
@@ -150,7 +152,8 @@ async fn largest_value_is_delivered_with_its_predecessor() {
 
 #[tokio::test]
 async fn slow_client_catches_up_and_delays_no_other() {
-    let (cluster, budget) = (MockCluster::start().await, Budget::new(1 << 20));
+    let cluster = MockCluster::start().await;
+    let budget = Budget::new(1 << 20);
     let [mut slow, mut fast] = start_watches(&cluster, [&budget; 2]).await;
     let mut delivered = Vec::new();
     for key in 0..40 {
@@ -181,7 +184,8 @@ async fn watch_large_delete(cluster: &MockCluster, budget: &Budget) -> (Vec<Stri
 
 #[tokio::test]
 async fn large_revision_continues_across_range_changes() {
-    let (cluster, budget) = (MockCluster::start().await, Budget::new(1 << 20));
+    let cluster = MockCluster::start().await;
+    let budget = Budget::new(1 << 20);
     // The page with the last change ends at this bound, which is still inside the revision.
     cluster.split("4", 2);
     let (keys, watches) = watch_large_delete(&cluster, &budget).await;
@@ -217,7 +221,8 @@ async fn large_revision_continues_across_range_changes() {
 
 #[tokio::test]
 async fn large_revision_takes_about_one_request_per_page() {
-    let (cluster, budget) = (MockCluster::start().await, Budget::new(1 << 20));
+    let cluster = MockCluster::start().await;
+    let budget = Budget::new(1 << 20);
     cluster.split("1", 2);
     cluster.split("2", 3);
     let (keys, [mut watch, _]) = watch_large_delete(&cluster, &budget).await;

@@ -48,7 +48,8 @@ impl WatchClient {
     pub(super) async fn next(&mut self) -> Option<SseEvent> {
         loop {
             while let Some((block, rest)) = self.buffer.split_once("\n\n") {
-                let (block, rest) = (block.to_owned(), rest.to_owned());
+                let block = block.to_owned();
+                let rest = rest.to_owned();
                 self.buffer = rest;
                 if !block.starts_with(':') {
                     return Some(SseEvent::parse(&block));
@@ -252,7 +253,8 @@ async fn watch_survives_splits_merges_and_failover() {
     let (mut cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
     let mut watcher = WatchClient::start(&router, "", "").await;
     let keys = ["a", "g", "n", "z"];
-    let (mut written, mut received) = (Vec::new(), Vec::new());
+    let mut written = Vec::new();
+    let mut received = Vec::new();
     for step in 0..80 {
         match step {
             10 => cluster.split("m", 2),

@@ -54,7 +54,8 @@ impl Replica {
         // The command carries the size estimates, so that all replicas record the same sizes
         // without scanning during apply.
         let point = self.find_split_point(&descriptor, request.at).await?;
-        let (at, emergency) = (point.at.clone(), request.emergency);
+        let at = point.at.clone();
+        let emergency = request.emergency;
         let (size_bytes, keys) = {
             let state = self.shared.read();
             (state.size_bytes, state.keys)
@@ -190,7 +191,8 @@ mod tests {
             );
         }
         engine.write(rows);
-        let (view, everything) = (engine.snapshot().await.unwrap(), Span::everything());
+        let view = engine.snapshot().await.unwrap();
+        let everything = Span::everything();
         let point = split_point(&view, &everything, None).unwrap().unwrap();
         assert_eq!((&point.at, point.left_keys), (&Key::new("b2").unwrap(), 2));
         let explicit = split_point(&view, &everything, Some(&point.at)).unwrap();

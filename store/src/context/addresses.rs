@@ -62,7 +62,8 @@ impl StoreAddresses {
 
     /// Returns the addresses of all stores but `local` and those that are known to have left.
     pub(crate) fn peers_of(&self, local: StoreId) -> Vec<Arc<str>> {
-        let (addresses, names) = (self.addresses.read(), self.names.read());
+        let addresses = self.addresses.read();
+        let names = self.names.read();
         let is_peer = |store: &StoreId| *store != local && names.get(store) != Some(&None);
         let peers = addresses.iter().filter(|(store, _)| is_peer(store));
         peers.map(|(_, address)| address.clone()).collect()

@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn status_lasts_until_cleared_or_expired() {
-        let (peer_status, start) = (PeerStatus::default(), clock::now());
+        let peer_status = PeerStatus::default();
+        let start = clock::now();
         let (one, other) = (StoreId(1), StoreId(2));
         peer_status.record(one, true, start);
         peer_status.record(other, true, start + Duration::from_secs(1));

@@ -213,7 +213,8 @@ mod tests {
     fn displaced_ranges_do_not_block_reservation() {
         let ranges = ranges(&[(1, "a", "c"), (2, "c", "e"), (3, "e", "")]);
         let reserve = |displaced: &[RangeId]| {
-            let (range, replica) = (RangeId(1), ReplicaId(10));
+            let range = RangeId(1);
+            let replica = ReplicaId(10);
             ranges.reserve(range, replica, &span("a", ""), displaced)
         };
         assert_eq!(reserve(&[RangeId(2)]), Err(RangeId(3)));

@@ -177,7 +177,8 @@ impl Subscriptions {
         };
         for &(id, ref span) in &update.added {
             subscriber.by_id.entry(id).or_insert_with(|| {
-                let (span, latest) = (span.copied(), self.published);
+                let span = span.copied();
+                let latest = self.published;
                 subscriber.index.insert(span.clone(), id);
                 subscriber.added.insert((latest, id));
                 Subscription { span, latest }
@@ -315,7 +316,8 @@ impl Subscriptions {
             return None;
         }
 
-        let (mut page, mut bytes) = (FeedPage::empty(request.end.clone()), 0);
+        let mut page = FeedPage::empty(request.end.clone());
+        let mut bytes = 0;
         for (cursor, change) in buffer.changes.range(..&request.end) {
             let key = change.key.as_bytes();
             let started = &spans[..spans.partition_point(|span| span.start() <= key)];

@@ -330,7 +330,8 @@ mod tests {
     fn row_round_trips_through_range_state() {
         let floors = row().session_floors;
         let sessions = SessionTable::rebuild(floors, row().evicted_revision, []).unwrap();
-        let (tokens, transactions) = (IdempotencyTable::default(), TxnTable::default());
+        let tokens = IdempotencyTable::default();
+        let transactions = TxnTable::default();
         let state = row().into_state(RangeId(5), StoreId(110), sessions, tokens, transactions);
         assert_eq!(state.validate(), Ok(()));
         assert_eq!(

@@ -29,10 +29,8 @@ pub(crate) fn send(host: &Host, method: u16, is_affected: bool, now: Instant) {
 
 /// Like [`send`], but waits up to one heartbeat interval for the responses.
 pub(crate) async fn send_and_wait(host: &Host, method: u16, is_affected: bool) {
-    let (peers, deadline) = (
-        peer_stores(host),
-        clock::now() + host.ctx.hibernation.heartbeat_interval,
-    );
+    let peers = peer_stores(host);
+    let deadline = clock::now() + host.ctx.hibernation.heartbeat_interval;
     let calls = peers
         .iter()
         .map(|peer| peer.call(method, proto::encode(&is_affected), deadline));
@@ -40,7 +38,8 @@ pub(crate) async fn send_and_wait(host: &Host, method: u16, is_affected: bool) {
 }
 
 fn peer_stores(host: &Host) -> Vec<Peer> {
-    let (ctx, replicas) = (&host.ctx, host.replicas());
+    let ctx = &host.ctx;
+    let replicas = host.replicas();
     let stores: BTreeSet<_> = replicas
         .iter()
         .flat_map(|replica| replica.peer_stores())

@@ -149,11 +149,9 @@ mod tests {
     /// Runs ticks given as `(time, log delay)` in milliseconds and returns
     /// `(broadcast, evict_leaders)` for each.
     fn actions<const N: usize>(ticks: [(u64, u64); N]) -> [(Option<bool>, bool); N] {
-        let (mut detector, start, ms) = (
-            SlowDiskDetector::default(),
-            clock::now(),
-            Duration::from_millis,
-        );
+        let mut detector = SlowDiskDetector::default();
+        let start = clock::now();
+        let ms = Duration::from_millis;
         ticks.map(|(at, log_delay)| {
             let action = detector.tick(ms(log_delay), start + ms(at));
             (action.broadcast, action.evict_leaders)

@@ -38,7 +38,8 @@ type LivenessSnapshot = HashMap<StoreId, LivenessStatus>;
 pub(super) async fn run(host: &Arc<Host>) {
     let hibernation = &host.ctx.hibernation;
     let mut ticks = clock::every(hibernation.heartbeat_interval);
-    let (mut previous, started) = (LivenessSnapshot::new(), clock::now());
+    let mut previous = LivenessSnapshot::new();
+    let started = clock::now();
     let mut stall_guard = StallGuard::new(started, hibernation.heartbeat_interval);
     let mut passes = PassSchedule::new(started);
     let mut campaign_limit = wake_queue::MIN_CAMPAIGNS_PER_PASS;
@@ -186,7 +187,8 @@ mod tests {
 
     #[test]
     fn passes_are_frequent_only_after_start_or_change() {
-        let (start, ms) = (clock::now(), Duration::from_millis);
+        let start = clock::now();
+        let ms = Duration::from_millis;
         let mut passes = PassSchedule::new(start);
         assert!(passes.is_due(start + ms(1)) && passes.is_due(start + ms(2)));
 

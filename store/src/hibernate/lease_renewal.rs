@@ -17,7 +17,8 @@ const SELECT_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn run(host: &Host) {
     let mut ticks = clock::every(host.ctx.hibernation.heartbeat_interval);
     loop {
-        let (ranges, selected_at) = (last_written(host), clock::now());
+        let ranges = last_written(host);
+        let selected_at = clock::now();
         while selected_at.elapsed() < SELECT_INTERVAL {
             ticks.tick().await;
             for replica in ranges.iter().filter_map(|range| host.replica(*range)) {

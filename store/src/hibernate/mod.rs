@@ -86,7 +86,8 @@ impl Host {
     /// Otherwise the sender's replicas would keep following leaders that cannot reach them or
     /// cannot commit.
     pub(crate) fn handle_ping(&self, sender: &PeerInfo) -> Option<PingResponse> {
-        let (hibernation, now) = (&self.ctx.hibernation, clock::now());
+        let hibernation = &self.ctx.hibernation;
+        let now = clock::now();
         let is_reachable = |store| hibernation.liveness.is_reachable(store, now);
         let is_unreachable = sender.role == Role::Store && !is_reachable(StoreId(sender.node_id));
         (!is_unreachable && !hibernation.is_log_stalled(now)).then_some(PingResponse {

@@ -44,10 +44,8 @@ type HibernatedFollowers = HashMap<ReplicaId, (StoreId, u64)>;
 pub(super) async fn run(host: &Arc<Host>, hibernate_after: Duration) {
     let hibernation = &host.ctx.hibernation;
     let interval = INTERVAL.min(hibernate_after);
-    let (mut ticks, mut next_round) = (
-        clock::every(hibernation.heartbeat_interval.min(interval)),
-        clock::now(),
-    );
+    let mut ticks = clock::every(hibernation.heartbeat_interval.min(interval));
+    let mut next_round = clock::now();
     loop {
         ticks.tick().await;
         let now = clock::now();

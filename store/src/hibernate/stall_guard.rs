@@ -103,7 +103,8 @@ mod tests {
     fn peer_is_not_suspected_until_probe_completes() {
         const STORE: StoreId = StoreId(2);
         let heartbeat_interval = Duration::from_millis(100);
-        let (liveness, mut now) = (StoreLiveness::new(Duration::from_millis(750)), clock::now());
+        let liveness = StoreLiveness::new(Duration::from_millis(750));
+        let mut now = clock::now();
         let mut guard = StallGuard::new(now, heartbeat_interval);
         liveness.watch(STORE, now);
         liveness.record_alive(STORE, 7, now);

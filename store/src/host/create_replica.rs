@@ -58,7 +58,8 @@ impl Host {
         if self.is_already_running(range, order.to)? {
             return Ok(());
         }
-        let (replica, span) = (order.to, order.span.clone());
+        let replica = order.to;
+        let span = order.span.clone();
         let overlapping = self.ctx.ranges.overlaps(replica, &span);
         if let Some(other) = overlapping.or_else(|| self.db.local_state.overlapping_intent(&span)) {
             return Err(StepError::Busy(format!(

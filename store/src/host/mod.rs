@@ -328,11 +328,9 @@ impl Host {
         let network = self
             .outbound
             .group(range, replica, is_write, log.disk_reads());
-        let (heartbeat_gate, paused, purge_watermark) = (
-            network.heartbeat_gate(),
-            network.paused(),
-            network.purge_watermark(),
-        );
+        let heartbeat_gate = network.heartbeat_gate();
+        let paused = network.paused();
+        let purge_watermark = network.purge_watermark();
         let raft = Raft::new(replica, self.config.clone(), network, log, machine).await;
         let raft = raft.map_err(|error| Error::Group { range, error })?;
 

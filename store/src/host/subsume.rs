@@ -136,7 +136,8 @@ impl Host {
     ///
     /// The stale replica may still be the leader of its group, if it is the only member left.
     pub(super) fn destroy_stale_source(&self, receiver: ReplicaId, snapshot: &SnapshotHeader) {
-        let (row, snapshot_range) = (&snapshot.row, snapshot.range);
+        let row = &snapshot.row;
+        let snapshot_range = snapshot.range;
         let stale = self
             .ctx
             .ranges
@@ -149,7 +150,8 @@ impl Host {
             return;
         };
 
-        let (start, bounds) = (row.span.start().clone(), row.bounds);
+        let start = row.span.start().clone();
+        let bounds = row.bounds;
         self.cleanup_tasks.spawn(async move {
             let mut checked = Vec::new();
             for left in host.ending_at(&start, bounds, snapshot_range) {

@@ -104,7 +104,8 @@ fn next_delete_batch(
     view: &EngineSnapshot,
     interval: &Interval,
 ) -> Result<WriteBatch, engine::Error> {
-    let (mut batch, mut bytes) = (WriteBatch::default(), 0);
+    let mut batch = WriteBatch::default();
+    let mut bytes = 0;
     for row in view.rows(interval).take(CHUNK_ROWS) {
         let (key, value) = row?;
         bytes += key.len() + value.len();

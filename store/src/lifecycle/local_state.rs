@@ -254,7 +254,8 @@ fn decode_key<const N: usize>(
     prefix: &[u8],
     object: &'static str,
 ) -> Result<[u64; N], Corruption> {
-    let (mut reader, mut ids) = (Reader::new(key.slice(prefix.len()..), object), [0; N]);
+    let mut reader = Reader::new(key.slice(prefix.len()..), object);
+    let mut ids = [0; N];
     for id in &mut ids {
         *id = reader.u64()?.swap_bytes();
     }

@@ -121,10 +121,8 @@ pub(crate) fn check_log_covers_data(
     applied: Option<LogId>,
     log: LogBounds,
 ) -> Result<(), Error> {
-    let (applied, purged) = (
-        applied.map_or(0, |id| id.index),
-        log.purged.map_or(0, |id| id.index),
-    );
+    let applied = applied.map_or(0, |id| id.index);
+    let purged = log.purged.map_or(0, |id| id.index);
     if applied < purged {
         Err(Error::DataBehindLog {
             range,

@@ -225,7 +225,8 @@ fn inherited_span(current: &Span, bounds: u64, intent: &RecoveryIntent) -> Optio
 /// Returns the total bytes and rows in `spans`.
 async fn span_totals(engine: &Engine, spans: Vec<Span>) -> Result<(u64, u64), engine::Error> {
     let read = engine.read(move |view| {
-        let (mut size, mut keys) = (0, 0);
+        let mut size = 0;
+        let mut keys = 0;
         for span in &spans {
             let (bytes, rows) = split_check::span_size(view, span)?;
             (size, keys) = (size + bytes, keys + rows);

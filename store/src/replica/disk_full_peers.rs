@@ -62,14 +62,17 @@ impl Replica {
         almost_full_stores: &BTreeSet<StoreId>,
         now: Instant,
     ) -> DiskFullImpact {
-        let (stored, liveness) = (self.stored_membership(), &self.ctx.hibernation.liveness);
-        let (membership, peers) = (stored.membership(), self.peers());
+        let stored = self.stored_membership();
+        let liveness = &self.ctx.hibernation.liveness;
+        let membership = stored.membership();
+        let peers = self.peers();
         let keeps_up = |id: ReplicaId| {
             let peer = peers.iter().find(|peer| peer.replica == id);
             peer.and_then(|peer| peer.lag_entries)
                 .is_some_and(|lag| lag <= MAX_LAG)
         };
-        let (mut full, mut unavailable) = (Vec::new(), Vec::new());
+        let mut full = Vec::new();
+        let mut unavailable = Vec::new();
         for (id, node) in membership.nodes().filter(|(id, _)| **id != self.id) {
             let is_suspected = matches!(
                 liveness.status(node.store, now),

@@ -26,7 +26,8 @@ impl Replica {
             let current = self.descriptor().map(|current| current.epoch.bounds);
             return matches!(confirmed, Ok(Ok(()))).then_some(current == Some(bounds));
         }
-        let (range, start) = (self.range, descriptor.span.start());
+        let range = self.range;
+        let start = descriptor.span.start();
         let first = if start.is_empty() { &[0] } else { &start[..] };
         let request = GetRequest {
             target: TargetRange { range, bounds },

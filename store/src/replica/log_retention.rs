@@ -338,7 +338,8 @@ impl Replica {
 
     /// Watches the stores of the other replicas, and returns true if one is suspected.
     fn is_peer_down(&self, now: Instant) -> bool {
-        let (membership, liveness) = (self.stored_membership(), &self.ctx.hibernation.liveness);
+        let membership = self.stored_membership();
+        let liveness = &self.ctx.hibernation.liveness;
         let mut peers = membership.nodes().filter(|(id, _)| **id != self.id);
         peers.any(|(_, node)| {
             liveness.watch(node.store, now);

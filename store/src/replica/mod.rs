@@ -342,7 +342,8 @@ impl Replica {
         };
 
         let last = metrics.last_log_index.map_or(0, |index| index + 1);
-        let (now, nodes) = (clock::now(), metrics.membership_config.membership());
+        let now = clock::now();
+        let nodes = metrics.membership_config.membership();
         // A leader that has just woken has no heartbeat responses yet.
         let no_recent_heartbeats =
             self.is_hibernated() || self.active_for(now) < self.ctx.lease_config.duration;
@@ -389,7 +390,8 @@ impl Replica {
         let Some(peer) = self.ctx.peer(store) else {
             return false;
         };
-        let (sent_at, body) = (clock::now(), proto::encode(&PingRequest {}));
+        let sent_at = clock::now();
+        let body = proto::encode(&PingRequest {});
         let response = peer.call(method::STORE_PING, body, sent_at + timeout).await;
         let incarnation = decode_incarnation(store, response);
         if let Some(incarnation) = incarnation {

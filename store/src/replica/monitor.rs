@@ -124,7 +124,9 @@ fn election_result(before: RoleAndTerm, after: RoleAndTerm) -> Option<ElectionRe
 }
 
 fn on_leadership_changed(replica: &Replica, is_leader: bool) {
-    let (range, id, term) = (replica.range, replica.id, replica.term());
+    let range = replica.range;
+    let id = replica.id;
+    let term = replica.term();
     if let Some(descriptor) = replica.descriptor() {
         replica.ctx.subscriptions.lock().refresh(&descriptor.span);
     }

@@ -146,10 +146,8 @@ impl Counter {
         if unix_ms > wall_ms.saturating_add(MAX_FUTURE_MS) {
             return Err(Error::Future(self.current));
         }
-        let (found, compact) = (
-            state.index.revision_at(unix_ms, &self.sample(wall_ms)),
-            state.compact,
-        );
+        let found = state.index.revision_at(unix_ms, &self.sample(wall_ms));
+        let compact = state.compact;
         let current = found
             .filter(|found| *found >= compact)
             .ok_or(Error::Compacted(compact))?;
@@ -298,7 +296,8 @@ mod tests {
         let mut leader = Leader::start(SequencerState::new(0));
         for case in ["new cluster", "invalidated history"] {
             leader.advance(Duration::from_millis(10));
-            let (written, time_ms) = (leader.allocate(1), leader.counter.clock_ms);
+            let written = leader.allocate(1);
+            let time_ms = leader.counter.clock_ms;
             leader.advance(Duration::from_millis(10));
             leader.allocate(1);
             leader.idle(1);

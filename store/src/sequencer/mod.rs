@@ -260,7 +260,8 @@ impl Locator for Sequencer {
         let peers = self
             .host()
             .map(|host| host.ctx.addresses.peers_of(host.ctx.store));
-        let (mut peers, leader) = (peers.unwrap_or_default(), self.leader_hint());
+        let mut peers = peers.unwrap_or_default();
+        let leader = self.leader_hint();
         peers.sort_by_key(|address| Some(address) != leader.as_ref());
         peers
     }

@@ -176,7 +176,8 @@ async fn ranges(State(http_state): State<HttpState>) -> Json<Value> {
 }
 
 fn describe(replica: &Replica) -> Value {
-    let (view, status) = (replica.shared.get(), replica.leader_status());
+    let view = replica.shared.get();
+    let status = replica.leader_status();
     let descriptor = view.descriptor.as_deref();
     json!({
         "range": replica.range,

@@ -81,7 +81,8 @@ impl RoleFields for StoreFields {
     const FORMAT: u32 = 8;
 
     fn checksum_input(&self) -> String {
-        let (cluster, store) = (self.cluster.map(|id| id.0), self.store.map(|id| id.0));
+        let cluster = self.cluster.map(|id| id.0);
+        let store = self.store.map(|id| id.0);
         format!("{cluster:?} {store:?}")
     }
 }
@@ -405,7 +406,8 @@ mod tests {
 
     #[test]
     fn copied_directory_is_rejected_until_inode_is_removed() {
-        let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let original = tempfile::tempdir().unwrap();
+        let copy = tempfile::tempdir().unwrap();
         drop(DataDir::acquire(original.path(), "store-1").unwrap());
         fs::copy(
             original.path().join(IDENTITY_FILE),

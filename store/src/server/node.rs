@@ -359,7 +359,8 @@ impl Store {
     where
         E: std::fmt::Display + Send + Sync + 'static,
     {
-        let (ctx, stopped) = (self.host.ctx.clone(), self.stop_background.clone());
+        let ctx = self.host.ctx.clone();
+        let stopped = self.stop_background.clone();
         self.tasks.spawn(async move {
             let result = stopped
                 .run_until_cancelled(failure.wait_for(Option::is_some))
@@ -426,10 +427,8 @@ async fn open_storage(
     log_options: log::LogOptions,
     engine_options: engine::Options,
 ) -> Result<(LogEngine, Engine, Arc<DiskGuard>), Error> {
-    let (dir, limits) = (
-        dir.to_owned(),
-        DiskLimits::new(config.disk_reserve_bytes, config.disk_soft_limit_bytes),
-    );
+    let dir = dir.to_owned();
+    let limits = DiskLimits::new(config.disk_reserve_bytes, config.disk_soft_limit_bytes);
     let open_all = move || {
         disk_guard::release_reserve_if_full(&dir).map_err(io_error(dir.display()))?;
         if let Some(reason) = quarantine::verification_reason(&dir) {
@@ -444,7 +443,8 @@ async fn open_storage(
             || Engine::open(&dir.join("data"), engine_options),
             || LogEngine::open(&dir.join("raft"), log_options),
         );
-        let (log, engine) = (log?, engine?);
+        let log = log?;
+        let engine = engine?;
 
         let disk = DiskGuard::new(&dir, limits).map_err(io_error(dir.display()))?;
         engine.set_history_budget(disk.history_budget());

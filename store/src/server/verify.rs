@@ -341,7 +341,8 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
     /// Checks that each retained undo row is indexed, and holds the record that the key's previous
     /// change left.
     fn verify_history(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
-        let (all, mut last) = (Span::everything(), None);
+        let all = Span::everything();
+        let mut last = None;
         self.for_each_row(snapshot, &keys::undo_rows(&all), |report, key, value| {
             let undo = UndoKey::decode(key).map_err(|error| error.to_string())?;
             if undo.revision < snapshot.gc_revision() {
@@ -359,7 +360,8 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
 
     /// Checks that each separate value is stored in full, and that no value row lacks an owner.
     fn verify_value_rows(&mut self, snapshot: &EngineSnapshot) -> Result<(), engine::Error> {
-        let (all, mut owned) = (Span::everything(), 0);
+        let all = Span::everything();
+        let mut owned = 0;
         let owners = [keys::records(&all), keys::undo_rows(&all)];
         for row in owners.iter().flat_map(|interval| snapshot.rows(interval)) {
             let (key, value) = row?;

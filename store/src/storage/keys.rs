@@ -400,7 +400,8 @@ mod tests {
     #[test]
     fn system_range_shares_no_row_with_user_ranges() {
         for rows in SPAN_INTERVALS {
-            let (system, user) = (rows(&Span::system()), rows(&Span::everything()));
+            let system = rows(&Span::system());
+            let user = rows(&Span::everything());
             assert!(system.start.max(user.start) >= system.end.min(user.end));
         }
     }
@@ -464,7 +465,8 @@ mod tests {
             router: u64::MAX - 1,
         };
         for user in [&b"\0"[..], b"a", b"a\0b", b"b", b"\xff"] {
-            let (lock, decision) = (lock(user), decision(user, txn));
+            let lock = lock(user);
+            let decision = decision(user, txn);
             assert_eq!(locked_key(&lock).as_deref(), Some(user));
             let (anchor, decoded) =
                 decode_decision_key(&decision).expect("decode the decision key");

@@ -180,7 +180,8 @@ impl StoredRecord {
     pub fn decode(bytes: Bytes) -> Result<Self, Corruption> {
         let (header, header_len) = Header::read(&bytes)?;
         let mut rest = &bytes[header_len..];
-        let (mut value_row, mut value_len) = (None, rest.len());
+        let mut value_row = None;
+        let mut value_len = rest.len();
         if bytes[1] & IS_SEPARATE != 0 {
             let truncated = |_| Corruption::truncated(OBJECT);
             value_row = Some(Revision(rest.try_get_u64_le().map_err(truncated)?));

@@ -60,7 +60,8 @@ fn share(current: u64, left: u64, right: u64) -> u64 {
 /// fewer than two rows. Scans the whole span, so call it on a blocking thread.
 pub(crate) fn find_middle(view: &EngineSnapshot, span: &Span) -> Result<Option<SplitPoint>, Error> {
     let mut samples = SplitKeySampler::default();
-    let (mut size, mut keys) = (0, 0);
+    let mut size = 0;
+    let mut keys = 0;
     for row in view.rows(&keys::records(span)) {
         let (user_key, length) = key_and_size(row?)?;
         samples.offer(&user_key, size, keys);
@@ -103,7 +104,8 @@ pub(crate) fn sizes_at(
 
 /// Returns the `(bytes, keys)` in `span`. Scans the whole span.
 pub(crate) fn span_size(view: &EngineSnapshot, span: &Span) -> Result<(u64, u64), Error> {
-    let (mut size, mut keys) = (0, 0);
+    let mut size = 0;
+    let mut keys = 0;
     for row in view.rows(&keys::records(span)) {
         size += key_and_size(row?)?.1;
         keys += 1;

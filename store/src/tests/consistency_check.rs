@@ -115,7 +115,8 @@ fn suspects(report: &CheckReport) -> Option<&[ReplicaId]> {
 #[tokio::test]
 async fn consistent_after_snapshots_splits_merges_and_restarts() {
     let mut cluster = Cluster::of(3).await;
-    let (range, first) = (FIRST, replica(FIRST, 1));
+    let range = FIRST;
+    let first = replica(FIRST, 1);
     cluster
         .step(
             1,
@@ -261,7 +262,8 @@ async fn divergence_without_a_majority_has_no_suspects() {
 async fn removing_the_diverged_replica_clears_the_divergence() {
     let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "1").await;
-    let (leader, diverged) = (cluster.leader(FIRST).unwrap(), cluster.follower(FIRST));
+    let leader = cluster.leader(FIRST).unwrap();
+    let diverged = cluster.follower(FIRST);
     cluster.inject_row(diverged, "planted", Some(b"more"));
     assert!(suspects(&cluster.check_consistency(FIRST).await).is_some());
     cluster

@@ -22,7 +22,8 @@ async fn pages(cluster: &Cluster, reverse: bool, at: Revision) -> (Vec<Vec<Key>>
         max_bytes: 1_000,
         count_rest: false,
     };
-    let (mut pages, mut polls) = (Vec::new(), 0);
+    let mut pages = Vec::new();
+    let mut polls = 0;
     loop {
         let mut page = Box::pin(scan::scan(&replica, &request, 0));
         let polls_so_far = &mut polls;
@@ -97,7 +98,8 @@ async fn space_of_overwritten_rows_is_reclaimed_after_a_restart() {
     for name in 0..9 {
         cluster.write(&name.to_string(), "small").await;
     }
-    let (engine, last) = (&cluster.store(1).host.ctx.engine, cluster.revision().await);
+    let engine = &cluster.store(1).host.ctx.engine;
+    let last = cluster.revision().await;
     engine.advance_gc_revision(last.next()).await.unwrap();
     cluster.stop(1).await;
     cluster.start(1).await;

@@ -180,7 +180,8 @@ async fn expiry_index_moves_with_a_replica() {
     };
     cluster.add_voter(FIRST, 2).await;
     await_rows(1).await;
-    let (range, replica) = (FIRST, replica(FIRST, 2));
+    let range = FIRST;
+    let replica = replica(FIRST, 2);
     cluster.change_voters(range, &[], &[replica]).await;
     cluster
         .step(2, Step::DestroyReplica { range, replica })

@@ -393,7 +393,8 @@ async fn range_hibernates_while_it_serves_fresh_stale_reads() {
     cluster.write("a", "1").await;
     cluster.await_hibernated(&[1, 2, 3]).await;
     cluster.write("a", "2").await;
-    let (written, (_, target)) = (clock::now(), cluster.target(&key("a")).unwrap());
+    let written = clock::now();
+    let (_, target) = cluster.target(&key("a")).unwrap();
     for store in 1..=3 {
         let address = cluster.address(store);
         let replica = cluster.store(store).host.replica(FIRST).unwrap();
@@ -448,10 +449,8 @@ async fn redirect_wakes_first_successor_before_failure_detector() {
     // All stores run on this thread, so blocking it stops both ping responses and failure detector
     // passes.
     let has_lost_leader = |successor: &Arc<Replica>| {
-        let (hibernation, (store, rank)) = (
-            &successor.ctx.hibernation,
-            successor.leader_store_and_rank().unwrap(),
-        );
+        let hibernation = &successor.ctx.hibernation;
+        let (store, rank) = successor.leader_store_and_rank().unwrap();
         let liveness = hibernation.liveness.status(store, clock::now());
         matches!(
             liveness,

@@ -18,11 +18,14 @@ fn large(text: &str) -> String {
 impl Cluster {
     /// Checks the history of a key that was "old" at `then`, and was replaced and deleted later.
     async fn check_history(&self, range: RangeId, name: &'static str, then: Revision) {
-        let (span, now) = (Span::prefix(name), self.revision().await);
+        let span = Span::prefix(name);
+        let now = self.revision().await;
         let (page, versions, replica) = eventually("reads of the history", || async {
             let (address, target) = self.target(&key(name))?;
             let replica = self.store(self.leader(range)?).host.replica(range)?;
-            let (limit, max_bytes, consistency) = (10, 10_000, Consistency::Snapshot(then));
+            let limit = 10;
+            let max_bytes = 10_000;
+            let consistency = Consistency::Snapshot(then);
             let request = ScanRequest {
                 target,
                 consistency,
@@ -92,7 +95,9 @@ impl Cluster {
 
 #[tokio::test]
 async fn history_survives_a_move_a_split_a_merge_and_a_restart() {
-    let (mut cluster, range, first) = (Cluster::of(2).await, FIRST, replica(FIRST, 1));
+    let mut cluster = Cluster::of(2).await;
+    let range = FIRST;
+    let first = replica(FIRST, 1);
     cluster
         .step(
             1,

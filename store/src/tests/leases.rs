@@ -14,7 +14,8 @@ const NONCE: u64 = 7;
 type LeaseResult = Result<lease::Response, lease::Error>;
 
 fn request(id: u64, op: Op) -> lease::Request {
-    let (caller, id) = (None, LeaseId(id));
+    let caller = None;
+    let id = LeaseId(id);
     lease::Request { caller, id, op }
 }
 
@@ -43,7 +44,8 @@ async fn grant(cluster: &Cluster, id: u64, ttl_seconds: u64) -> bool {
 }
 
 async fn transfer(cluster: &Cluster, store: usize) {
-    let (range, to) = (SYSTEM, replica(SYSTEM, store));
+    let range = SYSTEM;
+    let to = replica(SYSTEM, store);
     cluster
         .step_on_leader(range, Step::TransferLeader { range, to })
         .await;
@@ -61,7 +63,8 @@ async fn leases_move_with_the_system_range() {
     let mut cluster = Cluster::without_sequencer(2, Timers::default()).await;
     cluster.create_system_range(1).await;
     assert!(grant(&cluster, u64::MAX, 600).await);
-    let (range, replica) = (SYSTEM, replica(SYSTEM, 1));
+    let range = SYSTEM;
+    let replica = replica(SYSTEM, 1);
     cluster.add_voter(range, 2).await;
     // The snapshot of a user range must leave the rows alone.
     cluster.create_first_range().await;
@@ -102,7 +105,8 @@ async fn deposed_leader_renews_nothing() {
     let old = cluster.await_leader(SYSTEM).await;
     cluster.isolate(old).await;
     send(&cluster, 1, Op::Revoke(NONCE, None)).await.unwrap();
-    let (address, request) = (cluster.address(old), request(1, Op::KeepAlive));
+    let address = cluster.address(old);
+    let request = request(1, Op::KeepAlive);
     let result: LeaseResult = cluster
         .call(&address, method::LEASE, &request)
         .await

@@ -279,7 +279,8 @@ async fn read_waits_for_a_sealed_batch() {
     let (_, target) = cluster.target(&key("a")).unwrap();
     {
         let replica = cluster.store(1).host.replica(FIRST).unwrap();
-        let (span, revision) = (Span::everything(), cluster.sequencer_revision().await);
+        let span = Span::everything();
+        let revision = cluster.sequencer_revision().await;
         let resolve = || replica.resolve(target, &span, revision);
         assert_eq!(resolve().now_or_never(), Some(Ok(())));
         assert!(replica.expire(vec![key("a")]).now_or_never().is_none());

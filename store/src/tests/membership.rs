@@ -21,7 +21,8 @@ use crate::replica::read::lease::LeaseState;
 #[tokio::test]
 async fn store_refuses_requests_for_another_store() {
     let cluster = Cluster::of(1).await;
-    let (address, other) = (cluster.address(1), StoreId(2));
+    let address = cluster.address(1);
+    let other = StoreId(2);
     let create = Step::CreateReplica {
         range: FIRST,
         replica: replica(FIRST, 2),
@@ -49,7 +50,8 @@ async fn store_refuses_requests_for_another_store() {
         (method::STORE_PROBE, proto::encode(&other)),
     ] {
         eventually("the refusal", || async {
-            let (body, deadline) = (body.clone(), clock::now() + TIMEOUT);
+            let body = body.clone();
+            let deadline = clock::now() + TIMEOUT;
             let call = cluster
                 .client
                 .call(&address, Lane::Fast, method, body, deadline);

@@ -243,7 +243,8 @@ impl Cluster {
     }
 
     async fn create_system_range(&self, store: usize) {
-        let (range, replica) = (SYSTEM, replica(SYSTEM, store));
+        let range = SYSTEM;
+        let replica = replica(SYSTEM, store);
         self.step(store, Step::CreateSystem { range, replica })
             .await;
         self.revision().await;
@@ -387,7 +388,8 @@ impl Cluster {
     /// Returns the store's first response to a step. Like the placement driver, it resends the step
     /// after a connection failure. The deadline is long, because a step may sync several times.
     async fn try_step(&self, store: usize, step: Step) -> Result<(), StepError> {
-        let (address, deadline) = (self.address(store), clock::now() + TIMEOUT);
+        let address = self.address(store);
+        let deadline = clock::now() + TIMEOUT;
         let response = eventually(&format!("a response to {step:?}"), || async {
             let body = proto::encode(&(StoreId(store as u64), &step));
             self.client

@@ -255,7 +255,8 @@ fn corrupt_random_file(dir: &Path, rng: &mut Rng) -> (PathBuf, String) {
             format!("page at {page} of {end} zeroed")
         }
         _ => {
-            let (offset, bit) = (rng.below(end), rng.below(8));
+            let offset = rng.below(end);
+            let bit = rng.below(8);
             opened
                 .write_all_at(&[bytes[offset as usize] ^ (1 << bit)], offset)
                 .unwrap();
@@ -294,7 +295,8 @@ async fn corruption_is_detected_or_harmless() {
         Ok(&baseline.content),
         "an uncorrupted copy must have the same contents"
     );
-    let (mut detected, mut harmless) = (0, Vec::new());
+    let mut detected = 0;
+    let mut harmless = Vec::new();
     for mutant in 0..env_u64("HOLDFAST_MUTANTS", 60) {
         let dir = copy(baseline.dir.path());
         let (file, description) = corrupt_random_file(dir.path(), &mut rng);

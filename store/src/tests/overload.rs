@@ -49,7 +49,8 @@ async fn overloaded_followers_tolerate_silent_leader_for_a_while() {
     let followers: Vec<_> = followers
         .filter_map(|store| cluster.store(store).host.replica(FIRST))
         .collect();
-    let (term, started) = (leader.term(), clock::now());
+    let term = leader.term();
+    let started = clock::now();
     eventually("a new term", || async {
         // A hibernate request may still have been in flight.
         followers

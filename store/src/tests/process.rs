@@ -601,9 +601,8 @@ async fn heartbeats_pause_while_log_is_stalled() {
     let dir = tempfile::tempdir().unwrap();
     let placement_server = MockPlacementServer::start().await;
     let (store, mut heartbeater) = store_with_heartbeater(dir.path(), &placement_server).await;
-    let (log, heartbeats) = (store.log.stall_monitor(), || {
-        placement_server.mock.heartbeats.lock().len()
-    });
+    let log = store.log.stall_monitor();
+    let heartbeats = || placement_server.mock.heartbeats.lock().len();
     let since = clock::now() - Duration::from_secs(60);
     log.begin(since, since);
     heartbeater.heartbeat().await;
@@ -621,10 +620,8 @@ async fn slow_disk_and_its_recovery_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let placement_server = MockPlacementServer::start().await;
     let (store, mut heartbeater) = store_with_heartbeater(dir.path(), &placement_server).await;
-    let (log, disk_reports) = (
-        store.log.stall_monitor(),
-        &placement_server.mock.disk_reports,
-    );
+    let log = store.log.stall_monitor();
+    let disk_reports = &placement_server.mock.disk_reports;
     heartbeater.heartbeat().await;
     assert_eq!(*disk_reports.lock(), []);
     for is_slow in [true, false] {

@@ -46,7 +46,9 @@ async fn steps_that_reuse_ids_are_rejected() {
     cluster.step_on_leader(FIRST, split(Some("m"))).await;
     cluster.await_leader(RIGHT).await;
     let leader = cluster.await_leader(FIRST).await;
-    let (unused, destroyed, live) = (RangeId(8), RangeId(9), replica(FIRST, leader));
+    let unused = RangeId(8);
+    let destroyed = RangeId(9);
+    let live = replica(FIRST, leader);
     let destroy = Step::DestroyReplica {
         range: destroyed,
         replica: replica(destroyed, leader),

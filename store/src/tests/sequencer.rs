@@ -24,7 +24,8 @@ pub(super) async fn replicated() -> Cluster {
     for store in [2, 3] {
         cluster.add_voter(SYSTEM, store).await;
     }
-    let (range, replica) = (FIRST, replica(FIRST, 4));
+    let range = FIRST;
+    let replica = replica(FIRST, 4);
     cluster.step(4, Step::CreateFirst { range, replica }).await;
     cluster
 }
@@ -96,7 +97,8 @@ async fn revisions_increase_across_leader_changes_and_restarts() {
     assert_eq!(last, Revision(1));
     hold(&cluster, last).await.unwrap();
     for store in [2, 1, 2] {
-        let (range, to) = (SYSTEM, replica(SYSTEM, store));
+        let range = SYSTEM;
+        let to = replica(SYSTEM, store);
         cluster
             .step_on_leader(range, Step::TransferLeader { range, to })
             .await;
@@ -118,8 +120,10 @@ async fn revisions_increase_across_leader_changes_and_restarts() {
 
 #[tokio::test]
 async fn advance_and_explicit_compaction_survive_a_restart() {
-    let (mut cluster, far) = (Cluster::of(1).await, Revision(1 << 40));
-    let (client, deadline) = (cluster.sequencer.clone(), || clock::now() + TIMEOUT);
+    let mut cluster = Cluster::of(1).await;
+    let far = Revision(1 << 40);
+    let client = cluster.sequencer.clone();
+    let deadline = || clock::now() + TIMEOUT;
     assert!(matches!(
         client.call(Request::CompactNow(far), deadline()).await,
         Err(sequencer::Error::Future(_))
@@ -156,7 +160,8 @@ async fn advance_and_explicit_compaction_survive_a_restart() {
 
 #[tokio::test]
 async fn deposed_leader_serves_nothing() {
-    let (cluster, mut last) = (replicated().await, Revision::ZERO);
+    let cluster = replicated().await;
+    let mut last = Revision::ZERO;
     write_after(&cluster, &mut last).await;
     let old = cluster.await_leader(SYSTEM).await;
     cluster.isolate(old).await;
@@ -178,7 +183,8 @@ async fn deposed_leader_serves_nothing() {
 async fn recovered_sequencer_starts_above_all_revisions() {
     // Store 3 has a surviving replica, and store 4 has none.
     for store in [3, 4] {
-        let (mut cluster, mut last) = (replicated().await, Revision::ZERO);
+        let mut cluster = replicated().await;
+        let mut last = Revision::ZERO;
         write_after(&cluster, &mut last).await;
         cluster.isolate(3).await;
         for lost in 1..store {
@@ -227,7 +233,9 @@ async fn system_range_moves_without_touching_user_data() {
     cluster.create_system_range(1).await;
     cluster.create_first_range().await;
     cluster.write("\0", "least").await;
-    let (range, old, to) = (SYSTEM, replica(SYSTEM, 1), replica(SYSTEM, 2));
+    let range = SYSTEM;
+    let old = replica(SYSTEM, 1);
+    let to = replica(SYSTEM, 2);
     let merge = cluster.try_step(1, Step::Merge { range, bounds: 1 }).await;
     assert!(matches!(merge, Err(StepError::Rejected(_))));
     cluster.add_voter(range, 2).await;
@@ -245,7 +253,8 @@ async fn system_range_moves_without_touching_user_data() {
         )
         .await;
     for store in [2, 1] {
-        let (range, to) = (FIRST, replica(FIRST, store));
+        let range = FIRST;
+        let to = replica(FIRST, store);
         cluster
             .step_on_leader(range, Step::TransferLeader { range, to })
             .await;
@@ -257,7 +266,8 @@ async fn system_range_moves_without_touching_user_data() {
 
 #[tokio::test]
 async fn routers_cannot_allocate() {
-    let (cluster, request) = (Cluster::of(0).await, Request::Allocate(1, Vec::new()));
+    let cluster = Cluster::of(0).await;
+    let request = Request::Allocate(1, Vec::new());
     assert!(!proto::is_permitted(
         Role::Store,
         Role::Router,
@@ -316,8 +326,11 @@ async fn store_ingests_only_during_a_restore() {
 
 /// Returns the error of a request from `store` for lease 7.
 async fn lease_error(store: &Store) -> Option<lease::Error> {
-    let (caller, id, op) = (None, LeaseId(7), lease::Op::Get);
-    let (request, deadline) = (lease::Request { caller, id, op }, clock::now() + TIMEOUT);
+    let caller = None;
+    let id = LeaseId(7);
+    let op = lease::Op::Get;
+    let request = lease::Request { caller, id, op };
+    let deadline = clock::now() + TIMEOUT;
     store
         .host
         .ctx
@@ -344,7 +357,8 @@ async fn only_a_leaders_key_brings_back_its_lease() {
     let leader = cluster.await_leader(FIRST).await;
     let follower = cluster.others(leader)[0];
     for (store, error) in [(follower, Some(lease::Error::NotFound)), (leader, None)] {
-        let (store, mut batch) = (cluster.store(store), WriteBatch::with_capacity(1));
+        let store = cluster.store(store);
+        let mut batch = WriteBatch::with_capacity(1);
         batch.put(LEASE_INDEX.key(7, b"a"), Bytes::new());
         store.host.ctx.engine.write(batch);
         store.host.ctx.engine.persist().await.unwrap();

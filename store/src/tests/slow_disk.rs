@@ -126,7 +126,8 @@ async fn transfer_is_rejected_while_target_catches_up_slowly() {
         leader.best_successor(&[replica(FIRST, 3)])
     })
     .await;
-    let (term, stall) = (leader.term(), cluster.stall_disk(2));
+    let term = leader.term();
+    let stall = cluster.stall_disk(2);
     cluster.write("a", "1").await;
     let rejected = cluster
         .try_step(1, Step::TransferLeader { range: FIRST, to })

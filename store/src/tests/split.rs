@@ -272,7 +272,8 @@ async fn moved_away_and_back() -> (Cluster, usize, ReplicaId) {
 #[tokio::test]
 async fn split_child_does_not_replace_newer_replica() {
     let (mut cluster, lagging, newer_replica) = moved_away_and_back().await;
-    let (range, store) = (RIGHT, StoreId(lagging as u64));
+    let range = RIGHT;
+    let store = StoreId(lagging as u64);
     let before = cluster.store(lagging).host.replica(FIRST).unwrap();
     cluster.connect_all().await;
     eventually("the lagging store to apply the split", || async {

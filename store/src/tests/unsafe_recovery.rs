@@ -52,7 +52,8 @@ impl Cluster {
         }
         // A stall of the machine may have caused an election.
         while self.await_leader(FIRST).await != 1 {
-            let (range, to) = (FIRST, replica(FIRST, 1));
+            let range = FIRST;
+            let to = replica(FIRST, 1);
             self.step_on_leader(range, Step::TransferLeader { range, to })
                 .await;
             self.read("k0").await;
@@ -61,7 +62,8 @@ impl Cluster {
         self.stop(2).await;
         self.stop(3).await;
         let (address, target) = self.target(&key("tail")).unwrap();
-        let (client, request) = (self.client.clone(), self.put(target, "tail", "maybe"));
+        let client = self.client.clone();
+        let request = self.put(target, "tail", "maybe");
         let body = holdfast_common::proto::encode(&request);
         let deadline = super::deadline();
         tokio::spawn(async move {
@@ -363,10 +365,8 @@ async fn span_lock_is_cut_to_the_recovered_span() {
     cluster.write("a", "1").await;
     cluster.lock_span("b", "f").await;
     cluster.lose_quorum().await;
-    let (mut step, kept) = (
-        cluster.recover_step(&cluster.survivor(1).await),
-        Span::prefix("c"),
-    );
+    let mut step = cluster.recover_step(&cluster.survivor(1).await);
+    let kept = Span::prefix("c");
     if let Step::Recover { request, .. } = &mut step {
         request.span = kept.clone();
     }

@@ -104,7 +104,8 @@ async fn corrupt_history_is_reported() {
 
 #[tokio::test]
 async fn damaged_and_unowned_value_rows_are_reported() {
-    let (mut cluster, mut rows) = (Cluster::with_first_range(1).await, Vec::new());
+    let mut cluster = Cluster::with_first_range(1).await;
+    let mut rows = Vec::new();
     for _ in 0..2 {
         cluster.write("a", &"v".repeat(2_000)).await;
         rows.push((

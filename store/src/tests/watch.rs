@@ -30,7 +30,8 @@ struct Watcher {
 impl Watcher {
     /// Starts a watcher that receives every write from now on.
     async fn start(cluster: &Cluster, name: &str) -> Self {
-        let (key, mut notices) = (key(name), Vec::new());
+        let key = key(name);
+        let mut notices = Vec::new();
         for (_, store) in cluster.running() {
             let body = proto::encode(&SUBSCRIBER);
             let peer = cluster.client.peer(&store.rpc.to_string(), Lane::Fast);
@@ -52,7 +53,8 @@ impl Watcher {
 
     /// Reads through the current revision, in the smallest possible pages.
     async fn read(&mut self, cluster: &Cluster) -> Result<Vec<Change>, Error> {
-        let (through, mut changes) = (cluster.revision().await, Vec::new());
+        let through = cluster.revision().await;
+        let mut changes = Vec::new();
         while self.position < through {
             let mut response = eventually("a page", || self.request(cluster, through)).await;
             if let Some((_, error)) = response.failures.pop() {
@@ -123,7 +125,8 @@ async fn subscribe(cluster: &Cluster, added: Vec<(SubscriptionId, Span)>) {
 /// Polls the only range from `after` to the current revision, which it stores in `after`. Returns
 /// the reported subscriptions.
 async fn poll(cluster: &Cluster, after: &mut Revision) -> Vec<u64> {
-    let (start, through) = (*after, cluster.revision().await);
+    let start = *after;
+    let through = cluster.revision().await;
     *after = through;
     eventually("a complete poll", || async {
         let (address, target) = cluster.target(&key("a"))?;

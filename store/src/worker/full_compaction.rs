@@ -257,11 +257,12 @@ async fn run_rounds(host: &Host) {
     };
 
     let mut requests = manual.subscribe();
-    let (mut low_space, mut dead_data) =
-        (LowSpaceScheduler::default(), DeadDataScheduler::default());
+    let mut low_space = LowSpaceScheduler::default();
+    let mut dead_data = DeadDataScheduler::default();
     loop {
         let _ = clock::timeout(CHECK_INTERVAL, requests.changed()).await;
-        let (mut sample, started) = (sample_space(host), clock::now());
+        let mut sample = sample_space(host);
+        let started = clock::now();
         METRICS.dead_bytes.set(sample.dead_bytes() as f64);
 
         let trigger = if advance_manual(CompactionState::Queued, CompactionState::Running) {
@@ -292,7 +293,8 @@ async fn run_rounds(host: &Host) {
             }
         };
 
-        let (after, duration) = (sample_space(host), started.elapsed());
+        let after = sample_space(host);
+        let duration = started.elapsed();
         tracing::info!(
             ?trigger,
             ?result,
@@ -362,7 +364,8 @@ async fn measure_metadata(engine: &Engine) -> Result<u64, Error> {
     ];
     while let Some(interval) = intervals.pop() {
         let page = engine.read(move |snapshot| {
-            let (mut rows, mut bytes) = (snapshot.rows(&interval), 0_u64);
+            let mut rows = snapshot.rows(&interval);
+            let mut bytes = 0_u64;
             for row in rows.by_ref().take(MEASUREMENT_PAGE_ROWS) {
                 let (key, value) = row?;
                 bytes += (key.len() + value.len()) as u64 + RECORD_OVERHEAD_BYTES;
@@ -419,7 +422,8 @@ mod tests {
 
     /// Returns a scheduler whose last round took ten seconds, and the time that round ended.
     fn after_a_round() -> (LowSpaceScheduler, Instant) {
-        let (mut scheduler, started) = (LowSpaceScheduler::default(), clock::now());
+        let mut scheduler = LowSpaceScheduler::default();
+        let started = clock::now();
         assert!(scheduler.is_due(LOW_SPACE, started));
         let duration = Duration::from_secs(10);
         let ended = started + duration;
@@ -509,7 +513,8 @@ mod tests {
 
     #[test]
     fn measurement_that_finds_live_rows_postpones_the_round() {
-        let (mut scheduler, now) = (DeadDataScheduler::default(), clock::now());
+        let mut scheduler = DeadDataScheduler::default();
+        let now = clock::now();
         let estimate = with_data(100, 100);
         assert!(scheduler.confirm(estimate, Duration::ZERO, now));
         assert!(!scheduler.confirm(with_data(200, 0), Duration::ZERO, now));
@@ -521,7 +526,8 @@ mod tests {
     async fn lease_rows_and_indexes_are_measured() {
         let dir = tempfile::TempDir::new().unwrap();
         let engine = Engine::open(dir.path(), Options::default()).unwrap();
-        let (mut rows, expiring) = (WriteBatch::default(), MEASUREMENT_PAGE_ROWS as u64 + 2);
+        let mut rows = WriteBatch::default();
+        let expiring = MEASUREMENT_PAGE_ROWS as u64 + 2;
         // Each row has ten bytes.
         rows.put(keys::lease(LeaseId(1)), "v".into());
         rows.put(LEASE_INDEX.key(1, b"k"), "".into());
@@ -535,8 +541,10 @@ mod tests {
 
     #[test]
     fn pause_grows_with_long_and_futile_rounds() {
-        let (mut scheduler, now) = (DeadDataScheduler::default(), clock::now());
-        let (before, seconds) = (with_data(100, 100), Duration::from_secs);
+        let mut scheduler = DeadDataScheduler::default();
+        let now = clock::now();
+        let before = with_data(100, 100);
+        let seconds = Duration::from_secs;
         for (duration, left, pause) in [(1, 0, 30), (1, 90, 60), (1, 90, 120), (10, 0, 90)] {
             scheduler.record_round(before, with_data(100, left), seconds(duration), now);
             assert!(!scheduler.is_due(before, now + seconds(pause - 1)));

@@ -37,9 +37,12 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
 }
 
 async fn run_rounds(host: &Host) -> Result<(), Error> {
-    let (engine, sequencer) = (&host.ctx.engine, &host.ctx.sequencer);
-    let (mut retained, mut size) = (Revision::ZERO, HistorySize::default());
-    let (mut measured, mut next_measurement) = (None, clock::now());
+    let engine = &host.ctx.engine;
+    let sequencer = &host.ctx.sequencer;
+    let mut retained = Revision::ZERO;
+    let mut size = HistorySize::default();
+    let mut measured = None;
+    let mut next_measurement = clock::now();
     loop {
         // This revision is one round old, so reads that were admitted just above it can finish.
         engine.advance_gc_revision(retained).await?;
@@ -47,10 +50,8 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
             .collect_values(host.ctx.disk.tombstone_budget())
             .await?;
 
-        let (state, started) = (
-            Some((engine.gc_revision(), engine.stats().entries)),
-            clock::now(),
-        );
+        let state = Some((engine.gc_revision(), engine.stats().entries));
+        let started = clock::now();
         if state != measured && started >= next_measurement {
             size = measure(host).await?;
             measured = state;

@@ -76,7 +76,9 @@ pub(crate) async fn report_keys(host: &Host) -> Result<(), Error> {
                 && led.contains(key)
                 && let Ok(key) = Key::new(key.to_vec())
             {
-                let (caller, id, op) = (None, LeaseId(id), Op::Reattach(clock::random_id(), key));
+                let caller = None;
+                let id = LeaseId(id);
+                let op = Op::Reattach(clock::random_id(), key);
                 let request = Request { caller, id, op };
                 reports.push(host.ctx.sequencer.lease(request, clock::now() + INTERVAL));
             }

@@ -156,7 +156,8 @@ fn record_group_metrics(host: &Host) -> Vec<GaugeGuard> {
 pub(crate) fn group_state(replica: &Replica) -> GroupState {
     let status = replica.leader_status();
     if status.is_leader {
-        let (membership, peers) = (replica.membership(), replica.peers());
+        let membership = replica.membership();
+        let peers = replica.peers();
         let has_quorum = membership.get_joint_config().iter().all(|voters| {
             let is_lost = |peer: &&PeerProgress| !peer.live && voters.contains(&peer.replica);
             2 * peers.iter().filter(is_lost).count() < voters.len()
@@ -168,7 +169,8 @@ pub(crate) fn group_state(replica: &Replica) -> GroupState {
         };
     }
 
-    let (liveness, now) = (&replica.ctx.hibernation.liveness, clock::now());
+    let liveness = &replica.ctx.hibernation.liveness;
+    let now = clock::now();
     match replica.leader_store().map(|it| liveness.status(it, now)) {
         Some(LivenessStatus::Suspected(_)) => GroupState::NoLeader,
         _ if replica.leader().is_none() => GroupState::NoLeader,

@@ -40,7 +40,8 @@ pub(crate) fn violations(
 
 fn compare(cluster: &SimCluster, results: &ClientResults, range: &Range) -> anyhow::Result<()> {
     let span = Span::new(range.start.clone(), range.end.clone())?;
-    let (mut replicas, mut gc_revision) = (Vec::new(), 0);
+    let mut replicas = Vec::new();
+    let mut gc_revision = 0;
     for store in range.voters() {
         let machine = results
             .stores

@@ -48,7 +48,8 @@ impl Contents {
             revision,
             ..client::under(prefix)
         };
-        let (mut records, mut total) = (BTreeMap::new(), None);
+        let mut records = BTreeMap::new();
+        let mut total = None;
         loop {
             let page = client.range(&request).await?;
             if request.revision == 0 {

@@ -46,7 +46,8 @@ async fn main() -> Result<()> {
     let revision = if args.digest { 0 } else { run(&args).await? };
 
     let (contents, _) = Contents::scan(&Client::new(&args.urls)?, "/registry/", revision).await?;
-    let (keys, digest) = (contents.len(), contents.digest());
+    let keys = contents.len();
+    let digest = contents.digest();
     println!(
         "{}",
         json!({"kind": "contents", "keys": keys, "digest": digest})

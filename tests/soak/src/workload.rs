@@ -173,7 +173,8 @@ impl Workload {
             return Ok((lease.granted, lease.id));
         }
 
-        let (granted, ttl) = (Instant::now(), EVENT_TTL.as_secs() as i64);
+        let granted = Instant::now();
+        let ttl = EVENT_TTL.as_secs() as i64;
         let request = LeaseGrantRequest { id: 0, ttl };
         let send = |channel| async { LeaseClient::new(channel).lease_grant(request).await };
         let id = self.event_client.call(send).await?.id;

@@ -74,8 +74,10 @@ struct Versions<'a> {
 
 impl<'a> Versions<'a> {
     fn new(watches: &'a [Watch]) -> Self {
-        let (mut all, mut latest) = (Vec::<Version<'a>>::new(), BTreeMap::<&str, usize>::new());
-        let (mut position, mut first_gap) = (0, None);
+        let mut all = Vec::<Version<'a>>::new();
+        let mut latest = BTreeMap::<&str, usize>::new();
+        let mut position = 0;
+        let mut first_gap = None;
         for watch in watches {
             if watch.after.is_none() {
                 first_gap.get_or_insert(position);
@@ -229,7 +231,8 @@ impl CoordinationHistory {
             empty_at.push(revision);
         }
         for comparison in versions.under(&[COMPARISON]) {
-            let (revision, (result, operand)) = (comparison.live.start, comparison.fields());
+            let revision = comparison.live.start;
+            let (result, operand) = comparison.fields();
             let holds = live_at(revision - 1).all(|key| key.live.start < operand);
             let held = result == "true";
             if held != holds && (held || revision <= versions.complete_through) {
@@ -255,9 +258,11 @@ fn check_lock<'a>(
     versions: &'a Versions<'a>,
     violations: &mut Vec<String>,
 ) -> Vec<(&'a Version<'a>, u64)> {
-    let (keys, mut holders) = (versions.under(&[LOCK]), Vec::<(&Version<'_>, u64)>::new());
+    let keys = versions.under(&[LOCK]);
+    let mut holders = Vec::<(&Version<'_>, u64)>::new();
     for write in versions.under(&[GUARDED]) {
-        let (revision, (key, lease)) = (write.live.start, write.fields());
+        let revision = write.live.start;
+        let (key, lease) = write.fields();
         let mut live = keys.iter().filter(|other| other.live.contains(&revision));
         let Some(&holder) = live.find(|other| other.key == key) else {
             if revision <= versions.complete_through {

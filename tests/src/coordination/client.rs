@@ -141,10 +141,8 @@ impl CoordinationClient {
 
     /// Renews a lease.
     pub async fn keep_alive(&mut self, id: u64) -> Option<()> {
-        let (sent, path) = (
-            self.recorder.shared.now(),
-            format!("/v1/leases/{id}/keepalive"),
-        );
+        let sent = self.recorder.shared.now();
+        let path = format!("/v1/leases/{id}/keepalive");
         if self.send(Method::POST, &path, Value::Null).await?.status == 404 {
             return self.record_end().await;
         }
@@ -154,7 +152,8 @@ impl CoordinationClient {
 
     /// Revokes a lease. Also succeeds if it has already ended.
     pub async fn revoke(&mut self, id: u64) -> Option<()> {
-        let (sent, path) = (self.recorder.shared.now(), format!("/v1/leases/{id}"));
+        let sent = self.recorder.shared.now();
+        let path = format!("/v1/leases/{id}");
         self.update(|grant| grant.revoked = grant.revoked.or(Some(sent)));
         self.send(Method::DELETE, &path, Value::Null).await?;
         self.record_end().await

@@ -90,7 +90,8 @@ impl Coordination {
     /// Starts clients whose operations `seed` determines.
     pub fn start_clients(&mut self, seed: u64) {
         for number in 0..4 {
-            let (mut client, stop) = (self.client(), self.stop.clone());
+            let mut client = self.client();
+            let stop = self.stop.clone();
             let mut rng = StdRng::seed_from_u64(seed ^ 0x1ea5e ^ (number << 32));
             self.clients.spawn(async move {
                 while !stop.is_cancelled() {
@@ -149,7 +150,8 @@ async fn pause(millis: u64) {
 async fn change_set(client: &mut CoordinationClient, rng: &mut StdRng) -> Option<()> {
     let [first, second] = [(); 2].map(|()| (SET[rng.random_range(0..2)], rng.random_range(0..4)));
     let revision = client.put(first.0, first.1, 0).await?;
-    let (mut other, delay) = (client.fork(), rng.random_range(0..20));
+    let mut other = client.fork();
+    let delay = rng.random_range(0..20);
     let insert = async {
         pause(delay).await;
         other.put(second.0, second.1, 0).await
@@ -170,7 +172,8 @@ async fn use_lease(client: &mut CoordinationClient, rng: &mut StdRng) -> Option<
     let id = client.grant(None, rng.random_range(1..4)).await?;
     let number = rng.random_range(0..6);
     for _ in 0..rng.random_range(1..5) {
-        let (prefix, offset) = (LEASED[rng.random_range(0..2)], rng.random_range(0..3));
+        let prefix = LEASED[rng.random_range(0..2)];
+        let offset = rng.random_range(0..3);
         client.put(prefix, number + offset, id).await;
     }
     while rng.random_bool(0.5) {
@@ -180,7 +183,8 @@ async fn use_lease(client: &mut CoordinationClient, rng: &mut StdRng) -> Option<
     if rng.random_bool(0.3) {
         return None;
     }
-    let (mut other, delay) = (client.fork(), rng.random_range(0..60));
+    let mut other = client.fork();
+    let delay = rng.random_range(0..60);
     let prefix = LEASED[rng.random_range(0..2)];
     let (number, lease) = [(number, 0), (number + 1, id)][usize::from(rng.random_bool(0.7))];
     let is_txn = rng.random_bool(0.3);

@@ -31,7 +31,8 @@ impl RealTime {
             point_reads.push((&read.time, &*read.key, state));
         }
         for write in &history.writes {
-            let (time, key) = (&write.time, &*write.mutations[0].0);
+            let time = &write.time;
+            let key = &*write.mutations[0].0;
             match write.outcome {
                 Outcome::Applied(revision) => order.complete(time.end, revision),
                 Outcome::ElseBranch(revision) => {

@@ -121,7 +121,8 @@ impl History {
     }
 
     fn watch(mut self, after: impl Into<Option<u64>>, events: &[WatchEvent]) -> Self {
-        let (span, events) = (KeySpan::default(), events.to_vec());
+        let span = KeySpan::default();
+        let events = events.to_vec();
         self.watches.push(Watch {
             start: 2,
             span,

@@ -82,7 +82,8 @@ impl<'a> Timeline<'a> {
         }
         for watch in &history.watches {
             for change in watch.changes() {
-                let (key, revision) = (&*change.key, change.revision);
+                let key = &*change.key;
+                let revision = change.revision;
                 match &change.kind {
                     ChangeKind::Put(record) => self.add_record(key, record, violations),
                     ChangeKind::Delete => self.add(key, revision, Effect::Delete, violations),
@@ -197,7 +198,8 @@ impl<'a> Timeline<'a> {
         let Some(put) = state else {
             return self.earliest_absence(key, from);
         };
-        let (known, revision) = (self.keys.get(key)?, from.max(put));
+        let known = self.keys.get(key)?;
+        let revision = from.max(put);
         let is_possible = match self.last_change(key, revision) {
             Some((last, effect)) if last >= put => last == put && effect.is_put(),
             _ => known.may_lack_puts && self.first_unwatched(put.saturating_sub(1)) == put,

@@ -38,7 +38,9 @@ impl Exposition {
 
     fn parse_comment(&mut self, comment: &str) {
         let mut words = comment.splitn(3, ' ');
-        let (keyword, name, text) = (words.next(), words.next(), words.next());
+        let keyword = words.next();
+        let name = words.next();
+        let text = words.next();
         let (Some(name), Some(text)) = (name, text) else {
             return;
         };

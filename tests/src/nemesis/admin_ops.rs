@@ -28,7 +28,8 @@ pub type AdminOpCounts = BTreeMap<&'static str, (usize, usize)>;
 /// Runs random admin operations until `stop` is set. Each drain is followed by a resume.
 pub async fn run(admins: Vec<Admin>, seed: u64, stop: Arc<AtomicBool>) -> AdminOpCounts {
     let mut rng = StdRng::seed_from_u64(seed ^ 0xc4a);
-    let (mut counts, mut iteration) = (AdminOpCounts::new(), 0);
+    let mut counts = AdminOpCounts::new();
+    let mut iteration = 0;
     while !stop.load(Ordering::Relaxed) {
         iteration += 1;
         let admin = &admins[iteration % admins.len()];

@@ -86,7 +86,8 @@ impl<'a> Nemesis<'a> {
         schedule: &[ScheduledFault],
         mut log: impl FnMut(&str),
     ) -> anyhow::Result<NemesisSummary> {
-        let (mut previous, mut previous_ms) = (Instant::now(), 0);
+        let mut previous = Instant::now();
+        let mut previous_ms = 0;
         for scheduled in schedule {
             // A slow injection delays the later faults, so that they overlap only as scheduled.
             let due = previous + Duration::from_millis(scheduled.at_ms.saturating_sub(previous_ms));

@@ -123,7 +123,8 @@ pub fn schedule(seed: u64, total_ms: u64, concurrency: u8) -> Vec<ScheduledFault
     let mut rng = StdRng::seed_from_u64(seed);
     let mut scheduled = Vec::new();
     for _ in 0..concurrency.max(1) {
-        let (mut at_ms, mut deck) = (rng.random_range(1_000..3_000), Vec::new());
+        let mut at_ms = rng.random_range(1_000..3_000);
+        let mut deck = Vec::new();
         loop {
             if deck.is_empty() {
                 deck = fault_kinds(&mut rng);

@@ -89,7 +89,8 @@ impl NetnsCluster {
     /// # Errors
     /// Fails after a minute.
     pub async fn wait_for_placement(&self) -> anyhow::Result<()> {
-        let (admin, mut members) = (self.admin(), Vec::new());
+        let admin = self.admin();
+        let mut members = Vec::new();
         let expected = (
             self.with_role(MemberRole::Placement).len(),
             PLACEMENT_VOTERS,

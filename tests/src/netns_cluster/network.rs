@@ -94,7 +94,8 @@ impl BridgeNetwork {
         ip("addr add 10.77.0.1/24 dev hub")?;
         ip("link set hub up")?;
         for member in 0..members {
-            let (name, address) = (namespace(member), address(member));
+            let name = namespace(member);
+            let address = address(member);
             ip(&format!("netns add {name}"))?;
             ip(&format!(
                 "link add hub{member} type veth peer name eth0 netns {name}"

@@ -72,7 +72,8 @@ impl Workload {
         clocks: ClockMode,
     ) -> Self {
         let shared = SharedRecording::new(keys::round_marker(round), clocks);
-        let (mut recorder, stop) = (Recorder::new(shared, &routers), CancellationToken::new());
+        let mut recorder = Recorder::new(shared, &routers);
+        let stop = CancellationToken::new();
         let spawn_client = |client: usize| {
             let worker = Worker {
                 recorder: recorder.fork(),
@@ -191,7 +192,8 @@ impl StoppedWorkload {
             watchers,
             ..
         } = &mut self.0;
-        let (key, mut outcome) = (round_key("k", "last", *round, 0), Outcome::Unknown);
+        let key = round_key("k", "last", *round, 0);
+        let mut outcome = Outcome::Unknown;
         let is_drained = async || {
             let Outcome::Applied(revision) = outcome else {
                 outcome = recorder.put(&[&key]).await;

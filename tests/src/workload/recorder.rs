@@ -139,7 +139,8 @@ impl Recorder {
     }
 
     pub(crate) fn report_response(&self, request: &str, response: &HttpResponse) {
-        let (status, body) = (response.status, String::from_utf8_lossy(&response.body));
+        let status = response.status;
+        let body = String::from_utf8_lossy(&response.body);
         self.report(format!("{request}: unexpected response {status}: {body}"));
     }
 
@@ -190,10 +191,8 @@ impl Recorder {
 
     /// Reads a key as of `revision`.
     pub(super) async fn get_at(&mut self, key: &str, revision: u64) {
-        let (start, path) = (
-            self.shared.now(),
-            format!("{}?revision={revision}", key_path(key)),
-        );
+        let start = self.shared.now();
+        let path = format!("{}?revision={revision}", key_path(key));
         if let Some(record) = self.fetch(&path, Some(revision), parse::get).await {
             self.record_gets(start, revision, false, &[key.to_owned()], &[record]);
         }
@@ -201,13 +200,11 @@ impl Recorder {
 
     /// Reads keys in a read-only transaction.
     pub async fn get_many(&mut self, gets: Vec<String>) -> Option<Vec<Option<Record>>> {
-        let (start, txn) = (
-            self.shared.now(),
-            WriteRequest {
-                gets,
-                ..WriteRequest::default()
-            },
-        );
+        let start = self.shared.now();
+        let txn = WriteRequest {
+            gets,
+            ..WriteRequest::default()
+        };
         let response = self.send(self.write_request(&txn)).await.ok()?;
         let Some(parsed) = parse::txn(&response, txn.gets.len()) else {
             self.report_response(&format!("{txn:?}"), &response);
@@ -246,11 +243,13 @@ impl Recorder {
         let (from, to) = (escape(&span.from), escape(&span.to));
         let mut query = format!("start={from}&end={to}&reverse={reverse}");
         query.extend(revision.map(|revision| format!("&revision={revision}")));
-        let (mut records, mut limits) = (Vec::new(), PAGE_ROWS.into_iter());
+        let mut records = Vec::new();
+        let mut limits = PAGE_ROWS.into_iter();
         let mut limit = 0;
         loop {
             limit = limits.next().unwrap_or(limit);
-            let (start, path) = (self.shared.now(), format!("/v1/kv?{query}&limit={limit}"));
+            let start = self.shared.now();
+            let path = format!("/v1/kv?{query}&limit={limit}");
             let parse = |response: &HttpResponse| {
                 parse::page(response).filter(|page| revision.is_none_or(|at| at == page.revision))
             };
@@ -297,17 +296,13 @@ impl Recorder {
                 parse::revision(&body["revision"])?,
             ))
         };
-        let (start, path) = (
-            self.shared.now(),
-            format!("/v1/history/{}?limit=8", escape(key)),
-        );
+        let start = self.shared.now();
+        let path = format!("/v1/history/{}?limit=8", escape(key));
         let Some((changes, revision)) = self.fetch(&path, None, parse).await else {
             return;
         };
-        let (at, after) = (
-            self.shared.now(),
-            changes.first().map(|oldest| oldest.revision - 1),
-        );
+        let at = self.shared.now();
+        let after = changes.first().map(|oldest| oldest.revision - 1);
         let changes = changes
             .into_iter()
             .map(|change| (change.revision, Some(change)));

@@ -17,7 +17,8 @@ impl Recorder {
     /// # Errors
     /// The stream ended normally, but is not a valid backup.
     pub async fn save_snapshot(&mut self) -> Result<bool> {
-        let (start, router) = (self.shared.now(), self.next_router());
+        let start = self.shared.now();
+        let router = self.next_router();
         let request = router.request(Method::POST, "/v3/maintenance/snapshot");
         let response = router
             .send(request.body("{}").timeout(CLIENT_TIMEOUT))
@@ -25,7 +26,8 @@ impl Recorder {
         let Some(response) = response.ok().filter(|it| it.status == 200) else {
             return Ok(false);
         };
-        let (time, mut contents) = (start..self.shared.now(), Vec::new());
+        let time = start..self.shared.now();
+        let mut contents = Vec::new();
         for message in Deserializer::from_slice(&response.body).into_iter::<Value>() {
             match message?["result"]["blob"].as_str() {
                 Some(blob) => BASE64_STANDARD.decode_vec(blob, &mut contents)?,
@@ -36,7 +38,8 @@ impl Recorder {
         let file = tempfile::NamedTempFile::new()?;
         std::fs::write(&file, contents)?;
         let catalog = Catalog::open(&file.path().to_string_lossy()).await?;
-        let (point, mut rows) = (catalog.resolve_verified(Target::Latest).await?, Vec::new());
+        let point = catalog.resolve_verified(Target::Latest).await?;
+        let mut rows = Vec::new();
         for chunk in &point.last.chunks {
             for entry in point.storage.read_data::<Entry>(chunk.file).await? {
                 let key = String::from_utf8_lossy(&entry.key).into_owned();

@@ -55,7 +55,8 @@ impl Watcher {
 
     /// Runs one connection. Returns the problem document that rejected or ended the watch, if any.
     async fn connect(&mut self) -> Option<String> {
-        let (after, with_previous) = (*self.position.borrow(), self.rng.random_bool(0.5));
+        let after = *self.position.borrow();
+        let with_previous = self.rng.random_bool(0.5);
         let KeySpan { from, to } = &self.span;
         let mut query =
             format!("start={from}&end={to}&prev={with_previous}&timeout_ms={ROUTER_TIMEOUT_MS}");

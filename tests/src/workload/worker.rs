@@ -57,7 +57,8 @@ impl Worker {
 
     /// Returns a register's key, and true if it may be deleted or get a TTL.
     fn register(&self, number: usize) -> (String, bool) {
-        let (prefix, name) = (number % KEY_PREFIXES.len(), number / KEY_PREFIXES.len());
+        let prefix = number % KEY_PREFIXES.len();
+        let name = number / KEY_PREFIXES.len();
         (
             round_key(KEY_PREFIXES[prefix], REGISTERS[name], self.round, 0),
             name < 2,

@@ -268,7 +268,8 @@ impl AuthChecker<'_> {
             builder = builder.header("content-type", "application/json");
         }
         let response = builder.body(request.body).send().await?;
-        let (status, text) = (response.status().as_u16(), response.text().await?);
+        let status = response.status().as_u16();
+        let text = response.text().await?;
         let expected = match principal {
             None => Some(401),
             Some(principal) => {

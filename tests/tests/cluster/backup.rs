@@ -45,7 +45,8 @@ async fn backup(cluster: &Cluster, args: &str, code: i32) -> Result<String> {
 
 /// Requests compaction of all history. Returns true unless a hold prevents it.
 async fn compact(cluster: &Cluster, client: &Client) -> Result<bool> {
-    let (http, revision) = (cluster.client(), client.revision().await?.current);
+    let http = cluster.client();
+    let revision = client.revision().await?.current;
     let request = http.request(Method::POST, "/v3/kv/compaction");
     ensure!(
         http.send(request.json(&json!({"revision": revision})))
@@ -219,7 +220,8 @@ async fn partial_backup_does_not_need_a_lost_range() -> Result<()> {
         ..ClusterOptions::default()
     };
     let cluster = &start_cluster(options).await?;
-    let (admin, client) = (cluster.admin(), &Client::new(cluster.client().url())?);
+    let admin = cluster.admin();
+    let client = &Client::new(cluster.client().url())?;
     admin.disable_schedulers().await?;
     admin
         .configure(json!({"replication_factor": 1, "schedulers": {"repair": false}}))

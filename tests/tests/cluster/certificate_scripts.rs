@@ -38,7 +38,8 @@ fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
     let kubernetes = "kubernetes/make-secrets pki";
     let compose = "image/make-certificates pki nodes operators s1";
     ensure!(run(kubernetes, "")?.status.success() && run(compose, "")?.status.success());
-    let (ca, secret) = (fs::read(dir.join("pki/ca.pem"))?, "secret/holdfast-tls");
+    let ca = fs::read(dir.join("pki/ca.pem"))?;
+    let secret = "secret/holdfast-tls";
     for (line, file) in [
         (kubernetes, "pki/holdfast-0.pem"),
         (kubernetes, "pki/backup-key.pem"),

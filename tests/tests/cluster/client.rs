@@ -36,7 +36,8 @@ async fn admin_client_splits_and_moves_a_range() -> anyhow::Result<()> {
         .wait_settled(3, Duration::from_secs(60))
         .await?;
     let admin = AdminClient::new(&cluster.member("placement-1")?.http, &Default::default())?;
-    let (client, key) = (Client::new(cluster.client().url())?, b"m\xff");
+    let client = Client::new(cluster.client().url())?;
+    let key = b"m\xff";
     client.put(key, "1").await?;
 
     let split = admin.wait(admin.split_at(key).await?).await?;

@@ -332,7 +332,8 @@ async fn heat_map_counts_an_import_before_a_split() -> Result<()> {
     run(&cluster, "range split --at k2", 0)?;
 
     // A cell is a mean rate over at most the cluster's lifetime.
-    let (admin, created) = (cluster.admin(), fs::metadata(cluster.dir())?.created()?);
+    let admin = cluster.admin();
+    let created = fs::metadata(cluster.dir())?.created()?;
     let has_all_writes = async || {
         let mut map = admin.get("/v1/heatmap?metric=writes").await?;
         let cells: Vec<Vec<f64>> = serde_json::from_value(map["values"].take())?;

@@ -55,7 +55,8 @@ async fn diverged_replica_is_reported_until_it_is_moved() -> anyhow::Result<()> 
         ..ClusterOptions::default()
     };
     let cluster = start_cluster(options).await?;
-    let (client, admin) = (cluster.client(), cluster.admin());
+    let client = cluster.client();
+    let admin = cluster.admin();
     admin.disable_schedulers().await?;
     for n in 0..50 {
         client.put(&format!("k{n:02}"), "value").await?;

@@ -104,7 +104,8 @@ fn known_load() -> Vec<(Method, &'static str, Value, [usize; 3])> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn console_statistics_match_a_known_load() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;
-    let (client, admin) = (cluster.client(), cluster.admin());
+    let client = cluster.client();
+    let admin = cluster.admin();
     admin.disable_schedulers().await?;
     admin.split("m").await?;
     let url = format!("{}/v1/live", cluster.member("placement-1")?.http);
@@ -127,7 +128,11 @@ async fn console_statistics_match_a_known_load() -> anyhow::Result<()> {
     samples.until(ends_idle).await.context("never idle")?;
     samples.received.clear();
 
-    let (mut reads, mut writes, mut scans, mut bytes_in, mut bytes_out) = (0, 0, 0, 0, 0);
+    let mut reads = 0;
+    let mut writes = 0;
+    let mut scans = 0;
+    let mut bytes_in = 0;
+    let mut bytes_out = 0;
     for (method, path, body, counts) in known_load() {
         let body = if body.is_null() {
             String::new()

@@ -304,7 +304,8 @@ async fn corrupt_store_with_the_only_replica_is_not_rebuilt() -> anyhow::Result<
         ..ClusterOptions::default()
     })
     .await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     for n in 0..200 {
         ensure!(client.put(format!("a{n}"), "value").await?.status < 300);
     }

@@ -61,7 +61,8 @@ async fn write_and_read(login: RouterLogin, stop: Arc<AtomicBool>) -> anyhow::Re
     let router = login.router;
     let key = format!("{router}/{}", &login.token[3..11]);
     let mut log = RequestLog::default();
-    let (mut number, mut written) = (0usize, String::new());
+    let mut number = 0usize;
+    let mut written = String::new();
     while !stop.load(Ordering::Relaxed) {
         let client = login.client()?;
         for _ in 0..REQUESTS_PER_CLIENT {
@@ -178,7 +179,8 @@ async fn revoked_certificate_loses_its_connections_and_streams() -> anyhow::Resu
     cluster.cert_command(&["create-client", "--name", "stolen", "--admin"])?;
     let read = |name| std::fs::read(cluster.pki().join(name));
     let pem = [read("stolen.pem")?, read("stolen-key.pem")?].concat();
-    let (mut responses, builder) = (Vec::new(), reqwest::Client::builder);
+    let mut responses = Vec::new();
+    let builder = reqwest::Client::builder;
     for builder in [builder().http1_only(), builder().http2_prior_knowledge()] {
         let client = builder
             .use_rustls_tls()

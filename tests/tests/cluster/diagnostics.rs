@@ -137,7 +137,8 @@ async fn requests_are_traced_logged_and_bundled() -> anyhow::Result<()> {
 }
 
 async fn check_traces(cluster: &Cluster, collector: &Collector) -> anyhow::Result<()> {
-    let (client, key) = (cluster.client(), format!("/v1/kv/{PRIVATE}"));
+    let client = cluster.client();
+    let key = format!("/v1/kv/{PRIVATE}");
     let (get, post) = (
         |path| client.request(Method::GET, path),
         |path, body: Value| client.request(Method::POST, path).json(&body),
@@ -203,7 +204,8 @@ async fn check_slow_request(cluster: &Cluster) -> anyhow::Result<()> {
         .send()
         .await?
         .error_for_status()?;
-    let (admin, mut entry) = (cluster.admin(), Value::Null);
+    let admin = cluster.admin();
+    let mut entry = Value::Null;
     let is_listed = async || {
         entry = admin.get("/v1/slow-requests?limit=1").await?["items"][0].take();
         Ok(entry["trace_id"] == trace_id)

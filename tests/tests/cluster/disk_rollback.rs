@@ -77,7 +77,8 @@ async fn wait_until_healthy(admin: &Admin) -> anyhow::Result<()> {
 
 /// Rolls back store 3 after a write, and waits until store 4 has taken its place.
 async fn roll_back_third_store(cluster: &Cluster) -> anyhow::Result<()> {
-    let (admin, name) = (cluster.admin(), cluster.store(3)?.name);
+    let admin = cluster.admin();
+    let name = cluster.store(3)?.name;
     let old = snapshot(cluster, &name).await?;
     admin
         .transfer_leader(admin.range_of("a").await?.id, 3)
@@ -115,7 +116,8 @@ async fn placement_member_rejoins_under_a_new_id() -> anyhow::Result<()> {
         ..ClusterOptions::default()
     };
     let cluster = start_cluster(options).await?;
-    let (admin, name) = (cluster.admin(), "placement-3");
+    let admin = cluster.admin();
+    let name = "placement-3";
     wait_until_healthy(&admin).await?;
     let old = snapshot(&cluster, name).await?;
     // To become leader, the member must persist a vote, which the snapshot lacks.
@@ -146,7 +148,8 @@ async fn placement_member_rejoins_under_a_new_id() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sole_placement_member_relearns_ids_ranges_stores_and_settings() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     let old = snapshot(&cluster, "placement-1").await?;
     admin.disable_schedulers().await?;
     let settings = admin.get("/v1/config").await?;
@@ -213,7 +216,8 @@ async fn revoked_token_stays_revoked() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_survives_while_its_only_other_copy_is_down() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     cluster.stop_member("store-3").await?;
     cluster.stop_member("store-2").await?;
     let dir = cluster
@@ -248,7 +252,8 @@ async fn surviving_router_follows_a_rollback_of_all_disks() -> anyhow::Result<()
         ..ClusterOptions::default()
     })
     .await?;
-    let (admin, http) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let http = cluster.client();
     http.put("z", "kept").await?;
     let snapshots = snapshot_all(&cluster)?;
 

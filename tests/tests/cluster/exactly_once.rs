@@ -112,7 +112,8 @@ async fn increments_apply_once_despite_lost_responses() -> anyhow::Result<()> {
         ..ClusterOptions::default()
     })
     .await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     admin.disable_schedulers().await?;
     let stats = |number| CounterStats {
         key: format!("counter-{number:02}"),

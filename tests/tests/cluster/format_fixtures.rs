@@ -28,7 +28,8 @@ const EXPORT: &str = r#"{"holdfast_export":"begin","revision":"41237"}
 
 #[tokio::test]
 async fn data_of_0_1_0_is_refused_and_left_unchanged() -> Result<()> {
-    let (dir, original) = (unpack("0.1.0").await?, unpack("0.1.0").await?);
+    let dir = unpack("0.1.0").await?;
+    let original = unpack("0.1.0").await?;
     let listen = "--http 127.0.0.1:0 --rpc 127.0.0.1:0";
     let members = "--members placement-1=127.0.0.1:1 --advertise 127.0.0.1:1";
     for args in [
@@ -72,7 +73,8 @@ async fn each_release_is_upgraded_through_its_backup() -> Result<()> {
 
 /// Follows "From 0.1 to 0.2" in docs/operations/upgrade.md. The archive has the result of step 1.
 async fn upgrade(version: &str) -> Result<()> {
-    let (old, hosts) = (unpack(version).await?, Hosts::new()?);
+    let old = unpack(version).await?;
+    let hosts = Hosts::new()?;
     let expected = std::fs::read(old.path().join("expected.json"))?;
     let expected: Value = serde_json::from_slice(&expected)?;
     let old_url = format!("file://{}/backup", old.path().display());

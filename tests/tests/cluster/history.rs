@@ -123,7 +123,8 @@ async fn history_survives_a_split_a_merge_a_move_and_a_crash() -> Result<()> {
         ..ClusterOptions::default()
     })
     .await?;
-    let (admin, client) = (cluster.admin(), Client::new(cluster.client().url())?);
+    let admin = cluster.admin();
+    let client = Client::new(cluster.client().url())?;
     admin.disable_schedulers().await?;
     let live = client
         .watch(Watch::from(Scan::all()).with_previous())
@@ -169,7 +170,8 @@ async fn key_expires_under_an_abandoned_read_lock() -> Result<()> {
         ..ClusterOptions::default()
     })
     .await?;
-    let (admin, http) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let http = cluster.client();
     admin.disable_schedulers().await?;
     admin.split("m").await?;
     let put = http.request(Method::PUT, "/v1/kv/z?ttl=3").body("lease");

@@ -28,7 +28,9 @@ impl Readers {
     fn start(client: &Client, keys: Vec<String>, hot_key: Option<&str>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let tasks = (0..READERS).map(|reader| {
-            let (client, stop, keys) = (client.clone(), stop.clone(), keys.clone());
+            let client = client.clone();
+            let stop = stop.clone();
+            let keys = keys.clone();
             let hot_key = hot_key.map(str::to_owned);
             tokio::spawn(async move {
                 for round in reader * 7.. {
@@ -95,7 +97,8 @@ async fn decisions(cluster: &Cluster, scheduler: &str) -> anyhow::Result<Vec<Val
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_range_is_split_and_spread_over_stores() -> anyhow::Result<()> {
     let cluster = load_sensitive_cluster().await?;
-    let (client, admin) = (cluster.client(), cluster.admin());
+    let client = cluster.client();
+    let admin = cluster.admin();
     for key in keys() {
         ensure!(client.put(&key, "value").await?.status < 300);
     }
@@ -153,7 +156,8 @@ async fn hot_range_is_split_and_spread_over_stores() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_hot_key_is_reported_and_not_split() -> anyhow::Result<()> {
     let cluster = load_sensitive_cluster().await?;
-    let (client, admin) = (cluster.client(), cluster.admin());
+    let client = cluster.client();
+    let admin = cluster.admin();
     let readers = Readers::start(&client, keys(), Some("key-042"));
     admin
         .wait_until("the range reports the hot key", TIMEOUT, async || {

@@ -150,7 +150,8 @@ async fn assert_copied(source: &Client, target: &Client) -> Result<()> {
         rows.sort_by_key(|row| row.record.lease.map(|_| row.record.create_revision));
         anyhow::Ok(rows)
     };
-    let (originals, copies) = (read(source).await?, read(target).await?);
+    let originals = read(source).await?;
+    let copies = read(target).await?;
     assert_eq!(originals.len(), copies.len());
     for (ScanItem { key, record }, copy) in originals.into_iter().zip(copies) {
         assert_eq!(

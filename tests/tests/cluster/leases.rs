@@ -25,7 +25,8 @@ async fn call(http: &Client, request: &str, body: &str, status: u16) -> Result<V
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_live_as_long_as_their_lease() -> Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;
-    let (admin, http) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let http = cluster.client();
     admin.disable_schedulers().await?;
     admin.split("m").await?;
     call(&http, "POST /v1/leases", r#"{"id":"7","ttl":600}"#, 201).await?;
@@ -173,7 +174,8 @@ async fn expect_removal(http: &Client, before: &Value, kind: &str, keys: &[&str]
 
 async fn expiry_survives_a_failover(cluster: &Cluster) -> Result<()> {
     let http = &cluster.client();
-    let (admin, mut leader) = (cluster.admin(), None);
+    let admin = cluster.admin();
+    let mut leader = None;
     let has_leader = async || {
         leader = admin.system_range().await?.leader_store;
         Ok(leader.is_some())

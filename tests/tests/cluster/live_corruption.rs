@@ -64,7 +64,8 @@ async fn ssts_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Result<(
         ..ClusterOptions::default()
     })
     .await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     fill(&client).await?;
     let dir = cluster
         .member("store-2")?

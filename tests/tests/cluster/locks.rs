@@ -152,10 +152,8 @@ async fn locks_queue_and_fence(cluster: &Cluster, client: &Client) -> Result<()>
     let session = client.session(60).await?;
     let first = session.lock("queue").await?;
     assert!(session.try_lock("queue").await?.is_none());
-    let (sessions, mut waiters) = (
-        [client.session(60).await?, client.session(60).await?],
-        Vec::new(),
-    );
+    let sessions = [client.session(60).await?, client.session(60).await?];
+    let mut waiters = Vec::new();
     for (count, session) in (2..).zip(sessions.clone()) {
         waiters.push(tokio::spawn(async move { session.lock("queue").await }));
         wait_for_contenders(cluster, "queue", count).await?;
@@ -221,7 +219,8 @@ async fn lock_command(cluster: &Cluster, client: &Client) -> Result<()> {
     let mut first = contend()?;
     let token: u64 = first.wait_for("token ").await?.parse()?;
     start("lock job --no-wait -- true")?.expect_exit(4).await?;
-    let (mut second, interrupted) = (contend()?, contend()?);
+    let mut second = contend()?;
+    let interrupted = contend()?;
     wait_for_contenders(cluster, "job", 3).await?;
     interrupted.signal(Signal::INT)?;
     interrupted.expect_exit(130).await?;

@@ -58,7 +58,8 @@ async fn ranges_merge_despite_leader_transfers_and_a_crash() -> anyhow::Result<(
         .store(ranges[1].leader_store.expect("no leader"))?
         .name;
     let merging = tokio::spawn({
-        let (admin, id) = (admin.clone(), ranges[0].id);
+        let admin = admin.clone();
+        let id = ranges[0].id;
         async move { admin.post(&format!("/v1/ranges/{id}/merge")).await }
     });
     cluster.kill(&victim)?;

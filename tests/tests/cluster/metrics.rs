@@ -18,7 +18,8 @@ async fn processes_expose_exactly_the_documented_metrics() -> anyhow::Result<()>
     })
     .await?;
     check_against_docs(&cluster).await?;
-    let (client, admin) = (cluster.client(), cluster.admin());
+    let client = cluster.client();
+    let admin = cluster.admin();
     for key in 0..50 {
         ensure!(client.put(format!("k{key:02}"), "v").await?.status < 300);
         ensure!(client.get(format!("k{key:02}")).await?.status < 300);

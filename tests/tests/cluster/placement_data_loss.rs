@@ -57,7 +57,8 @@ async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result
         .await?;
 
     let old_id = admin.cluster().await?["id"].take();
-    let (dir, backup_dir) = (cluster.data_dir(PLACEMENT), cluster.data_dir("aside"));
+    let dir = cluster.data_dir(PLACEMENT);
+    let backup_dir = cluster.data_dir("aside");
     let pid = cluster.member(PLACEMENT)?.pid.context("not running")?;
     let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
     cluster.kill(PLACEMENT)?;
@@ -111,7 +112,8 @@ async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_placement_driver_adopts_the_surviving_stores() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     admin.split("m").await?;
     admin.wait_settled(3, MINUTE).await?;
     for key in ["a", "z"] {

@@ -218,7 +218,8 @@ async fn newest_operator_id(admin: &Admin) -> anyhow::Result<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_succeed_with_all_placement_members_down() -> anyhow::Result<()> {
     let cluster = start_cluster(with_placements(3)).await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     for key in ["g", "n", "t"] {
         admin.split(key).await?;
     }

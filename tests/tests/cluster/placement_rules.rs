@@ -48,10 +48,8 @@ async fn zones(admin: &Admin, stores: impl IntoIterator<Item = u64>) -> anyhow::
 /// Waits until the rule is satisfied, and its range is in these zones with its leader in zone b.
 async fn await_placement(admin: &Admin, expected: &str) -> anyhow::Result<()> {
     let is_placed = async || {
-        let (rule, range) = (
-            admin.get("/v1/rules/eu").await?,
-            admin.range_of("eu/").await?,
-        );
+        let rule = admin.get("/v1/rules/eu").await?;
+        let range = admin.range_of("eu/").await?;
         Ok(rule["status"]["state"] == "satisfied"
             && (range.start == "eu/" && range.end == "eu0")
             && range.is_settled(expected.len())

@@ -45,7 +45,8 @@ fn add_two_members(cluster: &Cluster) -> anyhow::Result<String> {
 
 /// Starts a member outside the control of `holdfast up`.
 fn start_member(cluster: &Cluster, number: u16, members: &str) -> anyhow::Result<KillOnDrop> {
-    let (name, rpc) = (format!("placement-{number}"), rpc_port(cluster, number)?);
+    let name = format!("placement-{number}");
+    let rpc = rpc_port(cluster, number)?;
     let log = cluster.dir().join("logs").join(format!("{name}.log"));
     let log = File::create(log)?;
     let mut command = Command::new(cluster.program());

@@ -22,7 +22,8 @@ async fn call(client: &Client, route: &str, timeout: &str, body: Value) -> Resul
 }
 
 async fn await_readiness(cluster: &Cluster, status: u16) -> Result<()> {
-    let (client, description) = (cluster.client(), format!("/readyz returns {status}"));
+    let client = cluster.client();
+    let description = format!("/readyz returns {status}");
     let matches = async || Ok(get(&client, "/readyz").await? == status);
     cluster
         .admin()
@@ -103,7 +104,8 @@ async fn clients_cause_no_server_errors() -> Result<()> {
         ..ClusterOptions::default()
     })
     .await?;
-    let (client, name) = (cluster.client(), || json!({"name": "bA=="}));
+    let client = cluster.client();
+    let name = || json!({"name": "bA=="});
 
     ensure!(call(&client, "kv/range", "1n", json!({"key": "aw=="})).await? == 503);
     await_count(&cluster, "get", 499, 1).await?;

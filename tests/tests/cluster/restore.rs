@@ -237,7 +237,8 @@ async fn snapshot_is_a_full_backup_at_one_revision() -> Result<()> {
     tenant.write("leased", "l").lease(lease).send().await?;
     tenant.write("ttl", "").ttl(600).send().await?;
     let rows = scan(&tenant).await?;
-    let (stream, doomed) = (admin.snapshot().await??, admin.snapshot().await??);
+    let stream = admin.snapshot().await??;
+    let doomed = admin.snapshot().await??;
     let later = tenant.put("ttl", "later").await?.revision;
     let http = source.client();
     let compact = http
@@ -266,11 +267,10 @@ async fn snapshot_is_a_full_backup_at_one_revision() -> Result<()> {
     admin.snapshot().await??.try_collect::<Vec<_>>().await?;
     ensure!(admin.get("/v1/cluster").await?["backup"] == stalled);
 
-    let (target, file) = (
-        source.start_another(options)?,
-        source.dir().join("snapshot.db"),
-    );
-    let (anonymous, restore) = (User(&target, ""), format!("restore {}", file.display()));
+    let target = source.start_another(options)?;
+    let file = source.dir().join("snapshot.db");
+    let anonymous = User(&target, "");
+    let restore = format!("restore {}", file.display());
     std::fs::write(&file, &contents[..contents.len() - 512])?;
     anonymous.backup(&restore, 7).await?;
     ensure!(anonymous.get("/v1/restore").await?["restore"].is_null());

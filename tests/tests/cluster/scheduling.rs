@@ -34,7 +34,8 @@ async fn presplit_scatters_and_plan_changes_nothing() -> anyhow::Result<()> {
         keys.iter().all(|key| start_keys.contains(key)),
         "{start_keys:?}"
     );
-    let (mut replica_counts, mut leader_counts) = (BTreeMap::new(), BTreeMap::new());
+    let mut replica_counts = BTreeMap::new();
+    let mut leader_counts = BTreeMap::new();
     for range in &ranges {
         for store in range.voters() {
             *replica_counts.entry(store).or_insert(0) += 1;

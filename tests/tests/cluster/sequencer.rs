@@ -13,7 +13,8 @@ use crate::start_cluster;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sequencer_fails_over_without_the_placement_driver() -> Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;
-    let (admin, client) = (cluster.admin(), Client::new(cluster.client().url())?);
+    let admin = cluster.admin();
+    let client = Client::new(cluster.client().url())?;
     admin.disable_schedulers().await?;
     admin.split("m").await?;
     admin.wait_settled(3, Duration::from_secs(60)).await?;
@@ -44,7 +45,8 @@ async fn without_a_sequencer_quorum_writes_fail_and_gets_work() -> Result<()> {
         ..ClusterOptions::default()
     })
     .await?;
-    let (admin, http) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let http = cluster.client();
     admin.disable_schedulers().await?;
     let client = Client::new(http.url())?;
     let first = client.put("k", "before").await?.revision;

@@ -27,7 +27,8 @@ pub(crate) struct Hosts {
 
 impl Hosts {
     pub(crate) fn new() -> anyhow::Result<Self> {
-        let (root, subnet) = (tempfile::tempdir()?, rand::random());
+        let root = tempfile::tempdir()?;
+        let subnet = rand::random();
         Ok(Self { root, subnet })
     }
 
@@ -57,7 +58,8 @@ impl Hosts {
 
     /// Starts a server and waits until it is ready.
     async fn start(&self, host: u8, name: &str, join: &[u8]) -> anyhow::Result<KillOnDrop> {
-        let (process, client) = (self.spawn(host, name, join)?, self.client(host));
+        let process = self.spawn(host, name, join)?;
+        let client = self.client(host);
         let is_ready = async || {
             let response = client.send(client.request(Method::GET, "/ready")).await;
             Ok(response.is_ok_and(|response| response.status == 200))
@@ -170,7 +172,8 @@ async fn leader_logs_the_name_of_a_dead_server() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_of_a_server_keep_its_roles_apart() -> anyhow::Result<()> {
     let hosts = Hosts::new()?;
-    let (_server, client) = (hosts.start(1, "a", &[]).await?, hosts.client(1));
+    let _server = hosts.start(1, "a", &[]).await?;
+    let client = hosts.client(1);
     let response = client.request(Method::GET, "/metrics").send().await?;
     let text = response.text().await?;
     let differences = Exposition::parse(&text).differences(&role_metrics("server"));
@@ -189,7 +192,8 @@ async fn metrics_of_a_server_keep_its_roles_apart() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_server_and_leader_are_removed_by_name() -> anyhow::Result<()> {
-    let (hosts, all) = (Hosts::new()?, &[3, 1, 2]);
+    let hosts = Hosts::new()?;
+    let all = &[3, 1, 2];
     let mut first = hosts.start(1, "a", &[]).await?;
     hosts.cli(
         all,

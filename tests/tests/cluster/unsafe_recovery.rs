@@ -64,7 +64,8 @@ async fn range_is_recovered_from_one_of_three_replicas() -> anyhow::Result<()> {
         ..ClusterOptions::default()
     })
     .await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     for key in ["d", "h", "l", "p", "t"] {
         admin.split(key).await?;
     }
@@ -242,7 +243,8 @@ async fn keys_of_a_lost_lease_expire() -> anyhow::Result<()> {
         ..ClusterOptions::default()
     })
     .await?;
-    let (admin, http) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let http = cluster.client();
     for (method, path) in [
         (Method::POST, "/v1/leases"),
         (Method::PUT, "/v1/kv/a?lease=7"),

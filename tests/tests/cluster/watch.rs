@@ -145,7 +145,8 @@ async fn first_two_events(command: Command) -> anyhow::Result<[Value; 2]> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_resumes_after_a_cluster_crash_and_without_placement() -> anyhow::Result<()> {
     let mut cluster = start_cluster(ClusterOptions::default()).await?;
-    let (client, admin) = (cluster.client(), cluster.admin());
+    let client = cluster.client();
+    let admin = cluster.admin();
     admin.disable_schedulers().await?;
     admin.split("k5").await?;
     let mut watching = watch(&client, None).await?;

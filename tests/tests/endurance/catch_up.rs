@@ -25,10 +25,8 @@ async fn lagging_store_does_not_stall_writes() -> anyhow::Result<()> {
     let admin = cluster.admin();
     presplit(&admin, RANGES).await?;
     admin.wait_settled(3, MINUTE).await?;
-    let (stop, done) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicUsize::new(0)),
-    );
+    let stop = Arc::new(AtomicBool::new(false));
+    let done = Arc::new(AtomicUsize::new(0));
     let tasks = start_writers_on(RANGES, VALUE_BYTES, &cluster.client(), &stop, &done);
     let baseline = measure_throughput(BASELINE, &done).await;
     cluster.kill("store-3")?;

@@ -53,7 +53,8 @@ async fn read_everything(client: &Client) -> anyhow::Result<usize> {
 
 /// Spawns a task that scans all rows until stopped and returns the number of scans.
 fn start_scanner(client: &Client, stop: &Arc<AtomicBool>) -> BackgroundTasks {
-    let (client, stop) = (client.clone(), stop.clone());
+    let client = client.clone();
+    let stop = stop.clone();
     vec![tokio::spawn(async move {
         let mut count = 0;
         while !stop.load(Ordering::Relaxed) {
@@ -69,7 +70,8 @@ fn start_scanner(client: &Client, stop: &Arc<AtomicBool>) -> BackgroundTasks {
 /// requests.
 fn start_hot_key_clients(client: &Client, stop: &Arc<AtomicBool>) -> BackgroundTasks {
     let spawn_client = |number: usize| {
-        let (client, stop) = (client.clone(), stop.clone());
+        let client = client.clone();
+        let stop = stop.clone();
         tokio::spawn(async move {
             let mut count = 0;
             while !stop.load(Ordering::Relaxed) {
@@ -102,8 +104,8 @@ impl Scenario {
         background: fn(&Client, &Arc<AtomicBool>) -> BackgroundTasks,
     ) -> anyhow::Result<()> {
         let stop = Arc::new(AtomicBool::new(false));
-        let (background_client, background_stop) =
-            (Client::new(client.url().to_owned()), stop.clone());
+        let background_client = Client::new(client.url().to_owned());
+        let background_stop = stop.clone();
         let background = tokio::task::spawn_blocking(move || {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let done = runtime.block_on(async {
@@ -124,7 +126,8 @@ impl Scenario {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_scan_and_hot_key_do_not_starve_other_clients() -> anyhow::Result<()> {
     let cluster = start_cluster(3).await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     for key in [
         "hot",
         "row/",

@@ -46,7 +46,8 @@ async fn hot_range_is_split_and_spread() -> anyhow::Result<()> {
     let stop = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..16)
         .map(|number| {
-            let (client, stop) = (cluster.client(), stop.clone());
+            let client = cluster.client();
+            let stop = stop.clone();
             tokio::spawn(async move {
                 let mut rng = StdRng::seed_from_u64(number);
                 let mut count = 0;

@@ -39,7 +39,8 @@ fn print_latencies(phase: &str, latencies: &Latencies) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_gib_range_moves_under_foreground_load() -> anyhow::Result<()> {
     let cluster = start_cluster(4).await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     admin.disable_schedulers().await?;
     admin
         .configure(json!({"split_bytes": 1_u64 << 36, "schedulers": {"split": false}}))

@@ -15,7 +15,8 @@ const RANGES: usize = 200;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_hundred_emptied_ranges_merge_into_a_few() -> anyhow::Result<()> {
     let cluster = start_cluster(3).await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     presplit(&admin, RANGES).await?;
     admin.wait_settled(3, 2 * MINUTE).await?;
     for prefix in prefixes(RANGES, 1) {

@@ -103,17 +103,17 @@ async fn write(
     clients: usize,
     duration: Duration,
 ) -> anyhow::Result<WriteStats> {
-    let (stop, done) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::<AtomicUsize>::default(),
-    );
+    let stop = Arc::new(AtomicBool::new(false));
+    let done = Arc::<AtomicUsize>::default();
     let mut tasks = JoinSet::new();
     for number in 0..clients {
         let client = Client::new(cluster.client().url().to_owned());
-        let (stop, done) = (stop.clone(), done.clone());
+        let stop = stop.clone();
+        let done = done.clone();
         tasks.spawn(async move {
-            let (mut key_index, mut statuses, mut max_latency) =
-                (number, StatusCounts::new(), Duration::ZERO);
+            let mut key_index = number;
+            let mut statuses = StatusCounts::new();
+            let mut max_latency = Duration::ZERO;
             while !stop.load(Ordering::Relaxed) {
                 key_index = (key_index + 7_919) % 50_000;
                 let path = format!("/v1/kv/{:03}-{key_index:05}", key_index % RANGES);
@@ -141,7 +141,8 @@ async fn write(
     tokio::time::sleep(duration).await;
     let throughput = monitor.throughput();
     stop.store(true, Ordering::Relaxed);
-    let (mut all, mut max_latency) = (StatusCounts::new(), Duration::ZERO);
+    let mut all = StatusCounts::new();
+    let mut max_latency = Duration::ZERO;
     while let Some(result) = tasks.join_next().await {
         let (statuses, latency) = result?;
         max_latency = max_latency.max(latency);
@@ -213,7 +214,8 @@ async fn overload_is_shed_and_goodput_holds() -> anyhow::Result<()> {
         4 * overloaded.throughput.min() >= overloaded.throughput.median(),
         "throughput fell below 25% of the median for one second"
     );
-    let (saturated, overloaded) = (saturated.rate(), overloaded.rate());
+    let saturated = saturated.rate();
+    let overloaded = overloaded.rate();
     ensure!(
         overloaded >= 0.7 * saturated,
         "goodput collapsed: {overloaded:.0} writes/s under overload, {saturated:.0} at saturation"

@@ -30,11 +30,14 @@ impl ForegroundLoad {
     ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let tasks = (0..clients).map(|number| {
-            let (client, stop, next_key) = (client.clone(), stop.clone(), next_key.clone());
+            let client = client.clone();
+            let stop = stop.clone();
+            let next_key = next_key.clone();
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
-                    let (key, started_at) = (next_key(number), Instant::now());
+                    let key = next_key(number);
+                    let started_at = Instant::now();
                     let response = client.put(&key, "a small value").await?;
                     ensure!(response.status < 300, "{key}: {response:?}");
                     latencies.push(started_at.elapsed());
@@ -120,12 +123,14 @@ impl ThroughputMonitor {
         let task = tokio::spawn({
             let samples = samples.clone();
             async move {
-                let (mut before, mut cpu_ticks) = (done.load(Ordering::Relaxed), CpuTicks::now());
+                let mut before = done.load(Ordering::Relaxed);
+                let mut cpu_ticks = CpuTicks::now();
                 let mut ticks = tokio::time::interval(Duration::from_secs(1));
                 ticks.tick().await;
                 loop {
                     ticks.tick().await;
-                    let (now, earlier) = (done.load(Ordering::Relaxed), cpu_ticks);
+                    let now = done.load(Ordering::Relaxed);
+                    let earlier = cpu_ticks;
                     cpu_ticks = CpuTicks::now();
                     samples.lock().push(ThroughputSample {
                         done: now - before,
@@ -180,7 +185,9 @@ impl Throughput {
 
 impl fmt::Display for Throughput {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (median, min, count) = (self.median(), self.min(), self.0.len());
+        let median = self.median();
+        let min = self.min();
+        let count = self.0.len();
         let steal: u64 = self.0.iter().map(|sample| sample.steal_percent).sum();
         let steal = steal / self.0.len().max(1) as u64;
         write!(

@@ -29,10 +29,8 @@ async fn thousands_of_ranges_serve_during_a_rolling_restart() -> anyhow::Result<
     let admin = cluster.admin();
     presplit(&admin, RANGES).await?;
     admin.wait_settled(3, 5 * MINUTE).await?;
-    let (stop, done) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicUsize::new(0)),
-    );
+    let stop = Arc::new(AtomicBool::new(false));
+    let done = Arc::new(AtomicUsize::new(0));
     let tasks = start_writers_on(RANGES, 128, &cluster.client(), &stop, &done);
     let baseline = measure_throughput(MEASUREMENT_WINDOW, &done).await;
     println!("baseline writes: {baseline}");

@@ -108,7 +108,8 @@ async fn read_page(client: &Client, progress: &mut ScanProgress) -> anyhow::Resu
         .await?
         .error_for_status()?;
     progress.is_complete = false;
-    let (mut body, mut buffer) = (response.bytes_stream(), Vec::new());
+    let mut body = response.bytes_stream();
+    let mut buffer = Vec::new();
     while let Some(chunk) = body.next().await {
         buffer.extend_from_slice(&chunk?);
         let lines = buffer
@@ -133,7 +134,8 @@ async fn read_page(client: &Client, progress: &mut ScanProgress) -> anyhow::Resu
 
 /// Counts all rows, following the cursor across requests.
 async fn count(client: &Client) -> anyhow::Result<()> {
-    let (mut rows, mut cursor) = (0, String::new());
+    let mut rows = 0;
+    let mut cursor = String::new();
     loop {
         let path = format!("/v1/kv?count=true&prefix=row/&timeout_ms=60000{cursor}");
         let response = client
@@ -154,7 +156,8 @@ async fn count(client: &Client) -> anyhow::Result<()> {
 
 /// Returns the value of a metric series on each store.
 async fn store_metric(cluster: &Cluster, series: &str) -> anyhow::Result<Vec<f64>> {
-    let (members, mut values) = (cluster.members()?, Vec::new());
+    let members = cluster.members()?;
+    let mut values = Vec::new();
     for store in members.iter().filter(|member| member.role == "store") {
         let response = reqwest::get(format!("{}/metrics", store.http)).await?;
         let text = response.text().await?;
@@ -182,7 +185,8 @@ async fn wait_for_compactions(cluster: &Cluster) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_million_keys_are_read_while_ranges_split() -> anyhow::Result<()> {
     let cluster = start_cluster(3).await?;
-    let (admin, client) = (cluster.admin(), cluster.client());
+    let admin = cluster.admin();
+    let client = cluster.client();
     admin.disable_schedulers().await?;
     for part in 1..RANGES {
         admin.split(&key(part * KEYS / RANGES)).await?;

@@ -21,10 +21,8 @@ async fn one_slow_disk_of_three_does_not_stall_writes() -> anyhow::Result<()> {
     let admin = cluster.admin();
     presplit(&admin, RANGES).await?;
     admin.wait_settled(3, MINUTE).await?;
-    let (stop, done) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicUsize::new(0)),
-    );
+    let stop = Arc::new(AtomicBool::new(false));
+    let done = Arc::new(AtomicUsize::new(0));
     let tasks = start_writers(&cluster.client(), &stop, &done);
     let baseline = ThroughputMonitor::start(done.clone());
     tokio::time::sleep(BASELINE).await;

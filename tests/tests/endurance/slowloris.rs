@@ -38,11 +38,9 @@ impl SlowClients {
             tasks: JoinSet::new(),
         };
         for number in 0..IDLE + SLOW + STALLED {
-            let (stop, disconnects, address) = (
-                slow_clients.stop.clone(),
-                slow_clients.disconnects.clone(),
-                address.to_owned(),
-            );
+            let stop = slow_clients.stop.clone();
+            let disconnects = slow_clients.disconnects.clone();
+            let address = address.to_owned();
             slow_clients.tasks.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     // Any ending counts: a clean close, a reset or a refused connection.

@@ -40,7 +40,9 @@ pub(crate) fn start_writers_on(
     done: &Arc<AtomicUsize>,
 ) -> Vec<JoinHandle<anyhow::Result<()>>> {
     let tasks = (0..CLIENTS).map(|number| {
-        let (client, stop, done) = (client.clone(), stop.clone(), done.clone());
+        let client = client.clone();
+        let stop = stop.clone();
+        let done = done.clone();
         tokio::spawn(async move {
             // Use random values. SSTs are compressed, so repetitive ones would cause little disk
             // I/O.
@@ -65,10 +67,8 @@ async fn throughput_and_memory_are_stable_for_five_minutes() -> anyhow::Result<(
     let cluster = start_cluster(3).await?;
     presplit(&cluster.admin(), RANGES).await?;
     cluster.admin().wait_settled(3, MINUTE).await?;
-    let (stop, done) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicUsize::new(0)),
-    );
+    let stop = Arc::new(AtomicBool::new(false));
+    let done = Arc::new(AtomicUsize::new(0));
     let tasks = start_writers(&cluster.client(), &stop, &done);
     tokio::time::sleep(WARM_UP).await;
     let monitor = ClusterMemoryMonitor::start(&cluster)?;

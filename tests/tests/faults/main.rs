@@ -102,7 +102,9 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
     }
     let dir = create_run_dir(&format!("{seed}"))?;
     let mut cluster = NetnsCluster::start(&args.program, &dir, args.cluster_options()).await?;
-    let (started, mut total, mut number) = (Instant::now(), FaultReport::default(), 0);
+    let started = Instant::now();
+    let mut total = FaultReport::default();
+    let mut number = 0;
     let link_faults = LinkFault::all();
     let first = seed as usize % link_faults.len();
     let mut link_faults = link_faults.chunks(2).cycle().skip(first);

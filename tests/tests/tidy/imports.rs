@@ -143,7 +143,8 @@ fn take_paths<'a>(tokens: &mut &[&'a str], mut path: Vec<&'a str>) -> Vec<(Vec<&
     while let Some(segment) = tokens.split_off_first() {
         match *segment {
             "{" => {
-                let (mut group, mut paths) = (take_block(tokens), Vec::new());
+                let mut group = take_block(tokens);
+                let mut paths = Vec::new();
                 while !group.is_empty() {
                     paths.extend(take_paths(&mut group, path.clone()));
                     group = group.strip_prefix(&[","]).unwrap_or(group);

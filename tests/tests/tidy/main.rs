@@ -137,7 +137,8 @@ fn every_readme_guarantee_links_to_a_test() {
         for link in guarantee.split("[`").skip(1) {
             let (name, rest) = link.split_once("`](").expect("link has a target");
             let (path, _) = rest.split_once(')').expect("link is closed");
-            let (source, signature) = (read(path), format!("fn {name}("));
+            let source = read(path);
+            let signature = format!("fn {name}(");
             let is_test = source
                 .lines()
                 .zip(source.lines().skip(1))

@@ -40,7 +40,8 @@ impl SavedAccess {
     /// Returns these users and tokens in their state in the `newest` backup, so that restoring an
     /// earlier point undoes no revocation or password change.
     pub(super) fn updated_to(self, newest: Self, note: impl Fn(String)) -> Result<Self> {
-        let (earlier, mut newest) = (self.upgraded()?, newest.upgraded()?);
+        let earlier = self.upgraded()?;
+        let mut newest = newest.upgraded()?;
         let mut current = BTreeMap::from_iter(
             newest
                 .users
@@ -49,7 +50,8 @@ impl SavedAccess {
         );
 
         for saved in earlier.users {
-            let (name, credentials) = (saved.name, saved.credentials);
+            let name = saved.name;
+            let credentials = saved.credentials;
             let mut user = current.remove(&(saved.id, saved.created_ms));
             for token in &credentials {
                 if !user
@@ -158,7 +160,8 @@ impl SavedAccess {
         cluster: &Cluster,
         admin: &AdminClient,
     ) -> Result<BTreeMap<String, String>> {
-        let (existing, users) = (admin.roles().await?, admin.users().await?);
+        let existing = admin.roles().await?;
+        let users = admin.users().await?;
 
         let mut renamed = BTreeMap::new();
         for saved in &self.roles {

@@ -120,7 +120,8 @@ async fn for_each_batch(
     let batches = stream::try_unfold(
         (rows.fuse(), progress),
         |(mut rows, mut progress)| async move {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while batch.len() < MAX_BATCH_OPS
                 && bytes < BATCH_BYTES
                 && let Some(row) = rows.try_next().await?

@@ -26,11 +26,13 @@ pub(super) async fn restore(
     prefix: &[u8],
     overwrite: bool,
 ) -> Result<RestoreSummary> {
-    let (cluster, client) = (&restore.cluster, &restore.cluster.client);
+    let cluster = &restore.cluster;
+    let client = &restore.cluster.client;
     let is_admin = has_admin_access(cluster).await?;
     let target = restore.target.unwrap_or(Target::Latest);
     let point = restore.catalog.resolve_verified(target).await?;
-    let (span, scope) = (Span::prefix(prefix.to_vec()), &point.last.scope);
+    let span = Span::prefix(prefix.to_vec());
+    let scope = &point.last.scope;
     let partial = !scope.spans().iter().any(|saved| saved.covers(&span));
     if scope.is_partial() {
         cluster.note(format!("the backup is partial: it has {scope}"));
@@ -89,7 +91,8 @@ async fn has_admin_access(cluster: &Cluster) -> Result<bool> {
 async fn presplit(cluster: &Cluster, state: &State) -> Result {
     let split_bytes = cluster.admin.config().await?.split_bytes;
     let mut plan = SplitPlan::default();
-    let (mut rows, mut progress) = (state.rows(), cluster.progress("reading", 0));
+    let mut rows = state.rows();
+    let mut progress = cluster.progress("reading", 0);
     while let Some(row) = rows.try_next().await? {
         plan.add(&row, split_bytes);
         progress.advance(1, row_bytes(&row) as u64).await;
@@ -117,7 +120,8 @@ async fn differences(
         (!is_expired(live, now_ms)).then(|| is_equal(saved, live))
     })
     .await?;
-    let (mut different, mut counts) = (Vec::new(), KeyCounts::default());
+    let mut different = Vec::new();
+    let mut counts = KeyCounts::default();
     for (row, equal) in rows.into_iter().zip(compared) {
         match equal {
             Some(true) => counts.existing += 1,

@@ -40,7 +40,8 @@ const LUA_EXACT_LIMIT: u64 = 100_000_000_000_000;
 const UNLISTED_LEASE_TTL: u64 = 60;
 
 pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
-    let (cluster, client) = (&restore.cluster, &restore.cluster.client);
+    let cluster = &restore.cluster;
+    let client = &restore.cluster.client;
     cluster.id().await?;
     let recorded = cluster.admin.restore_status().await?.restore;
     // The requested revision is not known yet, but a cluster in use can be rejected at once.
@@ -73,11 +74,9 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
     check_target(status.restore.as_ref(), Some(&record), has_data)?;
     let is_new = status.restore.is_none();
     let action = if is_new { "starting" } else { "resuming" };
-    let (revision, keys, size) = (
-        point.revision,
-        plan.keys,
-        ByteSize(plan.bytes).display().iec(),
-    );
+    let revision = point.revision;
+    let keys = plan.keys;
+    let size = ByteSize(plan.bytes).display().iec();
     cluster.note(format!(
         "{action} the restore of revision {revision} ({}): {keys} keys, {size:.2}",
         format_ms(point.time_ms)

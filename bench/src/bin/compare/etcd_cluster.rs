@@ -52,7 +52,8 @@ pub(crate) fn start(supervisor: &Supervisor, program: &Path) -> anyhow::Result<S
 
 /// Returns the URL of the member that all members report as their leader.
 pub(crate) async fn agreed_leader(urls: &[String]) -> anyhow::Result<String> {
-    let (mut leader_id, mut leader_url) = (None, None);
+    let mut leader_id = None;
+    let mut leader_url = None;
     for url in urls {
         let mut sessions = Target::etcd(url)?.connect(0..1).await?;
         let path = "/etcdserverpb.Maintenance/Status";

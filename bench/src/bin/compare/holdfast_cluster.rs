@@ -69,7 +69,8 @@ impl<'a> HoldfastCluster<'a> {
 
         let mut members = Vec::new();
         for (port, number) in ports.into_iter().zip(1..) {
-            let (name, mut command) = (format!("{name}-{number}"), command());
+            let name = format!("{name}-{number}");
+            let mut command = command();
             command.args(["server", "--name", &name, "--base-port", &port.to_string()]);
             command.args(["--initial-cluster", &initial_cluster]);
             command
@@ -223,7 +224,8 @@ impl<'a> HoldfastCluster<'a> {
                 request = request.json(body);
             }
             let response = request.send().await?;
-            let (status, text) = (response.status(), response.text().await?);
+            let status = response.status();
+            let text = response.text().await?;
             ensure!(status.is_success(), "{method} {path}: {status} {text}");
             Ok(text)
         };

@@ -131,10 +131,8 @@ fn main() -> Result<()> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn compare(args: &Args, supervisor: &Supervisor) -> Result<()> {
-    let (host, objects) = (
-        HostInfo::describe(supervisor.scratch())?,
-        args.objects as usize,
-    );
+    let host = HostInfo::describe(supervisor.scratch())?;
+    let objects = args.objects as usize;
     let systems = start(args, supervisor).await?;
     for system in &systems {
         let mut apis = rounds::connect(&system.urls(args, supervisor).await?, 1).await?;
@@ -226,7 +224,8 @@ async fn start<'a>(args: &Args, supervisor: &'a Supervisor) -> Result<Vec<System
         };
         cluster.prepare(args.config.clone(), ranges).await?;
 
-        let (version, profile) = (binaries::version(&program)?, binaries::profile(&program));
+        let version = binaries::version(&program)?;
+        let profile = binaries::profile(&program);
         anyhow::Ok(System {
             name,
             build: format!("{version}, {profile} profile, {layout}"),
@@ -240,7 +239,8 @@ async fn start<'a>(args: &Args, supervisor: &'a Supervisor) -> Result<Vec<System
         vec![start_holdfast("holdfast", path, &[], 0, args.ranges, args.separate).await?];
     if let path @ Some(_) = args.baseline.as_deref() {
         let ranges = args.baseline_ranges.unwrap_or(args.ranges);
-        let (env, separate) = (&args.baseline_env, args.baseline_separate);
+        let env = &args.baseline_env;
+        let separate = args.baseline_separate;
         systems.push(start_holdfast("baseline", path, env, 100, ranges, separate).await?);
     } else if !args.alone {
         let program = binaries::etcd(args.etcd.as_deref())?;

@@ -67,7 +67,9 @@ pub(crate) fn render(rows: &[RowResult]) -> String {
             let medians = row.systems.iter().map(|it| spread(it.iter().map(value))[1]);
             Vec::from_iter(medians.map(|median| format!("{median:.decimals$}"))).join(" / ")
         });
-        let (name, clients, cells) = (row.name, row.clients, cells.join(" | "));
+        let name = row.name;
+        let clients = row.clients;
+        let cells = cells.join(" | ");
         text += &format!("| {name} | {clients} | {ratio} | {cells} |\n");
     }
 

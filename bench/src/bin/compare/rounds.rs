@@ -61,7 +61,8 @@ pub(crate) struct Measurement {
 
 /// Connects `clients` clients over [`CONNECTIONS`] connections, which go to `urls` in turn.
 pub(crate) async fn connect(urls: &[String], clients: usize) -> Result<Vec<Api>> {
-    let (share, mut apis) = (clients.div_ceil(CONNECTIONS), Vec::new());
+    let share = clients.div_ceil(CONNECTIONS);
+    let mut apis = Vec::new();
     for (first, url) in (0..clients).step_by(share).zip(urls.iter().cycle()) {
         let target = Target::etcd(url)?.with_clients_per_connection(share);
         let sessions = target.connect(0..share.min(clients - first)).await?;
@@ -100,7 +101,8 @@ impl Round {
         load.count_error(finished.await.unwrap_or_else(stalled));
         let after = servers.usage_when_idle().await?;
 
-        let (latencies, mut errors) = (load.latencies.into_inner(), load.errors.into_inner());
+        let latencies = load.latencies.into_inner();
+        let mut errors = load.errors.into_inner();
         let operations = run.started.get().max(1) as f64;
         if errors.is_empty()
             && let Err(error) = run.verify(&mut clients).await
@@ -109,10 +111,8 @@ impl Round {
         }
 
         let seconds = (self.window.end - self.window.start).as_secs_f64();
-        let (server_cpu, client_cpu) = (
-            after.server_cpu - before.server_cpu,
-            after.client_cpu - before.client_cpu,
-        );
+        let server_cpu = after.server_cpu - before.server_cpu;
+        let client_cpu = after.client_cpu - before.client_cpu;
         let other_cpu = after.machine_cpu - before.machine_cpu - server_cpu - client_cpu;
         Ok(Measurement {
             operations_per_second: latencies.len() as f64 / seconds,

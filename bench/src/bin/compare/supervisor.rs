@@ -175,7 +175,8 @@ impl Supervisor {
             })?;
         // Release builds abort on panic without running destructors, so stop the children from the
         // panic hook.
-        let (supervisor, previous_hook) = (self.clone(), std::panic::take_hook());
+        let supervisor = self.clone();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             previous_hook(panic);
             supervisor.stop();
@@ -227,11 +228,9 @@ fn send_signal(pid: u32, signal: Signal) {
 /// Waits for a termination signal and returns the conventional exit code (128 + signal number).
 async fn wait_for_signal() -> i32 {
     let listen = |kind| signal(kind).expect("signal handlers can be installed inside a runtime");
-    let (mut interrupt, mut terminate, mut hang_up) = (
-        listen(SignalKind::interrupt()),
-        listen(SignalKind::terminate()),
-        listen(SignalKind::hangup()),
-    );
+    let mut interrupt = listen(SignalKind::interrupt());
+    let mut terminate = listen(SignalKind::terminate());
+    let mut hang_up = listen(SignalKind::hangup());
     tokio::select! {
         _ = interrupt.recv() => 130,
         _ = terminate.recv() => 143,

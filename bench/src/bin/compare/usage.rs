@@ -46,7 +46,9 @@ impl Servers {
         }
 
         let http = reqwest::Client::builder().no_proxy().timeout(SETUP_TIMEOUT);
-        let (http, metric, mut entries) = (http.build()?, self.entries_metric, 0.0);
+        let http = http.build()?;
+        let metric = self.entries_metric;
+        let mut entries = 0.0;
         for url in &self.replica_urls {
             let response = http.get(format!("{url}/metrics")).send().await?;
             entries += counter(&response.text().await?, metric)

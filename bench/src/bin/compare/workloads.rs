@@ -143,7 +143,8 @@ impl Run {
         objects: usize,
         mut apis: Vec<Api>,
     ) -> Result<(Self, Vec<Client>)> {
-        let (api, mut revisions) = (apis.first_mut().context("no clients")?, HashMap::new());
+        let api = apis.first_mut().context("no clients")?;
+        let mut revisions = HashMap::new();
         if let Workload::Transfer { accounts } = workload {
             load(api, &group, accounts, || 0i64.to_be_bytes().to_vec()).await?;
         } else if workload == Workload::Update {
@@ -219,7 +220,8 @@ impl Run {
                 self.holders.borrow_mut().extend(contended.then_some(held));
             }
             Workload::Register => {
-                let (key, lease) = (key(&self.group, number), api.grant().await?);
+                let key = key(&self.group, number);
+                let lease = api.grant().await?;
                 api.put(&put(key, value(rng, SMALL_BYTES), lease)).await?;
                 api.revoke(lease).await?;
             }
@@ -301,7 +303,8 @@ impl Run {
         let to = (from + client.rng.random_range(1..accounts)) % accounts;
         let changes = [(key(&self.group, from), -1), (key(&self.group, to), 1)];
         loop {
-            let (mut expected, mut puts) = (Vec::new(), Vec::new());
+            let mut expected = Vec::new();
+            let mut puts = Vec::new();
             for (key, change) in &changes {
                 let mut kv = client.api.get(key.clone(), false).await?;
                 let balance = kv.value.try_get_i64()?.wrapping_add(*change);

@@ -45,7 +45,8 @@ impl<'a> Access<'a> {
         conn: &ConnectionArgs,
     ) -> CliResult<Self> {
         let urls = conn.auth.urls(conn.url.split(','));
-        let (tls, token) = (conn.auth.tls_files(), conn.auth.token()?);
+        let tls = conn.auth.tls_files();
+        let token = conn.auth.token()?;
         let login = token.map_or(Login::None, Login::Token);
         let target = Connection::new(&urls, tls, login, conn.timeout)?;
 

@@ -132,7 +132,9 @@ pub(super) fn plan(
     copied: &Accounts,
     target: &Accounts,
 ) -> Result<Vec<Change>, Vec<String>> {
-    let (mut revokes, mut grants, mut conflicts) = (Vec::new(), Vec::new(), Vec::new());
+    let mut revokes = Vec::new();
+    let mut grants = Vec::new();
+    let mut conflicts = Vec::new();
     for name in BTreeSet::from_iter(source.roles.keys().chain(copied.roles.keys())) {
         let (new, old) = (source.roles.get(name), target.roles.get(name));
         if new == old || (name == ROOT && old.is_some()) {
@@ -230,7 +232,8 @@ mod tests {
 
     #[test]
     fn rights_of_existing_users_never_change() {
-        let (source, none) = (accounts(&[("u", "r")], &[("r", "a")]), Accounts::default());
+        let source = accounts(&[("u", "r")], &[("r", "a")]);
+        let none = Accounts::default();
         assert_eq!(plan(&source, &none, &source), Ok(Vec::new()));
 
         let other = accounts(&[("u", "other")], &[("r", "b")]);

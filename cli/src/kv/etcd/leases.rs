@@ -57,7 +57,8 @@ impl<'a> Leases<'a> {
 
     async fn grant(&self, id: i64) -> PassResult<AbortOnDropHandle<()>> {
         let ttl = self.source.lease_ttl(id).await?;
-        let (id, target) = (id.cast_unsigned(), self.target.clone());
+        let id = id.cast_unsigned();
+        let target = self.target.clone();
         let lease = match target
             .grant_lease_with_id(id, ttl.unwrap_or(ENDED_LEASE_TTL))
             .await
@@ -123,7 +124,8 @@ impl<'a> Leases<'a> {
     pub(super) async fn finish(&mut self) -> PassResult {
         self.reconcile().await?;
         let ended = for_each(self.ids(), async |id| {
-            let (ttl, id) = (self.source.lease_ttl(id).await?, id.cast_unsigned());
+            let ttl = self.source.lease_ttl(id).await?;
+            let id = id.cast_unsigned();
             if ttl == Some(self.target.keep_alive(id).await?.ttl) {
                 return Ok(false);
             }

@@ -182,7 +182,8 @@ pub(super) async fn run(
         progress: ProgressBar::new_spinner().with_style(super::import::spinner_style()),
     };
 
-    let (mut signals, progress) = (StopSignals::install()?, import.progress.clone());
+    let mut signals = StopSignals::install()?;
+    let progress = import.progress.clone();
     let interrupted = async {
         if args.follow {
             signals.next().await;
@@ -332,7 +333,9 @@ impl Import<'_> {
 
     /// Makes the target equal to the source at `revision`.
     async fn copy(&mut self, revision: i64) -> PassResult<Position> {
-        let (mut keys, mut extra_keys, mut leased) = (0, 0u64, Vec::new());
+        let mut keys = 0;
+        let mut extra_keys = 0u64;
+        let mut leased = Vec::new();
         let mut pages = pin!(self.source.pages(revision, false));
         while let Some(Page { span, kvs }) = pages.try_next().await? {
             keys += kvs.len() as i64;
@@ -405,8 +408,10 @@ impl Import<'_> {
             )
         };
         let mut watch = open(applied.revision).await?;
-        let (started, mut leases_due) = (Instant::now(), Instant::now());
-        let (mut goal, mut last_put) = (None, None::<Position>);
+        let started = Instant::now();
+        let mut leases_due = Instant::now();
+        let mut goal = None;
+        let mut last_put = None::<Position>;
         loop {
             // The cutover ends at the revision that the source has when it starts.
             if goal.is_none() && cutover.is_cancelled() {
@@ -543,13 +548,11 @@ mod tests {
     #[tokio::test]
     async fn every_write_after_the_cutover_is_detected_except_lease_expiry() {
         // Each key is a mod revision and a lease.
-        let (copied, position) = (
-            [(4, 0), (5, 7)],
-            Position {
-                revision: 5,
-                keys: 2,
-            },
-        );
+        let copied = [(4, 0), (5, 7)];
+        let position = Position {
+            revision: 5,
+            keys: 2,
+        };
         for (change, current, is_detected) in [
             ("put outside the prefix", &copied[..], false),
             ("lease expiry", &[(4, 0)], false),
@@ -565,7 +568,8 @@ mod tests {
                         lease,
                         ..KeyValue::default()
                     };
-                    let (span, kvs) = (Scan::all(), vec![kv]);
+                    let span = Scan::all();
+                    let kvs = vec![kv];
                     Ok(Page { span, kvs })
                 })
             };

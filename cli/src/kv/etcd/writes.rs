@@ -165,7 +165,8 @@ pub(super) fn group(events: &[Event], queues: &mut Queues) -> Vec<Group> {
         }
     }
 
-    let (mut groups, mut group) = (Vec::new(), Group::default());
+    let mut groups = Vec::new();
+    let mut group = Group::default();
     for revision in changes.chunk_by(|(_, a), (_, b)| a.mod_revision == b.mod_revision) {
         let kvs = || revision.iter().map(|(_, kv)| kv);
         let created = || kvs().filter(|kv| kv.create_revision == kv.mod_revision);

@@ -112,7 +112,8 @@ impl Columns {
 
     /// Builds a row from a record.
     pub(super) fn select(&self, record: &ByteRecord) -> Result<RawRow> {
-        let (found, expected) = (record.len(), self.names.len());
+        let found = record.len();
+        let expected = self.names.len();
         ensure!(
             found == expected,
             "the record has {found} columns, but the first has {expected}"

@@ -64,7 +64,8 @@ impl Input {
             source = Box::new(MultiGzDecoder::new(source));
         }
 
-        let (mut source, mut head) = (BufReader::new(source).take(MAX_HEAD_BYTES), Vec::new());
+        let mut source = BufReader::new(source).take(MAX_HEAD_BYTES);
+        let mut head = Vec::new();
         while head.trim_ascii().is_empty()
             && source.read_until(b'\n', &mut head).map_err(unreadable)? > 0
         {

@@ -60,7 +60,8 @@ pub(crate) struct ImportArgs {
 
 /// Writes every unexpired row and stops at the first error. Importing the same file again is safe.
 pub(crate) async fn run(args: ImportArgs) -> CliResult {
-    let (client, started) = (args.conn.client()?, clock::now());
+    let client = args.conn.client()?;
+    let started = clock::now();
     let prefix = args.prefix.unwrap_or_default().into_encoded_bytes();
     let Some(file) = args.file else {
         return etcd::run(args.etcd, &prefix, client, &args.conn).await;
@@ -81,7 +82,8 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
 
     let source = open(&file)?;
     let read = move |sink: Sink<'_>| {
-        let (mut verified, mut seen) = (verified, SeenKeys::default());
+        let mut verified = verified;
+        let mut seen = SeenKeys::default();
         let may_be_truncated = parser.read(source, &prefix, &mut |position, row| {
             // A file sends only the last row of each key, so no delayed write can overwrite it.
             let is_skipped = match &mut verified {
@@ -112,7 +114,8 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
 
     let (Totals { rows, keys }, may_be_truncated) =
         result.map_err(|error| failure(&counts, &error))?;
-    let (written, seconds) = (counts.written, (clock::now() - started).as_secs_f64());
+    let written = counts.written;
+    let seconds = (clock::now() - started).as_secs_f64();
     let rate = written as f64 / seconds;
     output::note(format!(
         "imported {written} rows in {seconds:.1} s ({rate:.0} rows/s)"

@@ -111,7 +111,8 @@ impl ParseArgs {
 
     /// Reads NDJSON or two-column TSV. Returns true if checksums covered all rows.
     fn read_lines(&self, input: &mut Input, format: LineFormat, sink: Sink<'_>) -> Result<bool> {
-        let (mut verifier, mut line) = (Verifier::new(format), Vec::new());
+        let mut verifier = Verifier::new(format);
+        let mut line = Vec::new();
         let blank = match format {
             LineFormat::Ndjson => JSON_WHITESPACE,
             LineFormat::Tsv => &[],

@@ -38,8 +38,10 @@ impl SeenKeys {
 
     /// Returns the totals, and the rows that are not the last for their key.
     pub(super) fn finish(self) -> Result<(Totals, Superseded)> {
-        let (rows, mut keys) = (self.rows, 0);
-        let (mut entries, mut superseded) = (self.entries.finish()?, Sorter::default());
+        let rows = self.rows;
+        let mut keys = 0;
+        let mut entries = self.entries.finish()?;
+        let mut superseded = Sorter::default();
         while let Some([hash @ .., row]) = entries.pop()? {
             match entries.peek().is_some_and(|next| next.starts_with(&hash)) {
                 true => superseded.push([row])?,
@@ -133,7 +135,8 @@ impl<const N: usize> Merge<N> {
     }
 
     fn into_file(mut self) -> io::Result<Run<N>> {
-        let (mut file, mut count) = (BufWriter::new(tempfile::tempfile()?), 0_u64);
+        let mut file = BufWriter::new(tempfile::tempfile()?);
+        let mut count = 0_u64;
         while let Some(entry) = self.pop()? {
             file.write_all(entry.map(u64::to_ne_bytes).as_flattened())?;
             count += 1;

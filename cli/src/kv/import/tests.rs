@@ -29,7 +29,8 @@ fn args(line: &str) -> ImportArgs {
 
 /// Returns each row as `POSITION: KEY=VALUE`.
 fn parse(flags: &str, text: impl AsRef<[u8]>) -> CliResult<Vec<String>> {
-    let (source, mut rows) = (Cursor::new(text.as_ref().to_vec()), Vec::new());
+    let source = Cursor::new(text.as_ref().to_vec());
+    let mut rows = Vec::new();
     let parser = args(&format!("- {flags}")).parse;
     parser.read(source, b"", &mut |position, row| {
         let (key, value) = (String::from_utf8(row.key)?, String::from_utf8(row.value)?);
@@ -188,7 +189,8 @@ impl MockRouter {
             return (StatusCode::PAYLOAD_TOO_LARGE, Json(problem(413)));
         }
         let body: Value = serde_json::from_str(body).unwrap();
-        let (mut results, mut blocked) = (Vec::new(), HashSet::new());
+        let mut results = Vec::new();
+        let mut blocked = HashSet::new();
         for put in body["ops"].as_array().unwrap().iter().map(|op| &op["put"]) {
             let key = put["key"].as_str().unwrap().to_owned();
             let status = match put["value"].as_str().unwrap().split_once(' ') {

@@ -178,7 +178,8 @@ impl Writer {
         // Use a thread instead of a blocking task. After a failure, the runtime's shutdown would
         // wait for a task that is blocked on a pipe.
         let reader = std::thread::spawn(move || {
-            let (hasher, buffer) = (RandomState::new(), Arc::new(Semaphore::new(BUFFER_BYTES)));
+            let hasher = RandomState::new();
+            let buffer = Arc::new(Semaphore::new(BUFFER_BYTES));
             read(&mut |position, row| {
                 let sender = &senders[hasher.hash_one(&row.key) as usize % senders.len()];
                 let bytes = u32::try_from(row.key.len() + row.value.len())?;
@@ -231,9 +232,11 @@ impl Writer {
 
     /// Sends batches until every row has been written or skipped, or follows a failure.
     async fn write(&self, mut rows: Vec<PendingRow>) {
-        let (mut max_rows, mut last_progress) = (MAX_BATCH_OPS, clock::now());
+        let mut max_rows = MAX_BATCH_OPS;
+        let mut last_progress = clock::now();
         loop {
-            let (now_ms, before) = (clock::wall_ms(), rows.len());
+            let now_ms = clock::wall_ms();
+            let before = rows.len();
             self.outcomes.borrow_mut().prune(&mut rows, now_ms);
             self.progress.inc((before - rows.len()) as u64);
             if rows.is_empty() {
@@ -270,7 +273,8 @@ impl Writer {
             let is_written =
                 |result: &OperationResult| matches!(result, OperationResult::Written(_));
             let may_retry = stalled < self.timeout || results.iter().any(is_written);
-            let (mut results, before) = (results.into_iter(), rows.len());
+            let mut results = results.into_iter();
+            let before = rows.len();
             rows.retain_mut(|row| {
                 results
                     .next()

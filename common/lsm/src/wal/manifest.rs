@@ -158,7 +158,8 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, OpenE
         .map_err(|_| OpenError::corrupt(&current, "invalid file length"))?;
     let mut content = &content[..];
     let version = content.get_u64_le();
-    let (checksum, kind) = (content.get_u128_le(), content.get_u8());
+    let checksum = content.get_u128_le();
+    let kind = content.get_u8();
 
     let file = path.join(format!("v{version}"));
     let Some(bytes) = read_if_exists(&file)? else {
@@ -213,8 +214,10 @@ fn parse_tables(keyspace: &Path, mut section: &[u8]) -> Result<Vec<ManifestSst>,
     for _level in 0..section.try_get_u8()? {
         for _run in 0..section.try_get_u8()? {
             for _sst in 0..section.try_get_u32_le()? {
-                let (id, _kind) = (section.try_get_u64_le()?, section.try_get_u8()?);
-                let (checksum, _seqno) = (section.try_get_u128_le()?, section.try_get_u64_le()?);
+                let id = section.try_get_u64_le()?;
+                let _kind = section.try_get_u8()?;
+                let checksum = section.try_get_u128_le()?;
+                let _seqno = section.try_get_u64_le()?;
                 let path = keyspace.join(SST_DIR).join(id.to_string());
                 ssts.push(ManifestSst { path, checksum });
             }

@@ -139,7 +139,8 @@ pub fn encode_entry(entry: &Entry, row: &mut Vec<u8>) {
 /// Decodes the entry at `index`. The command shares `row`'s memory.
 pub fn decode_entry(index: u64, row: &Bytes) -> Result<Entry, MalformedRecord> {
     let mut fields = strip_version(row)?;
-    let (kind, term) = (fields.try_get_u8()?, fields.try_get_u64()?);
+    let kind = fields.try_get_u8()?;
+    let term = fields.try_get_u64()?;
     let payload = match kind {
         BLANK => {
             check_end(fields)?;

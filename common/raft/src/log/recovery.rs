@@ -184,7 +184,8 @@ impl LogShared {
             (index, row) = (hint.index, value);
         }
 
-        let (mut first_missing, mut step) = (u64::MAX, 1);
+        let mut first_missing = u64::MAX;
+        let mut step = 1;
         while first_missing - index > 1 {
             let next = index + step.min((first_missing - index) / 2);
             match self.database.entry(group, next)? {

@@ -134,7 +134,8 @@ pub(super) fn heartbeat(
 ) -> Option<Result<wire::GroupHeartbeat, InvalidOutbound>> {
     rpc.entries.is_empty().then(|| {
         let term = leader_term(route, &rpc.vote)?;
-        let (prev, commit) = (rpc.prev_log_id.map(log_id), rpc.leader_commit.map(log_id));
+        let prev = rpc.prev_log_id.map(log_id);
+        let commit = rpc.leader_commit.map(log_id);
         Ok(wire::GroupHeartbeat {
             route,
             term,
@@ -193,7 +194,8 @@ pub(super) fn vote_request(
     if rpc.vote.committed || rpc.vote.leader_id.voted_for != route.from {
         return Err(InvalidOutbound::ForeignVote);
     }
-    let (term, last) = (rpc.vote.leader_id.term, rpc.last_log_id.map(log_id));
+    let term = rpc.vote.leader_id.term;
+    let last = rpc.last_log_id.map(log_id);
     Ok(wire::VoteRequest {
         route,
         term,
@@ -498,7 +500,8 @@ mod tests {
         );
         let conflict = |index| wire::AppendResponse::Conflict(Some(wire::LogId { term: 2, index }));
         let with_hint = |hint: Option<Vec<LogId>>| {
-            let (log_id, hint) = (log_id_at(3, 4), hint.map(ConflictHint::new));
+            let log_id = log_id_at(3, 4);
+            let hint = hint.map(ConflictHint::new);
             Ok(Err(AppendError::Conflict { log_id, hint }))
         };
         assert_eq!(

@@ -143,8 +143,10 @@ impl RollbackDetector {
     /// Reports new positions to the RPC addresses that `peers` returns, until a rollback is
     /// detected. Sends nothing while the peers are up to date.
     pub async fn run(&self, peers: impl Fn() -> Vec<Arc<str>>) -> DiskRollback {
-        let (mut synced, mut detected) = (self.log.synced_batch(), self.detected.subscribe());
-        let (mut calls, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut synced = self.log.synced_batch();
+        let mut detected = self.detected.subscribe();
+        let mut calls = FuturesUnordered::new();
+        let mut in_flight = BTreeSet::new();
         let mut next_round = clock::now();
         loop {
             if let Some(rollback) = self.rollback() {
@@ -164,7 +166,8 @@ impl RollbackDetector {
                     in_flight.remove(&peer);
                 }
                 () = round_is_due => {
-                    let (peers, position) = (self.all_peers(peers()), self.position());
+                    let peers = self.all_peers(peers());
+                    let position = self.position();
                     let count = u32::try_from(peers.len()).unwrap_or(u32::MAX);
                     next_round = clock::now() + REPORT_INTERVAL.max(INTERVAL_PER_PEER * count);
                     for peer in peers {
@@ -253,7 +256,8 @@ impl RollbackDetector {
             position: self.position(),
             verified: self.verified.lock().get(&peer).copied(),
         };
-        let (body, deadline) = (proto::encode(&report), clock::now() + REPORT_TIMEOUT);
+        let body = proto::encode(&report);
+        let deadline = clock::now() + REPORT_TIMEOUT;
         let call = self
             .client
             .call(&peer, Lane::Fast, method::RAFT_WAL_POSITION, body, deadline);

@@ -531,7 +531,8 @@ impl Drop for CloseGuard {
                 (None, error.clone(), error)
             }
             ConnPhase::Open { since, .. } | ConnPhase::Draining { since } => {
-                let (addr, lane) = (&conn.addr, conn.lane);
+                let addr = &conn.addr;
+                let lane = conn.lane;
                 if reason.is_violation() {
                     tracing::warn!(%addr, ?lane, %reason, "connection closed");
                 } else {

@@ -119,7 +119,8 @@ impl Path {
     }
 
     async fn direct_when_repaired(&self, conn: &ClientConn, link: &PeerLink) -> DialedConn {
-        let (addr, mut successes) = (&link.addr, 0);
+        let addr = &link.addr;
+        let mut successes = 0;
         let required = link.return_backoff.lock().required_probes(clock::now());
         loop {
             let probe = dial(addr, &link.resolver, &conn.shared)

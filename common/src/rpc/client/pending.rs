@@ -194,7 +194,8 @@ impl PendingCalls {
     }
 
     fn slot(&mut self, id: u64) -> Option<&mut CallSlot> {
-        let (generation, index) = ((id >> 32) as u32, id as u32);
+        let generation = (id >> 32) as u32;
+        let index = id as u32;
         self.slots
             .get_mut(index as usize)
             .filter(|slot| slot.generation == generation)

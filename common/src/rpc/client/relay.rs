@@ -136,7 +136,8 @@ impl Client {
     ) {
         let shared = &self.pool.shared;
         let Some(direct) = &shared.direct else { return };
-        let (mut servers, request) = (shared.topology.servers.subscribe(), proto::encode(&address));
+        let mut servers = shared.topology.servers.subscribe();
+        let request = proto::encode(&address);
         let mut tasks = BTreeMap::new();
         loop {
             let mut relays: BTreeSet<_> = servers.borrow_and_update().iter().cloned().collect();
@@ -161,7 +162,9 @@ async fn listen(
     request: Bytes,
     accepted: mpsc::Sender<(TcpStream, SocketAddr)>,
 ) {
-    let (direct, relay, accepted) = (&direct, &*relay, &accepted);
+    let direct = &direct;
+    let relay = &*relay;
+    let accepted = &accepted;
     let accept = |item: Result<Bytes, _>| async move {
         if let Ok(Ok(ConnectNotice { ticket, client })) = item.map(|body| proto::decode(&body))
             && let Some(socket) = attach(direct, relay, &ticket).await

@@ -102,7 +102,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn late_result_is_used_by_the_next_dial() {
         let resolver = Resolver::default();
-        let (second, delay) = (Duration::from_secs(1), Duration::from_millis(4_500));
+        let second = Duration::from_secs(1);
+        let delay = Duration::from_millis(4_500);
         for attempt in 1..=4 {
             let result = clock::timeout(second, resolve_port(&resolver, delay, attempt)).await;
             assert!(result.is_err(), "attempt {attempt} must time out");

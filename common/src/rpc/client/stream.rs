@@ -227,7 +227,8 @@ mod tests {
 
     #[test]
     fn small_item_does_not_pin_the_read_buffer() {
-        let (inbox, buffer) = (StreamInbox::default(), Bytes::from(vec![0; 64 * 1024]));
+        let inbox = StreamInbox::default();
+        let buffer = Bytes::from(vec![0; 64 * 1024]);
         inbox
             .push_item(buffer.slice(..100))
             .expect("within the window");

@@ -270,7 +270,9 @@ impl ServerConn {
 
         // Without a certificate a peer can claim any role, so checking it would protect nothing.
         if self.authenticated && !(config.is_method_allowed)(self.peer.role, header.method) {
-            let (role, name, method) = (self.peer.role, &self.peer.name, header.method);
+            let role = self.peer.role;
+            let name = &self.peer.name;
+            let method = header.method;
             tracing::warn!(?role, name, method, addr = ?self.peer.addr, "request rejected: role \
                 may not call this method");
             let message = format!("role {role:?} may not call method {method:#06x} on this server");
@@ -401,7 +403,9 @@ impl ServerSession {
             .read_until_closed(&mut reader, self, self.close_signals(stopping))
             .await;
 
-        let (role, name, addr) = (conn.peer.role, &conn.peer.name, conn.peer.addr);
+        let role = conn.peer.role;
+        let name = &conn.peer.name;
+        let addr = conn.peer.addr;
         if reason.is_violation() {
             tracing::warn!(?role, name, ?addr, %reason, "connection closed");
         } else {

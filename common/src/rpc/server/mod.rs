@@ -186,7 +186,8 @@ impl Server {
     ) -> io::Result<Self> {
         let listener = TcpListener::bind(addr).await?;
         let new_slots = || Arc::new(Semaphore::new(config.max_connections));
-        let (member_slots, client_slots) = (new_slots(), new_slots());
+        let member_slots = new_slots();
+        let client_slots = new_slots();
         let context = ServerContext {
             rejection_log: LogLimit::new(50),
             config,
@@ -237,7 +238,8 @@ impl Server {
             match accepted {
                 Ok((socket, addr)) => {
                     next_id += 1;
-                    let (id, slot) = (ConnId(next_id), handshakes.acquire());
+                    let id = ConnId(next_id);
+                    let slot = handshakes.acquire();
                     let context = self.context.clone();
                     let stopping = stopping.clone();
                     connections.spawn(conn::run(context, id, socket, addr, slot, stopping));

@@ -125,7 +125,8 @@ impl Relay {
 
     /// Issues a ticket through `send`, and waits for the socket that presents it.
     async fn wait_for_end(&self, send: impl FnOnce(Ticket)) -> Option<TcpStream> {
-        let (ticket, (sender, attached)) = (clock::random_secret(), oneshot::channel());
+        let ticket = clock::random_secret();
+        let (sender, attached) = oneshot::channel();
         self.tickets.lock().insert(ticket, sender);
         send(ticket);
         let attached = clock::timeout(ATTACH_TIMEOUT, attached).await;

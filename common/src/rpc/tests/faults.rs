@@ -363,7 +363,8 @@ async fn routers_and_stores_have_separate_connection_limits() {
             identity(Role::Store),
         )
     };
-    let (one, another) = (store(), store());
+    let one = store();
+    let another = store();
     let echo = async |client: &Client| {
         client
             .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())

@@ -61,7 +61,8 @@ async fn stalled_connection_moves_to_a_relay_and_resends_nothing() {
     // The direct link carries the handshake and nothing more.
     let call = peer.call(ECHO, number(1), far_deadline());
     let _stalled = accept_and_handshake(&listener).await;
-    let (addr, reason) = (address.into(), CloseReason::Replaced);
+    let addr = address.into();
+    let reason = CloseReason::Replaced;
     assert_eq!(call.await, Err(Error::ConnectionLost { addr, reason }));
 
     let large = Bytes::from(vec![7; 4 << 20]);

@@ -128,7 +128,8 @@ fn calls_fail_when_the_client_runtime_shuts_down() {
             .build()
             .expect("build a runtime")
     };
-    let (conn_runtime, caller_runtime) = (build(), build());
+    let conn_runtime = build();
+    let caller_runtime = build();
     let (client, mut server) =
         conn_runtime.block_on(async { (client(), TestServer::start().await) });
     let call = client.call(&server.addr, Lane::Fast, HOLD, Bytes::new(), far_deadline());

@@ -202,7 +202,8 @@ async fn invalid_client_certificates_are_rejected() {
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     // Applies to this thread, which runs the whole test.
     let _guard = tracing::subscriber::set_default(subscriber.finish());
-    let (ca, other_ca) = (TestCa::new(), TestCa::new());
+    let ca = TestCa::new();
+    let other_ca = TestCa::new();
     let server = server(ca.tls("holdfast://7/store/s1")).await;
     let router_with = |tls: Tls| caller(Role::Router, "r1", Some(tls));
     let router_uri = "holdfast://7/router/r1";
@@ -285,7 +286,8 @@ async fn invalid_client_certificates_are_rejected() {
 
 #[tokio::test]
 async fn invalid_server_certificates_are_rejected() {
-    let (ca, other_ca) = (TestCa::new(), TestCa::new());
+    let ca = TestCa::new();
+    let other_ca = TestCa::new();
     let router_tls = || Some(ca.tls("holdfast://7/router/r1"));
     let cases = [
         ("wrong CA", other_ca.tls("holdfast://7/store/s1")),
@@ -343,7 +345,9 @@ async fn certificates_rotate_under_load() {
     let server = server(server_tls.clone()).await;
     let done = Arc::new(AtomicBool::new(false));
     let calls = {
-        let (addr, tls, done) = (server.addr.clone(), client_tls.clone(), done.clone());
+        let addr = server.addr.clone();
+        let tls = client_tls.clone();
+        let done = done.clone();
         tokio::spawn(async move {
             let mut calls = 0;
             while !done.load(Ordering::Relaxed) {
@@ -387,10 +391,8 @@ async fn certificates_rotate_under_load() {
 
 #[test]
 fn invalid_certificate_files_fail_to_load() {
-    let (ca, dir) = (
-        TestCa::new(),
-        TempDir::new().expect("create a temporary directory"),
-    );
+    let ca = TestCa::new();
+    let dir = TempDir::new().expect("create a temporary directory");
     let files = ca.issue_to(dir.path(), "holdfast://7/store/s1", |_| ());
     let other = TempDir::new().expect("create a temporary directory");
     let mut mixed = ca.issue_to(other.path(), "holdfast://7/store/s1", |_| ());
@@ -443,10 +445,8 @@ fn invalid_certificate_files_fail_to_load() {
 #[tokio::test]
 async fn router_cannot_impersonate_a_store() {
     let ca = TestCa::new();
-    let (server, store_tls) = (
-        ca.tls("holdfast://7/router/r1"),
-        ca.tls("holdfast://7/store/s1"),
-    );
+    let server = ca.tls("holdfast://7/router/r1");
+    let store_tls = ca.tls("holdfast://7/store/s1");
     let server = TestServer::start_with(|config| {
         config.identity = PeerInfo::new(Role::Router, 1, "r1");
         config.tls = Some(server);
@@ -500,7 +500,8 @@ async fn check_trust_loss(loss: TrustLoss, kind: Option<ListenerKind>) {
         Tls::load(files).unwrap()
     };
     let files = new.issue_to(dir.path(), "holdfast://7/store/s1", |_| ());
-    let (local, uri) = (load(files.clone()), "holdfast://7/store/s2");
+    let local = load(files.clone());
+    let uri = "holdfast://7/store/s2";
     let (mut kept, mut kept_peer) = connect_pair(&local, &new.tls(uri), kind).await.unwrap();
     let peer_dir = TempDir::new().unwrap();
     // On a slow machine, the certificate can expire before the handshake.
@@ -574,7 +575,8 @@ async fn admin_loses_its_connection_when_its_ca_becomes_a_client_ca() {
     };
     let router = Tls::load(files.clone()).unwrap();
     let router = router.with_client_files(client_files).unwrap();
-    let (uri, admin_dir) = ("holdfast://7/admin/ops", TempDir::new().unwrap());
+    let uri = "holdfast://7/admin/ops";
+    let admin_dir = TempDir::new().unwrap();
     let admin = new
         .tls(uri)
         .presenting(&old.issue_to(admin_dir.path(), uri, |_| ()));
@@ -589,7 +591,8 @@ async fn admin_loses_its_connection_when_its_ca_becomes_a_client_ca() {
 
 #[test]
 fn truncated_revocation_list_fails_to_load() {
-    let (ca, dir) = (TestCa::new(), TempDir::new().unwrap());
+    let ca = TestCa::new();
+    let dir = TempDir::new().unwrap();
     let files = ca.issue_to(dir.path(), "holdfast://7/store/s1", |_| ());
     for length in [0, 100] {
         std::fs::write(files.crl(), &ca.crl(1)[..length]).unwrap();

@@ -57,7 +57,8 @@ impl OwnChain {
             return Err(invalid("its extended key usage lacks serverAuth".into()));
         }
 
-        let (mut chain, mut last) = (vec![leaf], leaf);
+        let mut chain = vec![leaf];
+        let mut last = leaf;
         while !is_issued_by(last, last) {
             let issuers = pool
                 .iter()

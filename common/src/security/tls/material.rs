@@ -124,7 +124,8 @@ impl TlsMaterial {
         now: i64,
     ) -> Result<VerifiedPeer, Rejection> {
         let der = chain.first().ok_or("no certificate".to_owned())?;
-        let (leaf, cluster) = (parse(der)?, self.node.identity.cluster);
+        let leaf = parse(der)?;
+        let cluster = self.node.identity.cluster;
         let claimed = CertIdentity::from_certificate(der);
         let as_member = |path: TrustPath| {
             let identity = claimed.clone();

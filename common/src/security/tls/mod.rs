@@ -190,7 +190,8 @@ fn export_expiry(material: &TlsMaterial) -> GaugeGuard {
 }
 
 fn stamps(files: &TlsFiles, client: &ClientTlsFiles) -> Vec<Option<FileStamp>> {
-    let (crl, client_crl) = (files.crl(), client.crl());
+    let crl = files.crl();
+    let client_crl = client.crl();
     let public = client.cert_and_key.iter().flat_map(|it| [&it.0, &it.1]);
     let paths = [&files.ca, &files.cert, &files.key, &crl].into_iter();
     let paths = paths.chain(&client.ca).chain(&client_crl).chain(public);

@@ -28,7 +28,8 @@ const MEMBER: PeerKind = PeerKind::Cluster(Side::Client);
 impl Tls {
     /// Presents the certificate in `files` without the checks of [`Tls::load`].
     pub(crate) fn presenting(self, files: &TlsFiles) -> Self {
-        let (chain, key) = (read_chain(&files.cert), read_key(&files.key));
+        let chain = read_chain(&files.cert);
+        let key = read_key(&files.key);
         let key = certified(chain.unwrap(), &key.unwrap());
         Arc::make_mut(&mut self.0.lock().material).node.chain.key = key;
         self
@@ -54,7 +55,8 @@ impl Cert {
             None => params.self_signed(&*key),
         };
         let signed = signed.unwrap();
-        let (pem, der) = (signed.pem(), signed.into());
+        let pem = signed.pem();
+        let der = signed.into();
         Self {
             params,
             key,
@@ -180,7 +182,8 @@ impl Secret {
 
     fn load_with(&self, client: &Self) -> Result<Tls, Error> {
         let TlsFiles { ca, cert, key } = client.files();
-        let (ca, cert_and_key) = (Some(ca), Some((cert, key)));
+        let ca = Some(ca);
+        let cert_and_key = Some((cert, key));
         Tls::load(self.files())?.with_client_files(ClientTlsFiles { ca, cert_and_key })
     }
 }
@@ -218,7 +221,8 @@ fn assert_contains(text: impl ToString, part: &str) {
 fn client_ca_never_issues_a_node_or_an_admin() {
     let root = ca("root", None);
     let nodes = ca("nodes", Some(&root));
-    let (sibling, child) = (ca("sibling", Some(&root)), ca("child", Some(&nodes)));
+    let sibling = ca("sibling", Some(&root));
+    let child = ca("child", Some(&nodes));
     let namesake = ca("nodes", None);
     let cross_signed = nodes.reissue(&namesake, 2001, 3000);
     let imitation = ca("nodes", Some(&sibling));
@@ -260,8 +264,10 @@ fn client_ca_never_issues_a_node_or_an_admin() {
 #[test]
 fn client_ca_that_the_cluster_trusts_is_refused() {
     let (root, other) = (ca("root", None), ca("other", None));
-    let (nodes, namesake) = (ca("nodes", Some(&root)), ca("nodes", Some(&root)));
-    let (leaf, client) = (nodes.leaf(ROUTER), client_secret(&[&other]));
+    let nodes = ca("nodes", Some(&root));
+    let namesake = ca("nodes", Some(&root));
+    let leaf = nodes.leaf(ROUTER);
+    let client = client_secret(&[&other]);
     let node = Secret::new(&[&root], &leaf, &[&nodes]);
     let refused = node.load_with(&client_secret(&[&namesake]));
     assert_contains(refused.unwrap_err(), "could issue");
@@ -289,7 +295,8 @@ fn ordinary_certificate_is_its_common_name() {
     let (nodes, root) = (ca("nodes", None), ca("root", None));
     let upper = ca("upper", Some(&root));
     let lower = ca("lower", Some(&upper));
-    let (expired, alice) = (root.reissue(&upper, 2001, 2002), lower.leaf("x:y"));
+    let expired = root.reissue(&upper, 2001, 2002);
+    let alice = lower.leaf("x:y");
     let node = Secret::new(&[&nodes], &nodes.leaf(ROUTER), &[]);
     let tls = node.load_with(&client_secret(&[&expired, &root])).unwrap();
 
@@ -351,7 +358,8 @@ fn revocations_keep_their_scope_and_apply_despite_a_failed_renewal() {
     let (nodes, users) = (ca("nodes", Some(&root)), ca("users", Some(&root)));
     let node = Secret::new(&[&nodes], &nodes.leaf(ROUTER), &[]);
     let client = client_secret(&[&root, &users]);
-    let (tls, admin) = (node.load_with(&client).unwrap(), nodes.leaf(ADMIN));
+    let tls = node.load_with(&client).unwrap();
+    let admin = nodes.leaf(ADMIN);
     for secret in [&node, &client] {
         fs::write(secret.files().cert, "").unwrap();
     }
@@ -512,7 +520,8 @@ fn clients_get_the_server_certificate_and_must_own_their_key() {
     let (nodes, users) = (ca("nodes", None), ca("users", None));
     let node = Secret::new(&[&nodes], &nodes.leaf(ROUTER), &[]);
     let client = Secret::new(&[&users], &users.leaf("x:y"), &[]);
-    let (tls, alice) = (node.load_with(&client).unwrap(), users.version_1());
+    let tls = node.load_with(&client).unwrap();
+    let alice = users.version_1();
     for version in [&TLS12, &TLS13] {
         for (owner, is_accepted) in [(&alice, true), (&nodes, false)] {
             let key = owner.key.serialize_der().try_into().unwrap();

@@ -56,7 +56,8 @@ struct PeerChain {
 impl PeerChain {
     /// Verifies the chain again, unless the result cannot have changed.
     fn recheck(&mut self, tls: &Tls) -> Result<(), Rejection> {
-        let (material, now) = (tls.current(), wall_seconds());
+        let material = tls.current();
+        let now = wall_seconds();
         if now > self.peer.not_after || !Arc::ptr_eq(&material, &self.verified_with) {
             let peer = material.identify(&self.chain, self.kind, now)?;
             // An admin becomes a user if its CA moves to the client CA file.
@@ -91,7 +92,8 @@ impl VerifiedStream {
         tls: &Tls,
     ) -> Result<Self, Rejection> {
         // A connection can outlive the peer's certificate, so a task keeps checking the chain.
-        let (status, mut monitor) = (Arc::<TrustStatus>::default(), None);
+        let status = Arc::<TrustStatus>::default();
+        let mut monitor = None;
         if let Some(peer) = peer {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             let mut chain = PeerChain {

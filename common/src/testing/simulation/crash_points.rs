@@ -72,7 +72,8 @@ impl SimWorld {
         };
         self.network().stop(machine, false);
         {
-            let (mut volumes, mut random) = (self.volumes(), self.random());
+            let mut volumes = self.volumes();
+            let mut random = self.random();
             volumes.crash(&data_dir, CrashKind::Process, &mut *random);
         }
         // Stop this task from running any further, unless it is already unwinding.

@@ -425,7 +425,8 @@ impl SimNetwork {
     }
 
     fn connect(&mut self, from: SocketAddr, to: SocketAddr) -> (ConnEnd, ConnEnd) {
-        let (forward_id, back) = (self.allocate_id(), self.allocate_id());
+        let forward_id = self.allocate_id();
+        let back = self.allocate_id();
         let forward = self.new_pipe(forward_id, back, from.ip(), to.ip());
         let back = self.new_pipe(back, forward_id, to.ip(), from.ip());
         let client_end = ConnEnd {

@@ -22,7 +22,8 @@ const COMMITTED: &str = concat!(
 );
 
 fn document() -> Value {
-    let (mut paths, mut components) = (json!({}), Map::new());
+    let mut paths = json!({});
+    let mut components = Map::new();
     for endpoint in endpoints::all() {
         paths[endpoint.path][endpoint.method.to_lowercase()] = endpoint.operation;
         components.extend(endpoint.components);

@@ -96,7 +96,8 @@ pub(crate) async fn to_leader(
 
 /// Returns the admin API address of another follower, if the link to `leader` is broken.
 fn relay_to(leader: MemberId, member: &Member) -> Option<String> {
-    let (broken, state) = (member.client.broken_links(), member.state());
+    let broken = member.client.broken_links();
+    let state = member.state();
     if !broken.contains(&state.members.get(&leader)?.rpc_address) {
         return None;
     }

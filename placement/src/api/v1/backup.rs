@@ -177,7 +177,8 @@ async fn allow_ingest(sequencer: &SequencerClient) -> Result<(), sequencer::Erro
 /// `DELETE /v1/restore`
 pub(crate) async fn end_restore(ctx: LeaderContext, _: NoQuery) -> Reply<RestoreStatus> {
     let _guard = ctx.member.restore_lock.lock().await;
-    let (sequencer, deadline) = (sequencer_client(&ctx), clock::now() + SEQUENCER_TIMEOUT);
+    let sequencer = sequencer_client(&ctx);
+    let deadline = clock::now() + SEQUENCER_TIMEOUT;
     let ended = sequencer.call(Request::EndRestore, deadline).await;
     let current = ended.map_err(unfinished)?.current;
     ctx.propose(&Command::EndRestore).await?;

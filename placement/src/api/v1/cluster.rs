@@ -32,7 +32,8 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `GET /v1/cluster`
 pub(crate) async fn show(ctx: LeaderContext, _: NoQuery) -> Json<Cluster> {
-    let (members, problems) = (members(&ctx), ctx.member.member_problems());
+    let members = members(&ctx);
+    let problems = ctx.member.member_problems();
     Json(ctx.with_view(|view| status(&ctx, members, problems, view)))
 }
 
@@ -51,7 +52,8 @@ pub(crate) fn status(
     }
 
     let map = &view.state.map;
-    let (mut ranges, mut under_replicated_ranges) = (BTreeMap::new(), 0);
+    let mut ranges = BTreeMap::new();
+    let mut under_replicated_ranges = 0;
     for range in map.iter() {
         *ranges.entry(view.range_health(range)).or_default() += 1;
         under_replicated_ranges += usize::from(view.is_under_replicated(range));

@@ -55,7 +55,8 @@ async fn call_store(
     let address = address.ok_or_else(|| Problem::not_found(format!("store {name} not found")))?;
 
     let timeout = STORE_TIMEOUT + MAX_WAIT * u32::from(request.wait);
-    let (member, method) = (&ctx.member, method::STORE_COMPACT);
+    let member = &ctx.member;
+    let method = method::STORE_COMPACT;
     let addressed = (id, &request);
     let response = member.call(&address, method, &addressed, timeout);
     let response = response.await.map_err(|error| {

@@ -119,7 +119,9 @@ async fn run_job(ctx: LeaderContext, id: u64, keys: BTreeSet<Key>, scatter: bool
 /// Splits until every key starts a range. Returns the errors if it gives up.
 async fn split_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<String> {
     let mut changes = ctx.member.hub().scheduling.subscribe();
-    let (mut max_done, mut idle_rounds, mut errors) = (0, 0, Vec::new());
+    let mut max_done = 0;
+    let mut idle_rounds = 0;
+    let mut errors = Vec::new();
     loop {
         changes.mark_unchanged();
         let done = presplit::count_done(keys, &ctx.state().map);

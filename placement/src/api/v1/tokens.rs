@@ -272,10 +272,8 @@ fn rate_limits(limits: Limits) -> RateLimits {
 
 /// Returns a credential without the hash of its token.
 fn render_credential(credential: &Credential, rules: &AccessRules) -> Option<auth::Credential> {
-    let (saved, bytes) = (
-        to_saved(credential),
-        render::prefixes(rules, &credential.user),
-    );
+    let saved = to_saved(credential);
+    let bytes = render::prefixes(rules, &credential.user);
     let prefixes: Option<_> = bytes.clone().and_then(|all| {
         all.into_iter()
             .map(|it| String::from_utf8(it).ok())

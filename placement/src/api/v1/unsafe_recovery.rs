@@ -153,7 +153,8 @@ async fn assess_ranges(
     let queries = up
         .iter()
         .map(|(store, address)| query_survivors(ctx, *store, address, &ranges));
-    let (mut reports, mut last_revision) = (SurvivorReports::new(), Revision::ZERO);
+    let mut reports = SurvivorReports::new();
+    let mut last_revision = Revision::ZERO;
     for (store, response) in join_all(queries).await.into_iter().flatten() {
         last_revision = last_revision.max(response.last_revision);
         reports.insert(store, response.replicas);
@@ -183,7 +184,8 @@ async fn query_survivors(
     for ranges in ranges.chunks(MAX_STATUS_RANGES) {
         let ranges = ranges.to_vec();
         let request = (store, RecoveryStatusRequest { ranges });
-        let (member, method) = (&ctx.member, method::STORE_RECOVERY_STATUS);
+        let member = &ctx.member;
+        let method = method::STORE_RECOVERY_STATUS;
         let response = member.call(address, method, &request, STORE_QUERY_TIMEOUT);
         let response = response.await.map_err(|error| {
             let store = ctx.state().store_name(store);
@@ -207,7 +209,8 @@ async fn start_recovery(
     let kind = OperatorKind::Recover(Box::new(recovery.clone()));
     let name = |store: &StoreId| ctx.state().store_name(*store);
     let lost = Vec::from_iter(recovery.lost_stores.iter().map(name)).join(", ");
-    let (store, last) = (name(&recovery.survivor.store), recovery.log_end);
+    let store = name(&recovery.survivor.store);
+    let last = recovery.log_end;
     let reason = if recovery.survivor.id.is_some() {
         format!(
             "stores {lost} were declared lost; the replica on store {store} has the newest log, \

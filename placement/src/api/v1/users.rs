@@ -43,7 +43,8 @@ pub(crate) async fn add(
     _: NoQuery,
     JsonBody(request): JsonBody<AddUserRequest>,
 ) -> Reply<User> {
-    let (name, no_password) = (request.name, request.no_password);
+    let name = request.name;
+    let no_password = request.no_password;
     let password = match request.password {
         Some(text) => Some(hash(&admin, text, no_password).await?),
         None => None,

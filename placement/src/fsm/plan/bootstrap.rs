@@ -197,7 +197,8 @@ mod tests {
     }
 
     fn mark_lost(cluster: &mut MockCluster, number: u64) {
-        let (store, directory_id) = (StoreId(number), register(number, "a").directory_id);
+        let store = StoreId(number);
+        let directory_id = register(number, "a").directory_id;
         let result = cluster.apply(Command::MarkStoreLost {
             store,
             directory_id,

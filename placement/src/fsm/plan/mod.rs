@@ -64,7 +64,8 @@ fn idle_range(state: &ClusterState, range: RangeId) -> Result<&Descriptor, PlanE
 
 fn voter_on(state: &ClusterState, range: &Descriptor, on: StoreId) -> Result<Replica, PlanError> {
     let store = state.stores.get(&on).ok_or(PlanError::NoSuchStore(on))?;
-    let (id, name) = (range.id, &store.name);
+    let id = range.id;
+    let name = &store.name;
     let voter = range.staying_voters().copied().find(|it| it.store == on);
     voter.ok_or_else(|| Conflict(format!("range {id} has no voter on store {name}")))
 }
@@ -201,7 +202,8 @@ fn add_learner_steps(
     ids: &mut IdCounters,
 ) -> Result<(Replica, Vec<OperatorStep>), PlanError> {
     let store = state.stores.get(&to).ok_or(PlanError::NoSuchStore(to))?;
-    let (id, name) = (range.id, &store.name);
+    let id = range.id;
+    let name = &store.name;
     if store.intent != StoreIntent::Active {
         return Err(Conflict(format!(
             "store {name} is not active and accepts no new replicas"
@@ -270,7 +272,8 @@ fn scatter(
     leader: StoreId,
     ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
-    let (mut range, mut steps) = (range.clone(), Vec::new());
+    let mut range = range.clone();
+    let mut steps = Vec::new();
     for ReplicaMove { from, to } in moves {
         steps.extend(move_replica(state, &mut range, *from, *to, ids)?);
     }
@@ -283,7 +286,8 @@ fn change_voters(
     promote: &[ReplicaId],
     remove: &[ReplicaId],
 ) -> OperatorStep {
-    let (promote, remove) = (promote.to_vec(), remove.to_vec());
+    let promote = promote.to_vec();
+    let remove = remove.to_vec();
     OperatorStep::ChangeVoters(VoterChange {
         from,
         promote,

@@ -13,7 +13,8 @@ pub(super) fn apply_operator(
     before: &Descriptor,
     leader: Option<StoreId>,
 ) -> Option<(Descriptor, Option<StoreId>)> {
-    let (mut range, mut leader) = (before.clone(), leader);
+    let mut range = before.clone();
+    let mut leader = leader;
     for step in operator.steps.get(operator.current..)? {
         match step {
             OperatorStep::CreateReplica { .. }

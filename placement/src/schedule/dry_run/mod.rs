@@ -71,7 +71,9 @@ impl DryRun {
         let refused = scenario::apply(scenario, &mut self.sim)?;
         let initial_violations = report::violations(&self.sim.view());
 
-        let (mut rounds, mut converged, mut blocked) = (0, false, BTreeSet::new());
+        let mut rounds = 0;
+        let mut converged = false;
+        let mut blocked = BTreeSet::new();
         while !converged
             && rounds < MAX_ROUNDS
             && self.changes.len() < MAX_CHANGES

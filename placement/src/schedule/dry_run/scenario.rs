@@ -41,7 +41,8 @@ pub(super) fn apply(
     // A store is decommissioned only if it passes the same precheck as a real request.
     let mut rejected = Vec::new();
     for &store_id in &scenario.remove_stores {
-        let (store, intent) = (StoreId(store_id), StoreIntent::Decommissioning);
+        let store = StoreId(store_id);
+        let intent = StoreIntent::Decommissioning;
         let record = sim.state.live_stores().find(|it| it.id == store);
         let record = record.ok_or_else(|| format!("store {store} not found"))?;
         let problems = plan_evacuation(record, intent, &sim.view()).problems;

@@ -33,7 +33,8 @@ fn build_cluster(zones: &[&str], ranges: usize) -> MockCluster {
 
 /// Runs the schedulers and their operators until they converge. Returns the changes in order.
 fn run_schedulers(cluster: &mut MockCluster) -> Vec<(u64, ChangeKind, Change)> {
-    let (mut controller, mut changes) = (OperatorController::default(), Vec::new());
+    let mut controller = OperatorController::default();
+    let mut changes = Vec::new();
     for _ in 0..500 {
         let reviewed = controller.run_schedulers(&cluster.view());
         let admitted: Vec<OperatorIntent> = reviewed
@@ -233,7 +234,8 @@ fn dry_run_rejects_the_same_removals_as_decommission() {
         ..PlanRequest::default()
     };
     let result = dry_run(&cluster, &scenario);
-    let (store, view) = (StoreId(3), cluster.view());
+    let store = StoreId(3);
+    let view = cluster.view();
     let plan = plan_evacuation(
         &view.state.stores[&store],
         StoreIntent::Decommissioning,

@@ -228,15 +228,14 @@ fn surplus_voter_on_decommissioning_store_is_removed() {
 
 #[test]
 fn blocked_proposals_do_not_starve_others() {
-    let (store, intent) = (StoreId(3), StoreIntent::Decommissioning);
+    let store = StoreId(3);
+    let intent = StoreIntent::Decommissioning;
     let directory_id = register(3, "a").directory_id;
-    let (mark_lost, decommission) = (
-        Command::MarkStoreLost {
-            store,
-            directory_id,
-        },
-        Command::SetStoreIntent { store, intent },
-    );
+    let mark_lost = Command::MarkStoreLost {
+        store,
+        directory_id,
+    };
+    let decommission = Command::SetStoreIntent { store, intent };
     let cases: [(Propose, Command); 2] = [
         (repair::propose, mark_lost),
         (evacuate::propose, decommission),

@@ -167,7 +167,8 @@ fn rule_warns_if_a_zone_must_hold_half_of_its_replicas() {
     for (replicas, count) in [(3, 0), (4, 1), (5, 1)] {
         let rule = json!({"prefix": "", "replicas": replicas});
         set(&mut cluster, "all", rule);
-        let (rules, view) = (&cluster.state.rules, cluster.view());
+        let rules = &cluster.state.rules;
+        let view = cluster.view();
         let mut warnings = rule_status::evaluate(rules, &view)["all"].warnings(rules, &view);
         warnings.retain(|warning| warning.contains("zone failure"));
         assert_eq!(warnings.len(), count, "{replicas}");
@@ -210,7 +211,9 @@ fn nothing_places_a_replica_on_an_excluded_store() {
         json!({"prefix": "", "replicas": 4, "forbid": ["zone=c"]}),
     );
     cluster.converge();
-    let (range, from, to) = (range_of(&cluster, "m"), StoreId(1), StoreId(5));
+    let range = range_of(&cluster, "m");
+    let from = StoreId(1);
+    let to = StoreId(5);
     let error = cluster
         .start(range.id.0, OperatorKind::MoveReplica { from, to })
         .unwrap_err();
@@ -302,7 +305,8 @@ fn prefix_rule_leaves_the_sequencer_and_warns() {
     cluster.converge();
     assert_eq!(sequencer_stores(&cluster), before);
 
-    let (rules, view) = (&cluster.state.rules, cluster.view());
+    let rules = &cluster.state.rules;
+    let view = cluster.view();
     let warnings = rule_status::evaluate(rules, &view)["m"].warnings(rules, &view);
     assert!(warnings.concat().contains("sequencer"), "{warnings:?}");
 }

@@ -28,7 +28,8 @@ fn presplit(zones: &[&str], ranges: usize) -> MockCluster {
             OperatorKind::Split { at },
         );
         let right = cluster.state.map.iter().nth(1).unwrap();
-        let (range, to) = (right.id, right.replicas[i % 3].store);
+        let range = right.id;
+        let to = right.replicas[i % 3].store;
         request(
             &mut cluster,
             "test",
@@ -43,7 +44,9 @@ fn presplit(zones: &[&str], ranges: usize) -> MockCluster {
 }
 
 fn request(cluster: &mut MockCluster, source: &str, range: RangeId, kind: OperatorKind) {
-    let (source, reason, now_ms) = (source.to_owned(), String::new(), cluster.now);
+    let source = source.to_owned();
+    let reason = String::new();
+    let now_ms = cluster.now;
     let intent = OperatorIntent {
         range,
         kind,
@@ -172,7 +175,8 @@ fn leaders_follow_a_new_sequencer_leader_after_a_delay() {
 
 #[test]
 fn explicit_placement_wins_for_ten_minutes() {
-    let (to, moves) = (StoreId(2), Vec::new());
+    let to = StoreId(2);
+    let moves = Vec::new();
     for kind in [
         OperatorKind::TransferLeader { to },
         OperatorKind::Scatter { moves, leader: to },

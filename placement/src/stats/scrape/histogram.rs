@@ -63,7 +63,8 @@ impl ScrapedHistogram {
         if self.count() <= 0.0 {
             return None;
         }
-        let (mut low, mut below) = (0.0, 0.0);
+        let mut low = 0.0;
+        let mut below = 0.0;
         for (bound, count) in &self.buckets {
             if *count >= rank && *count > below {
                 if bound.is_infinite() {

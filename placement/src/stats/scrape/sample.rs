@@ -283,7 +283,9 @@ pub(super) fn summarize(
 ) -> IntervalStats {
     let seconds = seconds.max(0.001);
     let mut total = ScrapedMetrics::default();
-    let (mut routers, mut stores, mut processes) = (0, Vec::new(), Vec::new());
+    let mut routers = 0;
+    let mut stores = Vec::new();
+    let mut processes = Vec::new();
 
     for (source, delta) in increases {
         total.add(delta);
@@ -341,7 +343,8 @@ mod tests {
 
     /// Returns the samples for scrapes that are `seconds` apart.
     fn samples(scrapes: impl IntoIterator<Item = Scrape>, seconds: u64) -> Vec<Value> {
-        let (mut sampler, mut now) = (Sampler::default(), clock::now());
+        let mut sampler = Sampler::default();
+        let mut now = clock::now();
         let samples = scrapes.into_iter().filter_map(|scrape| {
             now += Duration::from_secs(seconds);
             sampler.sample(scrape, now, 0)

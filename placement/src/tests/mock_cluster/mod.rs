@@ -214,7 +214,8 @@ impl MockCluster {
             .map(|operator| (operator.clone(), check_progress(operator, self.now, &view)))
             .collect();
         for (operator, progress) in checked {
-            let (id, now_ms) = (operator.id, self.now);
+            let id = operator.id;
+            let now_ms = self.now;
             match progress {
                 OperatorProgress::Wait => {}
                 OperatorProgress::Advance => drop(self.apply(Command::AdvanceOperator {
@@ -280,7 +281,8 @@ fn describe(step: &Step) -> String {
             format!("add learner {} on store {}", replica.id, replica.store)
         }
         Step::ChangeVoters { change, .. } => {
-            let (promote, remove) = (&change.promote, &change.remove);
+            let promote = &change.promote;
+            let remove = &change.remove;
             format!("promote {promote:?}, remove {remove:?}").replace("ReplicaId", "")
         }
         Step::TransferLeader { to, .. } => format!("transfer leader to {to}"),

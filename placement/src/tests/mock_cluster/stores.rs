@@ -344,7 +344,8 @@ impl MockStores {
     }
 
     fn change_voters(&mut self, range: RangeId, change: &VoterChange) {
-        let (promote, remove) = (&change.promote, &change.remove);
+        let promote = &change.promote;
+        let remove = &change.remove;
         if self.ranges[&range].descriptor.is_joint() {
             self.change_members(range, |members| {
                 members.retain(|member| member.role != Role::Outgoing)

@@ -35,7 +35,8 @@ pub(super) async fn auth_status(
     _: pb::AuthStatusRequest,
 ) -> CallResult<pb::AuthStatusResponse> {
     let table = table(call).await?;
-    let (rules, header) = (table.rules(), header(call).await);
+    let rules = table.rules();
+    let header = header(call).await;
     // etcd starts at 1, and does not count `AuthEnable`.
     let auth_revision = rules.version.saturating_sub(rules.times_enabled) + 1;
     Ok(pb::AuthStatusResponse {
@@ -136,7 +137,8 @@ pub(super) async fn role_get(
     call: &Call,
     request: pb::AuthRoleGetRequest,
 ) -> CallResult<pb::AuthRoleGetResponse> {
-    let (name, table) = (request.role, table(call).await?);
+    let name = request.role;
+    let table = table(call).await?;
     let caller = call
         .principal
         .name()
@@ -221,7 +223,8 @@ async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Sta
         return Ok(password.trim().to_owned());
     }
 
-    let (service, client) = (&call.service, (call.remote_addr.ip(), name));
+    let service = &call.service;
+    let client = (call.remote_addr.ip(), name);
     let checking = table.log_in(
         &service.authorizer.hasher,
         client,
@@ -326,7 +329,8 @@ fn decode_permission(permission: authpb::Permission) -> Result<Permission, Statu
         Ok(Type::Readwrite) => Access::ReadWrite,
         Err(_) => return Err(status::invalid_auth_management()),
     };
-    let (key, range_end) = (permission.key, permission.range_end);
+    let key = permission.key;
+    let range_end = permission.range_end;
     Ok(Permission {
         access,
         keys: KeyRange { key, range_end },

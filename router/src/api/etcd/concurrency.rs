@@ -212,7 +212,8 @@ struct Contender {
 impl Contender {
     async fn join(call: Call, mut request: PutRequest) -> Result<Self, Status> {
         // The comparison saves a new contender the read of its previous record.
-        let (key, absent) = (request.key.clone(), TargetUnion::CreateRevision(0));
+        let key = request.key.clone();
+        let absent = TargetUnion::CreateRevision(0);
         let create = Op::RequestPut(request.clone());
         let mut txn = if_equal(key.clone(), CompareTarget::Create, absent, create);
         request.prev_kv = true;
@@ -241,7 +242,8 @@ impl Drop for Contender {
         let (true, Ok(runtime)) = (self.deletes_on_drop, Handle::try_current()) else {
             return;
         };
-        let (call, op) = (self.call.clone(), Op::RequestDeleteRange(delete(&self.key)));
+        let call = self.call.clone();
+        let op = Op::RequestDeleteRange(delete(&self.key));
         let revision = TargetUnion::ModRevision(self.mod_revision);
         let request = if_equal(self.key.clone(), CompareTarget::Mod, revision, op);
         let cleanup = async move {
@@ -299,7 +301,8 @@ fn changes_after(
     span: Span,
     read: Option<ResponseHeader>,
 ) -> BoxStream<'static, Result<Change, Status>> {
-    let (call, projection) = (call.clone(), Projection::default());
+    let call = call.clone();
+    let projection = Projection::default();
     let from = Some(Revision(read.unwrap_or_default().revision.cast_unsigned()).next());
     let filter = WatchFilter { span, projection };
     let start = async move {

@@ -53,10 +53,8 @@ async fn translate<T: Send + 'static>(
 
 /// Translates a request body into at least one protobuf message.
 pub(super) async fn read_requests(call: &Call, body: Bytes) -> Result<Vec<Bytes>, Status> {
-    let (method, memory) = (
-        call.method,
-        call.reserve_decoding(request_memory(&body)?).await?,
-    );
+    let method = call.method;
+    let memory = call.reserve_decoding(request_memory(&body)?).await?;
     translate(body, move |body| {
         let _memory = memory;
         parse(method, &body)
@@ -84,7 +82,8 @@ pub(super) fn parse(method: &Method, body: &[u8]) -> Result<Vec<Bytes>, Status> 
         Some(_) => body.into(),
         None => without_escaped_line_breaks(body),
     };
-    let (mut rest, mut messages) = (&*body, Vec::new());
+    let mut rest = &*body;
+    let mut messages = Vec::new();
     loop {
         let mut json = Deserializer::from_slice(rest);
         let input = method.descriptor()?.input();
@@ -103,7 +102,8 @@ fn without_escaped_line_breaks(json: &[u8]) -> Cow<'_, [u8]> {
     if !json.contains(&b'\\') {
         return json.into();
     }
-    let (mut bytes, mut kept) = (json.iter().copied(), Vec::with_capacity(json.len()));
+    let mut bytes = json.iter().copied();
+    let mut kept = Vec::with_capacity(json.len());
     while let Some(byte) = bytes.next() {
         let escaped = if byte == b'\\' { bytes.next() } else { None };
         if !matches!(escaped, Some(b'n' | b'r')) {
@@ -146,7 +146,8 @@ pub(super) async fn write_response(method: &'static Method, frame: Bytes) -> Res
 
 /// Returns an error as JSON. Builds of etcd differ in the fields they send, so this has them all.
 pub(super) fn error(status: &Status, is_stream: bool) -> Bytes {
-    let (code, message) = (status.code() as i32, Value::from(status.message()));
+    let code = status.code() as i32;
+    let message = Value::from(status.message());
     if !is_stream {
         return format!(r#"{{"error":{message},"code":{code},"message":{message}}}"#).into();
     }

@@ -40,7 +40,8 @@ pub(super) fn declared_len(message: &[u8], limit: usize) -> Result<usize, Status
 
 /// Decompresses `message` to exactly `len` bytes.
 pub(super) fn decompress(message: &[u8], len: usize) -> Result<Bytes, Status> {
-    let (mut decoder, mut output) = (GzDecoder::new(message), vec![0; len]);
+    let mut decoder = GzDecoder::new(message);
+    let mut output = vec![0; len];
     decoder.read_exact(&mut output).map_err(wire::malformed)?;
 
     // Reading the end verifies the checksum.
@@ -73,7 +74,8 @@ pub(super) async fn read_request(
     let decompress_within = async |bytes: usize| {
         // Empty blocks take much CPU time without output, and the work outlives a canceled call.
         let bytes = bytes.max(compressed.len());
-        let (memory, input) = (call.reserve_decoding(bytes).await?, compressed.clone());
+        let memory = call.reserve_decoding(bytes).await?;
+        let input = compressed.clone();
         let work = move || decompress(&input, len).map(|message| (message, memory));
         match len.max(compressed.len()) {
             ..=SMALL_BYTES => work(),

@@ -97,7 +97,8 @@ pub(super) async fn time_to_live(
 
 pub(super) async fn leases(call: &Call, _: LeaseLeasesRequest) -> CallResult<LeaseLeasesResponse> {
     let _slot = call.scan_slot().await?;
-    let (mut leases, mut cursor) = (Vec::new(), Some(LeaseId::NONE));
+    let mut leases = Vec::new();
+    let mut cursor = Some(LeaseId::NONE);
     while let Some(after) = cursor {
         let (page, next) = call
             .leases(call.read_deadline())
@@ -125,7 +126,8 @@ pub(super) async fn grant(
     call: &Call,
     request: LeaseGrantRequest,
 ) -> CallResult<LeaseGrantResponse> {
-    let (id, ttl) = (lease_id(request.id), request.ttl.max(MIN_TTL_SECONDS));
+    let id = lease_id(request.id);
+    let ttl = request.ttl.max(MIN_TTL_SECONDS);
     let seconds = ttl.cast_unsigned();
     if seconds > MAX_LEASE_TTL_SECONDS {
         return Err(status::lease_ttl_too_large());

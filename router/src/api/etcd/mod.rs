@@ -170,7 +170,8 @@ async fn serve(
     protocol: Protocol,
     outcome: &mut Outcome,
 ) -> Result<Response<Body>, Status> {
-    let (method, service) = (outcome.method, ctx.service);
+    let method = outcome.method;
+    let service = ctx.service;
     ctx.metrics_guard.op = method.op;
     if let Some(recording) = &mut ctx.recording {
         recording.grpc_path = Some(method.path);
@@ -307,7 +308,8 @@ fn max_request_bytes(call: &Call) -> usize {
 }
 
 async fn read_body(ctx: &mut RequestContext<'_>, call: &Call) -> Result<ReceivedBody, Status> {
-    let (method, bytes) = (call.method, max_request_bytes(call));
+    let method = call.method;
+    let bytes = max_request_bytes(call);
     if let RequestBody::Unread(body) = &mut ctx.body {
         body.is_grpc_message = call.protocol == Protocol::Grpc;
     }
@@ -348,7 +350,9 @@ async fn request_frames(ctx: &mut RequestContext<'_>, call: &Call) -> Result<Fra
 async fn unary_response(call: &Call, mut reply: Box<dyn Reply>) -> Result<Response<Body>, Status> {
     // After a write, the client would take the memory error to mean that nothing was applied. Its
     // rows are already charged, so only the headers of its operations can exceed the budget.
-    let (method, memory, size) = (call.method, &call.response_memory, reply.size());
+    let method = call.method;
+    let memory = &call.response_memory;
+    let size = reply.size();
     let protocol = call.protocol;
     let cover = |bytes| match memory.cover(bytes) {
         Err(problem) if method.kind == Kind::Read => Err(problem),

@@ -112,7 +112,8 @@ impl Snapshot {
         let slot = call.service.snapshots.clone().acquire_owned().await;
         let _slot = slot.map_err(|_| status::stopped())?;
 
-        let (sender, time_ms) = (call.sender(), clock::wall_ms());
+        let sender = call.sender();
+        let time_ms = clock::wall_ms();
         let marked = sender.sequencer.call(Request::Mark, call.deadline()).await;
         let bounds = marked.map_err(RequestError::from)?;
         let revision = bounds.current;
@@ -159,7 +160,8 @@ impl Snapshot {
             }
 
             // A failure loses the whole transfer, so each page gets the longest timeout.
-            let (sender, deadline) = (self.call.sender(), clock::now() + MAX_DEADLINE);
+            let sender = self.call.sender();
+            let deadline = clock::now() + MAX_DEADLINE;
             if let Some(after) = self.lease_cursor {
                 let listing = self.call.leases(deadline).list(after, LEASES_PER_PAGE);
                 let (page, next) = listing.await?;
@@ -190,7 +192,8 @@ impl Snapshot {
     /// Updates the cluster's backup age and returns the trailer. Fails if a rollback or a restore
     /// may have changed the rows at the revision between two pages.
     async fn finish(self) -> Result<Bytes, Status> {
-        let (sequencer, deadline) = (&self.call.sender().sequencer, clock::now() + MAX_DEADLINE);
+        let sequencer = &self.call.sender().sequencer;
+        let deadline = clock::now() + MAX_DEADLINE;
         let checked = sequencer
             .call(Request::CheckMark(self.mark), deadline)
             .await;
@@ -199,7 +202,8 @@ impl Snapshot {
             .map_err(RequestError::from)?;
 
         let placement = &self.call.service.membership.placement;
-        let (report, deadline) = ((self.revision, self.time_ms), clock::now() + REPORT_TIMEOUT);
+        let report = (self.revision, self.time_ms);
+        let deadline = clock::now() + REPORT_TIMEOUT;
         let reported = placement.call::<_, ()>(method::PLACEMENT_REPORT_BACKUP, &report, deadline);
         if let Err(error) = reported.await {
             tracing::warn!(%error, "cannot update the backup age after a snapshot");

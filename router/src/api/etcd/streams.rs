@@ -65,7 +65,8 @@ impl Supervisor {
 }
 
 async fn interruption(call: Call) -> Status {
-    let (shutdown, expiry) = (call.service.shutdown.child_token(), call.expiry);
+    let shutdown = call.service.shutdown.child_token();
+    let expiry = call.expiry;
     loop {
         let next_check = clock::now() + call.service.keepalive_interval;
         let due = expiry.map_or(next_check, |expiry| expiry.min(next_check));
@@ -103,7 +104,8 @@ pub(super) fn receive(call: Call, body: IncomingBody) -> Frames {
     // Requests stay compressed until the handler takes them, so the backlog cannot expand.
     let frames = stream::poll_fn(move |context| receiver.poll_recv(context));
     let decompress = move |frame: Bytes| {
-        let (received, frame) = (frame.len(), gzip::decompress_frame(frame)?);
+        let received = frame.len();
+        let frame = gzip::decompress_frame(frame)?;
         owner.charge_bytes(frame.len().saturating_sub(received));
         Ok(frame)
     };
@@ -115,8 +117,10 @@ async fn forward_frames(
     mut body: IncomingBody,
     sender: &mpsc::Sender<Result<Bytes, Status>>,
 ) -> Result<(), Status> {
-    let (mut backlog, mut memory) = (BytesMut::new(), None::<Reservation>);
-    let (mut next, mut is_open) = (None, true);
+    let mut backlog = BytesMut::new();
+    let mut memory = None::<Reservation>;
+    let mut next = None;
+    let mut is_open = true;
     loop {
         if next.is_none() {
             next = wire::split_frame(&mut backlog)?;
@@ -204,7 +208,8 @@ impl ResponseStream {
     }
 
     pub(super) async fn into_response(mut self) -> Result<Response<Body>, Status> {
-        let (protocol, trailers) = (self.call.protocol, Trailers::default());
+        let protocol = self.call.protocol;
+        let trailers = Trailers::default();
         // JSON clients take a 200 without a TTL to mean that their lease has expired, so the first
         // message determines the HTTP status.
         let first = match protocol {

@@ -21,7 +21,8 @@ pub fn grpc(input: &[u8]) -> usize {
         return DECOMPRESSOR_BYTES + len;
     }
 
-    let (mut buffer, mut transient) = (BytesMut::from(input), 0);
+    let mut buffer = BytesMut::from(input);
+    let mut transient = 0;
     while let Ok(Some(frame)) = wire::split_frame(&mut buffer) {
         if wire::is_compressed(&frame) {
             // A filter of one byte decodes to four, in a vector that grows by doubling.

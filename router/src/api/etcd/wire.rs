@@ -185,7 +185,8 @@ mod tests {
     #[test]
     fn frames_may_arrive_byte_by_byte() {
         let sent = [frame(b"one"), frame(b""), frame(b"three")];
-        let (mut buffer, mut received) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut received = Vec::new();
         for byte in sent.concat() {
             buffer.extend([byte]);
             received.extend(split_frame(&mut buffer).expect("valid frame"));

@@ -196,7 +196,8 @@ async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
 /// Returns this router's view of the ranges and stores, and the health of the cluster.
 async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let mut json = ctx.service.sender.routing.overview();
-    let (membership, deadline) = (&ctx.service.membership, clock::now() + HEALTH_TIMEOUT);
+    let membership = &ctx.service.membership;
+    let deadline = clock::now() + HEALTH_TIMEOUT;
     let call = membership
         .placement
         .call(method::PLACEMENT_HEALTH, &(), deadline);
@@ -280,7 +281,8 @@ async fn write(
 ) -> Result<WriteOutcome, Problem> {
     let idempotency_key = idempotency::key(ctx)?;
     ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
-    let (sender, deadline) = (&ctx.service.sender, clock::now() + DEFAULT_DEADLINE);
+    let sender = &ctx.service.sender;
+    let deadline = clock::now() + DEFAULT_DEADLINE;
     let mut write =
         WriteOp::new(sender, key, Condition::None, mutation).with_idempotency_key(idempotency_key);
     Ok(sender.send(&mut write, deadline).await?)
@@ -294,7 +296,8 @@ async fn read_json_body<T: DeserializeOwned>(
     let received = ctx.read_body().await?;
 
     // The response to a put repeats the value, and cannot be refused after the write.
-    let (bytes, deadline) = (received.bytes.len(), clock::now() + DEFAULT_DEADLINE);
+    let bytes = received.bytes.len();
+    let deadline = clock::now() + DEFAULT_DEADLINE;
     ctx.response_memory.reserve(bytes, deadline).await?;
     serde_json::from_slice(&received.bytes)
         .map_err(|error| operations::invalid(format!("expected {expected}: {error}")))

@@ -42,7 +42,8 @@ pub(super) fn checks(path: &str) -> Option<&'static [Check]> {
 
 /// Runs the [`checks`] that are not in an `exclude` parameter, and responds in etcd's format.
 pub(super) fn run_checks(ctx: &RequestContext<'_>) -> Response<Body> {
-    let (mut text, mut status) = (String::new(), StatusCode::OK);
+    let mut text = String::new();
+    let mut status = StatusCode::OK;
     for (name, check) in checks(ctx.head.uri.path()).unwrap_or_default() {
         if has_parameter(ctx, &format!("exclude={name}")) {
             continue;

@@ -117,7 +117,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_slow_client_with_a_contended_resource_is_aborted() {
         for (reserved, chunk, expected) in [(1, 1, true), (1, 100, false), (0, 1, false)] {
-            let (resource, bytes) = (Arc::new(Budget::new(1)), 10_000);
+            let resource = Arc::new(Budget::new(1));
+            let bytes = 10_000;
             let _reservation = resource.reserve(reserved);
             let mut pace = Pace::new(Some(HeldResource { resource, bytes }));
             let mut is_aborted = false;
@@ -133,7 +134,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pause_before_the_contention_does_not_count() {
         let budget = Budget::new(1);
-        let (resource, bytes) = (Arc::new(budget.clone()), 10_000);
+        let resource = Arc::new(budget.clone());
+        let bytes = 10_000;
         let mut pace = Pace::new(Some(HeldResource { resource, bytes }));
         let transfer = async {
             clock::sleep(2 * STEP_TIMEOUT).await;

@@ -75,7 +75,8 @@ impl ResponseMemory {
         if bytes <= SMALL_BYTES {
             return Ok(());
         }
-        let (shared, small) = (self.share(&self.pools.responses), self.small_pool(bytes));
+        let shared = self.share(&self.pools.responses);
+        let small = self.small_pool(bytes);
         let is_possible = bytes <= self.limit();
 
         let mut state = self.state.lock();

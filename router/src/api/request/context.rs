@@ -216,7 +216,8 @@ impl<'a> RequestContext<'a> {
         self.metrics_guard.started = now;
         progress::restart(now);
 
-        let (op, len) = (self.metrics_guard.op, received.bytes.len());
+        let op = self.metrics_guard.op;
+        let len = received.bytes.len();
         self.service.metrics.request_bytes[op].increment(len as u64);
         Ok(received)
     }
@@ -231,8 +232,10 @@ impl<'a> RequestContext<'a> {
                 .is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
             && !self.head.headers.contains_key(EXPECT)
         {
-            let (received, started) = (self.received.take(), clock::now());
-            let (service, principal) = (self.service, self.requester.principal.id());
+            let received = self.received.take();
+            let started = clock::now();
+            let service = self.service;
+            let principal = self.requester.principal.id();
             let upload = Upload::new(&service.memory, principal, service.read_limits);
             if upload.read(body, self.timeout).await.is_ok() {
                 self.body = RequestBody::Read;
@@ -298,7 +301,8 @@ impl<'a> RequestContext<'a> {
     /// Passes the request to the slow-request log and the trace exporter, at most once.
     fn end_recording(&mut self) {
         if let Some(recording) = self.recording.take() {
-            let (op, status) = (self.metrics_guard.op, self.metrics_guard.status);
+            let op = self.metrics_guard.op;
+            let status = self.metrics_guard.status;
             let diagnostics = &self.service.membership.diagnostics;
             diagnostics.end(recording, self.id.as_str(), &self.principal, op, status);
         }

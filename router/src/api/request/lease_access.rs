@@ -132,7 +132,8 @@ impl Requester {
             }
         };
 
-        let (call, rights) = (self.leases(deadline).call(id), self.principal.rights());
+        let call = self.leases(deadline).call(id);
+        let rights = self.principal.rights();
         for key in new_keys {
             let range = call.sender.routing.range_span_or_key(&key);
             let span = rights
@@ -154,7 +155,8 @@ impl Requester {
         id: LeaseId,
         deadline: Instant,
     ) -> Result<(SpanSet, Option<Key>), RequestError> {
-        let (call, rights) = (self.leases(deadline).call(id), self.principal.rights());
+        let call = self.leases(deadline).call(id);
+        let rights = self.principal.rights();
         let spans = found(call.send(Op::Spans).await)?.unwrap_or_default().spans;
         let denied = Vec::from_iter(
             spans

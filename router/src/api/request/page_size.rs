@@ -90,7 +90,8 @@ mod tests {
     #[test]
     fn pages_are_small_while_point_requests_arrive() {
         let now = clock::now();
-        let (load, mut sizer) = (ForegroundLoad::new(now), PageSizer::default());
+        let load = ForegroundLoad::new(now);
+        let mut sizer = PageSizer::default();
         sizer.record_latency(MS);
         assert_eq!(sizer.next_page_bytes(&load, now), LARGE_PAGE_BYTES);
         load.record_request(now + 100 * MS);
@@ -107,7 +108,8 @@ mod tests {
     #[test]
     fn pages_stay_large_until_one_arrives_quickly() {
         let now = clock::now();
-        let (load, mut sizer) = (ForegroundLoad::new(now), PageSizer::default());
+        let load = ForegroundLoad::new(now);
+        let mut sizer = PageSizer::default();
         load.record_request(now);
         assert_eq!(sizer.next_page_bytes(&load, now), LARGE_PAGE_BYTES);
         for (latency, bytes) in [

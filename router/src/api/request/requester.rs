@@ -216,7 +216,8 @@ impl Requester {
         if !DENIAL_LOG.allows() {
             return;
         }
-        let (from, request_id) = (self.remote_addr, self.id.as_str());
+        let from = self.remote_addr;
+        let request_id = self.id.as_str();
         let method = self.grpc_path.unwrap_or(self.method.as_str());
         tracing::info!(
             target: "audit",

@@ -109,8 +109,9 @@ mod tests {
             Bytes::from(vec![b'2'; 100_000]),
             Bytes::from("last\n"),
         ];
-        let (mut gzip, mut compressed, mut plain) =
-            (Some(GzipStream::new()), Vec::new(), Vec::new());
+        let mut gzip = Some(GzipStream::new());
+        let mut compressed = Vec::new();
+        let mut plain = Vec::new();
         for (index, chunk) in chunks.iter().enumerate() {
             let (next, bytes) = compress(gzip, chunk.clone(), index == 2).await;
             gzip = next;

@@ -83,7 +83,9 @@ impl<'a> Upload<'a> {
         let mut max_len = declared_len.unwrap_or(self.limits.bytes);
         self.check_len(max_len)?;
 
-        let (mut received, mut capacity, mut pace) = (Vec::new(), SMALL_BYTES, Pace::new(None));
+        let mut received = Vec::new();
+        let mut capacity = SMALL_BYTES;
+        let mut pace = Pace::new(None);
         let deadline = clock::now() + self.limits.total;
         while let Some(bytes) = self.next_data(body, &mut pace, deadline).await? {
             let len = received.len() + bytes.len();
@@ -165,8 +167,11 @@ impl<'a> Upload<'a> {
         if self.rest.is_some() {
             return Ok(());
         }
-        let (pools, principal, reserved) = (self.pools, self.principal, self.reserved());
-        let (uploads, more) = (pools.uploads.share(principal), capacity - reserved);
+        let pools = self.pools;
+        let principal = self.principal;
+        let reserved = self.reserved();
+        let uploads = pools.uploads.share(principal);
+        let more = capacity - reserved;
         if let Some(part) = uploads.reserve(more) {
             self.parts.push(part);
             return Ok(());
@@ -174,10 +179,8 @@ impl<'a> Upload<'a> {
 
         // No holder of upload memory waits for these two pools.
         let _paused = body.pause([&pools.streams, &pools.watches].map(|it| it.share(principal)))?;
-        let (reserve, can_fit) = (
-            pools.upload_reserve.share(principal),
-            capacity <= uploads.limit(),
-        );
+        let reserve = pools.upload_reserve.share(principal);
+        let can_fit = capacity <= uploads.limit();
         let whole_rest = memory::reserve_capped(&reserve, max_len.saturating_sub(reserved));
         let reserving = async {
             tokio::select! {

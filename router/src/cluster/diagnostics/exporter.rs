@@ -138,7 +138,8 @@ impl Collector {
             stopping
                 .run_until_cancelled(clock::sleep(BATCH_DELAY))
                 .await;
-            let (mut batch, mut traces) = (SpanBatch::default(), 1);
+            let mut batch = SpanBatch::default();
+            let mut traces = 1;
             batch.add(&first);
             while batch.span_count() < BATCH_SPANS
                 && let Ok((request, _)) = queue.try_recv()

@@ -69,9 +69,11 @@ impl SpanBatch {
         }
         if let (Some((_, store)), Some(timing)) = (call.target, call.store) {
             // The store reports only durations. Assume equal network delays in both directions.
-            let (name, us) = (format!("store {}", call.name()), call.store_us());
+            let name = format!("store {}", call.name());
+            let us = call.store_us();
             let server = child(&rpc, &name, SpanKind::Server, (call.us - us) / 2, us);
-            let (spans, mut offset_us) = (self.0.entry(Some(store)).or_default(), 0);
+            let spans = self.0.entry(Some(store)).or_default();
+            let mut offset_us = 0;
             for (stage, us) in timing.stages() {
                 spans.push(child(&server, stage, SpanKind::Internal, offset_us, us));
                 offset_us += us;

@@ -42,7 +42,8 @@ impl<'a> LeaseCall<'a> {
     }
 
     pub(crate) async fn send(self, op: Op) -> Result<Response, RequestError> {
-        let (caller, id) = (self.caller, self.id);
+        let caller = self.caller;
+        let id = self.id;
         let request = Request { caller, id, op };
         let timer = CallTimer::start_system(method::LEASE);
         let response = self.sender.sequencer.lease(request, self.deadline).await;

@@ -30,7 +30,8 @@ pub(crate) fn restart(now: Instant) {
 /// timeout does not hide that timeout.
 pub(super) fn record() {
     let _ = CURRENT.try_with(|current| {
-        let (now, (last, total)) = (clock::now(), current.get());
+        let now = clock::now();
+        let (last, total) = current.get();
         let step = Some(now - last).filter(|step| *step < SLOW_CALL);
         current.set((now, total + step.unwrap_or_default()));
     });

@@ -152,7 +152,8 @@ impl RequestSender {
         &self,
         deadline: Instant,
     ) -> Result<RevisionBounds, RequestError> {
-        let (known, seen) = (self.known_revision(), *self.known_revisions.mark.lock());
+        let known = self.known_revision();
+        let seen = *self.known_revisions.mark.lock();
         let mut bounds = self.revision_bounds(deadline).await?;
 
         // A sequencer of an earlier generation was not rolled back, but replaced.

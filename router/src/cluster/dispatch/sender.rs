@@ -246,7 +246,8 @@ impl RequestSender {
         };
         loop {
             // Each attempt is routed again, because failures and the map stream update the cache.
-            let (key, selector) = (operation.route_key(), operation.selector());
+            let key = operation.route_key();
+            let selector = operation.selector();
             let destination = self.routing.select(key, selector, &retry_state.tried);
             let result = match &destination {
                 Ok(destination) => {
@@ -363,7 +364,8 @@ impl RequestSender {
         destination: &Destination,
         error: &kv::Error,
     ) -> AttemptFailure {
-        let (store, range) = (destination.store_name(), destination.route.descriptor.id);
+        let store = destination.store_name();
+        let range = destination.route.descriptor.id;
         match error {
             kv::Error::Invalid(reason) => {
                 tracing::error!(%store, %range, reason, "invalid request")
@@ -487,7 +489,8 @@ impl RequestSender {
         retry_state.tried.push(destination.store);
 
         // After a split or a merge, a store that failed for the old range may lead the new one.
-        let (key, selector) = (operation.route_key(), operation.selector());
+        let key = operation.route_key();
+        let selector = operation.selector();
         let Ok(next) = self.routing.select(key, selector, &[]) else {
             return false;
         };

@@ -159,11 +159,9 @@ mod tests {
     fn floor_is_smallest_unfinished_sequence() {
         let sessions = SessionPool::new();
         let range = RangeId(7);
-        let (first, second, third) = (
-            sessions.begin(range),
-            sessions.begin(range),
-            sessions.begin(range),
-        );
+        let first = sessions.begin(range);
+        let second = sessions.begin(range);
+        let third = sessions.begin(range);
         assert_eq!(
             [&first, &second, &third].map(|guard| guard.id.sequence),
             [1, 2, 3]

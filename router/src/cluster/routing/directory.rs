@@ -212,7 +212,8 @@ impl RoutingTable {
     /// Stops at the first key that has no route.
     pub(crate) fn split_by_range(&self, span: &Span, reverse: bool, max_parts: usize) -> Vec<Span> {
         let state = self.state.read();
-        let (mut parts, mut remaining) = (Vec::new(), Some(span.clone()));
+        let mut parts = Vec::new();
+        let mut remaining = Some(span.clone());
         while let Some(span_left) = remaining.filter(|_| parts.len() < max_parts) {
             let route_key = match reverse {
                 false => RouteKey::At(span_left.start()),
@@ -231,7 +232,8 @@ impl RoutingTable {
     /// Returns the stores that have a replica of any cached range in `span`.
     pub(crate) fn stores_in(&self, span: &Span) -> BTreeMap<StoreId, Arc<StoreConnections>> {
         let state = self.state.read();
-        let (routes, mut ids) = (state.ranges.overlapping(span), BTreeSet::new());
+        let routes = state.ranges.overlapping(span);
+        let mut ids = BTreeSet::new();
         for route in &routes {
             ids.extend(route.descriptor.replicas.iter().map(|it| it.store));
         }
@@ -241,7 +243,8 @@ impl RoutingTable {
 
     /// Returns a summary of the table for status output.
     pub(crate) fn overview(&self) -> Value {
-        let (state, mut leaders) = (self.state.read(), HashMap::new());
+        let state = self.state.read();
+        let mut leaders = HashMap::new();
         for route in state.ranges.routes() {
             *leaders.entry(route.leader).or_insert(0_usize) += 1;
         }
@@ -332,7 +335,8 @@ impl RoutingTable {
         match error {
             kv::Error::NotLeader { leader, descriptor } => {
                 let mut state = self.state.write();
-                let (range, span) = (descriptor.id, &destination.route.span);
+                let range = descriptor.id;
+                let span = &destination.route.span;
                 state.ranges.insert((**descriptor).clone(), None);
 
                 // A hint that names the rejecting store would send the retry straight back to it.

@@ -84,7 +84,8 @@ async fn discover_cluster_id(
     client: &Client,
     members: &[String],
 ) -> ClusterId {
-    let (mut backoff, mut next_warning) = (MIN_BACKOFF, clock::now() + FIRST_WARNING_DELAY);
+    let mut backoff = MIN_BACKOFF;
+    let mut next_warning = clock::now() + FIRST_WARNING_DELAY;
     loop {
         let mut last_error = String::new();
         for member in members {
@@ -116,10 +117,8 @@ async fn discover_cluster_id(
 /// Returns the cluster ID from the handshake with `member`, provided that it serves the range map.
 /// A member that does not lead may remain from an earlier incarnation.
 async fn fetch_cluster_id(client: &Client, member: &str) -> Result<ClusterId, Error> {
-    let (peer, deadline) = (
-        client.peer(member, Lane::Fast),
-        clock::now() + MEMBER_TIMEOUT,
-    );
+    let peer = client.peer(member, Lane::Fast);
+    let deadline = clock::now() + MEMBER_TIMEOUT;
     let body = proto::encode(&WatchMapRequest::default());
     let opened = peer
         .stream(method::PLACEMENT_WATCH_MAP, body, deadline)

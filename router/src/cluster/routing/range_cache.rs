@@ -312,7 +312,8 @@ enum Recency {
 /// Compares the age of `this` with that of `that`. Bounds versions increase along a key's history.
 /// Within one bounds version the key belongs to one range, whose membership version increases.
 fn compare_epochs(this: &Descriptor, that: &Descriptor) -> Recency {
-    let (this_epoch, that_epoch) = (this.epoch, that.epoch);
+    let this_epoch = this.epoch;
+    let that_epoch = that.epoch;
     match (this_epoch.bounds, this_epoch.membership)
         .cmp(&(that_epoch.bounds, that_epoch.membership))
     {
@@ -657,8 +658,10 @@ mod tests {
             cache.validate();
             for byte in 0..=255u8 {
                 let key = format!("{byte:02x}");
-                let (mapped, cached) = (map.lookup(key.as_bytes()), cache.lookup(key.as_bytes()));
-                let (mapped, cached) = (mapped.expect("mapped"), cached.expect("cached"));
+                let mapped = map.lookup(key.as_bytes());
+                let cached = cache.lookup(key.as_bytes());
+                let mapped = mapped.expect("mapped");
+                let cached = cached.expect("cached");
                 prop_assert!(
                     compare_epochs(&cached.descriptor, &mapped.descriptor) != Recency::Older
                 );

@@ -55,7 +55,8 @@ pub(crate) async fn count_next(
 
     // Counts after the first failed part are discarded. The caller resumes there and would count
     // those keys twice.
-    let (mut count, mut rest) = (0, None);
+    let mut count = 0;
+    let mut rest = None;
     for (result, op) in join_all(counts).await {
         count += op.count;
         if let Err(error) = result {
@@ -196,7 +197,8 @@ mod tests {
             (span("a", "x"), None),
         ] {
             let cache = RemainingCountCache::default();
-            let (owner, revision) = (PrincipalId::Tenant(1), Revision(1));
+            let owner = PrincipalId::Tenant(1);
+            let revision = Revision(1);
             cache.insert(RemainingCount {
                 owner,
                 span: span("c", "x"),
@@ -209,7 +211,8 @@ mod tests {
 
     #[test]
     fn busy_tenant_evicts_only_its_own_remaining_counts() {
-        let (cache, span) = (RemainingCountCache::default(), Span::prefix("a"));
+        let cache = RemainingCountCache::default();
+        let span = Span::prefix("a");
         let (quiet, busy) = (PrincipalId::Tenant(1), PrincipalId::Tenant(2));
         for count in 0..1_000 {
             cache.insert(RemainingCount {

@@ -87,7 +87,8 @@ impl HistoryCursor {
         let fields = str::from_utf8(text).ok()?.strip_prefix('h')?;
         let (fields, tag) = fields.rsplit_once('-')?;
         let (revision, through) = fields.split_once('-')?;
-        let (revision, through) = (revision.parse().ok()?, through.parse().ok()?);
+        let revision = revision.parse().ok()?;
+        let through = through.parse().ok()?;
         (through < revision && tag == key_tag(key)).then_some(Self { revision, through })
     }
 }

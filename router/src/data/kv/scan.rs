@@ -240,7 +240,8 @@ impl Scanner {
         remaining: &Span,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        let (reverse, read_consistency) = (self.options.reverse, self.options.read_consistency);
+        let reverse = self.options.reverse;
+        let read_consistency = self.options.read_consistency;
         let parts = sender
             .routing
             .split_by_range(remaining, reverse, self.probe_width);
@@ -420,8 +421,9 @@ mod tests {
     }
 
     fn page(remaining: Span, requested: Span, reverse: bool) -> ScanPageOp {
-        let (keys_only, consistency, selector) =
-            (false, Consistency::Linearizable, ReplicaSelector::Leader);
+        let keys_only = false;
+        let consistency = Consistency::Linearizable;
+        let selector = ReplicaSelector::Leader;
         ScanPageOp {
             remaining,
             requested,

@@ -94,7 +94,8 @@ impl<'a> Leases<'a> {
 
     /// Makes `id` an open lease of the caller, whether or not it exists. Only for restores.
     pub(crate) async fn restore(self, id: LeaseId, ttl_seconds: u64) -> Result<(), RequestError> {
-        let (call, nonce) = (self.call(id), clock::random_id());
+        let call = self.call(id);
+        let nonce = clock::random_id();
         while call.lease(Op::Restore { nonce, ttl_seconds }).await?.state != LeaseState::Open {
             clean_up_if_ended(self.sender, id, self.deadline).await?;
         }
@@ -142,7 +143,8 @@ impl<'a> Leases<'a> {
         let nonce = self.require_open(only_lease(&response)?).await?.nonce;
 
         let mut lister = KeyLister::new(&response.spans, id, Some(revision));
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         while let Some((page, _)) = lister.next_page(self.sender, self.deadline).await? {
             for (key, _) in page.keys {
                 bytes += KEY_OVERHEAD_BYTES + key.as_bytes().len();

@@ -46,7 +46,8 @@ const MAX_PARTS: usize = MAX_TXN_BYTES / (4 * MAX_KEY_BYTES);
 
 /// Asks the system range for ended leases and deletes their keys, until the future is dropped.
 pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeSet::new());
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeSet::new();
     loop {
         if tasks.len() >= MAX_CONCURRENT_LEASES
             && let Some(Ok(id)) = tasks.join_next().await
@@ -122,7 +123,8 @@ async fn try_clean_up(
                 paced(sender, count, deadline, deletion).await
             }
             _ => {
-                let (count, max_wait) = (keys.locked_keys(), LOCKED_WAIT * attempt.min(4));
+                let count = keys.locked_keys();
+                let max_wait = LOCKED_WAIT * attempt.min(4);
                 let deletion = keys.delete_under_locks(sender, lease, max_wait, deadline);
                 paced(sender, count, deadline, deletion).await
             }
@@ -197,7 +199,8 @@ impl LeaseKeys {
         let revision = call.sender.revision_bounds(call.deadline).await?.current;
         let mut lister = KeyLister::new(spans, lease.id, Some(revision));
 
-        let (mut keys, mut wait) = (Self::default(), range_wait);
+        let mut keys = Self::default();
+        let mut wait = range_wait;
         let within = |wait| call.deadline.min(clock::now() + wait);
         while let Some((page, _)) = lister.next_page(call.sender, within(wait)).await? {
             wait = match page.resume_key {
@@ -252,7 +255,8 @@ impl LeaseKeys {
         max_wait: Duration,
         deadline: Instant,
     ) -> Result<bool, RequestError> {
-        let (mut spans, mut deletes) = (Vec::new(), Vec::new());
+        let mut spans = Vec::new();
+        let mut deletes = Vec::new();
         for part in self.parts {
             let kind = ActionKind::DeleteSpan {
                 end: part.span.end().clone(),
@@ -273,7 +277,8 @@ impl LeaseKeys {
         };
         let handle = sender.clone();
         let plan = move |_| {
-            let (sender, deletes) = (handle.clone(), deletes.clone());
+            let sender = handle.clone();
+            let deletes = deletes.clone();
             async move {
                 check_same_grant(LeaseCall::new(&sender, None, lease.id, deadline), lease).await?;
                 Ok::<_, RequestError>((deletes, true))
@@ -294,7 +299,8 @@ async fn delete_in_one_entry(
     let Some((anchor, _)) = page.keys.first().cloned() else {
         return Ok(true);
     };
-    let (mut conditions, mut then) = (Vec::new(), Vec::new());
+    let mut conditions = Vec::new();
+    let mut then = Vec::new();
     for (key, revision) in page.keys {
         let kind = ActionKind::removal(lease.state == LeaseState::Expired);
         conditions.push((key.clone(), Condition::Revision(revision)));

@@ -132,7 +132,9 @@ impl<'a> TxnAttempt<'a> {
     /// Locks keys in several ranges in parallel. None of these requests waits for a lock, so the
     /// locks held meanwhile cannot cause a deadlock. Returns the strategy for the remaining ranges.
     async fn lock_parallel(&mut self) -> Result<LockStrategy, RequestError> {
-        let (sender, ctx, deadline) = (self.sender, self.ctx, self.lock_deadline());
+        let sender = self.sender;
+        let ctx = self.ctx;
+        let deadline = self.lock_deadline();
         let in_same_range = |first: &Key, last: &Key| {
             sender
                 .routing
@@ -143,7 +145,8 @@ impl<'a> TxnAttempt<'a> {
             return Ok(LockStrategy::Sequential);
         }
 
-        let (id, timeouts) = (self.id, self.timeouts);
+        let id = self.id;
+        let timeouts = self.timeouts;
         let lock = |part: &Range<usize>| {
             let mut lock = LockOp::new(ctx, id, &ctx.keys[part.clone()], timeouts);
             lock.wait_on_conflict = false;
@@ -208,7 +211,8 @@ impl<'a> TxnAttempt<'a> {
 
     /// Returns the deadline for a lock request that is sent now.
     fn lock_deadline(&self) -> Instant {
-        let (now, deadline) = (clock::now(), self.ctx.deadline);
+        let now = clock::now();
+        let deadline = self.ctx.deadline;
         match self.fail_fast {
             true => now + FAIL_FAST_LOCK_TIMEOUT.min(deadline.saturating_duration_since(now) / 2),
             false => deadline,
@@ -232,7 +236,8 @@ impl<'a> TxnAttempt<'a> {
     /// keep readers from seeing the old values.
     fn finish_commit(self, committed: CommittedTxn, driver: &mut Driver) -> TxnOutcome {
         failpoint::reached(CrashPoint::TxnDecided);
-        let (ctx, condition) = (self.ctx, self.commit_condition());
+        let ctx = self.ctx;
+        let condition = self.commit_condition();
         if let Some(first_locked_key) = ctx.keys.get(self.unlocked_len) {
             let pending = SecondaryActions {
                 revision: committed.revision,

@@ -75,7 +75,8 @@ pub(super) async fn execute(
         reserve_reads,
         reservation: Box::new(reservation),
     };
-    let (anchor, disconnected) = (ctx.anchor.clone(), ctx.client_disconnected.clone());
+    let anchor = ctx.anchor.clone();
+    let disconnected = ctx.client_disconnected.clone();
     driver::spawn(sender, anchor, ctx.deadline, disconnected, protocol)?.await
 }
 
@@ -107,7 +108,8 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
     }
 
     async fn attempt(&mut self, driver: &mut Driver) -> AttemptResult<TxnOutcome, RequestError> {
-        let (sender, ctx) = (&driver.sender.clone(), &*self.ctx);
+        let sender = &driver.sender.clone();
+        let ctx = &*self.ctx;
         let has_idempotency_key = ctx.idempotency_key.is_some();
 
         // This may be a client's retry, which need not wait for every range: only the anchor range

@@ -192,7 +192,8 @@ impl Driver {
         finished: Option<&Span>,
     ) {
         let work = Unfinished::new(id, pending, &locked, finished);
-        let (sender, anchor) = (self.sender.clone(), self.anchor.clone());
+        let sender = self.sender.clone();
+        let anchor = self.anchor.clone();
         self.cleanup_tasks.spawn(async move {
             if !work.finish(&sender, &anchor).await {
                 schedule_cleanup(&sender, id, anchor, locked);
@@ -207,7 +208,8 @@ impl Driver {
             return;
         }
 
-        let (sender, anchor) = (self.sender.clone(), self.anchor.clone());
+        let sender = self.sender.clone();
+        let anchor = self.anchor.clone();
         self.cleanup_tasks.spawn(async move {
             let is_released = match next {
                 // Releasing the locks of a committed transaction would lose its pending writes.
@@ -287,12 +289,14 @@ mod tests {
 
     #[test]
     fn ambiguous_lock_restarts_with_new_id() {
-        let (code, failure) = (ProblemCode::OutcomeUnknown, AttemptFailure::ConnectionLost);
+        let code = ProblemCode::OutcomeUnknown;
+        let failure = AttemptFailure::ConnectionLost;
         for has_stray_locks in [false, true] {
             let next = after_lock_failure(&RequestError::new(code, failure), has_stray_locks);
             assert_eq!(next, NextStep::Restart);
         }
-        let (code, failure) = (ProblemCode::NotImplemented, AttemptFailure::Unsupported);
+        let code = ProblemCode::NotImplemented;
+        let failure = AttemptFailure::Unsupported;
         for (has_stray_locks, next) in
             [(false, NextStep::Fail), (true, NextStep::RestartSequential)]
         {

@@ -110,7 +110,8 @@ impl Unfinished {
 
     /// Returns disjoint spans that cover the locked keys, one for each cached range.
     fn parts(&self, sender: &RequestSender) -> Vec<Span> {
-        let (mut parts, mut rest) = (Vec::new(), Some(Span::everything()));
+        let mut parts = Vec::new();
+        let mut rest = Some(Span::everything());
         while let Some(span) = rest
             && let Some(first) = self.first_locked(&span)
         {
@@ -215,7 +216,8 @@ impl Operation for FinishOp<'_> {
 
         // The span must end before the first write that the request does not carry. Otherwise that
         // key would be released without its write.
-        let (mut actions, mut bytes) = (Vec::new(), 0);
+        let mut actions = Vec::new();
+        let mut bytes = 0;
         for write @ (_, action) in self.writes {
             let is_full = actions.len() >= MAX_ENTRY_WRITES || bytes >= MAX_ENTRY_BYTES;
             if is_full && let Some(chunk) = self.requested.before(action.key.as_bytes()) {

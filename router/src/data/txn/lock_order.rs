@@ -32,7 +32,8 @@ pub(super) fn group_by_range(
     keys: &[Key],
     in_same_range: impl Fn(&Key, &Key) -> bool,
 ) -> Vec<Range<usize>> {
-    let (mut parts, mut end) = (Vec::new(), keys.len());
+    let mut parts = Vec::new();
+    let mut end = keys.len();
     while parts.len() < MAX_PARALLEL_RANGES
         && let [first, .., last] = &keys[..end]
         && !in_same_range(first, last)

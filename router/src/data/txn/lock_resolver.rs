@@ -56,10 +56,12 @@ pub(crate) fn conflict_handler(lock_timeout: Duration) -> LockConflictHandler {
             return;
         };
 
-        let (txn, anchor) = (holder.txn, holder.anchor.clone());
+        let txn = holder.txn;
+        let anchor = holder.anchor.clone();
         tracing::info!(key = %holder.key, %anchor, started_at = ?txn.started_at, "transaction has \
             held a lock for too long; resolving it");
-        let (sender, conflicts) = (sender.clone(), conflicts.clone());
+        let sender = sender.clone();
+        let conflicts = conflicts.clone();
         let locked = Vec::from_iter(keys.iter().map(Span::single));
         tokio::spawn(async move {
             // Same timeout as a first attempt. If that is too short, a later conflict retries.
@@ -243,7 +245,8 @@ mod tests {
 
     #[test]
     fn txn_is_resolved_after_lock_timeout() {
-        let (mut conflicts, start) = (ConflictTracker::default(), clock::now());
+        let mut conflicts = ConflictTracker::default();
+        let start = clock::now();
         let later = start + LOCK_TIMEOUT;
         assert!(!conflicts.triggers_resolution(id(1), start, LOCK_TIMEOUT));
         assert!(
@@ -264,7 +267,8 @@ mod tests {
 
     #[test]
     fn older_txns_of_failed_router_are_resolved_immediately() {
-        let (mut conflicts, start) = (ConflictTracker::default(), clock::now());
+        let mut conflicts = ConflictTracker::default();
+        let start = clock::now();
         let later = start + LOCK_TIMEOUT;
         conflicts.triggers_resolution(id(5), start, LOCK_TIMEOUT);
         assert!(
@@ -290,7 +294,8 @@ mod tests {
 
     #[test]
     fn conflicting_keys_are_released_together() {
-        let (mut conflicts, now) = (ConflictTracker::default(), clock::now());
+        let mut conflicts = ConflictTracker::default();
+        let now = clock::now();
         let later = now + LOCK_TIMEOUT;
         for key in ["x", "y", "x"] {
             assert_eq!(
@@ -307,7 +312,8 @@ mod tests {
 
     #[test]
     fn failed_resolution_backs_off_exponentially() {
-        let (mut conflicts, mut now) = (ConflictTracker::default(), clock::now());
+        let mut conflicts = ConflictTracker::default();
+        let mut now = clock::now();
         conflicts.triggers_resolution(id(1), now, LOCK_TIMEOUT);
         now += LOCK_TIMEOUT;
         for backoff in [250, 500, 1_000, 2_000, 2_000].map(Duration::from_millis) {
@@ -327,7 +333,8 @@ mod tests {
 
     #[test]
     fn failed_resolutions_do_not_starve_others() {
-        let (mut conflicts, now) = (ConflictTracker::default(), clock::now());
+        let mut conflicts = ConflictTracker::default();
+        let now = clock::now();
         for started_at in 0..100 {
             assert!(conflicts.triggers_resolution(id(started_at), now, Duration::ZERO));
             conflicts.finish_resolving(id(started_at), false, now, Duration::ZERO);
@@ -347,7 +354,8 @@ mod tests {
 
     #[test]
     fn recurring_conflict_is_not_evicted() {
-        let (mut conflicts, start) = (ConflictTracker::default(), clock::now());
+        let mut conflicts = ConflictTracker::default();
+        let start = clock::now();
         conflicts.triggers_resolution(id(1), start, LOCK_TIMEOUT);
         for started_at in 2..10_000 {
             conflicts.triggers_resolution(id(started_at), start, LOCK_TIMEOUT);

@@ -53,7 +53,8 @@ impl TxnSender {
 
     /// See [`RequestSender::for_worker`].
     pub(crate) fn for_worker(&self, worker: usize) -> Self {
-        let (sender, manager) = (self.sender.for_worker(worker), self.manager.clone());
+        let sender = self.sender.for_worker(worker);
+        let manager = self.manager.clone();
         Self { sender, manager }
     }
 }

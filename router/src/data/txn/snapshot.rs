@@ -30,7 +30,8 @@ pub(super) async fn evaluate_conditions(
     }
 
     let keys_only = !ctx.txn.conditions.iter().any(|(_, it)| tests_value(it));
-    let (mut succeeded, mut has_overdue) = (true, false);
+    let mut succeeded = true;
+    let mut has_overdue = false;
     let keys = by_key.keys().cloned().collect();
     let mut records = read_at(sender, keys, keys_only, revision, ctx.deadline);
     while let Some((key, record)) = records.try_next().await? {
@@ -81,7 +82,8 @@ pub(super) async fn repeat_missing_reads(
     ctx: &TxnContext,
     outcome: &mut TxnOutcome,
 ) -> Result<(), RequestError> {
-    let (keys, revision) = (outcome.missing_reads(&ctx.txn), outcome.revision);
+    let keys = outcome.missing_reads(&ctx.txn);
+    let revision = outcome.revision;
     if keys.is_empty() {
         return Ok(());
     }

@@ -213,12 +213,11 @@ impl SpanAttempt<'_> {
         failpoint::reached(CrashPoint::TxnDecided);
 
         let is_large = writes.iter().any(|action| action.kind.is_span_delete());
-        let (revision, mut actions) = (committed.revision, Vec::from_iter((0..).zip(writes)));
+        let revision = committed.revision;
+        let mut actions = Vec::from_iter((0..).zip(writes));
         actions.sort_by(|(_, a), (_, b)| a.key.cmp(&b.key));
-        let (pending, locked) = (
-            SecondaryActions { revision, actions },
-            mem::take(&mut self.held),
-        );
+        let pending = SecondaryActions { revision, actions };
+        let locked = mem::take(&mut self.held);
         self.driver
             .finish(self.id, pending, locked, committed.finished.as_ref());
 
@@ -242,7 +241,8 @@ impl SpanAttempt<'_> {
             then: writes,
             otherwise: Vec::new(),
         }));
-        let (sender, anchor) = (&self.driver.sender, self.driver.anchor.clone());
+        let sender = &self.driver.sender;
+        let anchor = self.driver.anchor.clone();
         let mut write = WriteOp::new(sender, anchor, condition, mutation);
         match sender.send(&mut write, self.deadline()).await? {
             WriteOutcome::Committed(committed) => Ok(*committed),
@@ -376,7 +376,8 @@ mod tests {
         fn each_requested_key_is_locked_once(bounds in vec((0..20u8, 0..20u8), 0..6)) {
             let spans: Vec<_> =
                 bounds.iter().filter_map(|(start, end)| span(*start, *end)).collect();
-            let (mut remaining, mut locked) = (normalize(spans.clone()), Vec::new());
+            let mut remaining = normalize(spans.clone());
+            let mut locked = Vec::new();
             for range in [span(12, 0), span(5, 12), span(0, 5)].into_iter().flatten() {
                 let requested = spans_in_range(&remaining, &range);
                 if let Some(first) = requested.first() {

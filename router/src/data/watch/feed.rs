@@ -151,7 +151,8 @@ impl Feeds {
         }
 
         filter.span = filter.span.copied();
-        let (filter, inbox_id) = (Arc::new(filter), table.next_id);
+        let filter = Arc::new(filter);
+        let inbox_id = table.next_id;
         table.next_id += 1;
         table.watchers += 1;
         let by_filter = table.by_filter.entry((budget.principal(), filter.clone()));
@@ -251,7 +252,8 @@ impl Feeds {
 
     /// Starts the queued feeds in turn. Never returns.
     pub(super) async fn serve_queue(self: &Arc<Self>) {
-        let (slots, mut last) = (Arc::new(Semaphore::new(READ_SLOTS)), SubscriptionId(0));
+        let slots = Arc::new(Semaphore::new(READ_SLOTS));
+        let mut last = SubscriptionId(0);
         loop {
             self.queued.notified().await;
             while let Ok(slot) = slots.clone().acquire_owned().await {

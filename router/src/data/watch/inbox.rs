@@ -138,7 +138,8 @@ impl Inbox {
 
     /// Appends a batch. If the inbox is full, drops the earlier changes, or all of them.
     pub(super) fn push(&self, mut batch: Arc<Batch>) {
-        let (mut queue, mut memory) = (self.queue.lock(), None);
+        let mut queue = self.queue.lock();
+        let mut memory = None;
         if let Some((last, _)) = queue.batches.back_mut()
             && last.is_empty()
             && batch.is_empty()
@@ -233,7 +234,8 @@ mod tests {
 
     #[test]
     fn entries_of_many_stalled_inboxes_stay_within_the_budget() {
-        let (budget, allowance) = (Budget::new(1 << 20), Budget::new(1_000));
+        let budget = Budget::new(1 << 20);
+        let allowance = Budget::new(1_000);
         let inboxes = [(); 200].map(|()| Inbox::new(budget.clone(), allowance.clone()));
         for revision in 1..=500 {
             let batch = batch(revision, &budget);

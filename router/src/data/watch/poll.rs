@@ -110,9 +110,13 @@ impl Poller {
     /// Polls the watched ranges that are behind the target, unless their channel is busy. Returns
     /// the number of ranges, or `None` if no feed is left.
     fn start_round(&mut self, feeds: &Arc<Feeds>) -> Option<u32> {
-        let (sender, table) = (&feeds.source.sender, &mut *feeds.table.lock());
-        let (spans, mut failed) = (sender.routing.range_spans(), mem::take(&mut self.failed));
-        let (mut stores, mut first, mut retries) = (BTreeSet::new(), Vec::new(), Vec::new());
+        let sender = &feeds.source.sender;
+        let table = &mut *feeds.table.lock();
+        let spans = sender.routing.range_spans();
+        let mut failed = mem::take(&mut self.failed);
+        let mut stores = BTreeSet::new();
+        let mut first = Vec::new();
+        let mut retries = Vec::new();
         for span in &spans {
             if table.index.overlapping(span).next().is_none() {
                 table.frontier.raise(span, table.poll_target);
@@ -143,7 +147,8 @@ impl Poller {
             let (mut groups, exhausted) = route(sender, parts);
             groups.extend(route(sender, exhausted).0);
             for group in groups {
-                let (feeds, channel) = (feeds.clone(), (group[0].1.store, is_retry));
+                let feeds = feeds.clone();
+                let channel = (group[0].1.store, is_retry);
                 if !busy.contains(&channel) {
                     self.busy.push(channel);
                     self.requests
@@ -187,7 +192,8 @@ async fn poll(feeds: &Arc<Feeds>, group: Group) -> Vec<(Part, bool)> {
 
 /// Sends one poll and applies the response.
 async fn call(feeds: &Arc<Feeds>, group: &Group) -> Result<PollResponse, AttemptFailure> {
-    let (sender, (part, destination)) = (&feeds.source.sender, &group[0]);
+    let sender = &feeds.source.sender;
+    let (part, destination) = &group[0];
 
     // The store must know all feeds that start before `through`. Later feeds start at or after it.
     let through = feeds.poll_target();
@@ -251,7 +257,8 @@ async fn call(feeds: &Arc<Feeds>, group: &Group) -> Result<PollResponse, Attempt
 /// Wakes the feeds that may have changes, and only then advances the frontier.
 fn apply(feeds: &Arc<Feeds>, request: &PollRequest, response: &PollResponse, retained: Revision) {
     let table = &mut *feeds.table.lock();
-    let (mut changed, mut polled) = (response.changed.clone().unwrap_or_default(), Vec::new());
+    let mut changed = response.changed.clone().unwrap_or_default();
+    let mut polled = Vec::new();
     for ((_, span, after), result) in request.ranges.iter().zip(&response.ranges) {
         let Ok(through) = result else { continue };
         if response.changed.is_none() || after.next() < retained {

@@ -160,7 +160,8 @@ impl Reader {
         start: &FeedCursor,
         end: &FeedCursor,
     ) -> Result<Batch, RequestError> {
-        let (after, through) = (start.last_whole(), end.last_started());
+        let after = start.last_whole();
+        let through = end.last_started();
         self.source.sender.check_retained(after)?;
 
         // Pages are large only for a backlog. Without spare memory the read still proceeds, with a
@@ -184,7 +185,8 @@ impl Reader {
         // The page is complete only when every key has been read. Returning it earlier would move
         // the watchers past the changes of the missing ranges.
         let span = start.narrow(&self.filter.span, &page.end);
-        let (mut parts, mut failures) = (Vec::from_iter(span.map(Part::new)), 0);
+        let mut parts = Vec::from_iter(span.map(Part::new));
+        let mut failures = 0;
         self.ranges = 0;
         while !parts.is_empty() {
             if failures > 1 {
@@ -234,7 +236,8 @@ impl Reader {
     fn page_limit(&self, start: &FeedCursor) -> FeedCursor {
         // A span delete continues in key order, so finish the current range first. All other ranges
         // would read pages that are dropped. A stale route only changes where the page ends.
-        let (routing, key) = (&self.source.sender.routing, RouteKey::At(&start.key));
+        let routing = &self.source.sender.routing;
+        let key = RouteKey::At(&start.key);
         if !start.key.is_empty()
             && let Ok(to) = routing.select(key, ReplicaSelector::Leader, &[])
             && *to.route.span.start() < start.key
@@ -256,8 +259,11 @@ impl Reader {
         page: &mut FeedPage,
         max_bytes: usize,
     ) -> Result<Vec<Part>, RequestError> {
-        let (source, sender, end) = (&*self.source, &*self.source.sender, &page.end.clone());
-        let (projection, subscription) = (self.filter.projection, self.subscription);
+        let source = &*self.source;
+        let sender = &*self.source.sender;
+        let end = &page.end.clone();
+        let projection = self.filter.projection;
+        let subscription = self.subscription;
         let (groups, mut failed) = route(sender, parts);
         let calls = stream::iter(groups).map(|group: Group| async move {
             let ranges = group
@@ -309,7 +315,8 @@ impl Reader {
 
 /// Divides `parts` at range bounds and groups them by store. Also returns those without a route.
 pub(super) fn route(sender: &RequestSender, mut parts: Vec<Part>) -> (Vec<Group>, Vec<Part>) {
-    let (mut groups, mut unrouted) = (Vec::new(), Vec::new());
+    let mut groups = Vec::new();
+    let mut unrouted = Vec::new();
     let mut by_store = BTreeMap::<StoreId, Group>::new();
     while let Some(mut part) = parts.pop() {
         let key = RouteKey::At(part.span.start());
@@ -341,16 +348,15 @@ async fn checked_call(
     group: &Group,
     request: FeedRequest,
 ) -> Result<FeedResponse, AttemptFailure> {
-    let (sender, (part, destination)) = (&source.sender, &group[0]);
+    let sender = &source.sender;
+    let (part, destination) = &group[0];
     let response = call(sender, destination, request, part.deadline()).await?;
     let mut served = Vec::from_iter(group.iter().map(|(_, to)| Some(to)));
     for (index, _) in &response.failures {
         served[*index] = None;
     }
-    let (served, changes) = (
-        served.into_iter().flatten().collect(),
-        &response.page.changes,
-    );
+    let served = served.into_iter().flatten().collect();
+    let changes = &response.page.changes;
     source
         .rollbacks
         .check(sender, response.process, served, changes)

@@ -75,9 +75,11 @@ mod tests {
     fn map_agrees_with_an_array_and_merges_equal_neighbors() {
         let span =
             |start: usize, end: usize| Span::new(vec![start as u8], vec![end as u8]).unwrap();
-        let (mut map, mut array) = (SpanMap::default(), [0; 20]);
+        let mut map = SpanMap::default();
+        let mut array = [0; 20];
         for step in 0..200 {
-            let (start, value) = (step * 7 % 13, step / 5 + step % 3);
+            let start = step * 7 % 13;
+            let value = step / 5 + step % 3;
             let end = start + 1 + step % 6;
             let old = &mut array[start..end];
             assert_eq!(Some(&map.min(&span(start, end))), old.iter().min());

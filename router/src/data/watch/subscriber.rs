@@ -176,7 +176,8 @@ impl Driver {
 
     /// Opens a stream, and returns when it or an update fails.
     async fn serve(&self, id: SubscriberId) -> Option<()> {
-        let (feeds, deadline) = (&self.feeds, clock::now() + REQUEST_TIMEOUT);
+        let feeds = &self.feeds;
+        let deadline = clock::now() + REQUEST_TIMEOUT;
         let opening = self
             .peer
             .stream(method::KV_SUBSCRIBE, proto::encode(&id), deadline);
@@ -217,7 +218,8 @@ impl Driver {
                 continue;
             }
 
-            let (body, deadline) = (proto::encode(&update), clock::now() + REQUEST_TIMEOUT);
+            let body = proto::encode(&update);
+            let deadline = clock::now() + REQUEST_TIMEOUT;
             let response = self
                 .peer
                 .call(method::KV_SUBSCRIPTION_UPDATE, body, deadline)

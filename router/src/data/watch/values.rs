@@ -103,7 +103,8 @@ impl Values {
         let key = item.change.key.clone();
         for record in item.change.records_mut().into_iter().flatten() {
             if record.value.len() >= MIN_SHARED_BYTES {
-                let (id, value) = ((key.clone(), record.revision), &record.value);
+                let id = (key.clone(), record.revision);
+                let value = &record.value;
                 let shared = find_or_insert(&self.inline, id, |it| it == value, || value.clone());
                 record.value = Bytes::from_owner(InlineValue(shared));
             }
@@ -262,7 +263,8 @@ impl ValueRead {
     }
 
     async fn read(&self, timeout: Duration) -> Result<Bytes, RequestError> {
-        let (sender, deadline) = (&self.sender, clock::now() + timeout);
+        let sender = &self.sender;
+        let deadline = clock::now() + timeout;
         let mut get = GetOp::new(
             sender,
             self.key.clone(),

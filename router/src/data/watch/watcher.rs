@@ -63,7 +63,9 @@ impl Consumer {
 
     /// Reads the omitted values of the first of `items` into the cache. Returns how many it covers.
     async fn read_ahead(&self, items: &[FeedChange]) -> Result<usize, RequestError> {
-        let (mut values, mut count, mut bytes) = (Vec::new(), 0, 0);
+        let mut values = Vec::new();
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some(item) = items.get(count).filter(|_| bytes < READ_AHEAD_BYTES) {
             values.extend(self.event(item).omitted.into_iter().flatten());
             (count, bytes) = (count + 1, bytes + full_size(item));
@@ -159,7 +161,8 @@ impl Watcher {
         position: Revision,
         current: Revision,
     ) -> Self {
-        let (feeds, budget) = (&consumer.feeds, &consumer.budget);
+        let feeds = &consumer.feeds;
+        let budget = &consumer.budget;
         let inbox = Arc::new(Inbox::new(budget.clone(), consumer.allowance.clone()));
         Self {
             feed: Arc::new(feeds.join(filter, inbox.clone(), position, current, budget)),
@@ -235,13 +238,13 @@ impl Watcher {
         max_bytes: usize,
         mut visit: impl FnMut(&FeedChange),
     ) -> Result<Chunk, RequestError> {
-        let (mut held, mut dropped_from) = (VecDeque::new(), None);
-        let (mut count, mut bytes) = (0, 0);
+        let mut held = VecDeque::new();
+        let mut dropped_from = None;
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some((batch, index)) = self.batch.clone() {
-            let (rest, room) = (
-                &batch.page.changes[index..],
-                max_bytes.saturating_sub(bytes),
-            );
+            let rest = &batch.page.changes[index..];
+            let room = max_bytes.saturating_sub(bytes);
             let due = rest.iter().take_while(|it| it.change.revision <= through);
             let len = chunk_len(due.map(|it| (it.change.revision, full_size(it))), room);
             let size: usize = rest[..len].iter().map(full_size).sum();
@@ -312,7 +315,10 @@ fn full_size(item: &FeedChange) -> usize {
 /// the whole revisions that fit in [`PAGE_BYTES`]. If the first revision is larger, the chunk has
 /// up to `max_bytes` of it, and at least one change.
 fn chunk_len(changes: impl Iterator<Item = (Revision, usize)>, max_bytes: usize) -> usize {
-    let (mut len, mut whole, mut bytes, mut last) = (0, 0, 0, None);
+    let mut len = 0;
+    let mut whole = 0;
+    let mut bytes = 0;
+    let mut last = None;
     for (revision, size) in changes {
         if last.replace(revision) != Some(revision) {
             whole = len;

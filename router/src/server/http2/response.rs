@@ -59,7 +59,8 @@ pub(super) async fn send(
     write_timeout: Duration,
 ) -> Result<(), SendResponseError> {
     let (mut head, body) = response.into_parts();
-    let (length, is_long) = (body.known_len(), body.is_long());
+    let length = body.known_len();
+    let is_long = body.is_long();
     head.headers.insert(DATE, date::now());
     let trailers = head.extensions.remove::<Trailers>();
     let held = head.extensions.remove();
@@ -101,7 +102,8 @@ async fn send_long(
     mut pace: Pace,
     write_timeout: Duration,
 ) -> Result<(), SendResponseError> {
-    let (mut parts, mut chunk_bytes) = (body.into_data_stream(), CHUNK_BYTES);
+    let mut parts = body.into_data_stream();
+    let mut chunk_bytes = CHUNK_BYTES;
     loop {
         let part = tokio::select! {
             biased;
@@ -116,7 +118,8 @@ async fn send_long(
         while !part.is_empty() {
             // `h2` drops a chunk once it is written or never will be, which closes the channel.
             let (drop_guard, written) = oneshot::channel::<Infallible>();
-            let (len, started) = (part.len().min(chunk_bytes), clock::now());
+            let len = part.len().min(chunk_bytes);
+            let started = clock::now();
             stream.send_data(body::attach_guard(part.split_to(len), drop_guard), false)?;
             if pace.run(started + write_timeout, written).await.is_none() {
                 return Err(SendResponseError::WriteTimeout);
@@ -187,7 +190,8 @@ mod tests {
         response: Response<RecvStream>,
         pause: Duration,
     ) -> Result<usize, Option<Reason>> {
-        let (mut body, mut received) = (response.into_body(), 0);
+        let mut body = response.into_body();
+        let mut received = 0;
         while let Some(data) = body.data().await {
             let data = data.map_err(|error| error.reason())?;
             received += data.len();

@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn only_the_latest_check_of_a_replica_is_kept() {
-        let (mut results, replica) = (ChecksumResults::default(), ReplicaId(7));
+        let mut results = ChecksumResults::default();
+        let replica = ReplicaId(7);
         results.insert(replica, 1, ChecksumStatus::Pending);
         results.insert(replica, 2, ChecksumStatus::Pending);
         results.finish(replica, 1, unavailable("late"));

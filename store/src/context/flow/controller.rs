@@ -197,7 +197,10 @@ mod tests {
     fn simulate_half_hour(compaction_rate: u64) -> Vec<u64> {
         let demand = 60 * MIB;
         let mut controller = FlowController::new(MEMTABLE);
-        let (mut rate, mut written, mut runs, mut compaction) = (0, 0, 0, None);
+        let mut rate = 0;
+        let mut written = 0;
+        let mut runs = 0;
+        let mut compaction = None;
         let mut tick = || {
             let stats = if rate < demand {
                 throttled_at(rate)
@@ -233,7 +236,8 @@ mod tests {
         for compaction_rate in [10 * MIB, 30 * MIB, 100 * MIB] {
             let mut seconds = simulate_half_hour(compaction_rate).split_off(1_200);
             seconds.sort_unstable();
-            let (min, median) = (seconds[0], seconds[seconds.len() / 2]);
+            let min = seconds[0];
+            let median = seconds[seconds.len() / 2];
             assert!(
                 min > median / 10 * 6,
                 "min {min}, median {median}, compaction rate {compaction_rate}"

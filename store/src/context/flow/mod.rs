@@ -90,7 +90,8 @@ impl FlowControl {
             elapsed: now.saturating_duration_since(mem::replace(&mut state.last_tick, now)),
             throttled: mem::take(&mut state.throttled),
         };
-        let (before, limit) = (state.limit, state.controller.update(pressure, stats));
+        let before = state.limit;
+        let limit = state.controller.update(pressure, stats);
         drop(state);
         self.set_limit(limit);
         if limit == WriteLimit::Stopped && before != limit {

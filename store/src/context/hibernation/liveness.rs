@@ -189,7 +189,8 @@ mod tests {
 
     #[test]
     fn silent_store_is_suspected_until_it_responds() {
-        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        let liveness = StoreLiveness::new(TIMEOUT);
+        let start = clock::now();
         assert_eq!(liveness.status(STORE, start), LivenessStatus::Unknown);
         liveness.watch(STORE, start);
         assert_eq!(
@@ -213,7 +214,8 @@ mod tests {
 
     #[test]
     fn error_response_means_reachable_but_not_alive() {
-        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        let liveness = StoreLiveness::new(TIMEOUT);
+        let start = clock::now();
         assert!(liveness.is_reachable(STORE, start), "no ping was sent yet");
         liveness.watch(STORE, start);
         liveness.record_alive(STORE, 7, start);
@@ -228,7 +230,8 @@ mod tests {
 
     #[test]
     fn latest_of_reordered_responses_wins() {
-        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        let liveness = StoreLiveness::new(TIMEOUT);
+        let start = clock::now();
         liveness.watch(STORE, start);
         liveness.record_alive(STORE, 8, start + ms(200));
         liveness.record_alive(STORE, 7, start + ms(100));
@@ -240,7 +243,8 @@ mod tests {
 
     #[test]
     fn leaders_are_lost_when_store_is_silent_or_restarts() {
-        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        let liveness = StoreLiveness::new(TIMEOUT);
+        let start = clock::now();
         assert_eq!(liveness.leader_lost_for(STORE, start, start), None);
         liveness.watch(STORE, start);
         liveness.record_alive(STORE, 7, start);
@@ -275,7 +279,8 @@ mod tests {
 
     #[test]
     fn unneeded_store_is_no_longer_watched() {
-        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        let liveness = StoreLiveness::new(TIMEOUT);
+        let start = clock::now();
         liveness.watch(STORE, start);
         liveness.watch(StoreId(3), start + ms(5_000));
         assert_eq!(liveness.watched(start + WATCH_TTL), [StoreId(3)]);
@@ -289,7 +294,8 @@ mod tests {
 
     #[test]
     fn silence_is_reported_once_until_next_response() {
-        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        let liveness = StoreLiveness::new(TIMEOUT);
+        let start = clock::now();
         liveness.watch(STORE, start);
         assert!(!liveness.take_newly_silent(start + ms(375)));
         assert!(liveness.take_newly_silent(start + ms(376)));
@@ -301,7 +307,8 @@ mod tests {
 
     #[test]
     fn local_pause_does_not_cause_suspicion() {
-        let (liveness, start) = (StoreLiveness::new(TIMEOUT), clock::now());
+        let liveness = StoreLiveness::new(TIMEOUT);
+        let start = clock::now();
         liveness.watch(STORE, start);
         liveness.record_alive(STORE, 7, start);
         liveness.discount_stall(ms(10_000));

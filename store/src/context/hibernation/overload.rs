@@ -121,10 +121,8 @@ mod tests {
 
     #[test]
     fn overload_lasts_through_cooldown() {
-        let (active, start) = (
-            ActiveReplicas::with_limit(0),
-            holdfast_common::env::clock::now(),
-        );
+        let active = ActiveReplicas::with_limit(0);
+        let start = holdfast_common::env::clock::now();
         let guard = active.register();
         active.tick(start);
         drop(guard);

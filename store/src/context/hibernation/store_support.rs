@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn support_is_per_epoch_and_runs_from_request_time() {
-        let (supports, start) = (StoreSupport::default(), clock::now());
+        let supports = StoreSupport::default();
+        let start = clock::now();
         let ms = |ms| start + Duration::from_millis(ms);
         assert_eq!(supports.supported_since(STORE, 7, start), None);
         supports.record_response(STORE, 7, ms(300));
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn unused_support_is_not_renewed() {
-        let (supports, start) = (StoreSupport::default(), clock::now());
+        let supports = StoreSupport::default();
+        let start = clock::now();
         supports.record_response(STORE, 7, start);
         supports.supported_since(STORE, 7, start + Duration::from_secs(5));
         assert_eq!(supports.in_use(start + SUPPORT_IDLE_TIMEOUT), [STORE]);

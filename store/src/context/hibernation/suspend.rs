@@ -34,7 +34,8 @@ impl SuspendDetector {
     pub(crate) fn elapsed(&self, since: Instant) -> Option<Duration> {
         let micros = |at: Instant| (at - self.started).as_micros() as i64;
         for _ in 0..3 {
-            let (now, boot) = (clock::now(), boot_us());
+            let now = clock::now();
+            let boot = boot_us();
             let known = self.offset_us.load(SeqCst);
             if boot - micros(now) <= known + TOLERANCE_US {
                 return (micros(since) > self.resumed_us.load(SeqCst)).then(|| now - since);

@@ -57,7 +57,9 @@ impl ApplyContext<'_> {
         span: &Span,
         actions: &'a [(u32, Action)],
     ) -> Result<Option<Chunk<'a>>, ApplyError> {
-        let (mut len, mut writes, mut bytes) = (0, Vec::new(), 0);
+        let mut len = 0;
+        let mut writes = Vec::new();
+        let mut bytes = 0;
         while let Some(item @ (_, action)) = actions.get(len)
             && span.contains(action.key.as_ref())
             && !action.kind.is_span_delete()

@@ -183,7 +183,8 @@ impl ApplyContext<'_> {
         txn: &Txn,
         conditions_met: bool,
     ) -> Result<Result<Vec<Option<Record>>, kv::Error>, ApplyError> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         let local = txn.local_actions(&write.condition, conditions_met);
         for action in local.filter(|action| !action.kind.is_write()) {
             let record = self.rows.read(&action.key)?;

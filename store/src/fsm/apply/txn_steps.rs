@@ -43,7 +43,8 @@ impl ApplyContext<'_> {
             conditions_met &=
                 self.condition_holds(key, condition, self.rows.current(key)?.as_ref())?;
         }
-        let (mut records, mut bytes) = (Vec::with_capacity(request.reads.len()), 0);
+        let mut records = Vec::with_capacity(request.reads.len());
+        let mut bytes = 0;
         for key in &request.reads {
             let record = self.rows.read(key)?;
             bytes += record.as_ref().map_or(0, |record| record.value.len());

@@ -216,7 +216,8 @@ impl ApplyContext<'_> {
         write: &Write,
         idempotency_key: &IdempotencyKey,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
-        let (key, fingerprint) = (write.key.as_bytes(), write.fingerprint());
+        let key = write.key.as_bytes();
+        let fingerprint = write.fingerprint();
         match state.idempotency.admit(
             key,
             idempotency_key,

@@ -504,7 +504,8 @@ mod tests {
             ttl_ms: 0,
             lease: LeaseId::NONE,
         };
-        let (max_len, too_long) = (MAX_VALUE_BYTES, MAX_VALUE_BYTES + 1);
+        let max_len = MAX_VALUE_BYTES;
+        let too_long = MAX_VALUE_BYTES + 1;
         for (expected_len, mutation, is_decodable) in [
             (max_len, Mutation::Delete, true),
             (too_long, Mutation::Delete, false),
@@ -560,7 +561,9 @@ mod tests {
         condition: Condition,
         (items, key_bytes): (usize, usize),
     ) -> Mutation {
-        let (value, ttl_ms, width) = (zeroes(value), u64::MAX, key_bytes - 1);
+        let value = zeroes(value);
+        let ttl_ms = u64::MAX;
+        let width = key_bytes - 1;
         let keys = (1..items).map(|item| {
             let prefix = if item % 2 == 0 { "k" } else { "m" };
             Key::new(format!("{prefix}{item:0width$}")).unwrap()

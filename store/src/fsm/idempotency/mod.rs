@@ -213,7 +213,8 @@ impl IdempotencyTable {
         }
 
         // Make room before the write is applied, because its outcome must then be recorded.
-        let (owner, size) = (scoped_key.owner(), scoped_key.memory_size());
+        let owner = scoped_key.owner();
+        let size = scoped_key.memory_size();
         loop {
             let held = self.owners.get(&owner).map_or(0, |owned| owned.bytes);
             let room = fair_share::available(owner, MAX_TABLE_BYTES, self.bytes, held)
@@ -319,7 +320,8 @@ impl IdempotencyTable {
     /// # Errors
     /// Fails if a row cannot be decoded.
     pub fn rebuild(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Result<Self, Corruption> {
-        let (mut table, mut last) = (Self::default(), Bytes::new());
+        let mut table = Self::default();
+        let mut last = Bytes::new();
         for (key, row) in rows {
             let (key, id) = keys::decode_idempotency_key(&key)
                 .ok_or_else(|| Corruption::new(CONTEXT, "malformed key"))?;

@@ -136,7 +136,8 @@ fn idempotency_key_can_be_reused_after_its_window() {
 
 #[test]
 fn window_starts_again_after_the_clock_is_set_back() {
-    let (mut table, before_ms) = (Fixture::default(), 100 * MAX_CLOCK_SETBACK_MS);
+    let mut table = Fixture::default();
+    let before_ms = 100 * MAX_CLOCK_SETBACK_MS;
     table.write(before_ms, "k", "t", 50, 7);
     for now_ms in [1_000, 1_049] {
         assert_eq!(table.write(now_ms, "k", "t", 50, 7), duplicate(before_ms));
@@ -233,7 +234,8 @@ fn write_as(
     (number, done_below): (u64, u64),
     now_ms: u64,
 ) -> IdempotencyAdmission {
-    let (key, mut rows) = ([b'k'; 4_096], WriteBatch::default());
+    let key = [b'k'; 4_096];
+    let mut rows = WriteBatch::default();
     let id = IdempotencyKey {
         bytes: owner.scope(format!("client/{number:05}").as_bytes()),
         window_ms: WINDOW_MS,
@@ -503,7 +505,8 @@ proptest! {
         ),
     ) {
         let mut table = Fixture::default();
-        let (mut now_ms, mut number) = (0, 0);
+        let mut now_ms = 0;
+        let mut number = 0;
         for (wait, key, id, window_ms, fingerprint, in_flight) in steps {
             now_ms += wait;
             table.write(now_ms, &key.to_string(), &id.to_string(), window_ms, fingerprint);

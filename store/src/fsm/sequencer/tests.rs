@@ -90,7 +90,8 @@ fn lookups_account_for_downtime() {
 
 #[test]
 fn full_index_thins_old_samples() {
-    let (mut index, end) = (TimeIndex::default(), 5_000);
+    let mut index = TimeIndex::default();
+    let end = 5_000;
     (1..=end).for_each(|second| index.push(sample(second, WALL_MS)));
     assert!(holdfast_common::proto::encoded_len(&index) < 16 * time_index::MAX_SAMPLES);
     for age in 0..end {
@@ -145,7 +146,8 @@ fn explicit_compaction_retains_history_for_running_watches() {
 
 #[test]
 fn only_admins_hold_history_indefinitely() {
-    let (mut state, tenant) = (written_for(30, |_| WALL_MS), PrincipalId::Tenant(1));
+    let mut state = written_for(30, |_| WALL_MS);
+    let tenant = PrincipalId::Tenant(1);
     for second in [30, 3_000] {
         apply(&mut state, second, hold(1, tenant, 5)).unwrap();
         apply(&mut state, second, hold(2, ADMIN, 9)).unwrap();

@@ -80,7 +80,9 @@ impl TimeIndex {
     /// does not count downtime. A sample whose offset is below an earlier one or above the present
     /// one was therefore taken with a wrong wall clock, and the preceding offset replaces its own.
     pub(crate) fn revision_at(&self, unix_ms: u64, latest: &Sample) -> Option<Revision> {
-        let (present, mut offset, mut found) = (latest.clock_offset(), None, None);
+        let present = latest.clock_offset();
+        let mut offset = None;
+        let mut found = None;
         for sample in self.0.iter().chain([latest]) {
             if sample.clock_offset() <= present + MAX_SKEW_MS {
                 offset = offset.max(Some(sample.clock_offset().min(present)));

@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn overflow_and_unsafe_recovery_are_not_rollbacks() {
-        let (mut log, mut recovered) = (Timelines::default(), Timelines::default());
+        let mut log = Timelines::default();
+        let mut recovered = Timelines::default();
         let marks = Vec::from_iter((0..=MAX_TIMELINES as u64).map(|id| commit(&mut log, id)));
         assert_eq!(log.check(marks[0]), Err(Error::MarkUnknown));
         assert_eq!(log.check(marks[1]), Ok(()));

@@ -34,8 +34,10 @@ pub(super) fn decode_row(row: Bytes) -> Result<Vec<(SessionId, u64, WriteOutcome
     let mut reader = Reader::new(row, "outcome row");
     reader.version(ROW_VERSION)?;
     while !reader.is_empty() {
-        let (session, sequence) = (SessionId(reader.u64()?), reader.u64()?);
-        let (kind, revision) = (reader.u8()?, Revision(reader.u64()?));
+        let session = SessionId(reader.u64()?);
+        let sequence = reader.u64()?;
+        let kind = reader.u8()?;
+        let revision = Revision(reader.u64()?);
         if sequence == u64::MAX {
             // This sequence number is never admitted, since no floor could exceed it.
             return Err(reader.corruption("invalid sequence number u64::MAX"));

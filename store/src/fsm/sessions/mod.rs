@@ -225,7 +225,8 @@ impl SessionTable {
 
     /// Returns a copy of the table with all outcomes attributed to the entry at `index`.
     pub fn clone_for_split(&self, index: u64) -> Self {
-        let (mut sessions, mut entries) = (self.sessions.clone(), OutcomeIndex::default());
+        let mut sessions = self.sessions.clone();
+        let mut entries = OutcomeIndex::default();
         for (&id, session) in &mut sessions {
             session.first_index = session.first_index.min(index);
             for (&sequence, cached) in &mut session.outcomes {

@@ -78,7 +78,8 @@ mod tests {
     #[test]
     fn stuck_session_does_not_retain_other_entries() {
         let (stuck, other) = (SessionId(1), SessionId(2));
-        let (mut entries, mut released) = (OutcomeIndex::default(), Vec::new());
+        let mut entries = OutcomeIndex::default();
+        let mut released = Vec::new();
         for index in 0..10 {
             entries.add(index, stuck, index);
         }
@@ -93,7 +94,8 @@ mod tests {
 
     #[test]
     fn fully_released_entry_starts_empty_when_reused() {
-        let (mut entries, mut released) = (OutcomeIndex::default(), Vec::new());
+        let mut entries = OutcomeIndex::default();
+        let mut released = Vec::new();
         entries.add(1, SessionId(1), 1);
         entries.add(2, SessionId(1), 2);
         entries.release(2, &mut released);

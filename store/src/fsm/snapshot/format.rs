@@ -184,7 +184,8 @@ impl SnapshotReader {
     pub fn open(path: &Path) -> Result<(SnapshotHeader, Self), Error> {
         let file = BufReader::with_capacity(256 << 10, File::open(path)?);
         let block = codec::Reader::new(Bytes::new(), CONTEXT);
-        let (seen, last_key) = (SnapshotTotals::default(), Bytes::new());
+        let seen = SnapshotTotals::default();
+        let last_key = Bytes::new();
         let mut reader = Self {
             file,
             blocks: 0,

@@ -192,7 +192,8 @@ impl RangeStateMachine {
         };
         let row = RangeRow::decode(stored)?;
         if row.replica != self.identity.replica {
-            let (expected, found) = (self.identity.replica, row.replica);
+            let expected = self.identity.replica;
+            let found = row.replica;
             return Err(OpenError::ReplicaMismatch {
                 range,
                 expected,

@@ -257,7 +257,8 @@ impl LockTable {
 
     /// Removes and returns the locks that start at or after `at`.
     pub(super) fn split_off(&mut self, at: &Key) -> Self {
-        let (original, mut right) = (std::mem::take(self), Self::default());
+        let original = std::mem::take(self);
+        let mut right = Self::default();
         for (key, lock) in original.iter() {
             let half = if key < at { &mut *self } else { &mut right };
             half.insert(key.clone(), lock.clone());
@@ -316,7 +317,8 @@ mod tests {
             changes in prop::collection::vec((0u16..900, any::<bool>()), 0..3_000),
             (at, length) in (0u16..900, 1u16..900),
         ) {
-            let (mut locks, mut model) = (LockTable::default(), BTreeMap::new());
+            let mut locks = LockTable::default();
+            let mut model = BTreeMap::new();
             for (number, blocks_reads) in changes {
                 // Toggle the lock on this key.
                 let existing = model.remove(&key(number));

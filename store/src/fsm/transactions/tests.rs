@@ -51,7 +51,8 @@ fn reported_key(result: Result<(), kv::Error>) -> Key {
 
 #[test]
 fn full_lock_table_reports_a_lock_to_resolve() {
-    let (mut transactions, mut rows) = (TxnTable::default(), WriteBatch::default());
+    let mut transactions = TxnTable::default();
+    let mut rows = WriteBatch::default();
     let anchor = Key::new("a").unwrap();
     let many: Vec<Key> = (0..2_000).map(long_key).collect();
     let (near, far) = (long_key(5), long_key(90_000));
@@ -85,7 +86,8 @@ fn full_lock_table_reports_a_lock_to_resolve() {
 
 #[test]
 fn decisions_are_bounded_by_size_and_count() {
-    let (mut transactions, mut rows) = (TxnTable::default(), WriteBatch::default());
+    let mut transactions = TxnTable::default();
+    let mut rows = WriteBatch::default();
     let other = Key::new("z").unwrap();
     let value = Bytes::from(vec![7; 8 << 20]);
     let large: Vec<_> = (0..9).map(|at| (at, put(&other, value.clone()))).collect();
@@ -135,7 +137,8 @@ fn decisions_are_bounded_by_size_and_count() {
 
 #[test]
 fn scan_finds_the_first_lock_that_blocks_reads() {
-    let (mut transactions, mut rows) = (TxnTable::default(), WriteBatch::default());
+    let mut transactions = TxnTable::default();
+    let mut rows = WriteBatch::default();
     let key = |name: &str| Key::new(name.to_owned()).unwrap();
     for (name, blocks_reads) in [("b", false), ("c", true), ("e", true), ("f", false)] {
         let lock = Lock {
@@ -162,7 +165,8 @@ fn scan_finds_the_first_lock_that_blocks_reads() {
 
 #[test]
 fn write_is_not_blocked_by_a_lock_it_releases_or_defers() {
-    let (mut transactions, mut rows) = (TxnTable::default(), WriteBatch::default());
+    let mut transactions = TxnTable::default();
+    let mut rows = WriteBatch::default();
     let key = long_key(1);
     transactions.lock(&key, lock(9, &long_key(0)), &mut rows);
     let txn = || {

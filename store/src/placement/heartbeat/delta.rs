@@ -139,7 +139,9 @@ impl DeltaEncoder {
 /// Splits the reports into chunks that each fit in one message. Always returns at least one chunk,
 /// which may be empty.
 fn split_into_chunks(reports: Vec<ReplicaReport>) -> Vec<Vec<ReplicaReport>> {
-    let (mut chunks, mut chunk, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut chunks = Vec::new();
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
     for report in reports {
         let size = proto::encoded_len(&report);
         if bytes + size > MAX_REPORT_BYTES {

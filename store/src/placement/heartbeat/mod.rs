@@ -192,7 +192,8 @@ impl Heartbeater {
         is_periodic: bool,
     ) -> (Arc<[Arc<Replica>]>, Vec<HeartbeatMessage>) {
         let dirty = self.host.ctx.dirty_ranges.take();
-        let (all, capacity) = (self.host.replicas(), self.host.ctx.disk.capacity());
+        let all = self.host.replicas();
+        let capacity = self.host.ctx.disk.capacity();
         if self.delta.needs_full()
             || dirty.all
             || self.last_full_scan.elapsed() >= FULL_SCAN_INTERVAL
@@ -305,7 +306,8 @@ impl Heartbeater {
     /// while it is slow. A lost report is corrected by the next one, or when the previous one
     /// expires at the placement driver.
     async fn report_slow_disk(&mut self) {
-        let (now, is_slow) = (clock::now(), self.host.ctx.slow_disks.is_local_slow());
+        let now = clock::now();
+        let is_slow = self.host.ctx.slow_disks.is_local_slow();
         if is_slow == self.last_slow_disk_report.is_some()
             && self
                 .last_slow_disk_report

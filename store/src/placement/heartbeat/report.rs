@@ -59,7 +59,8 @@ impl ReplicaLoadState {
 
     /// Starts, adjusts or stops request sampling according to the current load.
     fn update_sampling(&mut self, replica: &Replica, sample_above: u64, elapsed: Duration) {
-        let (load, threshold) = (self.rates.load().units(), sample_above as f64);
+        let load = self.rates.load().units();
+        let threshold = sample_above as f64;
         let is_busy = match self.hot_for {
             None => load >= threshold,
             Some(_) => load >= threshold * SAMPLING_HYSTERESIS,
@@ -76,7 +77,8 @@ impl ReplicaLoadState {
     }
 
     fn hot_spot(&self, replica: &Replica, view: &AppliedState) -> Option<Box<HotSpot>> {
-        let (busy, descriptor) = (self.hot_for?, view.descriptor.as_ref()?);
+        let busy = self.hot_for?;
+        let descriptor = view.descriptor.as_ref()?;
         let seconds = u32::try_from(busy.as_secs()).unwrap_or(u32::MAX);
         Some(Box::new(analyze_sample(
             &replica.load.sample(),
@@ -109,7 +111,8 @@ impl Reporter {
     ) -> Vec<ReplicaReport> {
         let now = clock::now();
         let reports = replicas.iter().map(|replica| {
-            let (was_active, view) = (replica.is_recently_active(), replica.shared.get());
+            let was_active = replica.is_recently_active();
+            let view = replica.shared.get();
             let load_state = self.observe(replica, &view, sample_above, now);
             if was_active
                 || !load_state.rates.is_measured()
@@ -135,7 +138,8 @@ impl Reporter {
             .descriptor
             .as_ref()
             .map_or(0, |range| range.epoch.bounds);
-        let (role, totals) = ((replica.is_leader(), bounds), replica.load.totals());
+        let role = (replica.is_leader(), bounds);
+        let totals = replica.load.totals();
 
         match self.load_states.get_mut(&replica.id) {
             Some(existing) if (existing.is_leader, existing.bounds) == role => {

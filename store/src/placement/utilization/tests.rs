@@ -50,7 +50,8 @@ fn pool_is_the_lowest_of_affinity_and_all_quotas() {
 fn cpu_is_relative_to_the_allowance_and_the_worker_threads() {
     // The arguments are in cores.
     let percents = |cores, process: f64, worker: f64, all: f64, router: f64| {
-        let (mut meter, start) = (UtilizationMeter::default(), clock::now());
+        let mut meter = UtilizationMeter::default();
+        let start = clock::now();
         for seconds in (0..30).map(f64::from) {
             let used_seconds = Some(all * seconds);
             let reading = Reading {

@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn expedited_campaigns_are_staggered_and_rate_limited() {
-        let (start, ms) = (clock::now(), Duration::from_millis);
+        let start = clock::now();
+        let ms = Duration::from_millis;
         let expedited_at = |rank| {
             let mut state = FailoverState::new(start);
             let request_times = [1_000, 1_010, 1_149, 1_150, 1_160, 1_300].into_iter();

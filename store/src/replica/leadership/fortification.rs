@@ -40,7 +40,8 @@ impl Replica {
             return None;
         }
 
-        let (now, lease_config) = (clock::now(), self.ctx.effective_lease_config());
+        let now = clock::now();
+        let lease_config = self.ctx.effective_lease_config();
         let is_valid = |since: &Instant| {
             let age = self.ctx.hibernation.suspend.elapsed(*since);
             age.is_some_and(|age| age + lease_config.margin < lease_config.duration)

@@ -226,9 +226,8 @@ impl Replica {
             return true;
         };
         if is_leader {
-            let (stuck_timeout, all_acked_since) = (self.ctx.hibernation.election_min, |since| {
-                self.all_acked_since(since)
-            });
+            let stuck_timeout = self.ctx.hibernation.election_min;
+            let all_acked_since = |since| self.all_acked_since(since);
             match inner
                 .activity
                 .next_action(stuck_timeout, now, all_acked_since)
@@ -275,7 +274,8 @@ impl Replica {
 
     /// Sends a heartbeat if this is a hibernated leader and a third of its lease has passed.
     pub(crate) fn keep_lease(&self, now: Instant) {
-        let (status, lease) = (self.leader_status(), self.ctx.lease_config.duration);
+        let status = self.leader_status();
+        let lease = self.ctx.lease_config.duration;
         let has_followers = status.is_leader && status.voter_status == VoterStatus::OneOfMany;
         let age = status.quorum_ack_age.unwrap_or(lease);
         if !has_followers || !self.is_hibernated() || age < lease / 3 {
@@ -306,7 +306,8 @@ impl Replica {
             return false;
         }
         let inner = self.hibernation.inner.lock();
-        let (hibernation, (failed_at, backoff)) = (&self.ctx.hibernation, inner.backoff);
+        let hibernation = &self.ctx.hibernation;
+        let (failed_at, backoff) = inner.backoff;
         let elapsed = now.saturating_duration_since(failed_at);
         if hibernation.active_replicas.is_overloaded() {
             return elapsed >= backoff.min(hibernation.election_min);

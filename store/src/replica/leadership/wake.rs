@@ -127,10 +127,8 @@ fn campaign_task(replica: &Replica, now: Instant) -> Option<WakeTask> {
             }
         }
         None => {
-            let (leaderless_for, lease) = (
-                replica.leaderless_for(now)?,
-                replica.ctx.lease_config.duration,
-            );
+            let leaderless_for = replica.leaderless_for(now)?;
+            let lease = replica.ctx.lease_config.duration;
             policy::should_campaign_leaderless(leaderless_for, lease, is_overloaded)
                 .then_some((WakePriority::Leaderless, 0))?
         }

@@ -31,14 +31,16 @@ pub(super) async fn count(
     request: CountRequest,
     deadline: Instant,
 ) -> Result<CountResponse, Error> {
-    let (span, revision) = (request.span, request.revision);
+    let span = request.span;
+    let revision = request.revision;
     replica.resolve(request.target, &span, revision).await?;
     replica.load.record_read(span.start(), span.start(), 0);
 
     let _permit = clock::timeout_at(deadline, replica.ctx.count_reads.acquire())
         .await
         .map_err(|_| Error::NotReady("too many counts are running".to_owned()))?;
-    let (reader, keys) = (replica.clone(), span.clone());
+    let reader = replica.clone();
+    let keys = span.clone();
     read_blocking(replica, &span, move |view| {
         match deleted_keys(&reader, view, &keys, revision) {
             Ok(deleted) => {
@@ -54,7 +56,8 @@ pub(super) async fn count(
 fn count_rows(
     rows: impl Iterator<Item = Result<ScannedKey, ReadError>>,
 ) -> Result<CountResponse, ReadError> {
-    let (mut response, mut cost) = (CountResponse::default(), 0);
+    let mut response = CountResponse::default();
+    let mut cost = 0;
     for row in rows {
         let row = row?;
         if cost >= MAX_COST {

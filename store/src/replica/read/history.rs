@@ -41,7 +41,8 @@ pub(crate) async fn get_at(
         return Ok(Some(record));
     }
 
-    let (span, key) = (Span::single(key), key.clone());
+    let span = Span::single(key);
+    let key = key.clone();
     let read =
         move |view: &EngineSnapshot| history::record_at(view, key.as_bytes(), revision, keys_only);
     // History rows are not prefetched, and a disk read on this thread would stall other ranges.
@@ -60,7 +61,8 @@ pub(super) fn record_if_unchanged(
     revision: Revision,
     keys_only: bool,
 ) -> Result<Option<Record>, Error> {
-    let (engine, row) = (&replica.ctx.engine, RecordKey::new(key.as_bytes()));
+    let engine = &replica.ctx.engine;
+    let row = RecordKey::new(key.as_bytes());
     let get = || {
         engine
             .get(row.as_ref())
@@ -110,7 +112,8 @@ pub(crate) async fn changes(
     if applied <= start {
         return Ok(FeedPage::empty(end));
     }
-    let (owned, interval) = (span.clone(), start..applied.clone().min(end.clone()));
+    let owned = span.clone();
+    let interval = start..applied.clone().min(end.clone());
     let read = move |view: &EngineSnapshot| {
         history::changes(view, &owned, interval, max_bytes, projection)
     };

@@ -37,7 +37,8 @@ pub(crate) fn start(replica: Arc<Replica>, request: KeysRequest, reply: Reply) {
 
 async fn list(replica: &Arc<Replica>, request: &KeysRequest) -> Result<KeysResponse, Error> {
     // A put that got its revision before the lease ended may not be applied yet.
-    let (term, revision) = (replica.term(), request.wait_for.unwrap_or(Revision::ZERO));
+    let term = replica.term();
+    let revision = request.wait_for.unwrap_or(Revision::ZERO);
     replica
         .wait_for_batches(request.target, &request.span, revision)
         .await?;
@@ -46,7 +47,8 @@ async fn list(replica: &Arc<Replica>, request: &KeysRequest) -> Result<KeysRespo
     loop {
         // A write moves from a lock to the record, so read them in that order.
         let locks = replica.shared.read().locks.clone();
-        let (span, lease) = (request.span.clone(), request.lease);
+        let span = request.span.clone();
+        let lease = request.lease;
         let read = move |view: &EngineSnapshot| read_page(view, &span, lease);
         let page = read_blocking(replica, &request.span, read).await?;
         replica.admit_span(request.target, &request.span)?;
@@ -90,7 +92,9 @@ fn read_page(
     let prefix_len = interval.start.len() - span.start().len();
     let max_keys = table_limit(MAX_ENTRY_WRITES, 2);
 
-    let (mut page, mut cost, mut key_bytes) = (KeysResponse::default(), 0, 0);
+    let mut page = KeysResponse::default();
+    let mut cost = 0;
+    let mut key_bytes = 0;
     for row in Cursor::new(view, interval, false) {
         let mut row = row?;
         let key = Bytes::copy_from_slice(row.key.get(prefix_len..).unwrap_or_default());

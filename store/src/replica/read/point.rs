@@ -174,7 +174,8 @@ async fn get_on_leader(
     reply: &Reply,
 ) -> Result<CompletedRead, Error> {
     // Read the term first. If it is unchanged at the end, the confirmation applies to it.
-    let (key, term) = (&request.key, replica.term());
+    let key = &request.key;
+    let term = replica.term();
     let path = replica.confirm_leadership().await?;
 
     // A sealed write may already have a revision below one that a client has seen elsewhere.

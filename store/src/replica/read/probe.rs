@@ -50,7 +50,8 @@ impl Replica {
 
     /// Returns true if this store's writes fail or are stuck, or a quorum needs a slow peer.
     fn writes_may_fail(&self) -> bool {
-        let (now, since) = (clock::now(), *self.ctx.uncommitted_since.lock());
+        let now = clock::now();
+        let since = *self.ctx.uncommitted_since.lock();
         since.is_some_and(|since| since + MAX_WAIT < now)
             || self.descriptor().is_some_and(|range| {
                 let slow = range

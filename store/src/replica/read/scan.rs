@@ -157,7 +157,8 @@ async fn scan_snapshot(
     request: &ScanRequest,
     revision: Revision,
 ) -> Result<(Vec<Row>, Option<Bytes>), Error> {
-    let (span, reverse) = (&request.span, request.reverse);
+    let span = &request.span;
+    let reverse = request.reverse;
 
     // Wait for the batches first, because they may take locks below `revision`.
     replica
@@ -252,7 +253,8 @@ async fn fill(
     mut values: ValueReader,
     holds_long_scan_mutex: bool,
 ) -> Result<bool, ReadError> {
-    let (mut budget, mut run_cost) = (PageBudget::default(), 0);
+    let mut budget = PageBudget::default();
+    let mut run_cost = 0;
     for record in records {
         let ScannedKey { key, value, cost } = record?;
         if !budget.spend(cost + mem::take(&mut values.cost)).await {

@@ -64,7 +64,8 @@ impl Replica {
 
     /// Starts a refresh if one is due. Returns its task if the read should wait for it.
     fn start_refresh(self: &Arc<Self>) -> Option<JoinHandle<()>> {
-        let (mut cached, now) = (self.freshness.0.lock(), clock::now());
+        let mut cached = self.freshness.0.lock();
+        let now = clock::now();
         let idle = cached.refreshed_at.map_or(Duration::MAX, |at| now - at);
         if cached.is_refreshing || idle < self.ctx.hibernation.heartbeat_interval {
             return None;

@@ -59,7 +59,9 @@ impl InFlightEntry {
         }
 
         let first_revision = allocation.first;
-        let (replica, id, now) = (self.replica.clone(), self.id, clock::now());
+        let replica = self.replica.clone();
+        let id = self.id;
+        let now = clock::now();
 
         if !allocation.verdicts.is_empty() {
             let mut verdicts = allocation.verdicts.into_iter();
@@ -205,14 +207,14 @@ impl InFlightEntry {
         };
 
         self.record_outcomes(&outcomes, now);
-        let (mut retries, mut overdue) = (Vec::new(), BTreeSet::new());
-        let (replica, proposed, writes_in_entry) =
-            (self.replica.id, self.proposed, outcomes.len() as u32);
-        let (revision, replicate, apply) = (
-            micros(self.sealed, proposed),
-            micros(proposed, committed),
-            micros(committed, now),
-        );
+        let mut retries = Vec::new();
+        let mut overdue = BTreeSet::new();
+        let replica = self.replica.id;
+        let proposed = self.proposed;
+        let writes_in_entry = outcomes.len() as u32;
+        let revision = micros(self.sealed, proposed);
+        let replicate = micros(proposed, committed);
+        let apply = micros(committed, now);
         for ((size, pending), outcome) in self.batch.drain(..).zip(outcomes) {
             if let Err(Error::Deferred(keys)) = outcome {
                 overdue.extend(keys);

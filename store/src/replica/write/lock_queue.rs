@@ -254,7 +254,9 @@ mod tests {
 
     #[test]
     fn later_request_does_not_overtake_a_waiter_for_several_keys() {
-        let (mut queue, locks, now) = (LockQueue::default(), LockTable::default(), clock::now());
+        let mut queue = LockQueue::default();
+        let locks = LockTable::default();
+        let now = clock::now();
         let first = queue.offer(lock(1, &["a"], true), &locks);
         assert!(queue.offer(lock(2, &["a", "b"], true), &locks).is_none());
         assert!(queue.offer(lock(3, &["b"], true), &locks).is_none());
@@ -272,7 +274,9 @@ mod tests {
 
     #[test]
     fn later_requests_do_not_overtake_a_waiter_for_a_span() {
-        let (mut queue, locks, now) = (LockQueue::default(), LockTable::default(), clock::now());
+        let mut queue = LockQueue::default();
+        let locks = LockTable::default();
+        let now = clock::now();
         let first = queue.offer(lock(1, &["c"], true), &locks);
         for waiter in [
             lock_span(2, "b", "m"),
@@ -289,7 +293,8 @@ mod tests {
 
     #[test]
     fn lock_holder_does_not_queue_behind_its_waiters() {
-        let (mut queue, mut table) = (LockQueue::default(), TxnTable::default());
+        let mut queue = LockQueue::default();
+        let mut table = TxnTable::default();
         let txn = TxnId {
             started_at: TxnTimestamp(1),
             router: 1,
@@ -323,7 +328,8 @@ mod tests {
 
     #[test]
     fn wait_is_limited_per_holder() {
-        let (mut queue, locks) = (LockQueue::default(), LockTable::default());
+        let mut queue = LockQueue::default();
+        let locks = LockTable::default();
         drop([1, 2, 3].map(|number| queue.offer(lock(number, &["a"], true), &locks)));
         let later = clock::now() + MAX_LOCK_WAIT;
         let second = queue.wake(&locks, later);
@@ -333,7 +339,8 @@ mod tests {
 
     #[test]
     fn waiter_is_rejected_before_its_deadline() {
-        let (mut queue, locks) = (LockQueue::default(), LockTable::default());
+        let mut queue = LockQueue::default();
+        let locks = LockTable::default();
         let _holder = queue.offer(lock(1, &["a"], true), &locks);
         let mut waiter = lock(2, &["a"], true);
         let arrived = waiter.arrived;

@@ -89,7 +89,8 @@ impl<T> ProposalQueue<T> {
         if !self.can_take_entry() {
             return None;
         }
-        let (mut bytes, mut keys) = (0, 0);
+        let mut bytes = 0;
+        let mut keys = 0;
         let fitting = self
             .pending
             .iter()
@@ -137,7 +138,8 @@ impl<T> ProposalQueue<T> {
         if !self.pending.iter().any(|(_, item)| predicate(item)) {
             return Vec::new();
         }
-        let (mut kept, mut removed) = (VecDeque::with_capacity(self.pending.len()), Vec::new());
+        let mut kept = VecDeque::with_capacity(self.pending.len());
+        let mut removed = Vec::new();
         for (size, item) in self.pending.drain(..) {
             if predicate(&item) {
                 self.bytes -= size;

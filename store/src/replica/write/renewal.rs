@@ -32,7 +32,8 @@ impl Replica {
         self: &Arc<Self>,
         writes: &mut WriteState,
     ) -> Option<Renewal> {
-        let (status, lease) = (self.leader_status(), self.ctx.lease_config.duration);
+        let status = self.leader_status();
+        let lease = self.ctx.lease_config.duration;
         let is_expired = status.voter_status != VoterStatus::Sole
             && status.quorum_ack_age.is_none_or(|age| age >= lease);
 

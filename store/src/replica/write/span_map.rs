@@ -70,7 +70,8 @@ mod tests {
             let span = |(start, length): (u8, Option<u8>)| {
                 Span::new(vec![start], Vec::from_iter(length.map(|it| start + it))).unwrap()
             };
-            let (spans, mut map) = (bounds.into_iter().map(span), SpanMap::default());
+            let spans = bounds.into_iter().map(span);
+            let mut map = SpanMap::default();
             spans.clone().enumerate().for_each(|(index, span)| map.insert(&span, index));
             for key in 0..14 {
                 let expected = spans.clone().rposition(|span| span.contains(&[key]));

@@ -272,7 +272,9 @@ impl LeaseService {
             while self.confirm().await.is_err() {
                 clock::sleep(TICK_INTERVAL).await;
             }
-            let (mut requests, mut waiters, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut requests = Vec::new();
+            let mut waiters = Vec::new();
+            let mut bytes = 0;
             while bytes < BATCH_BYTES
                 && let Some((request, waiter)) = first.take().or_else(|| queued.try_recv().ok())
             {
@@ -314,7 +316,8 @@ impl LeaseService {
             table.commit(&command);
         }
         let usage = &self.table.lock().usage;
-        let (open, total) = (usage.open, usage.total);
+        let open = usage.open;
+        let total = usage.total;
         METRICS.set_lease_totals(open, total.leases - open);
         Ok(batch.results)
     }

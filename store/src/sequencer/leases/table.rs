@@ -132,7 +132,8 @@ impl LeaseTable {
 
     /// Adds a stored lease.
     pub(super) fn load(&mut self, id: LeaseId, row: LeaseRow) {
-        let (mut entry, now_ms) = (self.new_entry(row.clone()), self.now_ms());
+        let mut entry = self.new_entry(row.clone());
+        let now_ms = self.now_ms();
         if let Some(checkpoint_ms) = row.checkpoint_ms {
             let grace_ms = ELECTION_GRACE_MS.min(ttl_ms(&row));
             entry.deadline_ms = checkpoint_ms.max(checkpoint_ms.min(now_ms) + grace_ms);
@@ -209,7 +210,8 @@ impl LeaseTable {
 
     /// Extends the fence of a lease, or sets one with `new_id`. Returns its ID.
     pub(super) fn set_fence(&mut self, lease: LeaseId, new_id: u64) -> Option<u64> {
-        let (id, until_ms) = (new_id, self.now_ms() + FENCE_MS);
+        let id = new_id;
+        let until_ms = self.now_ms() + FENCE_MS;
         let entry = self.entries.get_mut(&lease)?;
         let fence = entry.fence.get_or_insert(Fence { id, until_ms });
         fence.until_ms = fence.until_ms.max(until_ms);
@@ -311,7 +313,8 @@ impl LeaseTable {
         if !self.has_due_timer() {
             return None;
         }
-        let (now_ms, (_, id)) = (self.now_ms(), self.timers.pop_first()?);
+        let now_ms = self.now_ms();
+        let (_, id) = self.timers.pop_first()?;
         let entry = self.entries.get_mut(&id)?;
         if entry.deadline_ms > now_ms {
             (entry.has_checkpoint, entry.timer_ms) = (true, entry.deadline_ms);

@@ -64,7 +64,8 @@ impl Model {
         if let Op::Grant { known_version, .. } = &mut op {
             *known_version = Some(self.table.committed.version);
         }
-        let (caller, id) = (Some(self.caller), LeaseId(id));
+        let caller = Some(self.caller);
+        let id = LeaseId(id);
         Request { caller, id, op }
     }
 
@@ -317,7 +318,8 @@ fn unfinished_leases_are_offered_again_behind_new_ones() {
 #[test]
 fn only_an_open_lease_accepts_keys_in_registered_spans() {
     let check = |model: &mut Model, key| {
-        let (id, key) = (LeaseId(1), Key::new(key).unwrap());
+        let id = LeaseId(1);
+        let key = Key::new(key).unwrap();
         model.table.check(&LeaseUse { id, key }).err()
     };
     let model = &mut Model::with_lease(60);
@@ -334,7 +336,8 @@ fn only_an_open_lease_accepts_keys_in_registered_spans() {
 
 #[test]
 fn fenced_revocation_covers_no_later_key() {
-    let (model, id) = (&mut Model::with_lease(60), LeaseId(1));
+    let model = &mut Model::with_lease(60);
+    let id = LeaseId(1);
     let attach = |model: &mut Model| {
         let key = Key::new("a").unwrap();
         model.table.check(&LeaseUse { id, key }).is_ok()

@@ -286,7 +286,8 @@ impl CommitWorker {
     }
 
     fn commit(&mut self, drained: &mut DrainedBatches) -> Result<(), Error> {
-        let (pending_bytes, upto) = (drained.bytes, drained.upto);
+        let pending_bytes = drained.bytes;
+        let upto = drained.upto;
         if pending_bytes == 0 {
             return Ok(());
         }
@@ -301,7 +302,8 @@ impl CommitWorker {
         let mut batch = Vec::with_capacity(coalesced.len() + 1);
         let marker = Bytes::copy_from_slice(&self.next_marker().encode());
         batch.push(change(Bytes::from_static(MARKER_KEY), Some(marker)));
-        let (mut bytes, mut deleted_records) = (0, 0);
+        let mut bytes = 0;
+        let mut deleted_records = 0;
         let mut puts = vec![MARKER_KEY.into()];
         let mut derived = Vec::new();
         for row in coalesced.rows() {

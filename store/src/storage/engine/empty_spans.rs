@@ -174,7 +174,8 @@ fn cut(spans: &mut Spans, mut puts: &[RowKey]) {
         }
 
         let last_used = span.last_used.load(Ordering::Relaxed);
-        let (mut parts, mut start) = (Vec::new(), start.clone());
+        let mut parts = Vec::new();
+        let mut start = start.clone();
         let keys_per_cut = if inside.len() > MAX_CUTS {
             inside.len()
         } else {

@@ -102,7 +102,8 @@ impl Overlay {
         }
 
         let (key, value) = (&row.key[..], row.value.clone());
-        let (seed, limit) = (self.seed, self.limit);
+        let seed = self.seed;
+        let limit = self.limit;
         match self
             .rows
             .find_mut(xxh3_64_with_seed(key, seed), |entry| entry.has_key(key))
@@ -191,7 +192,8 @@ impl Overlay {
     /// Drops the committed rows in `intervals`, which an ingestion is about to change directly in
     /// the database.
     pub(crate) fn invalidate(&mut self, intervals: &[Interval]) {
-        let (committed, limit) = (self.committed, self.limit);
+        let committed = self.committed;
+        let limit = self.limit;
         let removed = self.rows.extract_if(|entry| {
             entry.sequence <= committed
                 && intervals

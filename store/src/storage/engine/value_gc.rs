@@ -82,7 +82,8 @@ fn read_page(
     view: &EngineSnapshot,
     entries: Interval,
 ) -> Result<(WriteBatch, Option<Interval>), Error> {
-    let (mut deletes, mut cost) = (WriteBatch::default(), 0);
+    let mut deletes = WriteBatch::default();
+    let mut cost = 0;
     let max_cost = table_limit(MAX_PAGE_COST, 16);
     for entry in view.scan(&entries, false) {
         let entry = entry?;

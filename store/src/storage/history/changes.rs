@@ -30,7 +30,8 @@ pub(crate) fn changes(
 ) -> Result<FeedPage, ReadError> {
     read::check_retained(view, start.revision)?;
 
-    let (mut changes, mut bytes) = (Vec::new(), 0);
+    let mut changes = Vec::new();
+    let mut bytes = 0;
     // Returns false if the page was already full.
     let mut add = |undo_key: &[u8], value: Bytes| -> Result<bool, ReadError> {
         if bytes > max_bytes {
@@ -164,7 +165,8 @@ impl Sorter {
         last: Revision,
     ) -> Result<usize, engine::Error> {
         // Runs are already sorted, so only the entries for this page are read.
-        let (start, mut visited) = (self.interval.start.clone(), 0);
+        let start = self.interval.start.clone();
+        let mut visited = 0;
         'runs: for run in runs(view, start.clone(), last) {
             let run = run?.max(start.clone());
             visited += 1;

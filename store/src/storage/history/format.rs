@@ -202,7 +202,8 @@ pub(crate) fn index_interval(first: Revision, last: Revision) -> Interval {
 
 /// Returns the start of the index keys of a run.
 pub(super) fn run_prefix(revision: Revision, position: u32) -> Vec<u8> {
-    let (bucket, revision) = (index_prefix(revision), revision.0.to_be_bytes());
+    let bucket = index_prefix(revision);
+    let revision = revision.0.to_be_bytes();
     [&bucket[..], &[RUNS], &revision, &position.to_be_bytes()].concat()
 }
 

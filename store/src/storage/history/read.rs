@@ -119,7 +119,8 @@ pub(crate) fn key_history(
     view: &EngineSnapshot,
     request: &HistoryRequest,
 ) -> Result<HistoryResponse, ReadError> {
-    let (key, compact) = (request.key.as_bytes(), request.compact);
+    let key = request.key.as_bytes();
+    let compact = request.compact;
     check_retained(view, compact)?;
     if request.through < compact {
         return Err(ReadError::Compacted(compact));
@@ -144,7 +145,9 @@ pub(crate) fn key_history(
 
     let limit = (request.limit as usize).clamp(1, MAX_SCAN_PAGE_ROWS);
     let max_bytes = (request.max_bytes as usize).clamp(1, MAX_SCAN_PAGE_BYTES);
-    let (mut changes, mut bytes, mut resume) = (Vec::new(), 0, None);
+    let mut changes = Vec::new();
+    let mut bytes = 0;
+    let mut resume = None;
     for change in retained.chain(oldest.filter_map(Result::transpose)) {
         let change = change?;
         if changes.len() >= limit || bytes >= max_bytes {

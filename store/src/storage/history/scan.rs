@@ -151,7 +151,8 @@ impl KeysWithHistory {
     fn read_key(&mut self, mut row: ScannedKey) -> Result<Candidate, Error> {
         let key = UndoKey::decode(&row.key)?.key.into_bytes();
         let versions = format::versions(&key, Revision::ZERO, Revision::MAX);
-        let (mut may_have_changed, mut cost) = (false, 0);
+        let mut may_have_changed = false;
+        let mut cost = 0;
         while cost < SEEK_COST {
             cost += row.cost;
             may_have_changed |= !format::is_below(&row.key, self.revision.next());

@@ -19,7 +19,8 @@ pub(crate) struct HistorySize {
 impl HistorySize {
     /// Measures the sorted, disjoint `spans`. Blocks.
     pub(crate) fn measure(view: &EngineSnapshot, spans: &[Span]) -> Result<Self, Error> {
-        let (mut by_span, mut by_revision) = (vec![0; spans.len()], Vec::new());
+        let mut by_span = vec![0; spans.len()];
+        let mut by_revision = Vec::new();
         for row in view.rows(&keys::size_samples(&Span::everything())) {
             let (key, weight) = row?;
             if format::is_below(&key, view.gc_revision()) {

@@ -50,8 +50,11 @@ impl Model {
     }
 
     fn write(&mut self, name: &str, revision: u64, kind: UndoKind, value: &[u8]) {
-        let (key, row, revision) = (key(name), keys::record(name.as_bytes()), Revision(revision));
-        let (previous, mut batch) = (self.engine.get(&row).unwrap(), WriteBatch::default());
+        let key = key(name);
+        let row = keys::record(name.as_bytes());
+        let revision = Revision(revision);
+        let previous = self.engine.get(&row).unwrap();
+        let mut batch = WriteBatch::default();
         let previous = previous.map(|stored| StoredRecord::decode(stored).unwrap());
         let position = u32::MAX - self.changes.len() as u32;
         record_change(
@@ -97,7 +100,8 @@ impl Model {
 
     /// Records deletes in one batch, like a chunk of a span delete. Writes only their history.
     fn delete_chunk(&mut self, numbers: impl Iterator<Item = u32>, revision: u64, position: u32) {
-        let (mut batch, revision) = (WriteBatch::default(), Revision(revision));
+        let mut batch = WriteBatch::default();
+        let revision = Revision(revision);
         for key in numbers.map(|n| key(&format!("{n:03}"))) {
             record_change(&mut batch, &key, revision, position, UndoKind::Delete, None);
             let change = Change {
@@ -176,7 +180,8 @@ impl Model {
         through: Revision,
         max_bytes: usize,
     ) -> usize {
-        let (mut unread, mut pages) = (between(after.0, through.0), 0);
+        let mut unread = between(after.0, through.0);
+        let mut pages = 0;
         while !unread.is_empty() {
             let page = changes(view, span, unread.clone(), max_bytes, PREVIOUS).unwrap();
             assert!(unread.start < page.end && page.end <= unread.end);
@@ -243,8 +248,10 @@ async fn reads_match_the_model() {
     use UndoKind::{Delete, Expire, Put};
     const KEYS: [&str; 8] = ["\0", "\0\0", "a", "a\0", "a\0\x01", "a\x01", "b", "c"];
     for seed in 0..4 {
-        let (mut model, rng) = (Model::new(), &mut SmallRng::seed_from_u64(seed));
-        let (mut revision, mut readable) = (1, vec![1]);
+        let mut model = Model::new();
+        let rng = &mut SmallRng::seed_from_u64(seed);
+        let mut revision = 1;
+        let mut readable = vec![1];
         for round in 0..4 {
             let mut writes = Vec::new();
             for _ in 0..80 {
@@ -298,7 +305,8 @@ async fn reads_match_the_model() {
 
 #[tokio::test]
 async fn gc_is_durable_and_keeps_rows_at_its_revision() {
-    let (mut model, all) = (Model::new(), Span::everything());
+    let mut model = Model::new();
+    let all = Span::everything();
     for revision in 1..=5 {
         model.write("a", revision, UndoKind::Put, &vec![7; 200_000]);
     }
@@ -333,7 +341,8 @@ async fn gc_is_durable_and_keeps_rows_at_its_revision() {
 
 #[tokio::test]
 async fn large_value_is_stored_once_and_apart_from_its_record() {
-    let (mut model, all) = (Model::new(), Span::everything());
+    let mut model = Model::new();
+    let all = Span::everything();
     for revision in 1..=100 {
         // One key has too many versions for the value reader to skip.
         let number = if revision < 60 { revision } else { 30 };
@@ -359,7 +368,8 @@ async fn large_value_is_stored_once_and_apart_from_its_record() {
 
 #[tokio::test]
 async fn value_is_deleted_once_its_replacement_is_below_the_gc_revision() {
-    let (mut model, all) = (Model::new(), Span::everything());
+    let mut model = Model::new();
+    let all = Span::everything();
     for (name, revision) in [("a", 1), ("b", 2), ("c", 3), ("a", 4), ("b", 9_000)] {
         model.write(name, revision, UndoKind::Put, &[revision as u8; 2_000]);
     }
@@ -411,7 +421,8 @@ async fn deletion_of_values_stops_at_its_budget_and_resumes() {
 
 #[tokio::test]
 async fn scan_seeks_past_the_versions_of_a_hot_key() {
-    let (mut model, all) = (Model::new(), Span::everything());
+    let mut model = Model::new();
+    let all = Span::everything();
     for revision in 1..3_000 {
         model.write("hot", revision, UndoKind::Put, b"v");
     }
@@ -424,7 +435,8 @@ async fn scan_seeks_past_the_versions_of_a_hot_key() {
 
 #[tokio::test]
 async fn change_list_is_complete_beyond_its_work_limits() {
-    let (mut model, all) = (Model::new(), Span::everything());
+    let mut model = Model::new();
+    let all = Span::everything();
     for n in 0..600 {
         model.write(
             &format!("{:04000}", n * 7 % 600),
@@ -445,7 +457,8 @@ async fn change_list_is_complete_beyond_its_work_limits() {
 
 #[tokio::test]
 async fn runs_are_merged_with_the_other_changes() {
-    let (mut model, all) = (Model::new(), Span::everything());
+    let mut model = Model::new();
+    let all = Span::everything();
     model.delete_chunk(0..100, 5, 2);
     model.delete_chunk(100..110, 5, 2);
     model.delete_chunk(110..200, 5, 2);
@@ -468,7 +481,8 @@ async fn runs_are_merged_with_the_other_changes() {
 
 #[tokio::test]
 async fn page_inside_a_run_reads_only_the_entries_of_its_keys() {
-    let (mut model, all) = (Model::new(), Span::everything());
+    let mut model = Model::new();
+    let all = Span::everything();
     model.delete_chunk(0..100, 5, 0);
 
     // A read fails if it visits one of these entries, whose kinds are invalid.
@@ -483,7 +497,8 @@ async fn page_inside_a_run_reads_only_the_entries_of_its_keys() {
     }
     model.engine.write(batch);
 
-    let (view, mut interval) = (model.view().await, between(4, 9));
+    let view = model.view().await;
+    let mut interval = between(4, 9);
     assert!(changes(&view, &all, interval.clone(), 1 << 20, PREVIOUS).is_err());
     interval.start.key = "050".into();
     assert!(changes(&view, &all, interval, 3_000, PREVIOUS).is_ok());
@@ -491,7 +506,8 @@ async fn page_inside_a_run_reads_only_the_entries_of_its_keys() {
 
 #[tokio::test]
 async fn discarded_value_fails_only_the_reads_that_need_it() {
-    let (mut model, all) = (Model::new(), Span::everything());
+    let mut model = Model::new();
+    let all = Span::everything();
     model.engine.set_history_budget(1_500);
     for (name, deleted) in [("a", 2), ("b", 3)] {
         model.write(name, 1, UndoKind::Put, &[7; 1_000]);
@@ -535,7 +551,8 @@ async fn samples_estimate_the_retained_bytes_of_each_span() {
 
 #[test]
 fn recent_deletes_do_not_cover_evicted_revisions() {
-    let (mut deletes, all) = (RecentDeletes::default(), Span::everything());
+    let mut deletes = RecentDeletes::default();
+    let all = Span::everything();
     for revision in 1..=1_000 {
         deletes.push(vec![7; 4_000].into(), Revision(revision));
     }

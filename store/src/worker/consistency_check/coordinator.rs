@@ -88,7 +88,8 @@ impl Host {
             return Err(busy("the range is being merged".to_owned()));
         }
 
-        let (term, check_id) = (replica.leader_status().term, clock::random_id());
+        let term = replica.leader_status().term;
+        let check_id = clock::random_id();
         let command = Command::ConsistencyCheck {
             check_id,
             history_from,
@@ -185,7 +186,8 @@ impl Host {
         };
         let peer = self.ctx.peer(store);
         let peer = peer.ok_or_else(|| unreachable("store address is unknown"))?;
-        let (body, deadline) = (proto::encode(request), clock::now() + RPC_TIMEOUT);
+        let body = proto::encode(request);
+        let deadline = clock::now() + RPC_TIMEOUT;
         let response = peer.call(method::STORE_CHECKSUM, body, deadline).await?;
         proto::decode(&response).map_err(|error| unreachable(&error.to_string()))
     }
@@ -291,7 +293,8 @@ impl Host {
             let Some(peer) = self.ctx.peer(other.store) else {
                 return;
             };
-            let (body, deadline) = (proto::encode(report), clock::now() + RPC_TIMEOUT);
+            let body = proto::encode(report);
+            let deadline = clock::now() + RPC_TIMEOUT;
             let delivery = peer.call(method::STORE_CHECK_REPORT, body, deadline).await;
             if let Err(error) = delivery {
                 let store = self.ctx.addresses.label(other.store);
@@ -325,7 +328,8 @@ impl std::fmt::Display for DisplayChecksums<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for (index, member) in self.0.replicas.iter().enumerate() {
             let separator = if index > 0 { ", " } else { "" };
-            let (replica, store) = (member.replica, member.store);
+            let replica = member.replica;
+            let store = member.store;
             write!(f, "{separator}replica {replica} on store ID {store}: ")?;
             match &member.checksum {
                 Ok(sum) => write!(

@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn each_range_is_checked_once_per_interval() {
-        let (mut scheduler, started) = (CheckScheduler::new(INTERVAL), clock::now());
+        let mut scheduler = CheckScheduler::new(INTERVAL);
+        let started = clock::now();
         let leaders = [RangeId(1), RangeId(2)];
         let calls = std::cell::Cell::new(0);
         let random = |max: u64| {
@@ -179,7 +180,8 @@ mod tests {
 
     #[test]
     fn most_overdue_range_is_checked_first() {
-        let (mut scheduler, started) = (CheckScheduler::new(INTERVAL), clock::now());
+        let mut scheduler = CheckScheduler::new(INTERVAL);
+        let started = clock::now();
         scheduler.next(&[RangeId(5)], started, |_| 0);
         scheduler.next(&[RangeId(5), RangeId(3)], after(started, 1), |_| 0);
         let late = after(started, 10_000);

@@ -102,7 +102,8 @@ impl ExpiryWorker {
             return Ok(false);
         }
 
-        let (now_ms, mut has_more) = (clock::wall_ms(), false);
+        let now_ms = clock::wall_ms();
+        let mut has_more = false;
         let added_ms = self.host.ctx.engine.take_earliest_expiry();
         self.main.rewind(IndexPosition::at(added_ms));
         if self.retry.expires_ms > now_ms {
@@ -207,7 +208,8 @@ fn unlocked_keys(replica: &Replica, keys: &[Key]) -> Vec<Key> {
     let owned = keys[keys.partition_point(|key| key.as_bytes() < range.span.start())..]
         .iter()
         .take_while(|key| range.span.contains(key.as_bytes()));
-    let (mut unlocked, mut reported) = (Vec::new(), replica.ctx.locks_blocking_expiry.lock());
+    let mut unlocked = Vec::new();
+    let mut reported = replica.ctx.locks_blocking_expiry.lock();
     for key in owned {
         let Some(lock) = state.locks.get(key.as_bytes()) else {
             unlocked.push(key.clone());

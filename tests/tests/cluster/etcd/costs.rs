@@ -143,7 +143,8 @@ async fn operations_take_few_raft_entries() -> Result<()> {
     .await?;
 
     let mutex = async |_| {
-        let (mut locks, name) = (LockClient::new(db.channel.clone()), "lock".into());
+        let mut locks = LockClient::new(db.channel.clone());
+        let name = "lock".into();
         let key = locks
             .lock(LockRequest { name, lease: 1 })
             .await?

@@ -63,10 +63,8 @@ async fn wait_for_version(channel: &Channel, key: &'static str, version: i64) ->
 }
 
 async fn leases(channel: &Channel) -> Result<()> {
-    let (mut leases, mut kv) = (
-        LeaseClient::new(channel.clone()),
-        KvClient::new(channel.clone()),
-    );
+    let mut leases = LeaseClient::new(channel.clone());
+    let mut kv = KvClient::new(channel.clone());
     let (id, grant) = (-5, |ttl, id| LeaseGrantRequest { ttl, id });
     leases.lease_grant(grant(600, id)).await?;
     assert_status(
@@ -115,7 +113,8 @@ async fn leases(channel: &Channel) -> Result<()> {
 }
 
 fn lock(channel: &Channel, lease: i64) -> JoinHandle<Result<Bytes, Status>> {
-    let (mut locks, name) = (LockClient::new(channel.clone()), "lock".into());
+    let mut locks = LockClient::new(channel.clone());
+    let name = "lock".into();
     let request = LockRequest { name, lease };
     tokio::spawn(async move { Ok(locks.lock(request).await?.into_inner().key) })
 }

@@ -36,7 +36,8 @@ async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<(
     let (_, token) = cluster
         .create_token_for("app", "read-write", &["a/"])
         .await?;
-    let (admin, url) = (cluster.admin()?, cluster.url("router-1")?);
+    let admin = cluster.admin()?;
+    let url = cluster.url("router-1")?;
     let endpoint = Channel::from_shared(url.clone())?;
     let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(cluster.ca()?));
     let channel = endpoint.clone().tls_config(tls.clone())?.connect().await?;
@@ -45,7 +46,8 @@ async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<(
         .await?;
 
     let login = async |password: &str| {
-        let (name, password) = ("any".to_owned(), password.to_owned());
+        let name = "any".to_owned();
+        let password = password.to_owned();
         let request = with("token", "outdated", AuthenticateRequest { name, password });
         AuthClient::new(channel.clone()).authenticate(request).await
     };

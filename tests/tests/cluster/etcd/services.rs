@@ -148,7 +148,8 @@ async fn large_messages_and_bursts(cluster: &Cluster) -> Result<()> {
 
 /// Expects one value of the maximum size, and little else.
 async fn maintenance(cluster: &Cluster) -> Result<()> {
-    let (client, admin) = (cluster.client(), cluster.admin());
+    let client = cluster.client();
+    let admin = cluster.admin();
     let has_size = async || {
         let (_, status) = post(&client, "maintenance/status", json!({})).await?;
         let bytes = |name: &str| status[name].as_str()?.parse::<usize>().ok();

@@ -268,7 +268,9 @@ async fn progress_is_exact_under_writes(channel: &Channel) -> Result<()> {
         .map(Ok)
         .try_for_each_concurrent(4, async |keys| write(channel, keys, 1).await.map(drop));
     let check = async {
-        let (mut progress, mut highest, mut rounds) = (0, 0, 0);
+        let mut progress = 0;
+        let mut highest = 0;
+        let mut rounds = 0;
         while rounds < 50 {
             let response = watches.next().await?;
             for kv in response.events.iter().flat_map(|event| &event.kv) {

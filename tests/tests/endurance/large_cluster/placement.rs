@@ -91,7 +91,8 @@ fn end_phase(cluster: &Cluster, phase: &Mutex<Phase>) -> anyhow::Result<()> {
 
 /// Prints the members' usage over a period that includes every kind of work.
 async fn measure_usage(cluster: &Cluster) -> anyhow::Result<()> {
-    let (before, started_at) = (usage(cluster).await?, Instant::now());
+    let before = usage(cluster).await?;
+    let started_at = Instant::now();
     tokio::time::sleep(test_duration(Duration::from_secs(20))?).await;
     let mut polls = tokio::time::interval(Duration::from_secs(1));
     let after = loop {
@@ -124,7 +125,8 @@ async fn read_map(
     events: &mut BoxStream<'static, MapEvent>,
     ranges: usize,
 ) -> anyhow::Result<usize> {
-    let (mut led, mut bytes) = (HashSet::<RangeId>::new(), 0);
+    let mut led = HashSet::<RangeId>::new();
+    let mut bytes = 0;
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while led.len() <= ranges {
         let Ok(Some(event)) = tokio::time::timeout_at(deadline, events.next()).await else {

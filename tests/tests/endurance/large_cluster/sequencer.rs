@@ -20,7 +20,8 @@ const BATCH: u32 = 16;
 
 /// Returns the current revision after `request`.
 async fn call(peer: &Peer, request: &Request) -> anyhow::Result<u64> {
-    let (body, deadline) = (proto::encode(&request), clock::now() + MINUTE);
+    let body = proto::encode(&request);
+    let deadline = clock::now() + MINUTE;
     let response: Response = proto::decode(&peer.call(request.method(), body, deadline).await?)?;
     let (bounds, _) = response.map_err(|rejection| anyhow!("{request:?}: {rejection:?}"))?;
     Ok(bounds.current.0)
@@ -32,7 +33,9 @@ async fn repeat(
     request: Request,
     end: Instant,
 ) -> anyhow::Result<(Vec<Duration>, Vec<u64>)> {
-    let (mut latencies, mut allocated, mut previous) = (Vec::new(), Vec::new(), 0);
+    let mut latencies = Vec::new();
+    let mut allocated = Vec::new();
+    let mut previous = 0;
     while clock::now() < end {
         let sent_at = clock::now();
         let current = call(&peer, &request).await?;
@@ -63,7 +66,8 @@ async fn sequencer_serves_all_stores_and_routers() -> anyhow::Result<()> {
     let endpoints = Endpoints::of(&cluster, "store").await?;
 
     for divisor in [50, 10, 1] {
-        let (stores, routers) = (size.stores.div_ceil(divisor), size.routers / divisor);
+        let stores = size.stores.div_ceil(divisor);
+        let routers = size.routers / divisor;
         let mut clients = Vec::new();
         for index in 0..stores + routers {
             let (role, request) = if index < stores {
@@ -77,7 +81,8 @@ async fn sequencer_serves_all_stores_and_routers() -> anyhow::Result<()> {
             call(&peer, &request).await?;
             clients.push((peer, request));
         }
-        let (cpu_before, started_at) = (cpu_time(pid)?, clock::now());
+        let cpu_before = cpu_time(pid)?;
+        let started_at = clock::now();
         let tasks = clients
             .into_iter()
             .map(|(peer, request)| tokio::spawn(repeat(peer, request, started_at + duration)));
@@ -85,7 +90,8 @@ async fn sequencer_serves_all_stores_and_routers() -> anyhow::Result<()> {
         let seconds = started_at.elapsed().as_secs_f64();
         let cpu_seconds = (cpu_time(pid)? - cpu_before).as_secs_f64();
 
-        let (mut latencies, mut allocated) = (Vec::new(), Vec::<u64>::new());
+        let mut latencies = Vec::new();
+        let mut allocated = Vec::<u64>::new();
         for result in results {
             let (own_latencies, own_allocated) = result?;
             latencies.extend(own_latencies);

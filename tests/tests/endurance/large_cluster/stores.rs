@@ -133,7 +133,8 @@ fn layout(
                 role: Role::Voter,
             });
         }
-        let (leader, stats) = (replicas[0].id, idle_stats(&replicas[1..]));
+        let leader = replicas[0].id;
+        let stats = idle_stats(&replicas[1..]);
         replicas.sort_by_key(|replica| replica.id);
         let descriptor = Descriptor {
             id,
@@ -187,7 +188,8 @@ async fn send_heartbeats(
 ) {
     reports.sort_by_key(|report| report.leader_stats.is_none());
     let leaders = reports.partition_point(|report| report.leader_stats.is_some());
-    let (incarnation, mut full) = (clock::random_id(), true);
+    let incarnation = clock::random_id();
+    let mut full = true;
     let mut seen = SeenState::default();
     // Stores do not start at the same instant.
     clock::sleep(INTERVAL.mul_f64(rand::random::<f64>())).await;

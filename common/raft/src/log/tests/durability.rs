@@ -13,7 +13,8 @@ async fn acknowledged_writes_survive_every_crash() {
     let mut log = group(&engine, 1);
     // The expected term at each index, including purged ones.
     let mut model: Vec<u64> = Vec::new();
-    let (mut purged, mut term) = (None, 1);
+    let mut purged = None;
+    let mut term = 1;
     for round in 0..24_u64 {
         let first = model.len() as u64;
         model.resize(model.len() + 41, term);

@@ -241,7 +241,9 @@ async fn key_log_ids_are_recovered_with_and_without_term_index() {
 async fn group_origin_is_persistent() {
     let dir = temp_dir();
     let engine = open(dir.path());
-    let (range, replica, origin) = (RangeId(7), ReplicaId(70), Some(id(0, 5)));
+    let range = RangeId(7);
+    let replica = ReplicaId(70);
+    let origin = Some(id(0, 5));
     let mut log = engine.group(range, replica, origin);
     assert_eq!(bounds(&log).await, (origin, origin));
     assert_eq!(engine.groups().expect("list"), []);

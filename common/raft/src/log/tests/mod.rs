@@ -84,7 +84,8 @@ async fn read(log: &GroupLog, range: std::ops::Range<u64>) -> Vec<(u64, u64)> {
     entries
         .into_iter()
         .map(|entry| {
-            let (term, index) = (entry.log_id.leader_id.term, entry.log_id.index);
+            let term = entry.log_id.leader_id.term;
+            let index = entry.log_id.index;
             let Payload::Normal(Command(command)) = entry.payload else {
                 panic!("expected a command payload")
             };

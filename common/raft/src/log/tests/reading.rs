@@ -163,7 +163,8 @@ async fn reads_are_consistent_during_truncation_and_purge() {
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let mut readers = tokio::task::JoinSet::new();
     for _ in 0..2 {
-        let (log, stopped) = (log.clone(), stopped.clone());
+        let log = log.clone();
+        let stopped = stopped.clone();
         readers.spawn(async move {
             let mut reads = 0;
             while !*stopped.borrow() {

@@ -69,7 +69,8 @@ async fn deliver<SM: StateMachine>(
     if let (AppendResponse::Conflict(_), Some(lost), Some(detector)) =
         (response, heartbeat.prev, detector)
     {
-        let (range, index) = (heartbeat.route.range, lost.index);
+        let range = heartbeat.route.range;
+        let index = lost.index;
         detector.raise(format!(
             "the log of range {range} lacks acknowledged entry {index}"
         ));

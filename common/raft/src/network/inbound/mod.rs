@@ -159,7 +159,8 @@ impl<SM: StateMachine> Inbound<SM> {
             Ok(append) => append,
             Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
-        let (route, term) = (append.route, append.term);
+        let route = append.route;
+        let term = append.term;
         let append = match convert::from_append(append) {
             Ok(append) => append,
             Err(error) => return reject_malformed(self.metrics, reply, &error),
@@ -235,7 +236,8 @@ impl<SM: StateMachine> Inbound<SM> {
                 )
             })
             .collect();
-        let (deadline, detector) = (request.deadline, self.groups.rollback_detector());
+        let deadline = request.deadline;
+        let detector = self.groups.rollback_detector();
         tokio::spawn(async move {
             let _permit = permit;
             heartbeats::handle_batch(heartbeats, detector.as_deref(), deadline, reply).await;

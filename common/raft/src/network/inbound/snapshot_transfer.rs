@@ -184,7 +184,8 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         self.groups
             .accept_snapshot(route.range, route.to, &self.header)
             .map_err(RaftRejection::Snapshot)?;
-        let (groups, path) = (self.groups.clone(), staged.temp_file.path().to_owned());
+        let groups = self.groups.clone();
+        let path = staged.temp_file.path().to_owned();
         let accepted = blocking(move || Ok(groups.accept_file(route.range, route.to, &path))).await;
         accepted
             .map_err(|error| file_error("cannot be validated", &error))?

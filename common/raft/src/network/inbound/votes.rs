@@ -40,11 +40,10 @@ impl<SM: StateMachine> PendingVotes<SM> {
         request: &VoteRequest,
         deadline: Option<Instant>,
     ) -> Option<impl Future<Output = VoterAdmission<SM>> + Send + use<SM>> {
-        let (route, transfer_term) = (request.route, transfer_term(request));
-        let (deadline, created) = (
-            deadline?,
-            self.groups.creation_notifier(route.range, route.to)?,
-        );
+        let route = request.route;
+        let transfer_term = transfer_term(request);
+        let deadline = deadline?;
+        let created = self.groups.creation_notifier(route.range, route.to)?;
         let permit = self.permits.clone().try_acquire_owned().ok()?;
         // Hold only a weak reference, so that a waiting request does not block shutdown.
         let groups = Arc::downgrade(&self.groups);

@@ -159,7 +159,9 @@ impl HeartbeatBatcher {
             };
             let sent_at = clock::now();
             shared.metrics.sent[MessageType::Heartbeats].increment(1);
-            let (batcher, metrics, info) = (self.clone(), shared.metrics, peer.info());
+            let batcher = self.clone();
+            let metrics = shared.metrics;
+            let info = peer.info();
             // openraft abandons a heartbeat that gets no response within one interval.
             peer.call_with(
                 method::RAFT_HEARTBEATS,

@@ -32,7 +32,8 @@ mod tests {
 
     #[test]
     fn replace_returns_each_resumed_follower_once() {
-        let (paused, [one, other]) = (PausedFollowers::default(), [ReplicaId(2), ReplicaId(3)]);
+        let paused = PausedFollowers::default();
+        let [one, other] = [ReplicaId(2), ReplicaId(3)];
         assert!(paused.replace(vec![one, other]).is_empty());
         assert!(paused.contains(one) && paused.contains(other));
         assert_eq!(paused.replace(vec![other]), [one]);

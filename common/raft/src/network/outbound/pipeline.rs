@@ -189,7 +189,8 @@ where
 
     fn send(&mut self, rpc: Request) {
         self.commit_delay.record(&rpc);
-        let (prev, entries) = (rpc.prev_log_id, rpc.entries.len());
+        let prev = rpc.prev_log_id;
+        let entries = rpc.entries.len();
         let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
         let remaining = rpc
             .leader_commit
@@ -255,7 +256,9 @@ where
         if let Some(oldest) = this.in_flight.front_mut()
             && let Poll::Ready(response) = oldest.call.poll_unpin(context)
         {
-            let (prev, last, bytes) = (oldest.prev, oldest.last, oldest.bytes);
+            let prev = oldest.prev;
+            let last = oldest.last;
+            let bytes = oldest.bytes;
             let response = match response {
                 // openraft would resend the append at once, forever. An error makes it back off,
                 // and its next heartbeat lets the follower detect the rollback.

@@ -238,7 +238,8 @@ impl OutgoingTransfer<'_> {
         }
         self.send_chunks(content, &peer).await?;
 
-        let (route, transfer_id) = (self.header.route, self.header.transfer_id);
+        let route = self.header.route;
+        let transfer_id = self.header.transfer_id;
         let install = proto::encode(&SnapshotMessage::Install { route, transfer_id });
         let deadline = clock::now() + self.shared.timings.install_timeout;
         match self
@@ -273,7 +274,8 @@ impl OutgoingTransfer<'_> {
                 self.shared.staging.rate_limiter.acquire(data.len()).await;
                 metrics.snapshot_bytes[Direction::Send].increment(data.len() as u64);
 
-                let (route, transfer_id) = (self.header.route, self.header.transfer_id);
+                let route = self.header.route;
+                let transfer_id = self.header.transfer_id;
                 let end = offset + data.len() as u64;
                 let chunk = SnapshotMessage::Chunk(SnapshotChunk {
                     route,

@@ -242,7 +242,8 @@ impl Process {
         });
         let outbound = Outbound::new(client.clone(), resolver, staging, RaftTimings::default());
         let _running = running.drop_guard();
-        let (machines, purge_watermarks) = (DashMap::new(), DashMap::new());
+        let machines = DashMap::new();
+        let purge_watermarks = DashMap::new();
         Self {
             store,
             host,

@@ -87,9 +87,11 @@ async fn partitioned_follower_catches_up() {
 async fn slow_follower_does_not_pin_the_leaders_log() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.create_range(1, &[1, 2, 3]).await;
-    let (slow, watermark) = (cluster.process(3), cluster.process(1).purge_watermark(1));
+    let slow = cluster.process(3);
+    let watermark = cluster.process(1).purge_watermark(1);
     slow.delay_appends(Duration::from_millis(300));
-    let (mut commands, started) = (Vec::new(), clock::now());
+    let mut commands = Vec::new();
+    let started = clock::now();
     while slow.service.offers.load(Ordering::SeqCst) == 0 {
         assert!(
             started.elapsed() < TIMEOUT,
@@ -121,10 +123,8 @@ async fn heartbeats_of_many_groups_are_batched() {
         cluster.create_range(range, &[1, 2, 3]).await;
     }
     let service = &cluster.process(2).service;
-    let (heartbeats_before, messages_before) = (
-        service.heartbeats.load(Ordering::SeqCst),
-        service.messages(method::RAFT_HEARTBEATS),
-    );
+    let heartbeats_before = service.heartbeats.load(Ordering::SeqCst);
+    let messages_before = service.messages(method::RAFT_HEARTBEATS);
     let heartbeats = || service.heartbeats.load(Ordering::SeqCst) - heartbeats_before;
     wait_until("every group has sent some heartbeats", || {
         heartbeats() >= 500

@@ -79,7 +79,8 @@ async fn snapshot_resumes_after_a_broken_connection() {
     let (leader, commands) = range_with_purged_log(&cluster).await;
     let (sender, learner) = (cluster.process(1), cluster.process(2));
     learner.create(1).await;
-    let (client, address) = (sender.client.clone(), cluster.network.address(2));
+    let client = sender.client.clone();
+    let address = cluster.network.address(2);
     *learner.service.on_third_chunk.lock() = Some(Box::new(move || client.disconnect(&address)));
     add_learner(&leader, 2).await;
     let machine = learner.machine(1);
@@ -145,13 +146,11 @@ impl<'c> FakeLeader<'c> {
             from: replica(1, 2),
             to: replica(1, 1),
         };
-        let (last, membership) = (
-            Some(LogId {
-                term: 90,
-                index: 1_000,
-            }),
-            Membership::default(),
-        );
+        let last = Some(LogId {
+            term: 90,
+            index: 1_000,
+        });
+        let membership = Membership::default();
         let header = SnapshotHeader {
             route,
             term: 90,
@@ -177,7 +176,8 @@ impl<'c> FakeLeader<'c> {
 
     async fn send(&self, message: SnapshotMessage) -> Result<SnapshotAck, RaftRejection> {
         let client = &self.cluster.process(2).client;
-        let (address, body) = (self.cluster.network.address(1), proto::encode(&message));
+        let address = self.cluster.network.address(1);
+        let body = proto::encode(&message);
         let deadline = clock::now() + TIMEOUT;
         let response = client
             .call(&address, Lane::Bulk, method::RAFT_SNAPSHOT, body, deadline)
@@ -271,10 +271,8 @@ async fn chunk_beyond_the_announced_length_is_rejected() {
 async fn new_offer_replaces_the_transfer_unless_its_term_is_older() {
     let cluster = Cluster::start(2).await;
     cluster.process(1).create(1).await;
-    let (first, second) = (
-        FakeLeader::new(&cluster, 1, 3, 0),
-        FakeLeader::new(&cluster, 2, 3, 0),
-    );
+    let first = FakeLeader::new(&cluster, 1, 3, 0);
+    let second = FakeLeader::new(&cluster, 2, 3, 0);
     let mut older = FakeLeader::new(&cluster, 3, 3, 0);
     older.header.term -= 1;
     assert_eq!(first.offer().await, Ok(SnapshotAck::Received(0)));

@@ -29,7 +29,8 @@ async fn ack_is_credited_to_the_earliest_matching_append() {
     let has_all = |store| same_commands(&cluster.process(store).machine(1).commands(), &commands);
     wait_until("replication is idle", || has_all(2) && has_all(3)).await;
 
-    let (mut to_fast, mut to_slow) = (fast.intercept_appends(), slow.intercept_appends());
+    let mut to_fast = fast.intercept_appends();
+    let mut to_slow = slow.intercept_appends();
     let commit_without_slow = async {
         let entry = to_slow.recv().await.expect("the entry");
         let after_entry = TypeConfig::now();
@@ -62,11 +63,9 @@ async fn ack_is_credited_to_the_earliest_matching_append() {
 async fn superseded_stream_ends_and_follower_gets_a_snapshot() {
     let cluster = Cluster::start(2).await;
     let leader = cluster.create_range(1, &[1]).await;
-    let (learner, id, node) = (
-        cluster.process(2),
-        replica(1, 2),
-        Node { store: StoreId(2) },
-    );
+    let learner = cluster.process(2);
+    let id = replica(1, 2);
+    let node = Node { store: StoreId(2) };
     learner.create(1).await;
     leader
         .add_learner(id, node, true)

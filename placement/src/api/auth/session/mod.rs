@@ -230,8 +230,10 @@ fn with_cookie<B>(
 /// Renders a principal and whether it may read all keys, write any keys, and administer the
 /// cluster.
 fn describe(admin: &AdminState, principal: Option<&Principal>) -> Response {
-    let (table, rights) = (admin.access_table(), principal.map(Principal::rights));
-    let (rights, user) = (rights.as_deref(), principal.and_then(Principal::name));
+    let table = admin.access_table();
+    let rights = principal.map(Principal::rights);
+    let rights = rights.as_deref();
+    let user = principal.and_then(Principal::name);
     let credential = principal.and_then(Principal::credential);
     let administer = rights.is_some_and(|it| it.is_admin);
     let prefixes = user

@@ -63,7 +63,8 @@ fn diff_entities<T: Clone>(
     current: &Entities<T>,
     limit: usize,
 ) -> (Vec<T>, Vec<u64>, bool) {
-    let (mut updated, mut has_more) = (Vec::new(), false);
+    let mut updated = Vec::new();
+    let mut has_more = false;
     for (id, entity) in current {
         if sent.get(id) == Some(&entity.fingerprint) {
             continue;
@@ -95,7 +96,8 @@ mod tests {
     use crate::tests::mock_cluster::MockCluster;
 
     fn diff(differ: &mut SnapshotDiffer, cluster: &MockCluster) -> StateUpdate {
-        let (scheduling, previous) = (SchedulingState::default(), LiveSnapshot::default());
+        let scheduling = SchedulingState::default();
+        let previous = LiveSnapshot::default();
         differ.diff(&LiveSnapshot::build(
             &cluster.view(),
             &scheduling,

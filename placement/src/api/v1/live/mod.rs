@@ -92,7 +92,8 @@ pub(crate) async fn stream(
         ))
     })?;
 
-    let (hub, leader) = (ctx.member.hub(), ctx.leader_state.clone());
+    let hub = ctx.member.hub();
+    let leader = ctx.leader_state.clone();
     leader.watchers.fetch_add(1, Ordering::AcqRel);
     let watcher = LiveWatcher {
         ctx: ctx.clone(),
@@ -206,14 +207,16 @@ impl LiveWatcher {
         self.map.mark_unchanged();
         self.scheduling.mark_unchanged();
         self.samples.mark_unchanged();
-        let (ctx, cache) = (&self.ctx, &self.cache);
+        let ctx = &self.ctx;
+        let cache = &self.cache;
         cache.next(|previous| take_snapshot(ctx, &previous)).await
     }
 }
 
 /// Takes a snapshot of the current cluster state.
 fn take_snapshot(ctx: &LeaderContext, previous: &LiveSnapshot) -> LiveSnapshot {
-    let (members, problems) = (cluster::members(ctx), ctx.member.member_problems());
+    let members = cluster::members(ctx);
+    let problems = ctx.member.member_problems();
     ctx.with_view(|view| {
         let cluster = cluster::status(ctx, members, problems, view);
         LiveSnapshot::build(view, &ctx.leader_state.scheduling.lock(), cluster, previous)

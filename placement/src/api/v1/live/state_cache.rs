@@ -255,7 +255,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_requests_share_one_snapshot() {
-        let (cache, builds) = (LiveStateCache::default(), AtomicUsize::new(0));
+        let cache = LiveStateCache::default();
+        let builds = AtomicUsize::new(0);
         let request = || {
             cache.next(|_| {
                 builds.fetch_add(1, Ordering::Relaxed);
@@ -319,7 +320,8 @@ mod tests {
     #[test]
     fn decommission_obstacles_are_refreshed() {
         let mut cluster = MockCluster::new(&["a", "b", "c"]);
-        let (store, intent) = (StoreId(3), crate::fsm::state::StoreIntent::Decommissioning);
+        let store = StoreId(3);
+        let intent = crate::fsm::state::StoreIntent::Decommissioning;
         cluster.apply(Command::SetStoreIntent { store, intent });
         let first = snapshot_of(&cluster, &LiveSnapshot::default());
         cluster.state.settings.replication_factor = 2;

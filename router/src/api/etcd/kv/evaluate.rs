@@ -134,7 +134,8 @@ impl Evaluation {
     pub(super) fn ops<'a>(&self, txn: &'a Transaction) -> Vec<&'a Op> {
         let mut succeeded = self.succeeded.iter();
         let mut branch = |txn: &'a Transaction| txn.branch(succeeded.next() == Some(&true));
-        let (mut ops, mut stack) = (Vec::new(), Vec::from_iter(branch(txn).iter().rev()));
+        let mut ops = Vec::new();
+        let mut stack = Vec::from_iter(branch(txn).iter().rev());
         while let Some(op) = stack.pop() {
             match op {
                 Op::Txn(nested) => stack.extend(branch(nested).iter().rev()),
@@ -161,7 +162,8 @@ impl Evaluation {
     }
 
     async fn put(&mut self, put: &Put) -> Result<Response, Status> {
-        let (needs_value, mut previous) = (put.prev_kv || put.value.is_none(), None);
+        let needs_value = put.prev_kv || put.value.is_none();
+        let mut previous = None;
         if needs_value || put.lease.is_none() {
             let parts = self.initial.parts(Some(&Span::single(&put.key)));
             let read = self.reader.for_each(parts, !needs_value, |reader, row| {
@@ -216,7 +218,8 @@ impl Evaluation {
         prev_kv: bool,
         response: &mut DeleteRangeResponse,
     ) -> Result<(), Status> {
-        let (parts, is_single) = (self.initial.parts(Some(span)), single_key(span).is_some());
+        let parts = self.initial.parts(Some(span));
+        let is_single = single_key(span).is_some();
         let mut first_unlisted = None;
         let read = self.reader.for_each(parts, !prev_kv, |reader, row| {
             let key = row.key.clone();
@@ -391,7 +394,8 @@ mod tests {
                 Span::new(vec![start], if end == 0 { vec![] } else { vec![end] }).ok()
             }));
             let span = spans[0].clone().unwrap_or_else(Span::everything);
-            let (earlier, later) = (&spans[1..], [Some(Span::everything())]);
+            let earlier = &spans[1..];
+            let later = [Some(Span::everything())];
             let parts = visible_parts(&span, (earlier, &later), Revision(1));
             prop_assert!(parts.is_sorted_by(|a, b| a.0.end() == b.0.start()));
             for key in 0..13 {

@@ -67,7 +67,8 @@ pub(super) fn admit_put(call: &Call, put: &Put) -> Result<(), Problem> {
 /// # Errors
 /// Nothing was applied, unless the error is that of an unknown outcome.
 pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, Status> {
-    let (txn, deadline) = (Arc::new(txn), call.deadline());
+    let txn = Arc::new(txn);
+    let deadline = call.deadline();
 
     // An attempt whose reads do not fit in memory applies nothing, and releases its locks.
     let (revision, mut evaluation) = loop {
@@ -216,7 +217,9 @@ fn native_txn(txn: &Transaction) -> Option<Txn> {
 }
 
 fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Action>> {
-    let (mut actions, mut keys, mut reads) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut actions = Vec::new();
+    let mut keys = BTreeSet::new();
+    let mut reads = BTreeSet::new();
     let mut add = |Action { key, kind }| {
         if keys.insert(key.clone()) {
             actions.push(Action { key, kind });
@@ -240,7 +243,8 @@ fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Acti
     // results of a commit.
     let compared = conditions.iter().filter(|(key, _)| reads.contains(key));
     for (key, _) in compared.take(MAX_READS_IN_COMMIT) {
-        let (key, kind) = (key.clone(), ActionKind::Get);
+        let key = key.clone();
+        let kind = ActionKind::Get;
         add(Action { key, kind });
     }
     Some(actions)
@@ -251,10 +255,8 @@ async fn commit_native(
     native: Txn,
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
-    let (read_memory, write_memory) = (
-        call.response_memory.clone(),
-        reserve_writes(call, proto::encoded_len(&native)),
-    );
+    let read_memory = call.response_memory.clone();
+    let write_memory = reserve_writes(call, proto::encoded_len(&native));
     let result = txn::execute(
         call.sender(),
         native.clone(),
@@ -267,7 +269,8 @@ async fn commit_native(
 
     // The commit reads only keys that the branch does not write, so these records are valid both
     // before and after it.
-    let (revision, mut reader) = (result.revision, Reader::new(call));
+    let revision = result.revision;
+    let mut reader = Reader::new(call);
     for (action, result) in native.branch(result.succeeded).iter().zip(result.results) {
         if let ActionResult::Read(record) = result {
             reader.known.insert(action.key.clone(), record);
@@ -336,7 +339,8 @@ async fn commit_locked(
     let request = Arc::new((call.clone(), txn));
     let weak_request = Arc::downgrade(&request);
     let attempt = move |locked| {
-        let (request, held) = (weak_request.upgrade(), held.clone());
+        let request = weak_request.upgrade();
+        let held = held.clone();
         async move {
             let Some((call, txn)) = request.as_deref() else {
                 return Err(Failure::of_plan(

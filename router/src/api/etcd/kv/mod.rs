@@ -45,7 +45,8 @@ pub(super) async fn compact(
 ) -> CallResult<CompactionResponse> {
     let revision = request.revision;
     call.authorize_admin()?;
-    let (sender, deadline) = (call.sender(), call.deadline());
+    let sender = call.sender();
+    let deadline = call.deadline();
     let bounds = sender.revision_bounds(deadline).await?;
     check_revision(bounds, revision)?;
     if revision == compact_revision(bounds) {

@@ -116,7 +116,8 @@ impl Reader {
         mut parts: Parts,
     ) -> Result<RangeResponse, Status> {
         self.is_historical = range.revision().is_some();
-        let (mut selection, mut count) = (Selection::new(&range.options), 0);
+        let mut selection = Selection::new(&range.options);
+        let mut count = 0;
         if selection.is_reverse() {
             parts.reverse();
         }
@@ -222,7 +223,8 @@ impl Reader {
             ..=1 => None,
             _ => self.scan_slot().await?,
         };
-        let (mut total, mut remaining) = (0, Some(span));
+        let mut total = 0;
+        let mut remaining = Some(span);
         while let Some(span) = remaining {
             self.call.check_credential()?;
             let counted = count::count_next(self.call.sender(), &span, revision, self.deadline());

@@ -41,7 +41,8 @@ pub(in crate::api::etcd) async fn start(
     let (first, rest) = match (&range.span, range.options.sort_target()) {
         (Some(span), SortTarget::Key) => {
             let (revision, header) = snapshot(&call, &range).await?;
-            let (mut reader, selection) = (Reader::new(&call), Selection::new(&range.options));
+            let mut reader = Reader::new(&call);
+            let selection = Selection::new(&range.options);
             // The client has received part of this snapshot, so it must learn of a compaction.
             reader.is_historical = true;
             let scan = SpanScan::new(&selection, span.clone(), revision, None);
@@ -65,7 +66,8 @@ pub(in crate::api::etcd) async fn start(
         }
     });
     let rest = rest.inspect_err(move |error| {
-        let (service, status) = (&call.service, status::for_metrics(error.code()));
+        let service = &call.service;
+        let status = status::for_metrics(error.code());
         let status = service.counted_status(status, DEFAULT_DEADLINE);
         service.metrics.record_stream_error(call.method.op, status);
     });
@@ -122,7 +124,8 @@ impl Pages {
             }
         }
 
-        let (header, count) = (*header, reader.total(scan).await?);
+        let header = *header;
+        let count = reader.total(scan).await?;
         Ok((
             RangeResponse {
                 header,

@@ -86,7 +86,9 @@ impl Encoder {
         chunk: Chunk,
         totals: &EventTotals,
     ) -> Self {
-        let (mut output, mut piece_bytes, mut memory) = (Output::default(), PIECE_BYTES, None);
+        let mut output = Output::default();
+        let mut piece_bytes = PIECE_BYTES;
+        let mut memory = None;
         if protocol == Protocol::Json {
             // Some JSON clients need exactly one message per HTTP chunk.
             let bytes = totals.bytes.div_ceil(3) * 4 + (totals.count + 1) * JSON_OVERHEAD_BYTES;
@@ -217,7 +219,8 @@ fn write_protobuf(out: &mut Output, event: &Event) {
             KV_FIELDS[side as usize],
             kv.encoded_len() + field_len(omitted),
         );
-        let (value, lease) = (std::mem::take(&mut kv.value), std::mem::take(&mut kv.lease));
+        let value = std::mem::take(&mut kv.value);
+        let lease = std::mem::take(&mut kv.lease);
         kv.encode_raw(out.end());
         if value.len() + omitted > 0 {
             begin_field(out.end(), VALUE_FIELD, value.len() + omitted);
@@ -236,10 +239,8 @@ fn write_json(out: &mut Output, event: &Event, is_last: bool) {
         out.end().extend(br#""type":"DELETE","#);
     }
     for (side, kv, omitted) in fields.kvs.into_iter().flatten() {
-        let (name, key) = (
-            [r#""kv""#, r#","prev_kv""#][side as usize],
-            STANDARD.encode(&kv.key),
-        );
+        let name = [r#""kv""#, r#","prev_kv""#][side as usize];
+        let key = STANDARD.encode(&kv.key);
         out.end()
             .extend(format!(r#"{name}:{{"key":"{key}""#).as_bytes());
         write_number(out.end(), "create_revision", kv.create_revision);
@@ -259,7 +260,8 @@ fn write_json(out: &mut Output, event: &Event, is_last: bool) {
 
 /// Appends a 64-bit member to a JSON object, unless it is zero.
 fn write_number(out: &mut Vec<u8>, name: &str, number: impl Into<i128>) {
-    let (number, comma) = (number.into(), if out.ends_with(b"{") { "" } else { "," });
+    let number = number.into();
+    let comma = if out.ends_with(b"{") { "" } else { "," };
     if number != 0 {
         out.extend(format!(r#"{comma}"{name}":"{number}""#).as_bytes());
     }
@@ -308,7 +310,8 @@ mod tests {
             ..WatchResponse::default()
         };
 
-        let (head, mut totals) = (response.clone(), EventTotals::default());
+        let head = response.clone();
+        let mut totals = EventTotals::default();
         let [mut protobuf, mut json] = <[Output; 2]>::default();
         for (kind, previous) in changes {
             let change = Change {

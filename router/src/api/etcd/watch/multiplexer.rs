@@ -248,7 +248,8 @@ impl Multiplexer {
     /// Handles the received requests. Those that arrive meanwhile form the next batch, because a
     /// watch must start at a revision that was read after its request arrived.
     async fn handle_batch(&mut self) -> Result<(), Status> {
-        let (batch, call) = (mem::take(&mut self.batch), self.call.clone());
+        let batch = mem::take(&mut self.batch);
+        let call = self.call.clone();
         let mut reading = pin!(bounds(&call));
         let bounds = loop {
             tokio::select! {
@@ -275,7 +276,8 @@ impl Multiplexer {
     fn create(&mut self, request: &WatchCreateRequest, bounds: RevisionBounds) {
         // The start revision is fixed before `created` is sent, so a client that has received it
         // misses no later write.
-        let (current, compact) = (bounds.current, bounds.compact);
+        let current = bounds.current;
+        let compact = bounds.compact;
         let mut created = response(&self.call, NO_WATCH, current);
         created.created = true;
         let (id, filter, permit) = match self.admit(request) {

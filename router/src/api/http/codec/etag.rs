@@ -137,7 +137,8 @@ fn parse(header: &[u8]) -> Option<EntityTags> {
             .map_or((false, rest), |quoted| (true, quoted));
         let inner = quoted.strip_prefix(b"\"")?;
         let end = inner.iter().position(|byte| *byte == b'"')?;
-        let (opaque, after) = (&inner[..end], inner[end + 1..].trim_ascii());
+        let opaque = &inner[..end];
+        let after = inner[end + 1..].trim_ascii();
         if !opaque
             .iter()
             .all(|byte| matches!(byte, 0x21 | 0x23..=0x7e | 0x80..=0xff))

@@ -227,10 +227,8 @@ mod tests {
             window_ms: 5,
             done_below: 0,
         };
-        let (first, last) = (
-            for_operation(&idempotency_key, 0),
-            for_operation(&idempotency_key, usize::MAX),
-        );
+        let first = for_operation(&idempotency_key, 0);
+        let last = for_operation(&idempotency_key, usize::MAX);
         assert_ne!(first, last);
         assert!(last.bytes.len() <= MAX_IDEMPOTENCY_KEY_BYTES);
     }

@@ -158,7 +158,8 @@ impl BatchExecutor<'_> {
     async fn run_in_order(&self, queue: Indexed<ValidatedOp>) -> Indexed<BatchOpResult> {
         // If a write fails but could be applied by a retry of the batch, later writes to the key
         // must not run. The retry would apply it after them.
-        let (mut outcomes, mut is_blocked) = (Vec::with_capacity(queue.len()), false);
+        let mut outcomes = Vec::with_capacity(queue.len());
+        let mut is_blocked = false;
         for (index, operation) in queue {
             let is_write = operation.0.kind.is_write();
             let outcome = if is_write && is_blocked {
@@ -199,7 +200,8 @@ impl BatchExecutor<'_> {
 
         // Each operation has its own idempotency key, so that a retry of the batch gets the
         // recorded result of each.
-        let (sender, batch_key) = (&self.ctx.service.sender, self.idempotency_key.as_ref());
+        let sender = &self.ctx.service.sender;
+        let batch_key = self.idempotency_key.as_ref();
         let mut write = WriteOp::new(sender, key, condition, mutation)
             .with_idempotency_key(batch_key.map(|it| idempotency::for_operation(it, index)));
         let (status, revision) = kv::write_status(sender.send(&mut write, self.deadline).await?)?;
@@ -207,8 +209,10 @@ impl BatchExecutor<'_> {
     }
 
     async fn read(&self, key: Key) -> Result<Record, Problem> {
-        let (sender, response) = (&self.ctx.service.sender, &self.ctx.response_memory);
-        let (memory, deadline) = (&self.memory, self.deadline);
+        let sender = &self.ctx.service.sender;
+        let response = &self.ctx.response_memory;
+        let memory = &self.memory;
+        let deadline = self.deadline;
         let mut get = GetOp::new(sender, key, Consistency::Linearizable);
         loop {
             let record = sender.send(&mut get, deadline).await?.record;
@@ -245,7 +249,8 @@ impl BatchExecutor<'_> {
     /// Counts an operation. The first failure also counts as a failed request. Later ones may only
     /// be its consequences.
     fn record(&self, kind: OperationKind, outcome: &BatchOpResult) {
-        let (service, metrics) = (self.ctx.service, &self.ctx.service.metrics);
+        let service = self.ctx.service;
+        let metrics = &self.ctx.service.metrics;
         let BatchOpResult::Failed(problem) = outcome else {
             return metrics.record_operations(kind, outcome.status(), 1);
         };

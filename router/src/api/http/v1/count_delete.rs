@@ -248,7 +248,8 @@ impl Drop for BulkOp {
     /// Writes the result of a range delete to the audit log, even if the client has disconnected.
     fn drop(&mut self) {
         if self.op_kind == BulkOpKind::Delete {
-            let (deleted, request_id) = (self.processed, self.requester.id.as_str());
+            let deleted = self.processed;
+            let request_id = self.requester.id.as_str();
             tracing::info!(target: "audit", deleted, request_id, "range delete ended");
         }
     }

@@ -32,7 +32,8 @@ pub(crate) async fn handle(
     let key = key_from_path(&head.uri.path()[key_offset..])?;
     ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &["consistency", "timeout_ms"])?;
-    let (read_consistency, timeout) = (query.read_consistency()?, query.timeout()?);
+    let read_consistency = query.read_consistency()?;
+    let timeout = query.timeout()?;
 
     let sender = &ctx.service.sender;
     let mut get = GetOp::new(sender, key.clone(), read_consistency.consistency);

@@ -23,7 +23,8 @@ const PARAMETERS: [&str; 6] = ["prefix", "start", "end", "revision", "at", "time
 /// Handles an export. The first rows are read before the response starts, so that an early failure
 /// gets an error status.
 pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    let (head, service) = (&ctx.head, ctx.service);
+    let head = &ctx.head;
+    let service = ctx.service;
     if head.version < Version::HTTP_11 {
         let reason = "HTTP/1.0 cannot distinguish a complete export from a truncated one: use \
             HTTP/1.1 or later";
@@ -31,12 +32,14 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     }
 
     let query = Query::parse(head.uri.query(), &PARAMETERS)?;
-    let (span, timeout) = (scan::parse_span(&query)?, query.timeout()?);
+    let span = scan::parse_span(&query)?;
+    let timeout = query.timeout()?;
     ctx.authorize_span(AccessAction::Read, span.as_ref())?;
     let point = query.read_point(None)?;
 
     let permit = ctx.reserve_export()?;
-    let (sender, deadline) = (&service.sender, ctx.started + timeout);
+    let sender = &service.sender;
+    let deadline = ctx.started + timeout;
     let revision = sender.resolve_snapshot(point, deadline).await?.revision;
     let hold = HistoryHold::acquire(sender, ctx.principal.id(), revision, deadline).await?;
 

@@ -56,7 +56,8 @@ pub(crate) async fn handle(
     let query = HistoryQuery::parse(ctx.head.uri.query(), key.as_bytes())?;
     let _permit = ctx.reserve_scan()?;
 
-    let (sender, deadline) = (&ctx.service.sender, ctx.started + query.timeout);
+    let sender = &ctx.service.sender;
+    let deadline = ctx.started + query.timeout;
     let mut snapshot = sender.resolve_snapshot(query.point, deadline).await?;
     let mut op = HistoryOp {
         key,

@@ -185,7 +185,8 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     ctx.authorize_admin()?;
     let timeout = Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
     let (request, _reservation): (IngestRequest, _) = operations::read_json_body(ctx).await?;
-    let (sender, deadline) = (&ctx.service.sender, clock::now() + timeout);
+    let sender = &ctx.service.sender;
+    let deadline = clock::now() + timeout;
     let bounds = sender.revision_bounds(deadline).await?;
     if !bounds.is_restoring {
         return Err(no_restore());

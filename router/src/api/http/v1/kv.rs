@@ -81,14 +81,16 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &GET_PARAMETERS)?;
 
-    let (mut read_consistency, timeout) = (query.read_consistency()?, query.timeout()?);
+    let mut read_consistency = query.read_consistency()?;
+    let timeout = query.timeout()?;
     reject_headers(&head.headers, &[IF_MATCH])?;
     etag::validate_read_headers(&head.headers)?;
     let explain_requested = query.flag("explain")?;
 
     let point = query.read_point(None)?;
     if point != ReadPoint::Latest {
-        let (sender, deadline) = (&ctx.service.sender, ctx.started + timeout);
+        let sender = &ctx.service.sender;
+        let deadline = ctx.started + timeout;
         let snapshot = Box::pin(sender.resolve_snapshot(point, deadline)).await?;
         read_consistency = ReadConsistency::snapshot(snapshot.revision);
     }
@@ -143,7 +145,8 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     let query = Query::parse(head.uri.query(), &PUT_PARAMETERS)?;
     let ttl_ms = query.number_in("ttl", 1..=MAX_TTL_SECONDS)?.unwrap_or(0) * 1_000;
     let timeout = query.timeout()?;
-    let (idempotency_key, explain_requested) = (idempotency::key(ctx)?, query.flag("explain")?);
+    let idempotency_key = idempotency::key(ctx)?;
+    let explain_requested = query.flag("explain")?;
     let lease = LeaseId(query.number_in("lease", 1..=u64::MAX)?.unwrap_or(0));
     if lease.is_some() && ttl_ms != 0 {
         return Err(query::invalid("lease cannot be combined with ttl"));
@@ -176,7 +179,8 @@ async fn delete(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<
     let head = &ctx.head;
     let key = requested_key(&head.uri, key_offset)?;
     let query = Query::parse(head.uri.query(), &["key", "timeout_ms", "explain"])?;
-    let (timeout, explain_requested) = (query.timeout()?, query.flag("explain")?);
+    let timeout = query.timeout()?;
+    let explain_requested = query.flag("explain")?;
     let idempotency_key = idempotency::key(ctx)?;
     let condition = etag::delete_condition(&head.headers)?;
     ctx.authorize_write(&key, &condition)?;
@@ -193,7 +197,8 @@ async fn handle_write(
     explain_requested: bool,
     timeout: Duration,
 ) -> Result<Response<Body>, Problem> {
-    let (sender, deadline) = (&ctx.service.sender, clock::now() + timeout);
+    let sender = &ctx.service.sender;
+    let deadline = clock::now() + timeout;
     if !explain_requested {
         return write_response(sender.send(write, deadline).await?);
     }

@@ -113,7 +113,8 @@ async fn grant(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> 
     kv::reject_idempotency_key(&ctx.head.headers)?;
     let (GrantRequest { ttl, id }, _) = operations::read_json_body(ctx).await?;
     operations::check_ttl(ttl, MAX_LEASE_TTL_SECONDS)?;
-    let (id, deadline) = (operations::decode_lease("id", id)?, clock::now() + timeout);
+    let id = operations::decode_lease("id", id)?;
+    let deadline = clock::now() + timeout;
     let lease = ctx.leases(deadline).grant(id, ttl).await?;
     let mut response = json_response(ctx, encode(&lease, None))?;
     *response.status_mut() = StatusCode::CREATED;
@@ -157,7 +158,9 @@ async fn list(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
 }
 
 fn encode(lease: &Lease, keys: Option<&[Key]>) -> Vec<u8> {
-    let (id, ttl, remaining_ms) = (lease.id, lease.ttl_seconds, lease.remaining_ms);
+    let id = lease.id;
+    let ttl = lease.ttl_seconds;
+    let remaining_ms = lease.remaining_ms;
     let mut out =
         format!(r#"{{"id":"{id}","ttl":{ttl},"remaining_ms":{remaining_ms}"#).into_bytes();
     if let PrincipalId::Tenant(owner) = lease.owner {

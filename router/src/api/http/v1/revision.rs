@@ -42,7 +42,8 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         _ => &["at", "timeout_ms"],
     };
     let query = Query::parse(ctx.head.uri.query(), parameters)?;
-    let (point, deadline) = (query.read_point(None)?, ctx.started + query.timeout()?);
+    let point = query.read_point(None)?;
+    let deadline = ctx.started + query.timeout()?;
     let (current, compact) = if ctx.head.method == Method::POST {
         let bounds = advance(ctx, deadline).await?;
         (bounds.current, bounds.compact)

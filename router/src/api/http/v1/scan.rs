@@ -74,7 +74,8 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
         false => (ListingFormat::Json, DEFAULT_SCAN_LIMIT),
     };
     let default_limit = if count { usize::MAX } else { default_limit };
-    let ((options, point), timeout) = (parse_options(&query, default_limit)?, query.timeout()?);
+    let (options, point) = parse_options(&query, default_limit)?;
+    let timeout = query.timeout()?;
     let options = authorize_at(ctx, options, point, timeout).await?;
 
     if head.method == Method::HEAD {
@@ -105,7 +106,8 @@ pub(crate) async fn authorize_at(
 ) -> Result<ScanOptions, Problem> {
     ctx.authorize_span(AccessAction::Read, options.span.as_ref())?;
     if options.read_consistency.consistency != Consistency::Stale {
-        let (sender, deadline) = (&ctx.service.sender, ctx.started + timeout);
+        let sender = &ctx.service.sender;
+        let deadline = ctx.started + timeout;
         let snapshot = sender.resolve_snapshot(point, deadline).await?;
         options.read_consistency = ReadConsistency::snapshot(snapshot.revision);
     }
@@ -124,7 +126,8 @@ async fn delete(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
         ));
     }
     // Each page is read at a new revision, so the delete can outlast the retention time.
-    let ((options, _), timeout) = (parse_options(&query, usize::MAX)?, query.timeout()?);
+    let (options, _) = parse_options(&query, usize::MAX)?;
+    let timeout = query.timeout()?;
     let ndjson = accepts_ndjson(&ctx.head.headers);
     run_bulk_op(ctx, BulkOpKind::Delete, options, timeout, ndjson).await
 }
@@ -414,7 +417,8 @@ impl ScanResponder {
             return Err(BodyAborted);
         }
 
-        let (mut out, error) = (Vec::new(), problem.to_json(id.as_str()));
+        let mut out = Vec::new();
+        let error = problem.to_json(id.as_str());
         self.listing.write_error(&mut out, &error);
         self.is_ended = true;
         Ok(out.into())

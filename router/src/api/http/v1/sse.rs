@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn example_matches_the_encoder_output() {
-        let (mut out, projection) = (Output::default(), Projection::default());
+        let mut out = Output::default();
+        let projection = Projection::default();
         write_progress(out.end(), Revision(41));
         write_change(
             &mut out,
@@ -128,7 +129,8 @@ mod tests {
 
     #[test]
     fn every_change_is_one_json_line() {
-        let (mut out, put) = (Output::default(), change("a\r\nb", Some(b"\xff\n"), 1_700));
+        let mut out = Output::default();
+        let put = change("a\r\nb", Some(b"\xff\n"), 1_700);
         write_change(&mut out, &put, false, Projection::default());
         let expected = concat!(
             "event: put\n",

@@ -101,7 +101,8 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     };
 
     let response = Body::full(body).respond(JSON);
-    let (metrics, status) = (&ctx.service.metrics, response.status().as_u16());
+    let metrics = &ctx.service.metrics;
+    let status = response.status().as_u16();
     metrics.record_operations(OperationKind::Read, status, conditions + gets);
     metrics.record_operations(OperationKind::Write, status, writes);
     Ok(response)

@@ -54,9 +54,11 @@ const PROGRESS_INTERVAL_PER_WATCHER: Duration = Duration::from_millis(1);
 
 /// Handles a watch request.
 pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    let (head, service) = (&ctx.head, ctx.service);
+    let head = &ctx.head;
+    let service = ctx.service;
     let query = Query::parse(head.uri.query(), &PARAMETERS)?;
-    let (span, from) = (parse_span(&query)?, start_revision(&head.headers, &query)?);
+    let span = parse_span(&query)?;
+    let from = start_revision(&head.headers, &query)?;
     let projection = Projection {
         keys_only: query.flag("keys_only")?,
         previous: query.flag("prev")?,
@@ -153,7 +155,8 @@ impl WatchResponder {
         }
         let was_partial = self.output.is_partial();
         let mut result = self.fill().await;
-        let (mut out, mut is_partial) = (self.output.take(), self.output.is_partial());
+        let mut out = self.output.take();
+        let mut is_partial = self.output.is_partial();
 
         // The credential may have been revoked during the wait. Its client then gets neither the
         // events nor their revision.
@@ -166,7 +169,8 @@ impl WatchResponder {
         if let Some(revision) = self.progress.take_if(|_| out.is_empty() || self.is_ended) {
             sse::write_progress(&mut out, revision);
         }
-        let (now, metrics) = (clock::now(), &self.requester.service.metrics);
+        let now = clock::now();
+        let metrics = &self.requester.service.metrics;
         if let Err(problem) = result {
             metrics.record_stream_error(RequestOp::Watch, Some(problem.code.status()));
             // An `end` event would complete the partial one. The client gets the error on resuming.
@@ -222,7 +226,8 @@ impl WatchResponder {
 
     async fn wait_for_event(&mut self) -> Option<Result<WatchEvent, RequestError>> {
         loop {
-            let (now, mut due) = (clock::now(), self.next_keepalive_at.min(self.next_check_at));
+            let now = clock::now();
+            let mut due = self.next_keepalive_at.min(self.next_check_at);
             if self.progress.is_some() {
                 due = due.min(self.next_progress_at);
                 if due <= now {

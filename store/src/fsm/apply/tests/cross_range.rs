@@ -317,7 +317,8 @@ impl Simulation {
     /// Removes expired records from the model. Locked records stay, since no reader can see them
     /// expire.
     fn expire(&mut self) {
-        let (now_ms, ranges) = (self.now_ms, &self.ranges);
+        let now_ms = self.now_ms;
+        let ranges = &self.ranges;
         let is_locked = |key: &Key| {
             let mut locks = ranges.iter().map(|range| range.state.transactions.locks());
             locks.any(|locks| locks.get(key.as_ref()).is_some())
@@ -476,10 +477,8 @@ impl Simulation {
             wait: false,
             leases: Default::default(),
         };
-        let (first, reads) = (
-            attempt.unlocked.partition_point(|key| !in_span(key)),
-            request.reads.clone(),
-        );
+        let first = attempt.unlocked.partition_point(|key| !in_span(key));
+        let reads = request.reads.clone();
         let step = Mutation::Step(TxnStep::Lock(Box::new(request)));
         match self.deliver(&write(&attempt.unlocked[first], Condition::None, step)) {
             Ok(WriteOutcome::Locked(locked)) => {
@@ -503,7 +502,8 @@ impl Simulation {
 
     /// Applies one entry at the next cluster-wide revisions. Returns the result of its last write.
     fn propose(&mut self, writes: Vec<Write>) -> Result<WriteOutcome, kv::Error> {
-        let (now_ms, first_revision) = (self.now_ms, self.last_revision.next());
+        let now_ms = self.now_ms;
+        let first_revision = self.last_revision.next();
         self.last_revision.0 += writes.len() as u64;
         let range = self.range_of(&writes[0].key);
         let header = BatchHeader {

@@ -123,11 +123,10 @@ impl TestRange {
             let rows = rows.iter().filter(move |(key, _)| interval.contains(key));
             rows.map(|(key, row)| Ok::<_, engine::Error>((key.clone(), row.clone())))
         };
-        let (span, mark) = (
-            &self.state.descriptor.span,
-            self.state.transactions.watermarks(),
-        );
-        let (locks, decisions) = (within(keys::locks(span)), within(keys::decisions(span)));
+        let span = &self.state.descriptor.span;
+        let mark = self.state.transactions.watermarks();
+        let locks = within(keys::locks(span));
+        let decisions = within(keys::decisions(span));
         TxnTable::rebuild(mark, locks, decisions).unwrap()
     }
 
@@ -292,7 +291,8 @@ fn ingest_keeps_metadata_and_never_replaces_a_record() {
 #[test]
 fn separate_value_is_read_only_for_a_comparison_of_values() {
     use kv::{Operand, Relation};
-    let (mut range, value) = (TestRange::new(Span::everything()), "v".repeat(2_000));
+    let mut range = TestRange::new(Span::everything());
+    let value = "v".repeat(2_000);
     let delete_if = |operand| {
         sessionless(
             "k",
@@ -415,7 +415,8 @@ fn writes_see_earlier_writes_in_the_same_entry() {
 #[test]
 fn batch_of_another_term_or_bounds_changes_nothing() {
     let mut range = TestRange::new(Span::everything());
-    let (valid, before) = (range.header(5), range.state.clone());
+    let valid = range.header(5);
+    let before = range.state.clone();
     let writes = || vec![with_session(7, 1, put("k", "1"))];
     let results = range.batch(BatchHeader { term: 0, ..valid }, writes());
     assert!(matches!(results[..], [Err(kv::Error::NotReady(_))]));

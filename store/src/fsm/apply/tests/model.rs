@@ -27,7 +27,8 @@ impl Model {
         {
             return Ok(outcome.clone());
         }
-        let (key, revision) = (write.key.as_bytes(), self.last);
+        let key = write.key.as_bytes();
+        let revision = self.last;
         let current = self.records.get(key).cloned();
         let current = current.as_ref();
         let is_overdue = current.is_some_and(|old| (1..=ms).contains(&old.expires_ms));
@@ -120,7 +121,8 @@ proptest! {
             1..40,
         ),
     ) {
-        let (mut range, mut model) = (TestRange::new(Span::everything()), Model::default());
+        let mut range = TestRange::new(Span::everything());
+        let mut model = Model::default();
         for (ms, writes) in entries {
             let expected = model.entry(ms, &writes);
             let results = range.writes(ms, writes);
@@ -151,8 +153,8 @@ proptest! {
             1..20,
         ),
     ) {
-        let (mut one, mut two) =
-            (TestRange::new(Span::everything()), TestRange::new(Span::everything()));
+        let mut one = TestRange::new(Span::everything());
+        let mut two = TestRange::new(Span::everything());
         for (ms, writes) in entries {
             let command = Command::Writes { header: one.header(ms), writes };
             let copy = Command::decode(&command.encode()).unwrap();

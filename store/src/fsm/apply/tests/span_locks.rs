@@ -180,7 +180,8 @@ fn commit_finishes_its_own_range_up_to_a_span_delete() {
 #[test]
 fn large_values_are_finished_over_several_entries() {
     let mut range = TestRange::new(Span::everything());
-    let (names, value) = (["b", "c", "d"], "v".repeat(writes::MAX_APPLY_BYTES));
+    let names = ["b", "c", "d"];
+    let value = "v".repeat(writes::MAX_APPLY_BYTES);
     for name in names {
         range.write(5, put(name, &value)).unwrap();
     }
@@ -206,15 +207,15 @@ fn large_values_are_finished_over_several_entries() {
 #[test]
 fn refused_lease_rejects_only_a_new_write_whose_branch_uses_it() {
     let mut range = TestRange::new(Span::everything());
-    let (value, ttl_ms, lease) = (Bytes::new(), 0, LeaseId(7));
-    let (key, kind) = (
-        key("a"),
-        ActionKind::Put {
-            value,
-            ttl_ms,
-            lease,
-        },
-    );
+    let value = Bytes::new();
+    let ttl_ms = 0;
+    let lease = LeaseId(7);
+    let key = key("a");
+    let kind = ActionKind::Put {
+        value,
+        ttl_ms,
+        lease,
+    };
     let create = txn(
         &[("a", Condition::Absent)],
         vec![Action { key, kind }],
@@ -267,7 +268,8 @@ fn changes_have_the_positions_of_their_actions() {
         header: range.header(7),
         writes,
     };
-    let (log_id, mut changes) = (LogId::new_term_index(1, 20), Some(Vec::new()));
+    let log_id = LogId::new_term_index(1, 20);
+    let mut changes = Some(Vec::new());
     apply_with_changes(
         &mut range.state,
         log_id,

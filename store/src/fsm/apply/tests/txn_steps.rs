@@ -156,7 +156,8 @@ fn range_with_ttls() -> TestRange {
 #[test]
 fn txn_and_lock_report_all_overdue_keys() {
     let mut range = range_with_ttls();
-    let (conditions, before) = ([("m", Condition::Exists)], range.records());
+    let conditions = [("m", Condition::Exists)];
+    let before = range.records();
     for write in [
         lock(id(100), &conditions, &["m"], &["n", "o"]),
         txn(&conditions, vec![set("o", "1")], vec![get("m"), get("n")]),

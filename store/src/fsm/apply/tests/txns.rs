@@ -342,7 +342,8 @@ fn deletes_of_large_values_are_bounded_per_entry() {
         header: range.header(2),
         writes: vec![txn(&[], names.map(delete_key).into(), Vec::new())],
     };
-    let (mut state, mut changes) = (range.state.clone(), Some(Vec::new()));
+    let mut state = range.state.clone();
+    let mut changes = Some(Vec::new());
     let log_id = LogId::new_term_index(1, 99);
     apply_with_changes(&mut state, log_id, &atomic, &range.rows, &mut changes).unwrap();
     assert!(state.keys == 0 && changes.is_none());

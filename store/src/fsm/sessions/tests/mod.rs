@@ -237,7 +237,8 @@ fn writes_overflowing_session_limit() -> Vec<WriteId> {
 /// The outcome row then lists the write twice on every replica, which must not prevent a restart.
 #[test]
 fn write_evicted_and_repeated_in_one_entry_reloads_once() {
-    let (mut fixture, write_ids) = (Fixture::default(), writes_overflowing_session_limit());
+    let mut fixture = Fixture::default();
+    let write_ids = writes_overflowing_session_limit();
     let admissions = fixture.apply_entry(1, 0, &write_ids);
     assert!(
         admissions

@@ -174,7 +174,9 @@ impl ModelChecker {
     fn apply_entry(&mut self, pause_ms: u64, write_ids: &[WriteId]) {
         self.index += 1;
         self.now_ms += pause_ms;
-        let (index, now_ms, mut released) = (self.index, self.now_ms, Vec::new());
+        let index = self.index;
+        let now_ms = self.now_ms;
+        let mut released = Vec::new();
         for write_id in write_ids {
             let admission = self.sessions.admit(*write_id, index, now_ms, &mut released);
             assert_eq!(

@@ -117,7 +117,8 @@ fn initial_state(identity: ReplicaIdentity) -> RangeState {
 
 /// Creates such a range and opens its state machine.
 async fn bootstrap(dir: &TempDir, host: Arc<MockHost>) -> RangeStateMachine {
-    let (engine, state) = (engine(dir.path()), initial_state(identity(11, 1)));
+    let engine = engine(dir.path());
+    let state = initial_state(identity(11, 1));
     let membership = StoredMembership::new(
         Some(initial_log_id()),
         range_row::membership_of(&state.descriptor.replicas),
@@ -449,10 +450,8 @@ async fn split_produces_two_ranges_covering_the_parent() {
         (Some(initial_log_id()), Some(initial_log_id()))
     );
     assert_eq!(membership.voter_ids().collect::<Vec<_>>(), [ReplicaId(21)]);
-    let (parent, child_range) = (
-        parent.shared().descriptor().unwrap(),
-        child.shared().descriptor().unwrap(),
-    );
+    let parent = parent.shared().descriptor().unwrap();
+    let child_range = child.shared().descriptor().unwrap();
     assert_eq!(parent.span.split_at(&Key::new("m").unwrap()), None);
     assert_eq!(
         (parent.span.end(), child_range.span.start()),

@@ -89,7 +89,8 @@ fn split_two_replicas(index: u64, at: &str) -> Entry {
 }
 
 async fn assert_same_range(a: &RangeStateMachine, b: &RangeStateMachine) {
-    let (one, two) = (a.state.as_ref().unwrap(), b.state.as_ref().unwrap());
+    let one = a.state.as_ref().unwrap();
+    let two = b.state.as_ref().unwrap();
     assert_eq!(
         RangeState {
             identity: two.identity,
@@ -98,10 +99,8 @@ async fn assert_same_range(a: &RangeStateMachine, b: &RangeStateMachine) {
         *two
     );
     assert_eq!((a.applied, &a.membership), (b.applied, &b.membership));
-    let (a_view, b_view) = (
-        a.engine.snapshot().await.unwrap(),
-        b.engine.snapshot().await.unwrap(),
-    );
+    let a_view = a.engine.snapshot().await.unwrap();
+    let b_view = b.engine.snapshot().await.unwrap();
     let records = b_view
         .rows(&keys::records(&Span::everything()))
         .map(Result::unwrap);

@@ -99,7 +99,9 @@ fn write(engine: &Engine, keys: Range<usize>, value: Option<&Bytes>) {
 async fn run_events(events: Vec<Event>) {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
-    let (mut model, mut history, mut cursors) = (Model::new(), Vec::new(), Vec::new());
+    let mut model = Model::new();
+    let mut history = Vec::new();
+    let mut cursors = Vec::new();
     let prelude = [Event::Put(0..KEYS, 1), Event::Delete(0..KEYS)];
     for (step, event) in prelude.into_iter().chain(events).enumerate() {
         // Large values make even short runs of deleted keys worth recording.
@@ -161,7 +163,8 @@ proptest! {
 async fn polling_a_queue_does_not_get_more_expensive() {
     for reverse in [false, true] {
         let dir = TempDir::new().unwrap();
-        let (engine, job) = (open(&dir), bytes("job"));
+        let engine = open(&dir);
+        let job = bytes("job");
         let batch = |round: usize| {
             let first = 10 * if reverse { 300 - round } else { round };
             first..first + 10

@@ -164,10 +164,13 @@ fn reads_are_monotonic_across_overlay_and_database() {
         batch
     };
     engine.write(step(0));
-    let (done, written) = (AtomicBool::new(false), AtomicU64::new(0));
+    let done = AtomicBool::new(false);
+    let written = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for key in ["\u{2}left", "\u{2}right"] {
-            let (engine, done, written) = (engine.clone(), &done, &written);
+            let engine = engine.clone();
+            let done = &done;
+            let written = &written;
             scope.spawn(move || {
                 while !done.load(Ordering::Acquire) {
                     let minimum = written.load(Ordering::Acquire);
@@ -176,16 +179,16 @@ fn reads_are_monotonic_across_overlay_and_database() {
                 }
             });
         }
-        let (reader, done, written) = (engine.clone(), &done, &written);
+        let reader = engine.clone();
+        let done = &done;
+        let written = &written;
         let handle = runtime.handle().clone();
         scope.spawn(move || {
             while !done.load(Ordering::Acquire) {
                 let minimum = written.load(Ordering::Acquire);
                 let snapshot = handle.block_on(reader.snapshot()).unwrap();
-                let (crashed, right) = (
-                    count(snapshot.get(b"\x02left").unwrap()),
-                    count(snapshot.get(b"\x02right").unwrap()),
-                );
+                let crashed = count(snapshot.get(b"\x02left").unwrap());
+                let right = count(snapshot.get(b"\x02right").unwrap());
                 assert_eq!(crashed, right, "torn snapshot");
                 assert!(
                     crashed >= minimum,
@@ -432,7 +435,8 @@ async fn invalid_ingest_changes_nothing() {
 async fn writes_to_other_keys_continue_during_ingest() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
-    let (writer, done) = (engine.clone(), Arc::new(AtomicBool::new(false)));
+    let writer = engine.clone();
+    let done = Arc::new(AtomicBool::new(false));
     let stop = done.clone();
     let runtime = tokio::runtime::Handle::current();
     let writing = tokio::task::spawn_blocking(move || {

@@ -77,7 +77,9 @@ async fn run_events(events: Vec<Event>) {
             }
             Event::Flush => flush(&engine).await,
             Event::Ingest(start, end) => {
-                let (start, end, value) = (name(start), name(end), step.to_string());
+                let start = name(start);
+                let end = name(end);
+                let value = step.to_string();
                 let request = IngestRequest {
                     intervals: vec![interval(&start, &end)],
                     rows: rows(&[(&start, &value)]),
