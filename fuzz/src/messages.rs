@@ -19,7 +19,7 @@ type CheckFn = fn(&[u8]);
 
 /// All message types. Add new ones at the end, because the first byte of an input is an index into
 /// this table.
-pub(crate) const MESSAGES: [(&str, CheckFn); 63] = [
+pub(crate) const MESSAGES: [(&str, CheckFn); 61] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", round_trip::<kv::GetRequest>),
@@ -70,11 +70,6 @@ pub(crate) const MESSAGES: [(&str, CheckFn); 63] = [
     (
         "heartbeat-response",
         round_trip::<Result<placement::StoreHeartbeatResponse, placement::Error>>,
-    ),
-    ("allocate-ids", round_trip::<placement::AllocateIdsRequest>),
-    (
-        "id-block",
-        round_trip::<Result<placement::IdBlock, placement::Error>>,
     ),
     ("watch-map", round_trip::<placement::WatchMapRequest>),
     (

@@ -169,9 +169,8 @@ declare_metrics! {
         /// `available` is 0 while the store rejects puts.
         capacity: Gauge[kind: CapacityKind] = "holdfast_store_capacity_bytes",
 
-        /// Splits of ranges that this store leads. `placement`: requested by the placement driver;
-        /// `emergency`: started by the store while the placement driver was unreachable.
-        splits: Counter[reason: SplitReason] = "holdfast_range_splits_total",
+        /// Splits of ranges that this store leads.
+        splits: Counter = "holdfast_range_splits_total",
 
         /// Merges of ranges that this store leads. `committed`: the range subsumed its right
         /// neighbor; `rolled_back`: the merge was cancelled.
@@ -233,7 +232,6 @@ declare_labels! {
     pub(crate) enum Cache { Rows, Blocks }
     pub(crate) enum Lookup { Hit, Miss }
     pub(crate) enum CapacityKind { Total, Used, Available }
-    pub(crate) enum SplitReason { Placement, Emergency }
     pub(crate) enum MergeReason { Committed, RolledBack }
     pub(crate) enum CheckResult { Agree, Open, Differ, Failed }
 

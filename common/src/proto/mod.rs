@@ -83,8 +83,6 @@ pub mod method {
     pub const PLACEMENT_REGISTER: u16 = 0x0301;
     /// [`super::placement::StoreHeartbeat`] → `Result<StoreHeartbeatResponse, placement::Error>`.
     pub const PLACEMENT_HEARTBEAT: u16 = 0x0302;
-    /// [`super::placement::AllocateIdsRequest`] → `Result<IdBlock, placement::Error>`.
-    pub const PLACEMENT_ALLOCATE_IDS: u16 = 0x0303;
     /// [`super::placement::WatchMapRequest`] → a stream of `Result<MapEvent, placement::Error>`.
     pub const PLACEMENT_WATCH_MAP: u16 = 0x0304;
     /// [`super::placement::JoinRequest`] → `Result<JoinResponse, placement::Error>`, between

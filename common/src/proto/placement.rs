@@ -415,9 +415,6 @@ pub struct StoreHeartbeatResponse {
     pub needs_full: bool,
     /// Heartbeat interval in milliseconds.
     pub interval_ms: u64,
-    /// Range size in bytes above which a range is split. A leader performs an emergency split if
-    /// the placement driver has not split it for a long time.
-    pub split_bytes: u64,
     /// Pending steps for ranges led by this store, in order.
     pub steps: Vec<Step>,
     /// Load above which a leader samples request keys, in units per second (see [`Load`]).
@@ -434,22 +431,6 @@ pub struct StoreHeartbeatResponse {
     pub config: Option<ConfigBackup>,
     /// The next [`SeenState::auth_required`].
     pub auth_required: Option<bool>,
-}
-
-/// Requests a block of cluster-unique IDs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AllocateIdsRequest {
-    /// Number of IDs, 1 to 10,000.
-    pub count: u32,
-}
-
-/// The IDs `first .. first + count`, usable as range or replica IDs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IdBlock {
-    /// The first ID.
-    pub first: u64,
-    /// Number of IDs.
-    pub count: u32,
 }
 
 /// A change to a range's voters, with the voter set that it was planned for.

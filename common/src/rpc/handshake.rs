@@ -18,14 +18,14 @@ use crate::types::ids::ClusterId;
 use crate::types::role::Role;
 
 /// Oldest protocol version that this build supports.
-pub const PROTOCOL_MIN: u16 = 6;
+pub const PROTOCOL_MIN: u16 = 7;
 
 /// Newest protocol version that this build supports. Releases that allow a rolling upgrade share at
 /// least one version.
 ///
 /// Raise it for a change that peers must know about, and enable that change only for peers whose
 /// [`PeerInfo::protocol`] allows it.
-pub const PROTOCOL_MAX: u16 = 6;
+pub const PROTOCOL_MAX: u16 = 7;
 
 /// Maximum size of a `Hello` or `Welcome` body, in bytes. This limits what a peer can make this
 /// process buffer before the handshake completes.
@@ -270,12 +270,12 @@ mod tests {
     #[test]
     fn handshake_requires_a_common_protocol() {
         let mut body = PeerInfo::new(Role::Store, 1, "store-1").encode().to_vec();
-        body[..4].copy_from_slice(&[0, 7, 0, 9]);
+        body[..4].copy_from_slice(&[0, 97, 0, 99]);
         assert_eq!(
             PeerInfo::decode(&body, A, None),
             Err(HelloError::Protocol {
-                oldest: 7,
-                newest: 9
+                oldest: 97,
+                newest: 99
             })
         );
         body[..4].copy_from_slice(&[0, 1, 0, 2]);
@@ -286,7 +286,7 @@ mod tests {
                 newest: 2
             })
         );
-        body[..4].copy_from_slice(&[0, 1, 0, 9]);
+        body[..4].copy_from_slice(&[0, 1, 0, 99]);
         assert_eq!(
             PeerInfo::decode(&body, A, None).map(|peer| peer.protocol),
             Ok(PROTOCOL_MAX)

@@ -310,10 +310,6 @@ fn placement_messages() -> Vec<Seed> {
         cluster: ClusterId(8),
         member: MemberId(1),
     };
-    let block = placement::IdBlock {
-        first: 100,
-        count: 64,
-    };
     let status = placement::MemberStatus {
         name: "p1".to_owned(),
         cluster: Some(ClusterId(8)),
@@ -328,12 +324,6 @@ fn placement_messages() -> Vec<Seed> {
             &Ok::<_, placement::Error>(registered),
         ),
         message("heartbeat", "", &heartbeat(1)),
-        message(
-            "allocate-ids",
-            "",
-            &placement::AllocateIdsRequest { count: 64 },
-        ),
-        message("id-block", "", &Ok::<_, placement::Error>(block)),
         message(
             "watch-map",
             "",
@@ -398,7 +388,6 @@ fn steps() -> Vec<Seed> {
         auth_required: Some(false),
         needs_full: true,
         interval_ms: 1_000,
-        split_bytes: 96 << 20,
         steps,
         sample_threshold: 1_000,
         move_bytes_per_second: 64 << 20,

@@ -6,6 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_api::settings::Settings;
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
+use holdfast_common::proto::rollback::IdWatermarks;
 use holdfast_common::types::ids::{
     ClusterId, LeaseId, MemberId, RangeId, ReplicaId, SessionId, StoreId,
 };
@@ -436,7 +437,14 @@ fn placement_commands() -> Vec<PlacementCommand> {
             now_ms: 1,
         },
         PlacementCommand::AdmitMember(join()),
-        PlacementCommand::AllocateIds { count: 64 },
+        PlacementCommand::RestoreState {
+            ids: IdWatermarks {
+                range_or_replica: 64,
+                ..IdWatermarks::default()
+            },
+            config: None,
+            now_ms: 2,
+        },
         PlacementCommand::UpdateRanges(vec![observed]),
         start(OperatorKind::Split { at: Some(key("c")) }),
         start(OperatorKind::AddReplica { to: StoreId(1) }),

@@ -183,7 +183,6 @@ impl LeaderState {
         let response = StoreHeartbeatResponse {
             needs_full: accepted.needs_full,
             interval_ms: settings.heartbeat_interval_ms,
-            split_bytes: settings.split_bytes,
             steps,
             sample_threshold: self.sample_above.load(Ordering::Relaxed),
             move_bytes_per_second: settings.move_bytes_per_second,

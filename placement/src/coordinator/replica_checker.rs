@@ -333,7 +333,7 @@ mod tests {
         // The leader has added a replica that the map does not know yet. The map lacks it, but does
         // not have a newer epoch.
         let next = cluster.state.next_ids.range_or_replica;
-        cluster.apply(Command::AllocateIds { count: 1 });
+        cluster.state.next_ids.range_or_replica += 1;
         let report = cluster
             .reports
             .replica(StoreId(1), ReplicaId(2))

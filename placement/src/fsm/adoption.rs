@@ -164,11 +164,7 @@ mod tests {
             0,
             "the first range is not created again"
         );
-        let PlacementResult::Ids(Ok(block)) = apply(&mut state, Command::AllocateIds { count: 5 })
-        else {
-            panic!("expected an ID block");
-        };
-        assert_eq!(block.first, NOW);
+        assert_eq!(state.next_ids.allocate(), NOW);
     }
 
     #[test]

@@ -9,7 +9,7 @@
 use holdfast_api::settings::Settings;
 use holdfast_common::proto::access::{AccessChange, AccessError, Generation};
 use holdfast_common::proto::placement::{
-    Error, IdBlock, JoinRequest, JoinResponse, MemberKind, RegisterRequest, RegisterResponse,
+    Error, JoinRequest, JoinResponse, MemberKind, RegisterRequest, RegisterResponse,
 };
 use holdfast_common::proto::rollback::IdWatermarks;
 use holdfast_common::types::ids::{ClusterId, MemberId, OperatorId, RangeId, StoreId};
@@ -27,9 +27,6 @@ use super::state::{
 use crate::operator::{
     FIRST_RANGE, Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, SYSTEM_RANGE,
 };
-
-/// Maximum number of IDs per allocation.
-pub const MAX_ID_BLOCK: u32 = 10_000;
 
 /// Maximum number of registered routers.
 pub(crate) const MAX_ROUTERS: usize = 4_096;
@@ -63,11 +60,6 @@ pub enum Command {
         store: RegisterRequest,
         /// Wall-clock time in milliseconds.
         now_ms: u64,
-    },
-    /// Allocates a block of range and replica IDs.
-    AllocateIds {
-        /// Number of IDs, 1 to [`MAX_ID_BLOCK`].
-        count: u32,
     },
     /// Merges range descriptors reported by replicas into the map.
     UpdateRanges(Vec<Descriptor>),
@@ -176,8 +168,6 @@ pub enum PlacementResult {
     Joined(Result<JoinResponse, Error>),
     /// Result of `RegisterStore`.
     Registered(Result<RegisterResponse, Error>),
-    /// Result of `AllocateIds`.
-    Ids(Result<IdBlock, Error>),
     /// Result of `StartOperator`.
     Started(Result<OperatorId, PlanError>),
     /// Result of `EndOperator`, `RemoveMember`, `SetStoreIntent` and `MarkStoreLost`: true if the
@@ -257,7 +247,6 @@ impl ClusterState {
                 self.backup = Some(*status);
                 PlacementResult::Done
             }
-            Command::AllocateIds { count } => PlacementResult::Ids(self.allocate_ids(*count)),
             Command::UpdateRanges(descriptors) => {
                 self.update_ranges(descriptors, changes);
                 PlacementResult::Done
@@ -604,22 +593,6 @@ impl ClusterState {
         }
     }
 
-    fn allocate_ids(&mut self, count: u32) -> Result<IdBlock, Error> {
-        if !(1..=MAX_ID_BLOCK).contains(&count) {
-            return Err(Error::Invalid(format!(
-                "ID block size must be 1 to {MAX_ID_BLOCK}"
-            )));
-        }
-        if self.stores.is_empty() {
-            return Err(Error::Invalid(
-                "cannot allocate IDs: no store is registered".to_owned(),
-            ));
-        }
-        let first = self.next_ids.range_or_replica;
-        self.next_ids.range_or_replica = first + u64::from(count);
-        Ok(IdBlock { first, count })
-    }
-
     fn update_ranges(&mut self, descriptors: &[Descriptor], changes: &mut StateChanges) {
         for descriptor in descriptors {
             // A descriptor with unallocated IDs is invalid or comes from another cluster.
@@ -964,24 +937,18 @@ mod tests {
     #[test]
     fn ids_are_never_reused() {
         let mut cluster = MockCluster::new(&["a"]);
-        let mut block = |count| match cluster.apply(Command::AllocateIds { count }) {
-            PlacementResult::Ids(response) => response,
-            other => panic!("{other:?}"),
-        };
-        let (first, second) = (block(10).unwrap(), block(1).unwrap());
-        assert!(
-            first.first > 2,
-            "1 and 2 are the first range and its replica"
-        );
-        assert_eq!(second.first, first.first + 10);
-        assert!(matches!(block(0), Err(Error::Invalid(_))));
-        assert!(matches!(block(MAX_ID_BLOCK + 1), Err(Error::Invalid(_))));
-        let next = cluster.start(1, OperatorKind::Split { at: None }).unwrap();
-        assert!(
-            cluster
-                .operator(next)
-                .involves_replica(ReplicaId(second.first + 2))
-        );
+        let split = || OperatorKind::Split { at: None };
+        let replica = ReplicaId(cluster.state.next_ids.range_or_replica + 1);
+        let cancelled = cluster.start(1, split()).unwrap();
+        assert!(cluster.operator(cancelled).involves_replica(replica));
+        cluster.apply(Command::EndOperator {
+            id: cancelled,
+            status: OperatorStatus::Cancelled(String::new()),
+            now_ms: 0,
+        });
+
+        let next = cluster.start(1, split()).unwrap();
+        assert!(!cluster.operator(next).involves_replica(replica));
     }
 
     #[test]

@@ -26,7 +26,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::state::ClusterState;
 
 const MAGIC: &[u8; 7] = b"HFPLACE";
-const FORMAT_VERSION: u8 = 5;
+const FORMAT_VERSION: u8 = 6;
 const HEADER_BYTES: usize = 24;
 
 /// Maximum accepted body size. Far more than a map of a million ranges needs.

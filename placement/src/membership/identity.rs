@@ -104,7 +104,7 @@ struct MemberFields {
 
 impl RoleFields for MemberFields {
     const ROLE: &str = "placement";
-    const FORMAT: u32 = 7;
+    const FORMAT: u32 = 8;
 
     fn checksum_input(&self) -> String {
         // Serializing these field types cannot fail.

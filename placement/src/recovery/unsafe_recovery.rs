@@ -855,7 +855,7 @@ mod tests {
         // The two lost replicas split the range without the survivor. The right half either moved
         // to live stores or was lost with them.
         let split = |cluster: &mut MockCluster, stores: [u64; 3]| {
-            cluster.apply(Command::AllocateIds { count: 10 });
+            cluster.state.next_ids.range_or_replica += 10;
             let first = cluster.state.next_ids.range_or_replica - 10;
             let (left, right) = Span::everything()
                 .split_at(&Key::new("m").unwrap())
@@ -910,7 +910,7 @@ mod tests {
             survivor_reports(&[(1, Some(survivor(&cluster, 1, 2, 9))), (4, None), (5, None)]);
         // The range was split twice. Only the second child has been reported, and it has moved to
         // other stores.
-        cluster.apply(Command::AllocateIds { count: 10 });
+        cluster.state.next_ids.range_or_replica += 10;
         let first = cluster.state.next_ids.range_or_replica - 10;
         let before = cluster.state.map.get(RangeId(1)).unwrap().epoch.bounds;
         let replicas = [3, 4, 5].map(|store| Replica {

@@ -483,7 +483,7 @@ mod tests {
             store: StoreId(2),
             role: Role::Learner,
         };
-        cluster.apply(crate::fsm::command::Command::AllocateIds { count: 5 });
+        cluster.state.next_ids.range_or_replica += 5;
         let stray = Replica {
             id: holdfast_common::types::ids::ReplicaId(5),
             ..learner
@@ -573,7 +573,7 @@ mod tests {
         cluster.replicate(&[2]);
         cluster.start(1, OperatorKind::Split { at: None }).unwrap();
         cluster.run();
-        cluster.apply(Command::AllocateIds { count: 1 });
+        cluster.state.next_ids.range_or_replica += 1;
         let stray = Replica {
             id: ReplicaId(cluster.state.next_ids.range_or_replica - 1),
             store: StoreId(3),
@@ -592,7 +592,7 @@ mod tests {
         const RANGES: u64 = 16 * MAX_PROPOSALS as u64 + 1;
         let mut cluster = MockCluster::new(&["a", "b", "c"]);
         let first = cluster.state.next_ids.range_or_replica;
-        cluster.apply(Command::AllocateIds { count: 10_000 });
+        cluster.state.next_ids.range_or_replica += 10_000;
         let template = cluster.stores.ranges.remove(&RangeId(1)).unwrap();
         cluster
             .stores

@@ -12,9 +12,8 @@ use holdfast_common::proto::access::WatchAccessRequest;
 use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
-    AllocateIdsRequest, CatchUpRequest, Error, IdBlock, JoinRequest, JoinResponse, MapEvent,
-    MapVersion, MemberKind, RegisterRequest, RegisterResponse, StoreHeartbeat, StoreStopping,
-    WatchMapRequest,
+    CatchUpRequest, Error, JoinRequest, JoinResponse, MapEvent, MapVersion, MemberKind,
+    RegisterRequest, RegisterResponse, StoreHeartbeat, StoreStopping, WatchMapRequest,
 };
 use holdfast_common::proto::rollback::RestoreStateRequest;
 use holdfast_common::proto::{self, method};
@@ -135,7 +134,6 @@ impl PlacementService {
                 }
                 call.spawn(async move { register_store(&member, store).await });
             }
-            method::PLACEMENT_ALLOCATE_IDS => call.handle(allocate_ids),
             method::PLACEMENT_REPORT_CORRUPTION => {
                 // The directory ID in the report proves its sender.
                 let (lost, call) = call.decode()?;
@@ -489,17 +487,6 @@ fn check_no_unknown_stores(view: &ClusterView<'_>) -> Result<(), Error> {
              store can join until this is resolved"
         ))),
         None => Ok(()),
-    }
-}
-
-async fn allocate_ids(member: Arc<Member>, request: AllocateIdsRequest) -> Result<IdBlock, Error> {
-    member.leader_state()?;
-    member.wait_for_rollback_check().await;
-    let count = request.count;
-    let command = Command::AllocateIds { count };
-    match member.group.propose(&command).await? {
-        PlacementResult::Ids(response) => response,
-        other => Err(unexpected_result(&other)),
     }
 }
 

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use holdfast_common::proto::placement::{
-    AllocateIdsRequest, Capacity, Error as PlacementError, IdBlock, ReplicaReport, Step,
-    StoreHeartbeat, StoreHeartbeatResponse,
+    Capacity, Error as PlacementError, ReplicaReport, Step, StoreHeartbeat, StoreHeartbeatResponse,
 };
+use holdfast_common::proto::rollback::{IdWatermarks, RestoreStateRequest};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Error as CallError, ErrorCode, Lane};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
@@ -20,11 +20,11 @@ async fn send(
     placement: &TestPlacement,
     (role, name): (Role, &str),
     method: u16,
-    heartbeat: &StoreHeartbeat,
+    request: &impl serde::Serialize,
 ) -> Result<Bytes, CallError> {
     let identity = PeerInfo::new(role, 0, name);
     let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
-    let body = proto::encode(heartbeat);
+    let body = proto::encode(request);
     let deadline = clock::now() + TIMEOUT;
     let address = &placement.configs[0].rpc;
     client
@@ -156,10 +156,29 @@ async fn two_stores() -> (TestPlacement, u64) {
         let registered = register(&client, number, "127.0.0.1:9", None).await;
         assert_eq!(registered.unwrap().store.0, number);
     }
-    let request = AllocateIdsRequest { count: 10 };
-    let deadline = clock::now() + TIMEOUT;
-    let ids = client.call::<_, IdBlock>(method::PLACEMENT_ALLOCATE_IDS, &request, deadline);
-    (placement, ids.await.unwrap().first)
+
+    // The map accepts only allocated IDs, which include all that a store has seen.
+    let request = RestoreStateRequest {
+        store: StoreId(1),
+        ids: IdWatermarks {
+            range_or_replica: 110,
+            ..IdWatermarks::default()
+        },
+        config: None,
+    };
+    let sender = (Role::Store, "store-1");
+    let response = send(
+        &placement,
+        sender,
+        method::PLACEMENT_RESTORE_STATE,
+        &request,
+    )
+    .await;
+    assert_eq!(
+        response.unwrap(),
+        proto::encode(&Ok::<(), PlacementError>(()))
+    );
+    (placement, 100)
 }
 
 /// Returns the report of the only voter of a range with this span.

@@ -1,7 +1,6 @@
 //! Tests of bootstrapping, joining, losing and replacing placement members.
 
-use holdfast_common::proto::method;
-use holdfast_common::proto::placement::{AllocateIdsRequest, Error as PlacementError, IdBlock};
+use holdfast_common::proto::placement::Error as PlacementError;
 use holdfast_raft::identity::Error::NameMismatch;
 
 use super::fake_store::register;
@@ -244,18 +243,13 @@ async fn failover_never_reuses_ids() {
     let mut placement = TestPlacement::started(3).await;
     let client = placement.client();
     let registered = register(&client, 1, "127.0.0.1:9", None).await.unwrap();
-    let mut next = 0;
-    for round in 0..3 {
-        let block: IdBlock = client
-            .call(
-                method::PLACEMENT_ALLOCATE_IDS,
-                &AllocateIdsRequest { count: 10 },
-                clock::now() + TIMEOUT,
-            )
+    let mut last = registered.store;
+    for number in 2..=4 {
+        let added = register(&client, number, "127.0.0.1:9", None)
             .await
             .unwrap();
-        assert!(block.first >= next, "round {round}: {block:?} after {next}");
-        next = block.first + u64::from(block.count);
+        assert!(added.store > last, "{added:?} after {last}");
+        last = added.store;
         let leader = placement.leader().await;
         placement.kill(leader).await;
         let other = placement.leader().await;
@@ -278,15 +272,8 @@ async fn failover_never_reuses_ids() {
     for i in 0..3 {
         placement.start(i);
     }
-    let block: IdBlock = client
-        .call(
-            method::PLACEMENT_ALLOCATE_IDS,
-            &AllocateIdsRequest { count: 1 },
-            clock::now() + TIMEOUT,
-        )
-        .await
-        .unwrap();
-    assert!(block.first >= next, "{block:?} after {next}");
+    let added = register(&client, 5, "127.0.0.1:9", None).await.unwrap();
+    assert!(added.store > last, "{added:?} after {last}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -95,7 +95,6 @@ impl Replica {
                     at,
                     right,
                     replicas,
-                    emergency: false,
                 })
                 .await
             }

@@ -11,7 +11,7 @@ use holdfast_common::types::range::Descriptor;
 use super::{STEP_TIMEOUT, busy, rejected};
 use crate::fsm::apply::SplitResult;
 use crate::fsm::command::{Command, Split};
-use crate::metrics::{METRICS, SplitReason};
+use crate::metrics::METRICS;
 use crate::replica::Replica;
 use crate::storage::engine::EngineSnapshot;
 use crate::storage::split_check::{MAX_AUTO_SPLIT_KEY_BYTES, SplitPoint, shortest_separator};
@@ -28,8 +28,6 @@ pub(crate) struct SplitOrder {
     pub right: RangeId,
     /// Replica IDs of the right range, by store.
     pub replicas: Vec<(StoreId, ReplicaId)>,
-    /// True for an emergency split, which the store decided without the placement driver.
-    pub emergency: bool,
 }
 
 impl Replica {
@@ -55,7 +53,6 @@ impl Replica {
         // without scanning during apply.
         let point = self.find_split_point(&descriptor, request.at).await?;
         let at = point.at.clone();
-        let emergency = request.emergency;
         let (size_bytes, keys) = {
             let state = self.shared.read();
             (state.size_bytes, state.keys)
@@ -75,13 +72,8 @@ impl Replica {
         let proposed = clock::timeout(STEP_TIMEOUT, self.propose_split(split)).await;
         proposed.map_err(|_| busy("the outcome of the split is not known yet"))??;
 
-        let reason = if emergency {
-            SplitReason::Emergency
-        } else {
-            SplitReason::Placement
-        };
-        METRICS.splits[reason].increment(1);
-        tracing::info!(range = %self.range, right = %request.right, %at, emergency, "range split");
+        METRICS.splits.increment(1);
+        tracing::info!(range = %self.range, right = %request.right, %at, "range split");
         Ok(())
     }
 

@@ -70,7 +70,6 @@ pub(crate) async fn run(
     host: &Arc<Host>,
     placement: PlacementClient,
     (registration, is_registered): (RegisterRequest, bool),
-    emergency_split_after: Duration,
     utilization: UtilizationMeter,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
@@ -78,7 +77,6 @@ pub(crate) async fn run(
         host.clone(),
         placement.clone(),
         registration.clone(),
-        emergency_split_after,
         utilization,
     );
     let heartbeats = async {

@@ -95,10 +95,6 @@ pub struct Config {
     /// Number of most recently written ranges whose leaders renew their leases while hibernated.
     #[serde(skip)]
     pub hibernate_renewed_leases: usize,
-    /// Time, in milliseconds, for which the placement driver must be unreachable before a leader
-    /// splits a greatly oversized range on its own. 0 disables emergency splits.
-    #[serde(skip)]
-    pub emergency_split_after_ms: u64,
     /// Replaces the timings that follow from [`Config::raft_election_max_ms`].
     #[serde(skip)]
     pub raft_timings: Option<RaftTimings>,
@@ -129,7 +125,6 @@ impl Default for Config {
             memory_bytes: 0,
             disk_reserve_bytes: 1 << 30,
             disk_soft_limit_bytes: 0,
-            emergency_split_after_ms: 60_000,
             modeled_capacity: 0,
             consistency_check_interval_ms: 24 * 60 * 60 * 1_000,
             consistency_check_bytes_per_second: 16 << 20,

@@ -78,7 +78,7 @@ pub(super) struct StoreFields {
 
 impl RoleFields for StoreFields {
     const ROLE: &str = "store";
-    const FORMAT: u32 = 8;
+    const FORMAT: u32 = 9;
 
     fn checksum_input(&self) -> String {
         let cluster = self.cluster.map(|id| id.0);

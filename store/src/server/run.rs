@@ -1,8 +1,6 @@
 //! The store's entry point: acquires the data directory, registers with the placement driver, and
 //! runs the store until shutdown or a fatal error.
 
-use std::time::Duration;
-
 use futures::future::BoxFuture;
 use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::process::Process;
@@ -145,7 +143,6 @@ async fn run_store(
     tracing::info!(rpc = %store.rpc, http = config.http, "store started");
 
     let registration = config.register_request(dir.ids(), dir.nonce());
-    let emergency_split_after = Duration::from_millis(config.emergency_split_after_ms);
     let exit = tokio::select! {
         reason = store.fatal_error() => return Err(handle_fatal_error(&dir, &store, reason)),
         never = track_catch_up(&store.host, &placement, &http_state.process) => match never {},
@@ -153,7 +150,6 @@ async fn run_store(
             &store.host,
             placement.clone(),
             (registration, is_new),
-            emergency_split_after,
             placement::utilization::UtilizationMeter::new(config.modeled_capacity),
             shutdown,
         ) => exit,

@@ -13,8 +13,8 @@ use holdfast_common::proto::kv::{
     self, Condition, Mutation, TargetRange, WriteOutcome, WriteRequest,
 };
 use holdfast_common::proto::placement::{
-    Error as PlacementError, IdBlock, MapEvent, MapVersion, RegisterRequest, RegisterResponse,
-    Step, StoreHeartbeat, StoreHeartbeatResponse, StoreRoute,
+    Error as PlacementError, MapEvent, MapVersion, RegisterRequest, RegisterResponse, Step,
+    StoreHeartbeat, StoreHeartbeatResponse, StoreRoute,
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
@@ -103,7 +103,6 @@ impl Service for MockPlacement {
                     auth_required: Some(false),
                     needs_full: false,
                     interval_ms: 50,
-                    split_bytes: 2_000,
                     steps,
                     sample_threshold: u64::MAX,
                     move_bytes_per_second: 64 << 20,
@@ -122,12 +121,6 @@ impl Service for MockPlacement {
             }
             method::PLACEMENT_HAS_CAUGHT_UP => {
                 reply.send(proto::encode(&Ok::<_, PlacementError>(true)));
-            }
-            method::PLACEMENT_ALLOCATE_IDS => {
-                reply.send(proto::encode(&Ok::<_, PlacementError>(IdBlock {
-                    first: 1_000,
-                    count: 100,
-                })));
             }
             method::PLACEMENT_WATCH_MAP => {
                 let mut stream = reply.into_stream();
@@ -527,44 +520,6 @@ async fn store_waiting_for_placement_can_be_stopped() {
     store.stop().await;
 }
 
-#[tokio::test]
-async fn oversized_range_splits_during_placement_outage() {
-    let dir = tempfile::tempdir().unwrap();
-    let placement_server = MockPlacementServer::start().await;
-    placement_server.mock.steps.lock().extend([FIRST, SYSTEM]);
-    let store = RunningStore::start_with(Config {
-        emergency_split_after_ms: 200,
-        ..config(dir.path(), &placement_server.address)
-    });
-    store.await_ready().await;
-    store.await_leader().await;
-    // Exceed half the split size, so that the store allocates IDs. Later, exceed twice the split
-    // size.
-    for n in 0..15 {
-        store.put(n, &format!("{n:02}"), &"x".repeat(100)).await;
-    }
-    let heartbeats = placement_server.mock.heartbeats.lock().len();
-    eventually("two more heartbeats", || async {
-        (placement_server.mock.heartbeats.lock().len() > heartbeats + 2).then_some(())
-    })
-    .await;
-    placement_server.stop().await;
-    for n in 15..60 {
-        store.put(n, &format!("{n:02}"), &"x".repeat(100)).await;
-    }
-    let ranges = eventually("a split", || async {
-        store.ranges().await.filter(|ranges| ranges.len() > 2)
-    })
-    .await;
-    assert!(
-        ranges[2]["range"]
-            .as_u64()
-            .is_some_and(|id| (1_000..1_100).contains(&id)),
-        "{ranges:?}"
-    );
-    store.stop().await;
-}
-
 /// Starts a store and returns it with a heartbeater that the test drives manually.
 async fn store_with_heartbeater(
     dir: &Path,
@@ -589,7 +544,6 @@ async fn store_with_heartbeater(
         store.host.clone(),
         placement,
         registration,
-        Duration::ZERO,
         Default::default(),
     );
     (store, heartbeater)

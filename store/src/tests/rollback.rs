@@ -104,7 +104,6 @@ async fn committed_split_with_a_used_range_id_stops_no_store() {
         at: Some(key("c")),
         right: RIGHT,
         replicas: replica_ids(RangeId(8)),
-        emergency: false,
     };
     let parent = cluster.store(leader).host.replica(FIRST).unwrap();
     parent.split(order).await.unwrap();

@@ -2,8 +2,7 @@
 //!
 //! A heartbeat is sent every interval and immediately after a change that the placement driver
 //! should know about, but no more often than [`MIN_INTERVAL`]. Only one is in flight at a time. The
-//! store keeps working while the placement driver is unreachable. After a long outage, leaders
-//! split greatly oversized ranges on their own ([`emergency_split`]).
+//! store keeps working while the placement driver is unreachable.
 //!
 //! A store may have thousands of replicas, so it scans all of them only every
 //! [`FULL_SCAN_INTERVAL`] and after a replica is removed. A periodic heartbeat skips replicas that
@@ -12,7 +11,6 @@
 //! set.
 
 mod delta;
-mod emergency_split;
 mod rates;
 mod report;
 mod retained;
@@ -28,21 +26,18 @@ use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::method;
 use holdfast_common::proto::placement::{
-    AllocateIdsRequest, Error as PlacementError, IdBlock, RegisterRequest, RegisterResponse, Step,
-    StepError, StoreHeartbeatResponse,
+    Error as PlacementError, RegisterRequest, RegisterResponse, Step, StepError,
+    StoreHeartbeatResponse,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::delta::{DeltaEncoder, HeartbeatMessage};
-use self::emergency_split::SplitIdPool;
 use self::report::Reporter;
 use self::retained::RetainedState;
 use super::utilization::UtilizationMeter;
-use crate::admin::SplitOrder;
 use crate::host::Host;
 use crate::metrics::METRICS;
-use crate::replica::Replica;
 
 /// Minimum time between two heartbeats.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
@@ -90,15 +85,10 @@ pub(crate) struct Heartbeater {
     /// Time of the last periodic heartbeat.
     last_periodic: Instant,
     interval: Duration,
-    split_bytes: u64,
     /// Load, in units per second, above which a range samples its request keys.
     sample_above: u64,
-    split_ids: SplitIdPool,
-    /// Time of the last response from the placement driver.
-    last_response: Instant,
     /// True if the placement driver has lost its state and does not recognize this store.
     is_unknown_store: bool,
-    emergency_split_after: Duration,
     /// The diverged ranges last reported to the placement driver, and the time of that report.
     last_divergence_report: (Vec<CheckReport>, Instant),
     /// Time of the last slow-disk report, or `None` if the disk was last reported as healthy.
@@ -106,12 +96,11 @@ pub(crate) struct Heartbeater {
 }
 
 impl Heartbeater {
-    /// Creates a heartbeater. An `emergency_split_after` of zero disables emergency splits.
+    /// Creates a heartbeater.
     pub(crate) fn new(
         host: Arc<Host>,
         placement: PlacementClient,
         registration: RegisterRequest,
-        emergency_split_after: Duration,
         utilization: UtilizationMeter,
     ) -> Self {
         Self {
@@ -125,12 +114,8 @@ impl Heartbeater {
             last_full_scan: clock::now(),
             last_periodic: clock::now(),
             interval: INITIAL_INTERVAL,
-            split_bytes: 0,
             sample_above: u64::MAX,
-            split_ids: SplitIdPool::default(),
-            last_response: clock::now(),
             is_unknown_store: false,
-            emergency_split_after,
             last_divergence_report: (Vec::new(), clock::now()),
             last_slow_disk_report: None,
         }
@@ -168,7 +153,7 @@ impl Heartbeater {
         }
 
         self.utilization.update(&self.host, now);
-        let (replicas, messages) = self.collect_reports(is_periodic);
+        let messages = self.collect_reports(is_periodic);
         match self.send(messages).await {
             Ok(()) => {
                 self.report_divergence().await;
@@ -183,14 +168,10 @@ impl Heartbeater {
         if self.is_unknown_store && !self.host.ctx.removed.is_cancelled() {
             self.reregister().await;
         }
-        self.check_emergency_splits(&replicas).await;
     }
 
-    /// Returns the replicas that may have changed and the messages that report them.
-    fn collect_reports(
-        &mut self,
-        is_periodic: bool,
-    ) -> (Arc<[Arc<Replica>]>, Vec<HeartbeatMessage>) {
+    /// Returns the messages that report the replicas that may have changed.
+    fn collect_reports(&mut self, is_periodic: bool) -> Vec<HeartbeatMessage> {
         let dirty = self.host.ctx.dirty_ranges.take();
         let all = self.host.replicas();
         let capacity = self.host.ctx.disk.capacity();
@@ -201,16 +182,16 @@ impl Heartbeater {
             self.last_full_scan = clock::now();
             self.reporter.retain(&all);
             let reports = self.reporter.reports(&all, self.sample_above);
-            return (all, self.delta.next(capacity, reports));
+            return self.delta.next(capacity, reports);
         }
         let selected = all.iter().filter(|replica| {
             !replica.is_hibernated()
                 || dirty.ranges.contains(&replica.range)
                 || (is_periodic && self.reporter.may_have_changed(replica))
         });
-        let selected: Arc<[_]> = selected.cloned().collect();
+        let selected: Vec<_> = selected.cloned().collect();
         let reports = self.reporter.reports(&selected, self.sample_above);
-        (selected, self.delta.next_partial(capacity, reports))
+        self.delta.next_partial(capacity, reports)
     }
 
     async fn send(&mut self, messages: Vec<HeartbeatMessage>) -> Result<(), CallError> {
@@ -242,7 +223,6 @@ impl Heartbeater {
     }
 
     async fn handle_response(&mut self, response: StoreHeartbeatResponse) {
-        self.last_response = clock::now();
         if std::mem::take(&mut self.is_unknown_store) {
             tracing::info!("the placement driver recognizes this store again");
         }
@@ -253,7 +233,6 @@ impl Heartbeater {
         );
         self.retained.update_ids(response.ids);
         self.retained.record_auth(response.auth_required);
-        self.split_bytes = response.split_bytes;
         self.sample_above = response.sample_threshold;
         self.host
             .ctx
@@ -399,74 +378,6 @@ impl Heartbeater {
         );
         let host = self.host.clone();
         tokio::spawn(async move { host.stop_all().await });
-    }
-
-    /// Keeps IDs preallocated while any of `replicas` is near the split size, and starts an
-    /// emergency split when one is due.
-    async fn check_emergency_splits(&mut self, replicas: &[Arc<Replica>]) {
-        let outage = self.last_response.elapsed();
-        let mut any_near_split = false;
-        for replica in replicas {
-            let size = replica.shared.read().size_bytes;
-            if !replica.is_leader() || !emergency_split::is_near_split(size, self.split_bytes) {
-                continue;
-            }
-            any_near_split = true;
-
-            if !emergency_split::is_due(size, self.split_bytes, outage, self.emergency_split_after)
-            {
-                continue;
-            }
-            let Some(descriptor) = replica.descriptor() else {
-                continue;
-            };
-            // The previous attempt may still be searching for a split key.
-            if replica.step_in_progress.load(Ordering::SeqCst) || descriptor.is_joint() {
-                continue;
-            }
-
-            let Some((right, replicas)) = self.split_ids.for_split(&descriptor) else {
-                continue;
-            };
-            let order = SplitOrder {
-                bounds: descriptor.epoch.bounds,
-                at: None,
-                right,
-                replicas,
-                emergency: true,
-            };
-            tracing::warn!(range = %replica.range, size, "placement driver unreachable; starting \
-                emergency split of oversized range");
-            let replica = replica.clone();
-            tokio::spawn(async move {
-                if let Err(error) = replica.split(order).await {
-                    tracing::warn!(range = %replica.range, %error, "emergency split failed");
-                }
-            });
-        }
-
-        // A placement driver that has lost its state would allocate IDs that are already in use.
-        if any_near_split
-            && self.split_ids.is_low()
-            && outage < self.interval
-            && !self.is_unknown_store
-        {
-            let request = AllocateIdsRequest {
-                count: emergency_split::ID_BLOCK_SIZE,
-            };
-            let block = self
-                .call::<IdBlock>(method::PLACEMENT_ALLOCATE_IDS, &request)
-                .await;
-            match block {
-                Ok(block) => {
-                    self.retained.record_id(block.first);
-                    self.split_ids.refill(block);
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "failed to allocate IDs for emergency splits")
-                }
-            }
-        }
     }
 }
 

@@ -52,7 +52,7 @@ impl RetainedState {
     }
 
     /// Records that a range or replica ID is allocated.
-    pub(super) fn record_id(&mut self, id: u64) {
+    fn record_id(&mut self, id: u64) {
         let range_or_replica = self.ids.range_or_replica.max(id.saturating_add(1));
         self.update_ids(IdWatermarks {
             range_or_replica,

@@ -9,16 +9,15 @@ use futures::StreamExt;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::proto::placement::{
-    AllocateIdsRequest, Capacity, IdBlock, LeaderStats, PeerProgress, RegisterRequest,
-    RegisterResponse, ReplicaReport, StoreHeartbeat, StoreHeartbeatResponse,
+    Capacity, LeaderStats, PeerProgress, RegisterRequest, RegisterResponse, ReplicaReport,
+    StoreHeartbeat, StoreHeartbeatResponse,
 };
-use holdfast_common::proto::rollback::SeenState;
+use holdfast_common::proto::rollback::{IdWatermarks, RestoreStateRequest, SeenState};
 use holdfast_common::proto::{self, method};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::role;
-use holdfast_placement::fsm::command::MAX_ID_BLOCK;
 use holdfast_placement::operator::SYSTEM_RANGE;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
@@ -26,6 +25,9 @@ use tokio::task::JoinSet;
 
 use super::{ClusterSize, Endpoints};
 use crate::MINUTE;
+
+/// The first range or replica ID of the simulated stores. The real store uses lower ones.
+const FIRST_ID: u64 = 1_000;
 
 /// The heartbeat interval and timeout of a real store.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -79,20 +81,26 @@ pub(super) async fn start(
         }
         clients.push(client);
     }
-    let mut ids: Vec<u64> = Vec::new();
-    while ids.len() < size.ranges * (1 + VOTERS) + SEQUENCER_VOTERS {
-        let request = AllocateIdsRequest {
-            count: MAX_ID_BLOCK,
-        };
-        let block: IdBlock = clients[0]
-            .call(
-                method::PLACEMENT_ALLOCATE_IDS,
-                &request,
-                clock::now() + MINUTE,
-            )
-            .await?;
-        ids.extend(block.first..block.first + u64::from(block.count));
-    }
+
+    // The map accepts only allocated IDs, which include all that a store has seen.
+    let count = (size.ranges * (1 + VOTERS) + SEQUENCER_VOTERS) as u64;
+    let mut ids = Vec::from_iter(FIRST_ID..FIRST_ID + count);
+    let request = RestoreStateRequest {
+        store: StoreId(1),
+        ids: IdWatermarks {
+            range_or_replica: FIRST_ID + count,
+            ..IdWatermarks::default()
+        },
+        config: None,
+    };
+    clients[0]
+        .call::<_, ()>(
+            method::PLACEMENT_RESTORE_STATE,
+            &request,
+            clock::now() + MINUTE,
+        )
+        .await?;
+
     // Splits leave IDs unrelated to key order. Sorted IDs would hide the CPU cache misses.
     ids.shuffle(&mut rand::rng());
 
