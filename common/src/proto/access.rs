@@ -305,13 +305,6 @@ pub enum AccessError {
     /// The change is invalid or exceeds a limit.
     #[error("{0}")]
     Invalid(String),
-    /// The change is in effect, but too few stores have a sole placement member's backup of it.
-    #[error(
-        "the request took effect or found nothing to remove, but too few stores have saved the \
-         rules, so a rollback of the placement driver's disk could undo it: check the name or ID, \
-         start or recover the stores that are down, then repeat the request to confirm it"
-    )]
-    NotBackedUp,
 }
 
 // Hashes must not reach the logs.

@@ -186,8 +186,6 @@ pub mod method {
     /// `StoreId` and [`super::compaction::CompactionRequest`] →
     /// [`super::compaction::CompactionStatus`], from the placement driver to a store.
     pub const STORE_COMPACT: u16 = 0x0440;
-    /// `()` → `()`, from the placement driver to a store, which then sends a heartbeat at once.
-    pub const STORE_REQUEST_HEARTBEAT: u16 = 0x0441;
 
     /// [`super::sequencer::Request`] → [`super::sequencer::Response`].
     pub const SEQUENCER: u16 = 0x0501;

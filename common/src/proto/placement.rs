@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::proto::recovery::RecoverRequest;
-use crate::proto::rollback::{ConfigBackup, IdWatermarks, SeenState};
+use crate::proto::rollback::{IdWatermarks, SeenState};
 use crate::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
 use crate::types::key::Key;
 use crate::types::load::Load;
@@ -427,8 +427,6 @@ pub struct StoreHeartbeatResponse {
     pub history_retention_bytes: u64,
     /// The allocated IDs, for the store to retain.
     pub ids: IdWatermarks,
-    /// A backup for the store to retain, if its own is out of date.
-    pub config: Option<ConfigBackup>,
     /// The next [`SeenState::auth_required`].
     pub auth_required: Option<bool>,
 }

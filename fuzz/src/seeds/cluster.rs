@@ -394,7 +394,6 @@ fn steps() -> Vec<Seed> {
         history_retention_seconds: 600,
         history_retention_bytes: 512 << 20,
         ids: Default::default(),
-        config: None,
     };
     vec![
         step,

@@ -284,7 +284,7 @@ fn store_rows() -> Vec<Seed> {
     let destroy_intent = proto::encode(&Some(&span));
     let recovery_intent = proto::encode(&(ReplicaId(11), ReplicaId(14), descriptor().epoch, span));
     let identity = concat!(
-        r#"{"format":8,"name":"s1","directory":123,"#,
+        r#"{"format":9,"name":"s1","directory":123,"#,
         r#""cluster":8,"store":1,"inode":77,"checksum":9}"#
     )
     .as_bytes();
@@ -442,7 +442,7 @@ fn placement_commands() -> Vec<PlacementCommand> {
                 range_or_replica: 64,
                 ..IdWatermarks::default()
             },
-            config: None,
+            auth_required: false,
             now_ms: 2,
         },
         PlacementCommand::UpdateRanges(vec![observed]),

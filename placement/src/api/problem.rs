@@ -55,7 +55,6 @@ impl From<AccessError> for Problem {
             | AccessError::RoleNotFound(_)
             | AccessError::CredentialNotFound(_) => ProblemCode::NotFound,
             AccessError::Invalid(_) => ProblemCode::InvalidArgument,
-            AccessError::NotBackedUp => ProblemCode::OutcomeUnknown,
             _ => ProblemCode::Conflict,
         };
         Self::new(code, error.to_string())

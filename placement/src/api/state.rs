@@ -147,21 +147,7 @@ impl LeaderContext {
 
     /// Changes the access rules. Returns the ID of a new user or credential.
     pub(super) async fn change_access(&self, change: AccessChange) -> Result<u64, Problem> {
-        self.check_config_is_current()?;
         Ok(access::commit(&self.member, &change, clock::random_id()).await??)
-    }
-
-    /// Rejects a change to the settings or the access rules while they may be rolled back. The
-    /// change would reuse a version number, and the stores' newer backup would then never be
-    /// restored.
-    pub(super) fn check_config_is_current(&self) -> Result<(), Problem> {
-        if self.member.may_be_rolled_back() {
-            return Err(Problem::unavailable(
-                "too few stores have confirmed the settings and tokens since the placement driver \
-                 started: start the existing stores, or see docs/operations/unsafe-recovery.md",
-            ));
-        }
-        Ok(())
     }
 }
 

@@ -9,7 +9,6 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{Error, Step, StoreHeartbeat, StoreHeartbeatResponse};
-use holdfast_common::proto::rollback::ConfigVersion;
 use holdfast_common::types::ids::{OperatorId, ReplicaId, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -69,8 +68,6 @@ pub struct LeaderState {
     pub(crate) stats_samples: watch::Sender<()>,
     /// The slow-request log. No other lock is taken with this one.
     pub(crate) slow_requests: Mutex<SlowRequests>,
-    /// The [`ConfigVersion::number`] of this member's backup that each store has persisted.
-    pub(crate) saved_configs: watch::Sender<HashMap<StoreId, u64>>,
     /// Cancelled when this leadership ends.
     pub(crate) ended: CancellationToken,
 }
@@ -139,13 +136,7 @@ impl LeaderState {
         member: &Member,
         heartbeat: StoreHeartbeat,
     ) -> StoreHeartbeatResponse {
-        member.record_seen_auth(heartbeat.store, heartbeat.seen.auth_required);
-        if let Some(config) = heartbeat.seen.config.filter(|it| it.issuer == member.id) {
-            self.saved_configs.send_modify(|saved| {
-                saved.insert(heartbeat.store, config.number);
-            });
-        }
-
+        member.record_seen_auth(heartbeat.seen.auth_required);
         let heartbeat = self.heartbeat_chunks.lock().assemble(heartbeat);
         let state = member.state();
         let now = member.now();
@@ -170,14 +161,7 @@ impl LeaderState {
         steps.extend(self.due_steps(heartbeat.store, &view));
         steps.truncate(MAX_STEPS_PER_HEARTBEAT);
 
-        // A sole voter has no peer that could reveal or repair a rollback of its disk, so the
-        // stores keep a copy of its configuration.
         member.update_rollback_check(&view);
-        let version = ConfigVersion {
-            issuer: member.id,
-            number: state.config_version(),
-        };
-        let needs_backup = heartbeat.seen.config != Some(version) && member.is_sole_voter();
 
         let settings = &state.settings;
         let response = StoreHeartbeatResponse {
@@ -196,12 +180,8 @@ impl LeaderState {
             } else {
                 settings.history_retention_bytes
             },
-            ids: state.next_ids.watermarks(),
-            config: needs_backup.then(|| member.backup_key.sign(version, &state.config())),
-            // A new store that retained an unconfirmed value would confirm it in its next report.
-            auth_required: member
-                .is_auth_required(&view)
-                .filter(|_| !member.may_be_rolled_back()),
+            ids: state.watermarks(),
+            auth_required: member.is_auth_required(&view),
         };
 
         member.hub().reserve(state.map.len());

@@ -1,6 +1,6 @@
 //! A running placement member: the state shared by its RPC service, admin API and coordinator.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Call, Client, Lane};
-use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::RwLock;
@@ -24,7 +24,6 @@ use crate::cluster::view::{ClusterView, Millis};
 use crate::fsm::command::Command;
 use crate::fsm::map_watch::WatchHub;
 use crate::fsm::state::ClusterState;
-use crate::membership::backup_key::BackupKey;
 use crate::membership::bootstrap;
 use crate::membership::raft_group::{PlacementGroup, replica_id};
 
@@ -58,16 +57,12 @@ pub struct Member {
     pub group: PlacementGroup,
     /// RPC client for calls to stores and other members.
     pub client: Client,
-    /// Signs the configuration backups that stores retain.
-    pub backup_key: BackupKey,
     /// Serializes the start and the end of a restore, which each change two Raft groups.
     pub restore_lock: tokio::sync::Mutex<()>,
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
-    /// True once the reports suffice to trust the access rules after [`ROLLBACK_CHECK_TIMEOUT`].
-    has_minimum_reports: AtomicBool,
-    /// For each store that retains the authentication switch, true if it ever reported it as on.
-    seen_auth: RwLock<BTreeMap<StoreId, bool>>,
+    /// True if a store has reported that authentication was on.
+    has_seen_auth: AtomicBool,
     started_at: Instant,
     /// The last time at which a leader confirmed this member.
     confirmed_at: RwLock<Option<Instant>>,
@@ -82,7 +77,6 @@ impl Member {
         cluster: ClusterId,
         group: PlacementGroup,
         client: Client,
-        backup_key: BackupKey,
     ) -> Self {
         Self {
             id,
@@ -90,11 +84,9 @@ impl Member {
             cluster,
             group,
             client,
-            backup_key,
             restore_lock: tokio::sync::Mutex::default(),
             state_verified: CancellationToken::new(),
-            has_minimum_reports: AtomicBool::new(false),
-            seen_auth: RwLock::default(),
+            has_seen_auth: AtomicBool::new(false),
             started_at: clock::now(),
             confirmed_at: RwLock::default(),
             leader_state: RwLock::default(),
@@ -120,13 +112,13 @@ impl Member {
 
     /// Returns true if this member is the only voter. Only the stores can then reveal a rollback of
     /// its disk.
-    pub fn is_sole_voter(&self) -> bool {
+    fn is_sole_voter(&self) -> bool {
         self.group.raft().voter_ids().eq([replica_id(&self.id)])
     }
 
     /// Waits until a sole voter that has just started has compared its state with a majority of the
     /// stores, for at most [`ROLLBACK_CHECK_TIMEOUT`]. Until then it might allocate a used ID or
-    /// accept a revoked token.
+    /// have authentication off.
     pub async fn wait_for_rollback_check(&self) {
         if self.is_sole_voter() {
             let deadline = self.started_at + ROLLBACK_CHECK_TIMEOUT;
@@ -134,55 +126,21 @@ impl Member {
         }
     }
 
-    /// Returns true if this is a sole voter whose state too few stores have confirmed.
-    pub fn may_be_rolled_back(&self) -> bool {
-        !self.state_verified.is_cancelled()
-            && !self.has_minimum_reports.load(Ordering::Acquire)
-            && self.is_sole_voter()
-    }
-
-    /// Ends [`Member::wait_for_rollback_check`] if enough stores have reported.
+    /// Ends [`Member::wait_for_rollback_check`] if most stores have reported, or there are none.
     pub fn update_rollback_check(&self, view: &ClusterView<'_>) {
-        // `have_half_reported` searches the map for each store, and only a sole voter needs it.
-        let is_sole = self.is_sole_voter();
-        if self.state_verified.is_cancelled() || (is_sole && !have_half_reported(view)) {
+        if self.state_verified.is_cancelled() {
             return;
         }
-        if self.has_enough_reports(view) {
+        let stores = view.state.live_stores().count();
+        if stores == 0 || 2 * view.reports.stores().count() > stores {
             self.state_verified.cancel();
-        } else if is_sole && self.established_stores(view) > 0 {
-            self.has_minimum_reports.store(true, Ordering::Release);
         }
-    }
-
-    /// Counts the reporting stores that retain the authentication switch or hold a replica. Any
-    /// other store is new, so it would agree with outdated access rules too.
-    fn established_stores(&self, view: &ClusterView<'_>) -> usize {
-        let seen = self.seen_auth.read();
-        view.reports
-            .stores()
-            .filter(|(id, _)| seen.contains_key(id) || view.state.map.has_replica_on(*id))
-            .count()
-    }
-
-    /// Returns true if all stores have reported, or established ones that form a majority.
-    fn has_enough_reports(&self, view: &ClusterView<'_>) -> bool {
-        // Stores that joined after a snapshot may have seen revocations. A new cluster has nothing
-        // to revoke.
-        if view.state.live_stores().next().is_none() {
-            return view.state.access.rules.version == 0;
-        }
-
-        let has_reported = |id: StoreId| view.reports.store(id).is_some();
-        view.state.live_stores().all(|it| has_reported(it.id))
-            || 2 * self.established_stores(view) > view.state.live_stores().count()
     }
 
     /// Records a store's report of whether authentication was on.
-    pub(crate) fn record_seen_auth(&self, store: StoreId, required: Option<bool>) {
-        if let Some(required) = required {
-            *self.seen_auth.write().entry(store).or_default() |= required;
-        }
+    pub(crate) fn record_seen_auth(&self, required: Option<bool>) {
+        self.has_seen_auth
+            .fetch_or(required == Some(true), Ordering::AcqRel);
     }
 
     /// Returns true if routers must require credentials, or `None` if that is unknown after an
@@ -193,7 +151,7 @@ impl Member {
         if !state.is_adopted() || !state.access.is_behind_lost_rules() {
             return Some(state.access.rules.auth_required);
         }
-        self.seen_auth.read().values().any(|on| *on).then_some(true)
+        self.has_seen_auth.load(Ordering::Acquire).then_some(true)
     }
 
     /// Returns the member's monotonic clock, used for heartbeat timeouts and delays.
@@ -383,14 +341,4 @@ impl Member {
         let view = ClusterView::new(&state, &reports, self.now(), leader_state.since);
         f(&view)
     }
-}
-
-/// Returns true if at least half of the stores that hold a replica have reported. One of them then
-/// has every change that reached a majority. Empty stores do not count, so that an unsafe recovery
-/// ends the wait for lost stores.
-fn have_half_reported(view: &ClusterView<'_>) -> bool {
-    let stores = view.state.stores_with_replicas().map(|store| store.id);
-    let (reported, missing): (Vec<StoreId>, Vec<StoreId>) =
-        stores.partition(|id| view.reports.store(*id).is_some());
-    reported.len() >= missing.len()
 }

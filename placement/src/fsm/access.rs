@@ -38,9 +38,6 @@ type Result<T = ()> = std::result::Result<T, AccessError>;
 pub struct AccessControl {
     /// The rules that are sent to routers.
     pub rules: AccessRules,
-    /// Time of the last requested change, in Unix milliseconds; strictly increasing. It orders
-    /// the stores' backups, because a disk rollback makes the rules' versions repeat.
-    pub(super) changed_ms: u64,
     /// Last ID of a user or credential. IDs are never reused.
     last_id: u64,
     /// The nonces and the results of the latest changes.
@@ -61,6 +58,21 @@ impl AccessControl {
         self.rules.version < MIN_ADOPTED_ID && self.last_id >= MIN_ADOPTED_ID
     }
 
+    /// Returns true if a disk rollback has lost the rules of `version`, which a store has seen.
+    /// After an adoption the loss is known, and the versions are not comparable.
+    pub(super) fn has_lost(&self, version: u64) -> bool {
+        version > self.rules.version && !self.is_behind_lost_rules()
+    }
+
+    /// Continues from a lost `version` of the rules. A store can thus turn authentication on, but
+    /// not off, and it cannot grant access.
+    pub(super) fn continue_from(&mut self, version: u64, auth_required: bool) {
+        self.rules.version = version.min(MAX_SEEN_ID);
+        if auth_required {
+            self.set_required(true);
+        }
+    }
+
     /// Returns the result of the change with this nonce, if it was applied recently.
     pub(crate) fn result_of(&self, nonce: u64) -> Option<u64> {
         self.applied.iter().find(|it| it.0 == nonce).map(|it| it.1)
@@ -75,10 +87,6 @@ impl AccessControl {
         if let Some(id) = self.result_of(now.1) {
             return Ok(id);
         }
-
-        // After a rollback, a revocation may find nothing to remove. It must still supersede the
-        // backup of a store that is down, which may contain the grant.
-        self.changed_ms = now.0.max(self.changed_ms.saturating_add(1));
 
         let mut next = self.clone();
         let id = next.change(change.clone(), now)?;
@@ -621,8 +629,7 @@ pub(crate) mod tests {
                     _ => DeleteUser(name),
                 };
                 let is_applied = apply(access, change).is_ok();
-                let unchanged = AccessControl { changed_ms: access.changed_ms, ..before };
-                prop_assert!(is_applied || *access == unchanged);
+                prop_assert!(is_applied || *access == before);
                 prop_assert!(!access.rules.auth_required || access.has_admin());
             }
         }

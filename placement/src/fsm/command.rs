@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use super::member_slot::MemberSlot;
 use super::plan::{self, bootstrap};
-use super::rollback::ClusterConfig;
 use super::rules::{Rule, RuleError, Rules};
 use super::state::{
     BackupStatus, ClusterState, IdCounters, MemberRecord, RestoreRecord, RouterRecord, StoreIntent,
@@ -131,8 +130,8 @@ pub enum Command {
     RestoreState {
         /// The IDs that the store has seen.
         ids: IdWatermarks,
-        /// The verified contents of the store's backup.
-        config: Option<Box<ClusterConfig>>,
+        /// True if the store last saw authentication on.
+        auth_required: bool,
         /// Wall-clock time in milliseconds.
         now_ms: u64,
     },
@@ -307,9 +306,9 @@ impl ClusterState {
             } => PlacementResult::Applied(self.mark_store_lost(*store, *directory_id, changes)),
             Command::RestoreState {
                 ids,
-                config,
+                auth_required,
                 now_ms,
-            } => PlacementResult::Applied(self.restore(*ids, config.as_deref(), *now_ms, changes)),
+            } => PlacementResult::Applied(self.restore(*ids, *auth_required, *now_ms, changes)),
             Command::ReserveMembers(members) => {
                 PlacementResult::Applied(self.reserve_members(members))
             }

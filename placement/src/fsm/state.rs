@@ -250,12 +250,6 @@ impl ClusterState {
         self.stores.values().filter(|store| store.is_alive())
     }
 
-    /// Returns the live stores that hold a replica.
-    pub(crate) fn stores_with_replicas(&self) -> impl Iterator<Item = &StoreRecord> {
-        self.live_stores()
-            .filter(|store| self.map.has_replica_on(store.id))
-    }
-
     /// Returns the store with this name that is neither removed nor lost.
     pub fn store_named(&self, name: &str) -> Option<&StoreRecord> {
         self.live_stores().find(|store| store.name == name)

@@ -381,7 +381,7 @@ mod tests {
             assert!(error.contains("checksum"), "{error}");
         }
 
-        let store = claim_with(br#"{"format": 7, "name": "b"}"#).unwrap_err();
+        let store = claim_with(br#"{"format": 8, "name": "b"}"#).unwrap_err();
         assert!(store.to_string().contains("does not belong"), "{store}");
         claim_with(written.as_bytes()).unwrap();
     }

@@ -1,6 +1,5 @@
 //! The placement driver's own Raft group: member identity, bootstrap, joining and the member list.
 
-pub mod backup_key;
 pub mod bootstrap;
 mod founding;
 pub mod identity;

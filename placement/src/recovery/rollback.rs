@@ -18,9 +18,7 @@ pub(crate) fn check_heartbeat(member: &Member, heartbeat: &StoreHeartbeat) -> Re
         .stores
         .get(&heartbeat.store)
         .map(|store| registration_hash(&store.rpc_address, &store.http_address, &store.labels));
-    let config = seen.config.filter(|config| config.issuer == member.id);
-    let is_outdated = state.next_ids.are_behind(seen.ids)
-        || config.is_some_and(|config| config.number > state.config_version())
+    let is_outdated = state.is_behind(seen.ids)
         || (seen.registration.is_some() && seen.registration != registration);
     if is_outdated {
         Err(Error::StateOutdated)
@@ -32,39 +30,35 @@ pub(crate) fn check_heartbeat(member: &Member, heartbeat: &StoreHeartbeat) -> Re
 /// Restores the state that a store retained.
 ///
 /// # Errors
-/// Fails if the store is unknown or its state is not authentic.
+/// Fails if the store is unknown or its IDs are out of range.
 pub(crate) async fn restore_state(
     member: &Member,
     request: RestoreStateRequest,
 ) -> Result<(), Error> {
     let leader = member.leader_state()?;
-    let RestoreStateRequest { store, ids, config } = request;
+    let RestoreStateRequest {
+        store,
+        ids,
+        auth_required,
+    } = request;
     if !member.state().live_stores().any(|live| live.id == store) {
         return Err(Error::StateLost(store));
     }
 
-    if ids.store.max(ids.range_or_replica) > MAX_SEEN_ID {
+    if ids.store.max(ids.range_or_replica).max(ids.access_version) > MAX_SEEN_ID {
         return Err(Error::Invalid(format!("IDs must not exceed {MAX_SEEN_ID}")));
     }
 
-    // The backup holds credentials, so a store must not be able to forge one. This member can
-    // verify only the backups that it signed itself.
-    let forged = || Error::Invalid("the configuration backup has a wrong signature".to_owned());
-    let config = config
-        .filter(|backup| backup.version.issuer == member.id)
-        .map(|backup| member.backup_key.verify(&backup).ok_or_else(forged))
-        .transpose()?;
-
     let command = Command::RestoreState {
         ids,
-        config: config.map(Box::new),
+        auth_required,
         now_ms: clock::wall_ms(),
     };
     if member.group.propose(&command).await? == PlacementResult::Applied(true) {
         let store = member.state().store_name(store);
         tracing::warn!(%store, "disk rollback detected: a store has seen newer placement state; \
-            restored it from that store, which may have missed revocations: review \
-            `holdfast token ls`, and see docs/operations/runbook.md");
+            changes to users, tokens, rules and settings since the snapshot are lost, including \
+            revocations: repeat them, and see docs/operations/runbook.md");
         leader.wake();
     }
     Ok(())

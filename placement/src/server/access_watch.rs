@@ -27,9 +27,6 @@ pub(crate) async fn stream_rules(
     stream: &mut StreamReply,
 ) -> Option<Error> {
     member.wait_for_rollback_check().await;
-    if member.may_be_rolled_back() {
-        return Some(unconfirmed());
-    }
 
     let shared = member.group.shared();
     let mut changed = shared.hub().access.subscribe();
@@ -73,17 +70,8 @@ pub(crate) async fn stream_rules(
     }
 }
 
-/// Returns the error for a request that needs access rules which may be rolled back.
-pub(super) fn unconfirmed() -> Error {
-    Error::Unavailable(
-        "too few stores have confirmed the access rules: start the existing stores, or see \
-         docs/operations/unsafe-recovery.md"
-            .to_owned(),
-    )
-}
-
-/// Returns true if the rules are the cluster's own. A store's report is accepted only after any
-/// newer rules that it retains were restored.
+/// Returns true if the rules are the cluster's own. A store's report is accepted only after its
+/// authentication switch was restored.
 fn are_rules_confirmed(view: &ClusterView<'_>) -> bool {
     let awaits_credentials = view.state.is_adopted() && view.state.access.is_behind_lost_rules();
     !awaits_credentials && 2 * view.reports.stores().count() > view.state.live_stores().count()

@@ -38,7 +38,6 @@ use crate::fsm::member_slot::MemberSlot;
 use crate::fsm::snapshot::SnapshotStore;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::fsm::{snapshot, state};
-use crate::membership::backup_key::BackupKey;
 use crate::membership::bootstrap::{Bootstrapper, SharedStatus, announce};
 use crate::membership::identity::{DataDir, JoinPhase, STATE_DIR};
 use crate::membership::raft_group::{
@@ -315,7 +314,6 @@ impl MemberParts<'_> {
             return Err(Error::RolledBack(rollback));
         }
 
-        let backup_key = BackupKey::open(&log).await.map_err(group_error)?;
         let resolve = Arc::new(resolver.clone());
         let outbound = Outbound::new(self.client.clone(), resolve, self.staging.clone(), timings);
         let entries = log.group(PLACEMENT_GROUP_ID, me, None);
@@ -350,7 +348,6 @@ impl MemberParts<'_> {
                 cluster,
                 group.clone(),
                 self.client.clone(),
-                backup_key,
             ));
             // Set only once: a process has one member.
             let _ = self.member.set(member.clone());

@@ -176,9 +176,6 @@ pub(super) async fn change_access(
     member.wait_for_rollback_check().await;
     member.leader_state()?;
     member.group.read_barrier().await?;
-    if member.may_be_rolled_back() {
-        return Err(Error::NotProposed);
-    }
 
     // An earlier attempt may have withdrawn the client's own rights.
     let is_allowed = {
@@ -202,9 +199,6 @@ pub(super) async fn leave(
 ) -> Result<LeaveResponse, Error> {
     member.wait_for_rollback_check().await;
     let leader = member.leader_state()?;
-    if member.may_be_rolled_back() {
-        return Err(super::access_watch::unconfirmed());
-    }
     check_text("store", &request.store)?;
     check_text("request_id", &request.request_id)?;
     if !authorize_leave(&member, &request, require_auth) {

@@ -38,11 +38,8 @@ struct StepService {
 
 impl Service for StepService {
     fn call(&self, request: Request, reply: Reply) {
-        if matches!(
-            request.method,
-            method::STORE_RECOVERY_STATUS | method::STORE_REQUEST_HEARTBEAT
-        ) {
-            // The placement driver reads neither response. It sends the first as a liveness probe.
+        if request.method == method::STORE_RECOVERY_STATUS {
+            // The placement driver sends it as a liveness probe, and does not read the response.
             return reply.send(proto::encode(&()));
         }
         assert_eq!(request.method, method::STORE_STEP);
@@ -134,10 +131,8 @@ async fn heartbeat_loop(
     stop: CancellationToken,
 ) {
     let incarnation = clock::random_id();
-    let mut saved_config = None;
     for sequence in 1.. {
-        let mut heartbeat = mock_stores.lock().heartbeat(store, incarnation, sequence);
-        heartbeat.seen.config = saved_config;
+        let heartbeat = mock_stores.lock().heartbeat(store, incarnation, sequence);
         let call = placement.call(
             method::PLACEMENT_HEARTBEAT,
             &heartbeat,
@@ -146,7 +141,6 @@ async fn heartbeat_loop(
         tokio::select! {
             response = call => if let Ok(response) = response {
                 let response: StoreHeartbeatResponse = response;
-                saved_config = response.config.map(|it| it.version).or(saved_config);
                 response.steps.into_iter().for_each(|step| mock_stores.lock().execute(store, step));
             },
             () = stop.cancelled() => return,

@@ -164,7 +164,7 @@ async fn two_stores() -> (TestPlacement, u64) {
             range_or_replica: 110,
             ..IdWatermarks::default()
         },
-        config: None,
+        auth_required: false,
     };
     let sender = (Role::Store, "store-1");
     let response = send(

@@ -6,7 +6,7 @@ use holdfast_common::proto::placement::{
     Capacity, Error as PlacementError, RegisterRequest, RegisterResponse, ReplicaReport,
     StoreHeartbeat, StoreHeartbeatResponse,
 };
-use holdfast_common::proto::rollback::{ConfigVersion, SeenState};
+use holdfast_common::proto::rollback::SeenState;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId, StoreId};
@@ -42,23 +42,13 @@ async fn send_heartbeat(
     number: u64,
     auth_required: Option<bool>,
 ) -> Result<StoreHeartbeatResponse, PlacementError> {
-    report_replicas(placement, number, auth_required, None, Vec::new()).await
-}
-
-/// Fetches the current backup as store `number`, and reports it as persisted.
-async fn save_backup(placement: &TestPlacement, number: u64) {
-    let response = send_heartbeat(placement, number, None).await.unwrap();
-    let saved = response.config.map(|it| it.version);
-    report_replicas(placement, number, None, saved, Vec::new())
-        .await
-        .unwrap();
+    report_replicas(placement, number, auth_required, Vec::new()).await
 }
 
 async fn report_replicas(
     placement: &TestPlacement,
     number: u64,
     auth_required: Option<bool>,
-    config: Option<ConfigVersion>,
     replicas: Vec<ReplicaReport>,
 ) -> Result<StoreHeartbeatResponse, PlacementError> {
     let heartbeat = StoreHeartbeat {
@@ -72,7 +62,6 @@ async fn report_replicas(
         utilization: Default::default(),
         seen: SeenState {
             auth_required,
-            config,
             ..SeenState::default()
         },
     };
@@ -208,80 +197,16 @@ async fn restart(placement: &mut TestPlacement) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sole_member_accepts_no_token_until_a_store_reports() {
+async fn sole_member_accepts_tokens_while_its_stores_are_down() {
     let mut placement = TestPlacement::started(1).await;
     register_store(&placement, 1, None).await.unwrap();
     let token = create_first_admin(&placement).await;
     restart(&mut placement).await;
 
-    let status = async || {
-        let request = (Method::GET, "/v1/tokens");
-        request_with_token(&placement, 0, &token, request, Value::Null)
-            .await
-            .0
-    };
-    assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(first_access_update(&placement).await.is_none());
-
-    send_heartbeat(&placement, 1, None).await.unwrap();
-    assert_eq!(status().await, StatusCode::OK);
-    assert!(first_access_update(&placement).await.is_some());
-}
-
-/// While authentication is off, the router may admit every client, so the proxy checks the token.
-#[tokio::test(flavor = "multi_thread")]
-async fn router_proxy_accepts_no_token_until_a_store_reports() {
-    let mut placement = TestPlacement::started(1).await;
-    register_store(&placement, 1, None).await.unwrap();
-    let token = create_first_admin(&placement).await;
-    let request = (Method::PUT, "/v1/auth");
-    let off = json!({"required": false});
-    let (status, body) = request_with_token(&placement, 0, &token, request, off).await;
-    assert_eq!(status, StatusCode::OK, "{body}");
-    placement.configs[0].auth = true;
-    restart(&mut placement).await;
-
-    let expect_problem = async |expected: &str| {
-        let request = (Method::GET, "/router/v1/kv/a");
-        let (status, problem) =
-            request_with_token(&placement, 0, &token, request, Value::Null).await;
-        assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{problem}");
-        assert!(problem.to_string().contains(expected), "{problem}");
-    };
-    expect_problem("too few stores have confirmed").await;
-
-    send_heartbeat(&placement, 1, Some(false)).await.unwrap();
-    expect_problem("no router is registered").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn new_store_does_not_confirm_the_tokens() {
-    let mut placement = TestPlacement::started(1).await;
-    for store in [1, 2] {
-        register_store(&placement, store, None).await.unwrap();
-    }
-    let token = create_first_admin(&placement).await;
-    let status = async |placement: &TestPlacement| {
-        let request = (Method::GET, "/v1/tokens");
-        request_with_token(placement, 0, &token, request, Value::Null)
-            .await
-            .0
-    };
-
-    // The new stores are a majority, and at the second start they are already registered.
-    for _ in 0..2 {
-        restart(&mut placement).await;
-        for store in 3..=5 {
-            register_store(&placement, store, None).await.unwrap();
-            let response = send_heartbeat(&placement, store, None).await.unwrap();
-            assert_eq!(response.auth_required, None);
-        }
-        assert_eq!(status(&placement).await, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(first_access_update(&placement).await.is_none());
-    }
-
-    send_heartbeat(&placement, 2, Some(true)).await.unwrap();
-    assert_eq!(status(&placement).await, StatusCode::OK);
+    let request = (Method::GET, "/v1/tokens");
+    let (status, _) = request_with_token(&placement, 0, &token, request, Value::Null).await;
+    assert_eq!(status, StatusCode::OK);
+    assert_eq!(router_auth(&placement).await, Some(true));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -337,7 +262,7 @@ async fn report_range(placement: &TestPlacement, stores: u64) {
         leader_stats: None,
         served: None,
     };
-    report_replicas(placement, 1, Some(false), None, vec![report])
+    report_replicas(placement, 1, Some(false), vec![report])
         .await
         .unwrap();
     wait_until("the range to be known", async || {
@@ -377,111 +302,4 @@ async fn only_an_administrator_opens_routers_after_adoption() {
     restart(&mut placement).await;
     send_heartbeat(&placement, 1, Some(false)).await.unwrap();
     assert_eq!(router_auth(&placement).await, Some(false));
-}
-
-/// Turns authentication on while no store saves backups. Returns the token from the error.
-async fn create_unsaved_admin(placement: &TestPlacement) -> String {
-    let admin = json!({"name": "root", "role": "admin"});
-    let (status, problem) = placement.post(0, "/v1/tokens", admin).await;
-    assert_eq!(status, StatusCode::GATEWAY_TIMEOUT, "{problem}");
-    let detail = problem["detail"].as_str().unwrap();
-    detail.split_once("the token is ").unwrap().1.to_owned()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn revocation_is_acknowledged_only_after_most_stores_have_saved_it() {
-    let placement = adopt_stores(4).await;
-    let root = create_unsaved_admin(&placement).await;
-
-    // A grant needs no store.
-    let create = (Method::POST, "/v1/tokens");
-    let app = json!({"name": "app", "role": "admin"});
-    let (status, app) = request_with_token(&placement, 0, &root, create, app).await;
-    assert_eq!(status, StatusCode::CREATED, "{app}");
-    let path = format!("/v1/tokens/{}", app["id"]);
-    let revoke_as = async |token: &str| {
-        let request = (Method::DELETE, path.as_str());
-        request_with_token(&placement, 0, token, request, Value::Null)
-            .await
-            .0
-    };
-
-    // Older backups do not count, but the revocation takes effect.
-    for store in 1..=4 {
-        save_backup(&placement, store).await;
-    }
-    assert_eq!(revoke_as(root.as_str()).await, StatusCode::GATEWAY_TIMEOUT);
-    let revoked = app["token"].as_str().unwrap();
-    assert_eq!(revoke_as(revoked).await, StatusCode::UNAUTHORIZED);
-
-    // A retry needs a majority too.
-    for (stores, expected) in [(2, StatusCode::GATEWAY_TIMEOUT), (3, StatusCode::NOT_FOUND)] {
-        let keep_saving = async {
-            for store in (1..=stores).cycle() {
-                save_backup(&placement, store).await;
-            }
-        };
-        tokio::select! {
-            status = revoke_as(root.as_str()) => assert_eq!(status, expected),
-            () = keep_saving => unreachable!("the cycle does not end"),
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn grant_waits_for_the_stores_if_it_narrows_a_permission() {
-    let placement = adopt_stores(1).await;
-    let role = json!({"name": "app", "permissions": []});
-    placement.post(0, "/v1/roles", role).await;
-    let grant = async |access: &str| {
-        let permission = json!({"access": access, "keys": {"key": "a"}});
-        placement.post(0, "/v1/roles/app/grant", permission).await.0
-    };
-
-    assert_eq!(grant("write").await, StatusCode::OK);
-    for _ in 0..2 {
-        assert_eq!(grant("read").await, StatusCode::GATEWAY_TIMEOUT);
-    }
-}
-
-/// A revocation does not wait for these stores.
-#[tokio::test(flavor = "multi_thread")]
-async fn majority_without_replicas_does_not_confirm_the_tokens() {
-    let mut placement = adopt_stores(1).await;
-    for store in [2, 3] {
-        register_store(&placement, store, Some(ClusterId(7)))
-            .await
-            .unwrap();
-    }
-    restart(&mut placement).await;
-
-    for (store, expected) in [(2, None), (3, None), (1, Some(true))] {
-        let response = send_heartbeat(&placement, store, Some(true)).await.unwrap();
-        assert_eq!(response.auth_required, expected);
-    }
-}
-
-/// A minority may have missed a revocation.
-#[tokio::test(flavor = "multi_thread")]
-async fn tokens_need_reports_from_half_of_the_stores() {
-    let mut placement = adopt_stores(4).await;
-    create_unsaved_admin(&placement).await;
-    restart(&mut placement).await;
-
-    for (store, expected) in [(1, None), (2, Some(true))] {
-        send_heartbeat(&placement, store, Some(true)).await.unwrap();
-        assert_eq!(router_auth(&placement).await, expected);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn empty_store_list_does_not_confirm_the_tokens() {
-    let mut placement = TestPlacement::started(1).await;
-    create_first_admin(&placement).await;
-    restart(&mut placement).await;
-    assert_eq!(router_auth(&placement).await, None);
-
-    register_store(&placement, 1, None).await.unwrap();
-    send_heartbeat(&placement, 1, None).await.unwrap();
-    assert_eq!(router_auth(&placement).await, Some(true));
 }

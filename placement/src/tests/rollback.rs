@@ -11,20 +11,6 @@ use holdfast_common::types::ids::{ClusterId, MemberId};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_cannot_change_until_a_store_has_confirmed_them() {
-    let mut placement = TestPlacement::started(1).await;
-    fake_store::register(&placement.client(), 1, "127.0.0.1:1", None)
-        .await
-        .unwrap();
-    placement.stop(0).await;
-    placement.start(0);
-    placement.wait_until_ready().await;
-    let token = json!({"name": "root", "role": "admin"});
-    let (status, body) = placement.post(0, "/v1/tokens", token).await;
-    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{body}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn snapshot_from_before_the_group_grew_does_not_lead_alone() {
     let mut placement = TestPlacement::new(3);
     let added = placement.configs[0].members.split_off(1);

@@ -38,12 +38,7 @@ impl DirtySet {
         self.notify.notify_one();
     }
 
-    /// Requests a heartbeat without marking a range.
-    pub(crate) fn wake(&self) {
-        self.notify.notify_one();
-    }
-
-    /// Waits for a mark or a [wake](Self::wake) since this method last returned.
+    /// Waits for a mark since this method last returned.
     pub(crate) async fn changed(&self) {
         self.notify.notified().await;
     }

@@ -109,7 +109,6 @@ impl Service for MockPlacement {
                     history_retention_seconds: 600,
                     history_retention_bytes: 512 << 20,
                     ids: Default::default(),
-                    config: None,
                 };
                 reply.send(proto::encode(&self.rejection().map_or(Ok(response), Err)));
             }

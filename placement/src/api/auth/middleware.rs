@@ -22,7 +22,6 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use holdfast_common::env::clock;
 use holdfast_common::http::acceptor::RemotePeer;
-use holdfast_common::proto::access::Proof;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTable, AccessTarget, Principal, count_decision,
 };
@@ -92,29 +91,6 @@ pub(crate) async fn attach_audit_object(
     next.run(Request::from_parts(head, Body::from(body))).await
 }
 
-/// Returns true if the access rules may be rolled back, and so may accept a revoked token. Call it
-/// before reading the rules.
-pub(crate) async fn are_rules_unconfirmed(admin: &AdminState) -> bool {
-    let Some(member) = admin.member.get() else {
-        return false;
-    };
-    member.wait_for_rollback_check().await;
-    member.may_be_rolled_back()
-}
-
-/// Returns true if the principal's credential is one that the access rules can revoke.
-pub(crate) fn is_revocable(principal: &Principal) -> bool {
-    !matches!(principal.proof(), Proof::None | Proof::AdminCertificate(_))
-}
-
-/// Returns the response to a revocable credential while the rules are unconfirmed.
-pub(crate) fn unconfirmed() -> Problem {
-    Problem::unavailable(
-        "too few stores have confirmed the users and tokens since the placement driver started: \
-         start the cluster's stores, or use an admin certificate",
-    )
-}
-
 /// Middleware that authenticates and authorizes a request.
 pub(crate) async fn authorize(
     State(admin): State<AdminState>,
@@ -132,7 +108,9 @@ pub(crate) async fn authorize(
         return while_permitted(next.run(request).await, admin, None, session_key);
     };
 
-    let is_unconfirmed = are_rules_unconfirmed(&admin).await;
+    if let Some(member) = admin.member.get() {
+        member.wait_for_rollback_check().await;
+    }
     let table = admin.access_table();
     let header = request.headers().get(header::AUTHORIZATION);
     let header = header.map(|value| value.to_str().unwrap_or_default());
@@ -154,9 +132,6 @@ pub(crate) async fn authorize(
     let leader_can_verify =
         table.rules().auth_required || !header.is_some_and(|it| it.contains(LOGIN_PREFIX));
     match result {
-        Ok(principal) if is_unconfirmed && is_revocable(&principal) => {
-            unconfirmed().into_response()
-        }
         Ok(principal) => {
             if action == AccessAction::Administer || !request.method().is_safe() {
                 audit(&request, &principal.to_string(), Ok(()));

@@ -13,9 +13,7 @@ use holdfast_common::security::csrf;
 use holdfast_common::types::role::Role;
 
 use super::relay::ProxyConnection;
-use crate::api::auth::middleware::{
-    are_rules_unconfirmed, authenticate, is_revocable, unconfirmed,
-};
+use crate::api::auth::middleware::authenticate;
 use crate::api::problem::Problem;
 use crate::api::state::AdminState;
 use crate::cluster::routers::RouterState;
@@ -62,13 +60,9 @@ pub(crate) async fn router(
     request: Request,
 ) -> Result<Response, Problem> {
     // While authentication is off, a router on loopback gives all rights to this member's clients.
-    let is_unconfirmed = are_rules_unconfirmed(&admin).await;
     let table = admin.access_table();
     if table.is_required() && !table.rules().auth_required {
         let principal = authenticate(&table, &request).map_err(Problem::denied)?;
-        if is_unconfirmed && is_revocable(&principal) {
-            return Err(unconfirmed());
-        }
         principal
             .authorize(AccessAction::Administer, AccessTarget::Cluster)
             .map_err(Problem::denied)?;

@@ -44,7 +44,6 @@ pub(crate) fn backup_config_json(member: Arc<Member>) -> Result<String, Error> {
 }
 
 fn read_config(ctx: &LeaderContext) -> Reply<BackupConfig> {
-    ctx.check_config_is_current()?;
     let state = ctx.state();
     if state.unfinished_restore.is_some() {
         return Err(Problem::conflict(

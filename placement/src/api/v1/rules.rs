@@ -95,7 +95,6 @@ pub(crate) fn remove_response_fields(rule: &mut Value) {
 }
 
 async fn propose(ctx: &LeaderContext, command: Command) -> Result<(), Problem> {
-    ctx.check_config_is_current()?;
     match ctx.propose(&command).await? {
         PlacementResult::Rule(result) => result?,
         other => return Err(unexpected_result(&other).into()),

@@ -25,7 +25,6 @@ pub(crate) async fn patch(
     _: NoQuery,
     JsonBody(patch): JsonBody<Value>,
 ) -> Reply<Settings> {
-    ctx.check_config_is_current()?;
     for _ in 0..MAX_ATTEMPTS {
         let (version, current) = {
             let state = ctx.state();

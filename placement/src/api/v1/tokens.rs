@@ -165,22 +165,12 @@ async fn grant(
     token: Option<&str>,
     shutdown: &CancellationToken,
 ) -> Result<u64, Problem> {
-    ctx.check_config_is_current()?;
     let group = &ctx.member.group;
     let nonce = clock::random_id();
     let deadline = clock::now() + GRANT_TIMEOUT;
 
     let error = loop {
         match access::commit(&ctx.member, change, nonce).await {
-            Ok(Err(AccessError::NotBackedUp)) => {
-                let token = token.map(|token| format!("; the token is {token}"));
-                return Err(Problem::outcome_unknown(format!(
-                    "the credential was created and authentication is on, but too few stores have \
-                     saved that: start or recover the stores that are down, then run `holdfast \
-                     token require on` to confirm it{}",
-                    token.unwrap_or_default()
-                )));
-            }
             Ok(result) => return Ok(result?),
             Err(error) if shutdown.is_cancelled() || clock::now() >= deadline => break error,
             // The command is idempotent.

@@ -41,10 +41,6 @@ const DATA_LOSS_WARNING: &str = "acknowledged writes that reached no surviving r
     and unacknowledged writes may appear; data on the lost stores is abandoned, and is destroyed \
     if they return; all earlier revisions are compacted";
 
-/// Added to the warning if the recovery makes a sole member trust its unconfirmed access rules.
-const ROLLBACK_WARNING: &str = "; if the placement driver was restored from a snapshot, tokens \
-    revoked since then may become valid again: review `holdfast token ls`";
-
 /// Reason given for a range without a surviving replica.
 const NO_SURVIVOR_REASON: &str =
     "no replica with data remains; create_empty recreates the range without data";
@@ -85,9 +81,6 @@ async fn recover(
         operators: None,
         state: None,
     };
-    if ctx.member.may_be_rolled_back() {
-        plan.warning.push_str(ROLLBACK_WARNING);
-    }
     if dry_run {
         return Ok(Json(plan).into_response());
     }

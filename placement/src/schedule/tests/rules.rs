@@ -332,17 +332,3 @@ fn dry_run_simulates_the_splits_and_moves_of_a_rule() {
         assert_eq!(plan.rule_problems.is_empty(), is_satisfiable);
     }
 }
-
-#[test]
-fn rules_are_recovered_after_a_disk_rollback() {
-    let mut cluster = MockCluster::new(&["a"]);
-    let old = cluster.state.clone();
-    set(&mut cluster, "pin", json!({"prefix": "m"}));
-    let new = std::mem::replace(&mut cluster.state, old);
-    cluster.apply(Command::RestoreState {
-        ids: new.next_ids.watermarks(),
-        config: Some(Box::new(new.config())),
-        now_ms: 0,
-    });
-    assert_eq!(cluster.state.rules, new.rules);
-}

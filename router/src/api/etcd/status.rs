@@ -104,8 +104,6 @@ impl From<Problem> for Status {
 pub(super) fn access_error(error: AccessError) -> Status {
     let text = match error {
         AccessError::Denied => return permission_denied(),
-        // etcd has no counterpart, and etcdctl does not print the trailer.
-        AccessError::NotBackedUp => return Status::unavailable(error.to_string()),
         AccessError::UserExists(_) => "user name already exists",
         AccessError::UserNotFound(_) => "user name not found",
         AccessError::RoleExists(_) => "role name already exists",

@@ -58,9 +58,6 @@ const UNKNOWN_STORE_MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of one call to the placement driver.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maximum time for which the sync of a configuration backup delays the next heartbeat.
-const SAVE_CONFIG_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Timeout of a slow-disk report. It is short because it delays the next heartbeat.
 const SLOW_DISK_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -206,7 +203,7 @@ impl Heartbeater {
                     heartbeat.utilization = self.utilization.get();
                     heartbeat.seen = self.retained.summary(&heartbeat.replicas);
                     let response = self.call(method::PLACEMENT_HEARTBEAT, &heartbeat).await?;
-                    self.handle_response(response).await;
+                    self.handle_response(response);
                 }
             }
         }
@@ -222,7 +219,7 @@ impl Heartbeater {
         self.placement.call(method, request, deadline).await
     }
 
-    async fn handle_response(&mut self, response: StoreHeartbeatResponse) {
+    fn handle_response(&mut self, response: StoreHeartbeatResponse) {
         if std::mem::take(&mut self.is_unknown_store) {
             tracing::info!("the placement driver recognizes this store again");
         }
@@ -231,8 +228,8 @@ impl Heartbeater {
                 .interval_ms
                 .clamp(*INTERVAL_RANGE_MS.start(), *INTERVAL_RANGE_MS.end()),
         );
-        self.retained.update_ids(response.ids);
         self.retained.record_auth(response.auth_required);
+        self.retained.update_ids(response.ids);
         self.sample_above = response.sample_threshold;
         self.host
             .ctx
@@ -248,15 +245,6 @@ impl Heartbeater {
         }
         for step in response.steps {
             tokio::spawn(execute_step(self.host.clone(), step));
-        }
-
-        // A revocation may be waiting for this backup, so report it at once. After a failure, the
-        // next response carries it again.
-        if let Some(config) = response.config {
-            let save = clock::timeout(SAVE_CONFIG_TIMEOUT, self.retained.save_config(config));
-            if save.await.unwrap_or(false) {
-                self.host.ctx.dirty_ranges.wake();
-            }
         }
     }
 

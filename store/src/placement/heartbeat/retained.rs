@@ -1,24 +1,21 @@
 //! Placement state that the store retains, and returns to a placement driver whose disk was rolled
 //! back.
 
-use holdfast_common::proto;
 use holdfast_common::proto::placement::{RegisterRequest, ReplicaReport};
 use holdfast_common::proto::rollback::{
-    ConfigBackup, IdWatermarks, RestoreStateRequest, SeenState, registration_hash,
+    IdWatermarks, RestoreStateRequest, SeenState, registration_hash,
 };
 use holdfast_common::types::ids::StoreId;
-use holdfast_raft::log::{LocalWrite, LogEngine};
+use holdfast_raft::log::LogEngine;
 
 /// Keys of the local records in the Raft log engine.
 const IDS_KEY: &[u8] = b"placement/ids";
-const CONFIG_KEY: &[u8] = b"placement/config";
 const AUTH_KEY: &[u8] = b"placement/auth";
 
 /// The newest placement state that this store has seen.
 pub(super) struct RetainedState {
     log: LogEngine,
     ids: IdWatermarks,
-    config: Option<ConfigBackup>,
     auth_required: Option<bool>,
     registration: u64,
 }
@@ -28,7 +25,6 @@ impl RetainedState {
     pub(super) fn load(log: LogEngine, store: &RegisterRequest) -> Self {
         Self {
             ids: log.local_decode(IDS_KEY).ok().flatten().unwrap_or_default(),
-            config: log.local_decode(CONFIG_KEY).ok().flatten(),
             auth_required: log.local_decode(AUTH_KEY).ok().flatten(),
             registration: registration_hash(&store.rpc_address, &store.http_address, &store.labels),
             log,
@@ -45,7 +41,6 @@ impl RetainedState {
         self.record_id(ids.max().unwrap_or(0));
         SeenState {
             ids: self.ids,
-            config: self.config.as_ref().map(|config| config.version),
             registration: Some(self.registration),
             auth_required: self.auth_required,
         }
@@ -68,18 +63,7 @@ impl RetainedState {
         }
     }
 
-    /// Persists a backup, and returns true on success. Heartbeats report it only after the sync,
-    /// because the placement driver then acknowledges the revocations in it.
-    pub(super) async fn save_config(&mut self, config: ConfigBackup) -> bool {
-        let write = LocalWrite::Put(CONFIG_KEY.into(), proto::encode(&config));
-        let is_saved = self.log.local_commit(vec![write]).await.is_ok();
-        if is_saved {
-            self.config = Some(config);
-        }
-        is_saved
-    }
-
-    /// Retains whether authentication is on, so that an adoption does not turn it off.
+    /// Retains whether authentication is on, so that an adoption or a rollback does not turn it off.
     pub(super) fn record_auth(&mut self, required: Option<bool>) {
         if let Some(required) = required
             && self.auth_required.replace(required) != Some(required)
@@ -93,7 +77,7 @@ impl RetainedState {
         RestoreStateRequest {
             store,
             ids: self.ids,
-            config: self.config.clone(),
+            auth_required: self.auth_required == Some(true),
         }
     }
 }

@@ -303,9 +303,6 @@ impl StoreService {
                 self.decode_addressed(request, reply),
                 full_compaction::serve,
             ),
-            method::STORE_REQUEST_HEARTBEAT => {
-                respond(request, reply, |(): ()| self.host.ctx.dirty_ranges.wake())
-            }
             method::STORE_CHECKSUM => {
                 respond(request, reply, |query| self.host.checksum_status(&query))
             }

@@ -91,7 +91,7 @@ pub(super) async fn start(
             range_or_replica: FIRST_ID + count,
             ..IdWatermarks::default()
         },
-        config: None,
+        auth_required: false,
     };
     clients[0]
         .call::<_, ()>(
