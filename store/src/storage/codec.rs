@@ -73,27 +73,6 @@ impl Reader {
         self.take(length)
     }
 
-    /// Reads one value in postcard encoding. Its byte strings are copied.
-    pub(crate) fn value<T: DeserializeOwned>(&mut self) -> Result<T, Corruption> {
-        let (value, rest) = postcard::take_from_bytes(&self.remaining)
-            .map_err(|error| self.corruption(error.to_string()))?;
-        let length = self.remaining.len() - rest.len();
-        self.remaining.advance(length);
-        Ok(value)
-    }
-
-    /// Reads the index of an enum variant and returns true if it is `tag`. Otherwise reads nothing.
-    pub(crate) fn take_tag(&mut self, tag: u8) -> bool {
-        let next = postcard::take_from_bytes::<u32>(&self.remaining);
-        next.is_ok_and(|(next, _)| next == u32::from(tag)) && self.value::<u32>().is_ok()
-    }
-
-    /// Caps `count` at the number of values of at least `min_size` bytes that fit in the remaining
-    /// input. This bounds the allocation that a corrupt count can cause.
-    pub(crate) fn capacity(&self, count: usize, min_size: usize) -> usize {
-        count.min(self.remaining.len() / min_size.max(1))
-    }
-
     /// Returns true if all input has been consumed.
     pub(crate) fn is_empty(&self) -> bool {
         self.remaining.is_empty()

@@ -22,9 +22,6 @@ const MAX_PUBLISHED_BYTES: usize = 32 << 20;
 pub(super) type ChangeOrder = (Revision, u32);
 
 /// Collects an entry's records, so that each of its writes sees the writes before it.
-///
-/// Every record is copied into its own allocation. A slice would keep the whole entry in memory for
-/// as long as the record stays in a cache or a memtable.
 pub(super) struct RecordBuffer<'a> {
     /// The rows of earlier entries.
     pub(super) reader: &'a dyn RowReader,

@@ -92,10 +92,9 @@ fn requested_locks(
     revision: Revision,
 ) -> Vec<(Key, Lock)> {
     let written: BTreeSet<&Key> = request.writes.iter().collect();
-    let anchor = request.anchor.copied();
     let lock = |blocks_reads, span| Lock {
         txn: request.txn,
-        anchor: anchor.clone(),
+        anchor: request.anchor.clone(),
         revision,
         blocks_reads,
         grace_ms: request.grace_ms,

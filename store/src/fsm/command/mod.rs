@@ -4,7 +4,6 @@
 //! unchanged into every log. The order of all variants and fields in a [`Command`] is therefore
 //! part of the on-disk format.
 
-mod decode;
 pub(crate) mod validation;
 
 use std::collections::BTreeMap;
@@ -26,6 +25,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::leases::LeaseCommand;
 use super::sequencer::SequencerCommand;
+use crate::storage::codec;
+use crate::storage::corruption::Corruption;
 
 /// The index of [`Command::Writes`] among the variants, which is its tag in the encoding.
 const WRITES: u8 = 0;
@@ -150,6 +151,21 @@ impl Command {
     /// Encodes the command for the Raft log.
     pub fn encode(&self) -> Bytes {
         proto::encode(self)
+    }
+
+    /// Decodes a command from the Raft log.
+    ///
+    /// # Errors
+    /// Fails if the bytes are malformed, or if applying them would corrupt the lock table.
+    pub fn decode(bytes: &[u8]) -> Result<Self, Corruption> {
+        let command = codec::decode(bytes, "command")?;
+        if let Self::Writes { writes, .. } = &command {
+            writes
+                .iter()
+                .try_for_each(validation::check_locked_spans)
+                .map_err(|reason| Corruption::new("command", reason))?;
+        }
+        Ok(command)
     }
 
     /// Returns every key whose record is read when the command is applied.

@@ -277,7 +277,7 @@ proptest! {
 }
 
 #[test]
-fn decoded_values_share_the_entry_buffer() {
+fn encoding_of_a_put_is_stable() {
     let write = Write {
         session: SessionId(1),
         sequence: 2,
@@ -294,18 +294,11 @@ fn decoded_values_share_the_entry_buffer() {
         refused_leases: Default::default(),
     };
     let entry = encode_writes(BatchHeader::default(), [write].iter());
-    let Command::Writes { writes, .. } = Command::decode(&entry).unwrap() else {
-        panic!("expected writes")
-    };
-    let Mutation::Put { value, .. } = &writes[0].mutation else {
-        panic!("expected a put")
-    };
     assert_eq!(
         entry[..],
         *b"\x01\0\0\0\0\0\0\x01\x01\x02\x01\0\x01k\0\0\x0asome value\0\0\0\0",
         "the encoding is part of the on-disk format"
     );
-    assert!(entry.as_ptr_range().contains(&value.as_ptr()));
 }
 
 #[test]

@@ -74,8 +74,7 @@ pub(crate) fn check(write: &Write) -> Result<(), String> {
     }
 }
 
-/// Checks the sizes of the new value and of the value in the condition. An entry with an oversized
-/// value fails to decode on every replica that applies it, and again after each restart.
+/// Checks the sizes of the new value and of the value in the condition.
 fn check_values(put_bytes: usize, condition: &Condition) -> Result<(), String> {
     let expected = condition_bytes(condition);
     let longest = put_bytes.max(expected);
@@ -184,8 +183,19 @@ fn check_finish(write: &Write, FinishKeys { span, writes, .. }: &FinishKeys) -> 
     check_txn_size(std::iter::empty(), &[], actions().map(Action::size).sum())
 }
 
+/// The part of [`check`] that the lock table relies on. Every replica repeats it before apply.
+pub(super) fn check_locked_spans(write: &Write) -> Result<(), String> {
+    match &write.mutation {
+        Mutation::Step(TxnStep::Lock(lock)) => check_lock_lists(lock),
+        Mutation::Step(TxnStep::Finish(finish)) if finish.span.is_system() => {
+            Err("a finish step must not name the system span".to_owned())
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Checks the numbers of keys and spans in a lock request, and that its locks cannot overlap.
-pub(super) fn check_lock_lists(lock: &LockKeys) -> Result<(), String> {
+fn check_lock_lists(lock: &LockKeys) -> Result<(), String> {
     let longest = lock
         .conditions
         .len()
@@ -254,7 +264,7 @@ fn check_txn_size<'a>(
 }
 
 /// Returns the length of the value that a condition compares, in bytes.
-pub(super) fn condition_bytes(condition: &Condition) -> usize {
+fn condition_bytes(condition: &Condition) -> usize {
     match condition {
         Condition::Value(value) | Condition::Compare(_, Operand::Value(value)) => value.len(),
         _ => 0,
@@ -494,10 +504,8 @@ mod tests {
         }
     }
 
-    /// A delete conditional on a 9 MiB value would permanently stop every replica of its range if
-    /// it entered the log.
     #[test]
-    fn undecodable_writes_are_rejected_before_the_log() {
+    fn oversized_values_are_rejected_before_the_log() {
         let value = |bytes: usize| Bytes::from(vec![0; bytes]);
         let put = |bytes| Mutation::Put {
             value: value(bytes),
@@ -506,7 +514,7 @@ mod tests {
         };
         let max_len = MAX_VALUE_BYTES;
         let too_long = MAX_VALUE_BYTES + 1;
-        for (expected_len, mutation, is_decodable) in [
+        for (expected_len, mutation, is_valid) in [
             (max_len, Mutation::Delete, true),
             (too_long, Mutation::Delete, false),
             (1, put(max_len), true),
@@ -514,14 +522,7 @@ mod tests {
             (too_long, put(1), false),
         ] {
             let write = write(Condition::Value(value(expected_len)), mutation);
-            let entry = encode_writes(BatchHeader::default(), std::iter::once(&write));
-            assert_eq!(
-                Command::decode(&entry).is_ok(),
-                is_decodable,
-                "{}",
-                entry.len()
-            );
-            assert_eq!(check(&write).is_ok(), is_decodable, "{}", entry.len());
+            assert_eq!(check(&write).is_ok(), is_valid, "{expected_len}");
         }
         // Each value is valid alone, but both do not fit in one message to a follower.
         let both = write(Condition::Value(value(max_len)), put(max_len));
