@@ -50,7 +50,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 /// The latest known descriptor of every range.
 ///
-/// Invariants, which tests check with `validate`: every range is indexed by its start key; no two
+/// Invariants, which debug builds assert: every range is indexed by its start key; no two
 /// ranges have the same start key; no range starts inside another with an equal or higher bounds
 /// version.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -107,7 +107,7 @@ pub struct MapUpdate {
 }
 
 /// A violated invariant of the map. Always indicates a bug.
-#[cfg(test)]
+#[cfg(any(test, debug_assertions))]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MapInvariantError {
     /// The index and the ranges disagree.
@@ -139,6 +139,8 @@ impl RangeMap {
             None => reported.clone(),
         };
         if let Some(current) = self.ranges.get(&reported.id) {
+            debug_assert!(current.epoch.bounds <= merged.epoch.bounds);
+            debug_assert!(current.epoch.membership <= merged.epoch.membership);
             self.by_start.remove(current.span.start());
         }
 
@@ -284,7 +286,7 @@ impl RangeMap {
     ///
     /// # Errors
     /// Returns the first violation.
-    #[cfg(test)]
+    #[cfg(any(test, debug_assertions))]
     pub fn validate(&self) -> Result<(), MapInvariantError> {
         if let Some((_, id)) = self.by_start.iter().find(|(start, id)| {
             self.ranges

@@ -17,7 +17,7 @@ use crate::operator::Operators;
 
 /// The cluster metadata that all placement members replicate.
 ///
-/// Invariants, which tests check with `validate`: every ID in use is below its counter; no two
+/// Invariants, which debug builds assert: every ID in use is below its counter; no two
 /// live stores, and no two members, share a name or a data directory; each range has at most one
 /// running operator; and the invariants of the range map.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -223,7 +223,7 @@ impl Default for IdCounters {
 }
 
 /// A violated invariant of the state. Always indicates a bug.
-#[cfg(test)]
+#[cfg(any(test, debug_assertions))]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateInvariantError {
     /// An ID is in use but not below its counter, so it would be allocated again.
@@ -305,7 +305,7 @@ impl ClusterState {
     ///
     /// # Errors
     /// Returns the first violation.
-    #[cfg(test)]
+    #[cfg(any(test, debug_assertions))]
     pub fn validate(&self) -> Result<(), StateInvariantError> {
         self.map.validate()?;
         self.validate_counters()?;
@@ -335,7 +335,7 @@ impl ClusterState {
         Ok(())
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, debug_assertions))]
     fn validate_counters(&self) -> Result<(), StateInvariantError> {
         let check = |kind: &str, id: u64, next: u64| {
             let error = || StateInvariantError::UnallocatedId(format!("{kind} {id}"));

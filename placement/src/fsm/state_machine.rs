@@ -115,6 +115,16 @@ impl PlacementStateMachine {
                 let command: Command = proto::decode(&bytes)
                     .map_err(|error| corrupt(&format!("entry {id}: {error}")))?;
                 let result = applied.state.apply(&command, &mut changes);
+
+                // The check visits every range, so it is less frequent in a large cluster.
+                #[cfg(debug_assertions)]
+                if id
+                    .index
+                    .is_multiple_of(1 + applied.state.map.len() as u64 / 32)
+                {
+                    debug_assert_eq!(applied.state.validate(), Ok(()), "after entry {id}");
+                }
+
                 if let Command::Bootstrap { .. }
                 | Command::ReserveMembers(_)
                 | Command::AdmitMember(_) = command

@@ -85,6 +85,14 @@ impl Counter {
 
     /// Returns the readable revisions.
     pub(super) fn bounds(&self, state: &SequencerState) -> RevisionBounds {
+        debug_assert!(
+            self.current <= state.ceiling,
+            "the next leader would reuse a revision"
+        );
+        debug_assert!(
+            state.compact <= self.current,
+            "the counter was not refreshed"
+        );
         RevisionBounds {
             current: self.current,
             compact: state.compact,

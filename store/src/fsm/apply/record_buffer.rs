@@ -74,6 +74,10 @@ impl<'a> RecordBuffer<'a> {
         previous: Option<&StoredRecord>,
         new: Option<StoredRecord>,
     ) -> Result<(), ApplyError> {
+        debug_assert!(previous.is_some() || new.is_some(), "{key} does not change");
+        debug_assert_eq!(new.is_some(), kind == UndoKind::Put);
+        debug_assert!(new.as_ref().is_none_or(|it| it.header.revision == revision));
+
         let separate = previous.filter(|previous| previous.is_separate());
         self.replaced_bytes += separate.map_or(0, StoredRecord::value_len);
         if self.replaced_bytes > MAX_PUBLISHED_BYTES {

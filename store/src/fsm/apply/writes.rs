@@ -81,6 +81,7 @@ pub(super) fn apply(
         state.last_revision = state.last_revision.max(ctx.revision);
         ctx.revision = ctx.revision.next();
     }
+    debug_assert_eq!(results.len(), writes.len());
 
     // The outcomes go into the same batch as the records. After a crash, a write is either absent
     // or recognized as a duplicate.

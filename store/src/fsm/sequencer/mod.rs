@@ -136,6 +136,11 @@ impl SequencerState {
         self.holds.len()
     }
 
+    /// Returns the oldest revision that a hold keeps readable.
+    pub(crate) fn oldest_hold(&self) -> Option<Revision> {
+        self.holds.values().map(|hold| hold.revision).min()
+    }
+
     /// Applies a committed command. An error is the result for the proposer.
     pub(crate) fn apply(&mut self, command: &SequencerCommand) -> Result<(), Error> {
         let now_ms = self.clock_ms.max(command.clock_ms);

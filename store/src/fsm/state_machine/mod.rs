@@ -9,6 +9,7 @@
 //! process.
 
 mod host;
+mod invariants;
 
 use std::io;
 use std::sync::Arc;
@@ -263,6 +264,9 @@ impl RangeStateMachine {
     fn publish(&mut self, log_id: LogId) {
         self.applied = Some(log_id);
         if let Some(state) = &self.state {
+            if cfg!(debug_assertions) {
+                invariants::check_transition(&self.shared.read(), state, log_id);
+            }
             drop(self.shared.update(|view| view.refresh(state, log_id)));
         }
     }
@@ -356,6 +360,9 @@ impl RangeStateMachine {
         let mut changes = is_watched.then(Vec::new);
         let applied = apply::apply_with_changes(state, log_id, command, &self.engine, &mut changes)
             .map_err(io::Error::other)?;
+        if cfg!(debug_assertions) {
+            invariants::check_changes(state, &applied.rows);
+        }
 
         // Do this before updating the applied state. Otherwise a watch could resolve these
         // revisions and read a buffer that lacks their changes.

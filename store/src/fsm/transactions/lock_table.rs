@@ -269,6 +269,7 @@ impl LockTable {
     /// Adds the locks of a table with disjoint keys.
     pub(super) fn merge(&mut self, other: &Self) {
         for (key, lock) in other.iter() {
+            debug_assert_eq!(self.overlapping(&lock.extent(key)).next(), None);
             self.insert(key.clone(), lock.clone());
         }
     }
@@ -277,6 +278,7 @@ impl LockTable {
     fn chunk_index(&self, key: &[u8]) -> usize {
         let starts_at_or_before = |chunk: &Chunk| {
             let first = chunk.keys().next();
+            debug_assert!(first.is_some(), "an empty chunk breaks the binary search");
             first.is_some_and(|first| first.as_bytes()[..] <= *key)
         };
         self.0

@@ -195,6 +195,9 @@ impl TxnTable {
 
     /// Adds a lock that starts at `key`. It must not overlap another lock.
     pub fn lock(&mut self, key: &Key, lock: Lock, rows: &mut WriteBatch) {
+        debug_assert_eq!(lock.extent(key).start(), key.as_bytes());
+        debug_assert_eq!(self.locks.overlapping(&lock.extent(key)).next(), None);
+
         // The row does not exist: any earlier lock's row was deleted.
         rows.put_new(keys::lock(key.as_bytes()), proto::encode(&lock));
         self.sizes.locks += lock_memory_size(key, &lock);
@@ -260,6 +263,7 @@ impl TxnTable {
         remaining: &[(u32, Action)],
         rows: &mut WriteBatch,
     ) {
+        debug_assert_eq!(self.check_not_aborted(txn), Ok(()));
         self.watermarks.max_committed = self.watermarks.max_committed.max(txn.started_at);
         if !has_writes(remaining) {
             return;
@@ -267,6 +271,7 @@ impl TxnTable {
         let row = format::encode_decision(conditions_met, revision, remaining);
         let bytes = row.len();
         // The row does not exist: a transaction with a decision is never committed again.
+        debug_assert_eq!(self.decision(anchor, txn), None);
         rows.put_new(keys::decision(anchor.as_bytes(), txn), row);
         self.sizes.decision_disk += bytes;
         self.sizes.decision_memory += decision_memory_size(anchor);

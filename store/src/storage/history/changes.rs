@@ -72,6 +72,11 @@ pub(crate) fn changes(
         };
         visits += 1 + sorter.read_bucket(view, span, last)?;
         for (at, undo_key) in sorter.undo_keys {
+            debug_assert!(
+                sorter.interval.contains(&at),
+                "another page would repeat the change"
+            );
+
             // An ingestion leaves the index entries of the undo rows that it removes.
             if let Some(value) = view.get(&undo_key)?
                 && !add(&undo_key, value)?

@@ -157,5 +157,6 @@ pub(crate) fn key_history(
         bytes += change.size();
         changes.push(change);
     }
+    debug_assert!(changes.is_sorted_by(|a, b| a.revision > b.revision));
     Ok(HistoryResponse { changes, resume })
 }
