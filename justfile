@@ -139,9 +139,16 @@ reference:
 schemathesis: build-holdfast
     bash deploy/schemathesis.sh "{{holdfast}}"
 
-# Run the unit and integration tests, including those on clusters of real processes
+# Run the unit and integration tests, and record the time of each in target/test-times.txt
 test *args:
-    cargo test --workspace {{args}}
+    #!/usr/bin/env bash
+    set -euo pipefail
+    mkdir -p "{{target_dir}}"
+    cargo test --workspace --config 'target."cfg(unix)".runner="tests/report-time.sh"' {{args}} \
+        | tee "{{target_dir}}/test.log"
+    sed -nE 's/^test (.*) \.\.\. ok <(.*)s>$/\2 \1/p' "{{target_dir}}/test.log" \
+        | sort -rn >"{{target_dir}}/test-times.txt"
+    head "{{target_dir}}/test-times.txt"
 
 # The limits assume the release binary. The load generators are optimized too, because they would
 # otherwise use half of the CPU time.

@@ -27,8 +27,19 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      # Keeps the downloaded and the compiled dependencies, but not the workspace's own crates.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ inputs.recipe }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - name: Run the checks
         run: .ci/run ${{ inputs.recipe }}
+      - name: Keep the time of each test
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-times-${{ inputs.recipe }}
+          path: target/test-times.txt
+          if-no-files-found: ignore
       - name: Keep the logs of the compatibility tests
         if: failure()
         uses: actions/upload-artifact@v4
