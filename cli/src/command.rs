@@ -125,8 +125,6 @@ pub(crate) enum Command {
     /// Manage placement rules: replica count and location by key prefix
     #[command(subcommand)]
     Rule(admin::rule::RuleCommand),
-    /// Simulate changing placement rules, or adding, removing or losing stores (dry run)
-    Plan(admin::plan::PlanArgs),
     /// Show or change live cluster settings
     #[command(subcommand)]
     Config(admin::config::ConfigCommand),
@@ -200,7 +198,6 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Range(command) => run_client(admin::range::run(command)),
         Command::Operator(command) => run_client(admin::operator::run(command)),
         Command::Rule(command) => run_client(admin::rule::run(command)),
-        Command::Plan(args) => run_client(admin::plan::run(args)),
         Command::Config(command) => run_client(admin::config::run(command)),
         Command::Status(args) => run_client(admin::status::run(args)),
         Command::User(command) => run_client(admin::user::run(command)),
@@ -298,8 +295,6 @@ mod tests {
             "range scatter --start b --end a",
             "range split --file /dev/null",
             "config set max_operators=1 max_operators=2",
-            "plan --add-stores 1 --label zone=",
-            "plan --add-stores 1 --label zone=a --label zone=b",
         ] {
             assert!(
                 is_rejected(&format!("{line} --placement 127.0.0.1:1")),
@@ -353,7 +348,6 @@ mod tests {
             "lock a --ttl 1m -- echo ''",
             "lease show 0x694d",
             "token create --name a --role admin --bytes-per-second 1MiB --expires-in 1h30m",
-            "plan --bytes-per-second 64MiB",
             "cert create-node --role store --name a --host *.example.com,::1 --days 90d",
             "bench --seconds 1m --warm-up 500ms --value-size 4KiB",
         ] {

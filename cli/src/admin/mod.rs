@@ -11,7 +11,6 @@ mod mock;
 mod names;
 pub(crate) mod operator;
 pub(crate) mod placement;
-pub(crate) mod plan;
 mod presplit;
 mod print;
 pub(crate) mod range;

@@ -47,10 +47,9 @@ pub(crate) struct SetArgs {
     change: ChangeArgs,
 }
 
-/// The contents of a rule. The enclosing command must define a `name` argument.
+/// The contents of a rule.
 #[derive(Debug, Args)]
-#[group(requires = "name", multiple = true)]
-pub(super) struct RuleArgs {
+struct RuleArgs {
     /// Key prefix of the rule; the rule with the longest matching prefix applies to a key
     #[arg(long)]
     prefix: Option<OsString>,
@@ -73,7 +72,7 @@ pub(super) struct RuleArgs {
 
 impl RuleArgs {
     /// Returns the rule in the form of the admin API.
-    pub(super) fn to_spec(&self) -> CliResult<RuleSpec> {
+    fn to_spec(&self) -> CliResult<RuleSpec> {
         if self.prefix.is_none() && !self.all {
             return Err(CliError::usage("a rule needs --prefix or --all"));
         }
@@ -131,21 +130,16 @@ async fn set(args: SetArgs) -> CliResult {
 
     match state {
         _ if args.force => Ok(()),
-        RuleState::Unsatisfiable if args.dry_run => Err(unsatisfiable()),
+        RuleState::Unsatisfiable if args.dry_run => Err(CliError::new(
+            ExitKind::PreconditionFailed,
+            "a placement rule cannot be satisfied",
+        )),
         RuleState::Unsatisfiable | RuleState::Blocked if waits => {
             let message = format!("the rule was set, but it is {state}");
             Err(CliError::new(ExitKind::Other, message))
         }
         _ => Ok(()),
     }
-}
-
-/// Returns the error of a dry run in which a rule is unsatisfiable.
-pub(super) fn unsatisfiable() -> CliError {
-    CliError::new(
-        ExitKind::PreconditionFailed,
-        "a placement rule cannot be satisfied",
-    )
 }
 
 fn print(admin: &AdminArgs, rules: &[Rule]) -> CliResult {

@@ -10,7 +10,6 @@ use holdfast_api::cluster::{
     RemoveMemberRequest, RemoveRouterRequest, RouterRemoved, TransferLeaderRequest,
 };
 use holdfast_api::operator::{Operator, ReplicaMove};
-use holdfast_api::plan::{Plan, PlanRequest};
 use holdfast_api::range::{CheckReport, Range, SplitRequest, TransferRangeLeaderRequest};
 use holdfast_api::recovery::{Recovery, RecoveryRequest};
 use holdfast_api::rule::{Rule, RuleDeleted, RuleSpec};
@@ -238,11 +237,6 @@ impl AdminClient {
     pub async fn delete_rule(&self, name: &str) -> Result<RuleDeleted> {
         let name = url_encode(name.as_bytes());
         encoding::json(&self.delete(&format!("/v1/rules/{name}")).await?)
-    }
-
-    /// Simulates the schedulers with other stores or rules. Changes nothing.
-    pub async fn plan(&self, request: &PlanRequest) -> Result<Plan> {
-        self.call(Method::POST, "/v1/plan", request).await
     }
 
     /// Returns the live settings.

@@ -51,7 +51,6 @@ pub mod cluster;
 pub mod key;
 pub mod live;
 pub mod operator;
-pub mod plan;
 pub mod range;
 pub mod recovery;
 pub mod rule;

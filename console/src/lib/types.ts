@@ -320,53 +320,10 @@ export interface components {
       read: boolean;
       write: boolean;
     };
-    Plan: {
-      bytes_per_second: number;
-      changes: components['schemas']['PlannedChange'][];
-      changes_total: number;
-      converged: boolean;
-      initial_violations: components['schemas']['Violations'];
-      moves_total: number;
-      refused: components['schemas']['RejectedRemoval'][];
-      rounds: number;
-      rule_problems: string[];
-      seconds: number;
-      size_bytes: number;
-      stores: components['schemas']['PlannedStore'][];
-      stuck: string[];
-      violations: components['schemas']['Violations'];
-    };
-    PlanRequest: {
-      add_stores?: number;
-      bytes_per_second?: number | null;
-      delete_rules?: string[];
-      fail?: string[];
-      labels?: {
-        [key: string]: string;
-      };
-      remove_stores?: number[];
-      set_rules?: {
-        [key: string]: components['schemas']['RuleSpec'];
-      };
-    };
-    PlannedChange: {
-      change: components['schemas']['Change'];
-      kind: components['schemas']['ChangeKind'];
-      range_id: number;
-      round: number;
-      scheduler: string;
-      size_bytes: number;
-      why: string;
-    };
     PlannedMove: {
       range_id: number;
       size_bytes: number;
       to_store: number;
-    };
-    PlannedStore: {
-      after: null | components['schemas']['StoreSummary'];
-      before: null | components['schemas']['StoreSummary'];
-      id: number;
     };
     Presplit: {
       failed: string[];
@@ -464,10 +421,6 @@ export interface components {
       lost_stores: number[];
     };
     RecoveryVerdict: 'has_quorum' | 'wait' | 'gone' | 'recover' | 'recreate_empty';
-    RejectedRemoval: {
-      problems: string[];
-      store_id: number;
-    };
     RemoveMemberRequest: {
       name: string;
     };
@@ -790,12 +743,6 @@ export interface components {
       };
       writes: number;
     };
-    StoreSummary: {
-      leaders: number;
-      replicas: number;
-      sequencer_replica: boolean;
-      size_bytes: number;
-    };
     Survivor: {
       log_end: components['schemas']['LogPosition'];
       replica_id: number;
@@ -829,22 +776,6 @@ export interface components {
       cpu_percent: number;
       disk_percent: number;
       pool_percent: number;
-    };
-    Violation: {
-      range_id: number | null;
-      rule: components['schemas']['ViolationKind'];
-      store_id: number | null;
-    };
-    ViolationKind:
-      | 'no_quorum'
-      | 'under_replicated'
-      | 'shared_zone'
-      | 'placement_rule'
-      | 'disk_nearly_full'
-      | 'too_few_stores';
-    Violations: {
-      items: components['schemas']['Violation'][];
-      total: number;
     };
   };
   responses: never;
@@ -910,11 +841,7 @@ export type Outcome = components['schemas']['Outcome'];
 export type PasswordLogin = components['schemas']['PasswordLogin'];
 export type Permission = components['schemas']['Permission'];
 export type Permissions = components['schemas']['Permissions'];
-export type Plan = components['schemas']['Plan'];
-export type PlanRequest = components['schemas']['PlanRequest'];
-export type PlannedChange = components['schemas']['PlannedChange'];
 export type PlannedMove = components['schemas']['PlannedMove'];
-export type PlannedStore = components['schemas']['PlannedStore'];
 export type Presplit = components['schemas']['Presplit'];
 export type Probe = components['schemas']['Probe'];
 export type Problem = components['schemas']['Problem'];
@@ -929,7 +856,6 @@ export type Readiness = components['schemas']['Readiness'];
 export type Recovery = components['schemas']['Recovery'];
 export type RecoveryRequest = components['schemas']['RecoveryRequest'];
 export type RecoveryVerdict = components['schemas']['RecoveryVerdict'];
-export type RejectedRemoval = components['schemas']['RejectedRemoval'];
 export type RemoveMemberRequest = components['schemas']['RemoveMemberRequest'];
 export type RemoveRouterRequest = components['schemas']['RemoveRouterRequest'];
 export type Replica = components['schemas']['Replica'];
@@ -974,7 +900,6 @@ export type Store = components['schemas']['Store'];
 export type StoreScore = components['schemas']['StoreScore'];
 export type StoreState = components['schemas']['StoreState'];
 export type StoreStats = components['schemas']['StoreStats'];
-export type StoreSummary = components['schemas']['StoreSummary'];
 export type Survivor = components['schemas']['Survivor'];
 export type TokenRole = components['schemas']['TokenRole'];
 export type Traffic = components['schemas']['Traffic'];
@@ -983,8 +908,5 @@ export type TransferRangeLeaderRequest = components['schemas']['TransferRangeLea
 export type User = components['schemas']['User'];
 export type UserRestored = components['schemas']['UserRestored'];
 export type Utilization = components['schemas']['Utilization'];
-export type Violation = components['schemas']['Violation'];
-export type ViolationKind = components['schemas']['ViolationKind'];
-export type Violations = components['schemas']['Violations'];
 export type $defs = Record<string, never>;
 export type operations = Record<string, never>;

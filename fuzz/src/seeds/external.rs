@@ -165,12 +165,8 @@ fn admin_bodies() -> Vec<Seed> {
         ("range-leader", r#"{"to_store":2}"#),
         ("recover", r#"{"lost_stores":[1,2],"create_empty":true}"#),
         (
-            "plan",
-            concat!(
-                r#"{"add_stores":2,"labels":{"zone":"a"},"remove_stores":[1],"#,
-                r#""set_rules":{"a":{"prefix":"a/","replicas":5,"require":["zone=a"]}},"#,
-                r#""fail":["store=3","zone=b"],"bytes_per_second":5}"#
-            ),
+            "rule",
+            r#"{"prefix":"a/","replicas":5,"require":["zone=a"]}"#,
         ),
         ("placement-leader", r#"{"to":"p2"}"#),
         ("placement-remove", r#"{"name":"p2"}"#),

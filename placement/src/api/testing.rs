@@ -6,7 +6,6 @@ use axum::http::HeaderMap;
 use holdfast_api::auth::{AddUserRequest, AuthSwitch, LoginRequest};
 use holdfast_api::cluster::{RemoveMemberRequest, TransferLeaderRequest};
 use holdfast_api::operator::ReplicaMove;
-use holdfast_api::plan::PlanRequest;
 use holdfast_api::range::{SplitRequest, TransferRangeLeaderRequest};
 use holdfast_api::recovery::RecoveryRequest;
 use holdfast_api::settings::Settings;
@@ -47,11 +46,8 @@ pub const BODY_PARSERS: [(&str, BodyParser); 14] = [
     ("move", parses_as::<ReplicaMove>),
     ("range-leader", parses_as::<TransferRangeLeaderRequest>),
     ("recover", parses_as::<RecoveryRequest>),
-    ("plan", |body| {
-        parse_body::<PlanRequest>(body).is_ok_and(|request| {
-            let mut rules = request.set_rules.into_iter();
-            rules.all(|(name, spec)| Rule::new(&name, spec).is_ok())
-        })
+    ("rule", |body| {
+        parse_body(body).is_ok_and(|spec| Rule::new("a", spec).is_ok())
     }),
     ("placement-leader", parses_as::<TransferLeaderRequest>),
     ("placement-remove", parses_as::<RemoveMemberRequest>),

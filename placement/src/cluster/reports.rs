@@ -32,7 +32,7 @@ const MAX_STALE_BOUNDS: usize = 256;
 const LEADERLESS_GRACE_MS: Millis = 2_000;
 
 /// The latest report of every store, and the state derived from the reports.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub struct StoreReports {
     stores: BTreeMap<StoreId, StoreReport>,
     leaders: HashMap<RangeId, RangeLeader>,

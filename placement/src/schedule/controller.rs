@@ -49,6 +49,7 @@ pub struct OperatorController {
 impl OperatorController {
     /// Runs all enabled schedulers and checks each proposal against the limits. Returns nothing
     /// until every live store has sent a complete report.
+    #[cfg(test)]
     pub fn run_schedulers(&mut self, view: &ClusterView<'_>) -> Vec<ReviewedProposal> {
         let mut pass = SchedulerPass::default();
         while self.run_next(&mut pass, view) {}

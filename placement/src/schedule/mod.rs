@@ -11,7 +11,6 @@ mod capacity;
 pub mod controller;
 pub mod decision;
 pub mod drain_progress;
-pub mod dry_run;
 mod evacuate;
 mod gather_leaders;
 mod hot;

@@ -307,7 +307,6 @@ async fn suggested_remedies_work() -> Result<()> {
     admin
         .wait_until("the store has joined", Duration::from_secs(60), has_joined)
         .await?;
-    ensure!(run(&cluster, "plan --fail store=new", 0)?.contains("store-1"));
     ensure!(run(&cluster, "server remove new", 2)?.contains("store decommission new"));
     run(&cluster, "store decommission new --dry-run", 0)?;
 

@@ -78,7 +78,7 @@ async fn rule_is_rejected_or_converges_under_load() -> anyhow::Result<()> {
         .configure(json!({"schedulers.split_by_load": false}))
         .await?;
     let reason = "needs 5 stores, one per replica, but allows only 4";
-    for command in ["rule set", "rule set --dry-run", "plan --set-rule"] {
+    for command in ["rule set", "rule set --dry-run"] {
         run(
             &cluster,
             &format!("{command} {TWO_ZONES} --replicas 5"),
@@ -93,12 +93,6 @@ async fn rule_is_rejected_or_converges_under_load() -> anyhow::Result<()> {
         "zone failure",
     )?;
     run(&cluster, "rule set eu --replicas 3", 2, "--prefix")?;
-    run(
-        &cluster,
-        "plan --add-stores 1 --replicas 3",
-        2,
-        "--set-rule",
-    )?;
     run(&cluster, "rule delete eu", 3, "not found")?;
 
     let writers = Writers::start(&cluster.client(), &["a", "eu/", "z"], 3, 4);

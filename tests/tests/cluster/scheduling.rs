@@ -1,4 +1,4 @@
-//! Tests pre-splitting, scatter, replication factor changes and dry-run plans.
+//! Tests pre-splitting, scatter and replication factor changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::start_cluster;
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn presplit_scatters_and_plan_changes_nothing() -> anyhow::Result<()> {
+async fn presplit_scatters_and_can_be_repeated() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions {
         stores: 4,
         ..ClusterOptions::default()
@@ -56,39 +56,7 @@ async fn presplit_scatters_and_plan_changes_nothing() -> anyhow::Result<()> {
         .await?;
     ensure!(status == 200 && job["state"] == "done", "{job}");
     ensure!(admin.ranges().await?.len() == ranges.len());
-
-    let before = layout(&admin.ranges().await?);
-    let (status, plan) = admin
-        .post_json("/v1/plan", &json!({"remove_stores": [4]}))
-        .await?;
-    ensure!(status == 200 && plan["converged"] == true, "{plan}");
-    ensure!(
-        plan["moves_total"].as_u64() == Some(replica_counts[&4])
-            && plan["violations"]["total"] == 0,
-        "{plan}"
-    );
-    let (status, plan) = admin
-        .post_json("/v1/plan", &json!({"fail": ["store=1", "store=2"]}))
-        .await?;
-    ensure!(
-        status == 200
-            && plan["violations"]["items"]
-                .to_string()
-                .contains("no_quorum"),
-        "{plan}"
-    );
-    ensure!(
-        layout(&admin.ranges().await?) == before,
-        "a plan must not move replicas"
-    );
     cluster.assert_no_errors()
-}
-
-fn layout(ranges: &[holdfast_tests::Range]) -> Vec<(u64, Vec<u64>)> {
-    ranges
-        .iter()
-        .map(|range| (range.id, range.voters()))
-        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,7 +6,7 @@
 //! | `/health`, `/ready`, `/metrics`, `/openapi.json`, console files | nothing: they contain no keys |
 //! | `/v1/session`, `/v1/login` | nothing: they identify the caller and handle logins |
 //! | `/router/…` | nothing here: the router authorizes the forwarded token |
-//! | other GET, `POST /v1/plan` | read access to all keys, because range bounds are keys |
+//! | other GET | read access to all keys, because range bounds are keys |
 //! | everything else, and any request for users, roles, tokens or `/v1/backup/config` | admin |
 //!
 //! A follower checks a request before forwarding it, and the leader checks it again. A client
@@ -60,7 +60,6 @@ fn required_action(method: &Method, path: &str) -> Option<AccessAction> {
         "/v1/session" | "/v1/login" => None,
         path if ADMIN_PATHS.iter().any(|it| path.starts_with(it)) => Some(AccessAction::Administer),
         "/v1/backup/config" => Some(AccessAction::Administer),
-        "/v1/plan" => Some(AccessAction::Read),
         _ if method.is_safe() => Some(AccessAction::Read),
         _ => Some(AccessAction::Administer),
     }
@@ -294,7 +293,6 @@ mod tests {
             assert_eq!(get(path), Some(AccessAction::Read), "{path}");
             assert_eq!(post(path), Some(AccessAction::Administer), "{path}");
         }
-        assert_eq!(post("/v1/plan"), Some(AccessAction::Read));
         for path in [
             "/v1/users",
             "/v1/roles",

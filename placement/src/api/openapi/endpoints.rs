@@ -14,7 +14,6 @@ use holdfast_api::cluster::{
 };
 use holdfast_api::live::{Beat, StateUpdate};
 use holdfast_api::operator::{Decision, Operator, ReplicaMove};
-use holdfast_api::plan::{Plan, PlanRequest};
 use holdfast_api::range::{CheckReport, Presplit, Range, SplitRequest, TransferRangeLeaderRequest};
 use holdfast_api::recovery::{Recovery, RecoveryRequest};
 use holdfast_api::rule::{Rule, RuleDeleted, RuleSpec};
@@ -125,15 +124,6 @@ pub(super) fn all() -> Vec<Endpoint> {
             )
             .ok::<Compaction>()
             .problems(LOOKUP_ERRORS),
-        Endpoint::new("POST /v1/plan")
-            .summary("Simulate changing placement rules, or adding, removing or losing stores")
-            .body::<PlanRequest>(json!({"add_stores": 1, "remove_stores": [2]}))
-            .response::<Plan>(
-                200,
-                "The planned moves, bytes to copy, estimated time, rule violations, and stores \
-                 that cannot be removed",
-            )
-            .problems(MUTATION_ERRORS),
         Endpoint::new("GET /v1/ranges")
             .summary("List ranges in key order")
             .query::<String>("key", "Return only the range that contains this key")

@@ -7,7 +7,6 @@ mod consistency_check;
 mod decommission;
 mod live;
 mod operators;
-mod plan;
 mod presplit;
 pub(super) mod ranges;
 pub(super) mod readiness;
@@ -24,13 +23,11 @@ use std::sync::Arc;
 
 use axum::routing::{delete, get, patch, post, put};
 use axum::{Extension, Router};
-use holdfast_common::security::budget::Budget;
 
 use crate::api::state::AdminState;
 
 /// Returns the routes that the placement leader handles.
 pub(super) fn routes() -> Router<AdminState> {
-    let dry_runs = Extension(Budget::new(plan::MAX_PENDING));
     let live_streams = Extension(Arc::new(live::LiveStreams::new()));
 
     Router::new()
@@ -70,7 +67,6 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/rules/{name}", get(rules::show))
         .route("/v1/rules/{name}", put(rules::set))
         .route("/v1/rules/{name}", delete(rules::delete))
-        .route("/v1/plan", post(plan::dry_run).layer(dry_runs))
         .route("/v1/operators", get(operators::list))
         .route("/v1/operators/{id}", get(operators::show))
         .route("/v1/operators/{id}", delete(operators::cancel))

@@ -88,7 +88,7 @@ pub(crate) async fn delete(
 }
 
 /// Removes the fields that only responses have, so that a rule can be sent back as a request.
-pub(crate) fn remove_response_fields(rule: &mut Value) {
+fn remove_response_fields(rule: &mut Value) {
     if let Value::Object(fields) = rule {
         fields.retain(|field, _| field != "name" && field != "status");
     }

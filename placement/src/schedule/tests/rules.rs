@@ -1,6 +1,5 @@
 //! Tests of placement rules, with all schedulers running on a mock cluster.
 
-use holdfast_api::plan::PlanRequest;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
 use serde_json::{Value, json};
@@ -12,7 +11,6 @@ use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::rules::Rule;
 use crate::fsm::state::StoreIntent;
 use crate::operator::{OperatorKind, SYSTEM_RANGE};
-use crate::schedule::dry_run::DryRun;
 use crate::schedule::precheck::plan_evacuation;
 use crate::schedule::{evacuate, scatter};
 use crate::tests::mock_cluster::MockCluster;
@@ -256,20 +254,6 @@ fn sequencer_leaves_a_site_that_all_rules_exclude() {
     ] {
         let mut cluster = two_sites();
         let rules = ["all", "m"].into_iter().zip(specs);
-        let scenario = PlanRequest {
-            set_rules: rules
-                .clone()
-                .map(|(name, spec)| (name.to_string(), parse_rule(name, spec).spec()))
-                .collect(),
-            ..PlanRequest::default()
-        };
-        let plan = DryRun::new(&cluster.view()).run(&scenario).unwrap();
-        let planned = plan
-            .stores
-            .iter()
-            .filter(|it| it.after.unwrap().sequencer_replica);
-        assert_eq!(Vec::from_iter(planned.map(|store| store.id)), expected);
-
         rules.for_each(|(name, spec)| set(&mut cluster, name, spec));
         cluster.converge();
         assert_eq!(sequencer_stores(&cluster), expected);
@@ -309,26 +293,4 @@ fn prefix_rule_leaves_the_sequencer_and_warns() {
     let view = cluster.view();
     let warnings = rule_status::evaluate(rules, &view)["m"].warnings(rules, &view);
     assert!(warnings.concat().contains("sequencer"), "{warnings:?}");
-}
-
-#[test]
-fn dry_run_simulates_the_splits_and_moves_of_a_rule() {
-    let cluster = six_stores(1);
-    for (replicas, is_satisfiable) in [(3, true), (5, false)] {
-        let rule = json!({"prefix": "m", "replicas": replicas, "forbid": ["zone=c"]});
-        let scenario = PlanRequest {
-            set_rules: [("pin".into(), parse_rule("pin", rule).spec())].into(),
-            ..PlanRequest::default()
-        };
-        let plan = DryRun::new(&cluster.view()).run(&scenario).unwrap();
-        let changes = plan
-            .changes
-            .iter()
-            .filter(|change| change.scheduler == "rules");
-        let kinds: Vec<_> = changes.map(|change| change.kind.name()).collect();
-        assert_eq!(kinds, ["split", "split", "move_replica"]);
-        assert!(plan.converged);
-        assert_eq!(plan.violations.items.is_empty(), is_satisfiable);
-        assert_eq!(plan.rule_problems.is_empty(), is_satisfiable);
-    }
 }
