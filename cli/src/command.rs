@@ -13,7 +13,7 @@ use crate::admin::router::RouterCommand;
 use crate::admin::server::ServerCommand;
 use crate::admin::store::StoreCommand;
 use crate::exit::{self, CliResult};
-use crate::{admin, backup, bench, cert, kv, lease, lock, output, probe, roles, up};
+use crate::{admin, backup, bench, cert, kv, lease, output, probe, roles, up};
 
 /// A sharded, strongly consistent key-value store. Runs `holdfast up` if no command is given.
 #[derive(Debug, Parser)]
@@ -62,8 +62,8 @@ impl Cli {
     }
 }
 
-/// Returns true if an argument may be empty: the value of a put, an argument of the command that
-/// `holdfast lock` runs, or a key bound. `kv delete` checks its own bounds.
+/// Returns true if an argument may be empty: the value of a put, or a key bound. `kv delete` checks
+/// its own bounds.
 fn may_be_empty(command: &[&str], argument: &str) -> bool {
     matches!(
         (command, argument),
@@ -74,7 +74,6 @@ fn may_be_empty(command: &[&str], argument: &str) -> bool {
                 "prefix" | "start" | "end"
             )
             | (["range", "ls"], "key")
-            | (["lock" | "supervise"], "command")
     )
 }
 
@@ -107,15 +106,6 @@ pub(crate) enum Command {
     /// Grant, renew, inspect and revoke leases
     #[command(subcommand)]
     Lease(lease::LeaseCommand),
-    /// Run a command while holding a lock
-    ///
-    /// The command gets the fencing token in HOLDFAST_LOCK_TOKEN, the lock's key in
-    /// HOLDFAST_LOCK_KEY and the lease ID in HOLDFAST_LOCK_LEASE. Its exit code is passed on. If
-    /// the lease cannot be renewed, the command and its child processes are stopped before the
-    /// lease can expire, and the exit code is 9.
-    Lock(lock::LockArgs),
-    #[command(hide = true)]
-    Supervise(lock::supervisor::SupervisorArgs),
     /// Inspect, split, merge and move ranges
     #[command(subcommand)]
     Range(admin::range::RangeCommand),
@@ -193,8 +183,6 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Kv(command) => run_client(kv::run(command)),
         Command::Backup(command) => run_client(backup::run(command)),
         Command::Lease(command) => run_client(lease::run(command)),
-        Command::Lock(args) => run_client(lock::run(args)),
-        Command::Supervise(args) => run_client(lock::supervisor::run(args)),
         Command::Range(command) => run_client(admin::range::run(command)),
         Command::Operator(command) => run_client(admin::operator::run(command)),
         Command::Rule(command) => run_client(admin::rule::run(command)),
@@ -345,7 +333,6 @@ mod tests {
         for line in [
             "kv put k '' --ttl 1h --timeout 500ms",
             "kv scan --prefix ''",
-            "lock a --ttl 1m -- echo ''",
             "lease show 0x694d",
             "token create --name a --role admin --bytes-per-second 1MiB --expires-in 1h30m",
             "cert create-node --role store --name a --host *.example.com,::1 --days 90d",

@@ -13,7 +13,7 @@ pub(crate) type CliResult<T = ()> = Result<T, CliError>;
 /// Summary of [`ExitKind`] printed by `holdfast --help`.
 pub(crate) const EXIT_CODES_HELP: &str = "Exit codes: 0 success, 1 other error, 2 usage error, 3 \
     not found, 4 precondition failed, 5 unavailable, 6 outcome unknown, 7 data corrupt, 8 \
-    cluster health critical, 9 lock lost";
+    cluster health critical";
 
 /// Process exit codes. Scripts depend on these values, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,8 +35,6 @@ pub(crate) enum ExitKind {
     Corrupt = 7,
     /// Cluster health is critical: some data is unreadable, unwritable or inconsistent.
     Critical = 8,
-    /// `holdfast lock` stopped its command because it could not keep the lock.
-    LockLost = 9,
 }
 
 /// A command error: an exit code and a message for stderr.

@@ -64,7 +64,7 @@ pub(crate) fn parse_id(text: &str) -> Result<u64, &'static str> {
 }
 
 /// Parses a lease TTL into seconds.
-pub(crate) fn parse_ttl(text: &str) -> Result<u64, String> {
+fn parse_ttl(text: &str) -> Result<u64, String> {
     let ttl = Unit::Seconds.parse::<u64>(text).ok();
     ttl.filter(|ttl| (1..=MAX_LEASE_TTL_SECONDS).contains(ttl))
         .ok_or_else(|| format!("expected 1 to {MAX_LEASE_TTL_SECONDS} seconds, such as 10 or 5m"))
@@ -115,10 +115,7 @@ async fn keep_alive(LeaseArgs { id, data }: LeaseArgs, once: bool) -> CliResult 
         return Ok(());
     }
     output::note("keeping the lease alive; press Ctrl-C to stop");
-    // A lease can outlive a lost session, because an outage of the cluster extends it.
-    loop {
-        client.resume_session(id).await?.lost().await;
-    }
+    Err(client.keep_alive_continuously(lease).await.into())
 }
 
 async fn show(LeaseArgs { id, data }: LeaseArgs) -> CliResult {

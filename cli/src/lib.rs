@@ -15,7 +15,6 @@ mod command;
 mod exit;
 mod kv;
 mod lease;
-mod lock;
 mod output;
 mod probe;
 mod roles;

@@ -2,7 +2,6 @@
 
 use std::io;
 
-use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 
 /// Receives the signals that would otherwise end the process.
@@ -21,10 +20,10 @@ impl StopSignals {
     }
 
     /// Waits for the next signal.
-    pub(crate) async fn next(&mut self) -> Signal {
+    pub(crate) async fn next(&mut self) {
         tokio::select! {
-            _ = self.interrupt.recv() => Signal::INT,
-            _ = self.terminate.recv() => Signal::TERM,
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
         }
     }
 }

@@ -76,21 +76,13 @@
 //! ```
 //! [`Client::watch`] describes the guarantees and shows how to keep a cache up to date.
 //!
-//! # Leases and locks
+//! # Leases
 //! ```no_run
 //! # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
-//! use holdfast_client::{Operation, Txn};
-//!
-//! let session = client.session(10).await?;
-//! client.write("workers/7", "10.0.0.7").lease(session.lease()).send().await?;
-//!
-//! let lock = session.lock("locks/report").await?;
-//! let txn = lock.guard(Txn::new().then(Operation::put("report", "done")));
-//! if !client.txn(&txn).await?.succeeded {
-//!     println!("the lock was lost");
-//! }
-//! lock.unlock().await?;
-//! session.close().await?;
+//! let lease = client.grant_lease(10).await?;
+//! client.write("workers/7", "10.0.0.7").lease(lease.id).send().await?;
+//! client.keep_alive(lease.id).await?;
+//! client.revoke_lease(lease.id).await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -133,7 +125,6 @@ mod history;
 mod idempotency;
 mod ingest;
 mod lease;
-mod lock;
 #[cfg(test)]
 mod mock_router;
 mod operations;
@@ -141,7 +132,6 @@ mod read;
 mod routers;
 mod scan;
 mod security;
-mod session;
 mod transact;
 mod transport;
 mod verifier;
@@ -154,11 +144,9 @@ pub use self::export::{Export, ExportItem};
 pub use self::history::{Change, ChangeKind, Continuity, ReadAt, Revisions, Status};
 pub use self::ingest::IngestLease;
 pub use self::lease::Lease;
-pub use self::lock::Lock;
 pub use self::operations::{Condition, Operation, OperationResult, Txn, TxnResponse};
 pub use self::scan::{Count, Scan, ScanItem};
 pub use self::security::{TlsOptions, Token};
-pub use self::session::Session;
 pub use self::transact::Transaction;
 pub use self::watch::{Watch, WatchResponse, WatchStream};
 pub use self::write::{PutBuilder, PutResponse};

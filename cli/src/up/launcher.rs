@@ -76,7 +76,7 @@ pub(crate) async fn run(args: UpArgs) -> CliResult {
     let mut launcher = Launcher::new(args, std::env::current_exe()?)?;
     let result = tokio::select! {
         result = launcher.supervise() => result,
-        _ = signals.next() => Ok(()),
+        () = signals.next() => Ok(()),
     };
     log("stopping");
     let stopped = launcher.stop().await;

@@ -190,11 +190,11 @@ pub(super) async fn run(
             progress.suspend(|| output::note("catching up; press Ctrl-C again to abort"));
             cutover.cancel();
         }
-        signals.next().await
+        signals.next().await;
     };
     let result = tokio::select! {
         result = import.run() => result,
-        _ = interrupted => Err(CliError::new(ExitKind::OutcomeUnknown, "interrupted")),
+        () = interrupted => Err(CliError::new(ExitKind::OutcomeUnknown, "interrupted")),
     };
 
     progress.finish_and_clear();
