@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use holdfast_client::ClientOptions;
+use holdfast_client::admin::AdminClient;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use reqwest::{Method, StatusCode};
 use serde::Deserialize;
@@ -174,6 +176,16 @@ impl Admin {
     pub async fn split(&self, key: &str) -> anyhow::Result<Value> {
         self.run_operator("/v1/ranges/split", json!({"key": key}))
             .await
+    }
+
+    /// Splits at many keys concurrently. Supports neither TLS nor the simulation.
+    pub async fn presplit(&self, keys: &[String]) -> anyhow::Result<()> {
+        let mut keys = Vec::from_iter(keys.iter().map(|key| key.as_bytes().to_vec()));
+        keys.sort_unstable();
+        let client = AdminClient::new(&self.base, &ClientOptions::default())?;
+        let failed = client.presplit(&keys, false, |_| ()).await?;
+        ensure!(failed.is_empty(), "{failed:?}");
+        Ok(())
     }
 
     /// Moves a replica and waits for the operator to finish.

@@ -30,6 +30,7 @@
 
 mod client;
 mod endpoints;
+mod presplit;
 mod wait;
 
 pub use holdfast_api::*;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::key::{Key, Span};
-use crate::operator::{LogPosition, OperatorState};
+use crate::operator::LogPosition;
 
 /// A range with its latest reported statistics.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -98,8 +98,7 @@ pub struct LoadSplit {
     pub right_percent: u8,
 }
 
-/// The body of `POST /v1/ranges/split`. One of `key`, `key_base64` and `range_id` starts an
-/// operator. `keys` and `keys_base64` start a presplit job instead.
+/// The body of `POST /v1/ranges/split`. Exactly one field must be set.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
@@ -110,32 +109,6 @@ pub struct SplitRequest {
     pub key_base64: Option<String>,
     /// The range to split at the middle of its data.
     pub range_id: Option<u64>,
-    /// Keys to presplit at. With `keys_base64`, at most 1,000.
-    pub keys: Vec<String>,
-    /// Further keys to presplit at, in base64.
-    pub keys_base64: Vec<String>,
-    /// Scatters the ranges of a presplit across the stores.
-    pub scatter: bool,
-}
-
-/// The progress of a presplit job.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Presplit {
-    /// The job ID. Only the placement leader that started the job knows it.
-    pub id: u64,
-    /// `running`, `done` or `failed`.
-    pub state: OperatorState,
-    /// Number of split keys requested.
-    pub keys: usize,
-    /// Number of those keys that are range bounds by now.
-    pub split: usize,
-    /// Number of ranges to scatter. Zero until all splits are done.
-    pub ranges: usize,
-    /// Number of ranges scattered so far.
-    pub scattered: usize,
-    /// Error messages of the operations that failed.
-    pub failed: Vec<String>,
 }
 
 /// The body of `POST /v1/ranges/{id}/transfer-leader`.

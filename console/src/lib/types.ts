@@ -325,15 +325,6 @@ export interface components {
       size_bytes: number;
       to_store: number;
     };
-    Presplit: {
-      failed: string[];
-      id: number;
-      keys: number;
-      ranges: number;
-      scattered: number;
-      split: number;
-      state: components['schemas']['OperatorState'];
-    };
     Probe: {
       status: string;
     };
@@ -659,10 +650,7 @@ export interface components {
     SplitRequest: {
       key?: string | null;
       key_base64?: string | null;
-      keys?: string[];
-      keys_base64?: string[];
       range_id?: number | null;
-      scatter?: boolean;
     };
     StateUpdate: {
       about?: components['schemas']['ServerInfo'];
@@ -842,7 +830,6 @@ export type PasswordLogin = components['schemas']['PasswordLogin'];
 export type Permission = components['schemas']['Permission'];
 export type Permissions = components['schemas']['Permissions'];
 export type PlannedMove = components['schemas']['PlannedMove'];
-export type Presplit = components['schemas']['Presplit'];
 export type Probe = components['schemas']['Probe'];
 export type Problem = components['schemas']['Problem'];
 export type Process = components['schemas']['Process'];

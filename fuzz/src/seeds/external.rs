@@ -157,10 +157,7 @@ fn admin_bodies() -> Vec<Seed> {
         ),
         ("auth", r#"{"required":true}"#),
         ("session", r#"{"token":"hf_x"}"#),
-        (
-            "split",
-            r#"{"keys":["a","b"],"keys_base64":["/w=="],"scatter":true}"#,
-        ),
+        ("split", r#"{"key_base64":"/w=="}"#),
         ("move", r#"{"from_store":1,"to_store":2}"#),
         ("range-leader", r#"{"to_store":2}"#),
         ("recover", r#"{"lost_stores":[1,2],"create_empty":true}"#),

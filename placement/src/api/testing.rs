@@ -15,8 +15,8 @@ use serde_json::Value;
 
 use super::auth::session::cookie;
 use super::problem::Problem;
-use super::v1::{ranges, roles, tokens, users};
-use crate::api::extract::{decode_cursor, parse_body};
+use super::v1::{roles, tokens, users};
+use crate::api::extract::{decode_cursor, parse_body, parse_key};
 use crate::fsm::rules::Rule;
 use crate::fsm::settings::patched;
 use crate::stats::scrape::sample::ScrapedMetrics;
@@ -41,7 +41,9 @@ pub const BODY_PARSERS: [(&str, BodyParser); 14] = [
     ("session", parses_as::<LoginRequest>),
     ("split", |body| {
         let split = parse_body::<SplitRequest>(body);
-        split.and_then(|split| ranges::parse_split(&split)).is_ok()
+        split
+            .and_then(|split| parse_key(split.key.as_deref(), split.key_base64.as_deref()))
+            .is_ok()
     }),
     ("move", parses_as::<ReplicaMove>),
     ("range-leader", parses_as::<TransferRangeLeaderRequest>),

@@ -5,7 +5,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use holdfast_common::env::clock;
 use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{Error, Step, StoreHeartbeat, StoreHeartbeatResponse};
@@ -25,7 +24,6 @@ use crate::execution::step::next_command;
 use crate::schedule::OperatorController;
 use crate::schedule::decision::DecisionLog;
 use crate::schedule::drain_progress::DrainTracker;
-use crate::schedule::presplit::PresplitJobs;
 use crate::stats::heatmap::Heatmap;
 use crate::stats::scrape::history::StatsHistory;
 use crate::stats::slow_requests::SlowRequests;
@@ -55,8 +53,6 @@ pub struct LeaderState {
     dirty_replicas: Mutex<BTreeSet<(StoreId, ReplicaId)>>,
     /// See [`StoreHeartbeatResponse::sample_threshold`].
     pub(crate) sample_above: AtomicU64,
-    /// Presplit jobs.
-    pub(crate) presplits: Mutex<PresplitJobs>,
     /// Queue for large heartbeats and range map pages, which arrive in a burst after a failover.
     pub(crate) bulk_work: WorkQueue,
     wake: Notify,
@@ -95,8 +91,6 @@ impl LeaderState {
         Self {
             since: now,
             sample_above: AtomicU64::new(u64::MAX),
-            // Job IDs must not collide with those of the previous leader.
-            presplits: Mutex::new(PresplitJobs::starting_after(clock::wall_ms())),
             ..Self::default()
         }
     }

@@ -52,7 +52,6 @@ pub const MAX_HISTORY: usize = 500;
 /// The values of [`OperatorIntent::source`] that later decisions depend on.
 pub(crate) mod source {
     pub(crate) const ADMIN: &str = "admin";
-    pub(crate) const PRESPLIT: &str = "presplit";
     pub(crate) const GATHER: &str = "gather_leaders";
     pub(crate) const REPAIR: &str = "repair";
     pub(crate) const EVACUATE: &str = "evacuate";

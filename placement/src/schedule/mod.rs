@@ -17,7 +17,6 @@ mod hot;
 pub mod interval;
 mod merge;
 pub mod precheck;
-pub mod presplit;
 pub(crate) mod repair;
 mod rules;
 mod scatter;

@@ -222,7 +222,7 @@ impl PinnedLeaders {
                 OperatorKind::Scatter { leader, .. } => (&mut pinned.scattered, leader),
                 _ => continue,
             };
-            if [source::ADMIN, source::PRESPLIT].contains(&operator.intent.source.as_str())
+            if operator.intent.source == source::ADMIN
                 && operator.ended_ms >= Some(cutoff_ms)
                 && view.leader_store(operator.range()) == Some(store)
             {

@@ -292,41 +292,6 @@ async fn operator_survives_failover_and_can_be_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn presplit_waits_at_the_operator_limit() {
-    let (placement, mock_stores, _stores) = start_cluster(1, 4).await;
-    placement
-        .configure(json!({"schedulers": {"balance": false, "balance_leaders": false}}))
-        .await;
-    placement
-        .post(0, "/v1/ranges/split?wait=true", json!({"key": "m"}))
-        .await;
-    placement.configure(json!({"max_operators": 1})).await;
-    mock_stores.lock().range_mut(RangeId(1)).lag = 1_000_000;
-    let voters = voters_of(&placement, 1).await;
-    let unused_store = (1..=4).find(|store| !voters.contains(store)).unwrap();
-    let move_request = json!({"from_store": voters[1], "to_store": unused_store});
-    let (status, moving) = placement.post(0, "/v1/ranges/1/move", move_request).await;
-    assert_eq!(status, StatusCode::ACCEPTED, "{moving}");
-
-    let (_, job) = placement
-        .post(0, "/v1/ranges/split", json!({"keys": ["t"]}))
-        .await;
-    let path = format!("/v1/presplits/{}", job["id"]);
-    // Each settings change wakes the job, which must keep waiting.
-    for change in 1..200 {
-        placement
-            .configure(json!({"split_load_after_ms": change}))
-            .await;
-    }
-    assert_eq!(placement.get(0, &path).await["state"], "running");
-    mock_stores.lock().range_mut(RangeId(1)).lag = 0;
-    wait_until("the job to be done", async || {
-        placement.get(0, &path).await["state"] == "done"
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn stores_receive_addresses_without_ranges() {
     let (placement, _mock_stores, _stores) = start_cluster(1, 3).await;
     let identity = PeerInfo::new(Role::Store, 1, "store-1");

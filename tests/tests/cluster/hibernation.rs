@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use holdfast_tests::{Cluster, ClusterOptions};
-use serde_json::json;
 
+use crate::locks::Process;
 use crate::start_cluster;
 
 /// Number of ranges in addition to the first.
@@ -26,11 +26,10 @@ fn keys() -> Vec<String> {
 async fn hibernated_ranges_accept_writes_after_a_leader_crash() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;
     cluster.admin().disable_schedulers().await?;
-    let (status, response) = cluster
-        .admin()
-        .post_json("/v1/ranges/split", &json!({"keys": keys()}))
+    let split = format!("range split --key {}", keys().join(" --key "));
+    Process::start(&cluster, &split, &[])?
+        .expect_exit(0)
         .await?;
-    ensure!(status < 300, "{status}: {response}");
     cluster
         .admin()
         .wait_until("the ranges are split", MINUTE, async || {

@@ -7,6 +7,7 @@ use anyhow::ensure;
 use holdfast_tests::{ClusterOptions, Writers, check_tiling};
 use serde_json::json;
 
+use crate::locks::Process;
 use crate::start_cluster;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -21,12 +22,10 @@ async fn presplit_scatters_and_can_be_repeated() -> anyhow::Result<()> {
     let admin = cluster.admin();
     admin.disable_schedulers().await?;
     let keys: Vec<String> = (0..20).map(|n| format!("{n:02}")).collect();
-    let body = json!({"keys": keys, "scatter": true});
-    let (status, job) = admin.post_json("/v1/ranges/split?wait=true", &body).await?;
-    ensure!(
-        status == 200 && job["state"] == "done" && job["split"] == 20 && job["scattered"] == 20,
-        "{job}"
-    );
+    let split = format!("range split --key {}", keys.join(" --key "));
+    Process::start(&cluster, &split, &["--scatter"])?
+        .expect_exit(0)
+        .await?;
     let ranges = admin.wait_settled(3, MINUTE).await?;
     check_tiling(&ranges)?;
     let start_keys: BTreeSet<&String> = ranges.iter().map(|range| &range.start).collect();
@@ -50,11 +49,9 @@ async fn presplit_scatters_and_can_be_repeated() -> anyhow::Result<()> {
     );
     ensure!(leader_counts.len() == 4, "{leader_counts:?}");
     // Repeating the split changes nothing, because every key already starts a range.
-    let same_keys = json!({"keys": keys});
-    let (status, job) = admin
-        .post_json("/v1/ranges/split?wait=true", &same_keys)
+    Process::start(&cluster, &split, &[])?
+        .expect_exit(0)
         .await?;
-    ensure!(status == 200 && job["state"] == "done", "{job}");
     ensure!(admin.ranges().await?.len() == ranges.len());
     cluster.assert_no_errors()
 }

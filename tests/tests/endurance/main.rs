@@ -30,9 +30,9 @@ mod steady;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use holdfast_tests::{Admin, Cluster, ClusterOptions};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// Returns the `holdfast` binary under test: `$HOLDFAST` if set (use a release build for
 /// measurements), otherwise this workspace's.
@@ -42,9 +42,6 @@ fn program() -> String {
 }
 
 const MINUTE: Duration = Duration::from_secs(60);
-
-/// Maximum number of keys per split request.
-const SPLIT_BATCH_SIZE: usize = 1_000;
 
 /// Returns `HOLDFAST_SECONDS` as a duration, or `default` if it is not set.
 fn test_duration(default: Duration) -> anyhow::Result<Duration> {
@@ -108,12 +105,7 @@ async fn start_store_until(
 /// Splits the empty key space into `ranges` ranges, at the keys `001`, `002` and so on.
 async fn presplit(admin: &Admin, ranges: usize) -> anyhow::Result<()> {
     let keys: Vec<String> = (1..ranges).map(|number| format!("{number:03}")).collect();
-    for keys in keys.chunks(SPLIT_BATCH_SIZE) {
-        let body = json!({ "keys": keys });
-        let (status, job) = admin.post_json("/v1/ranges/split?wait=true", &body).await?;
-        ensure!(status == 200 && job["state"] == "done", "{status}: {job}");
-    }
-    Ok(())
+    admin.presplit(&keys).await
 }
 
 /// Returns a key prefix in every `step`-th range created by [`presplit`].

@@ -34,7 +34,7 @@ impl SplitPlan {
     /// Splits and scatters. Reports a warning if an operator fails, because the load works anyway.
     pub(super) async fn execute(&self, cluster: &Cluster) -> Result {
         let progress = cluster.observer.start_presplit(2 * self.keys.len() as u64);
-        let failed = cluster.admin.presplit(&self.keys, true, Some(progress));
+        let failed = cluster.admin.presplit(&self.keys, true, progress);
         if let Some(reason) = failed.await?.first() {
             cluster.note(format!("warning: the pre-split is incomplete: {reason}"));
         }

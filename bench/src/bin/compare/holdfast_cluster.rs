@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use holdfast_bench::{Key, KeySpace};
+use holdfast_bench::KeySpace;
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -16,9 +16,6 @@ use serde_json::{Value, json};
 
 use crate::supervisor::{SETUP_TIMEOUT, Supervisor};
 use crate::usage::Servers;
-
-/// Maximum number of split keys per request.
-const SPLIT_BATCH_SIZE: usize = 250;
 
 /// The offsets of the servers' base ports. A server uses two adjacent ports for RPC.
 const SERVER_OFFSETS: [u16; 3] = [0, 2, 4];
@@ -181,8 +178,8 @@ impl<'a> HoldfastCluster<'a> {
         // Wait for full replication first, because a split inherits the parent's replicas.
         self.healthy_ranges(1).await?;
         let split_keys = KeySpace::new(1).split_points(ranges);
-        for batch in split_keys.chunks(SPLIT_BATCH_SIZE) {
-            let body = json!({"keys": Vec::from_iter(batch.iter().map(Key::as_str))});
+        for key in split_keys {
+            let body = json!({"key": key.as_str()});
             self.send(Method::POST, "/v1/ranges/split?wait=true", Some(body))
                 .await?;
         }

@@ -14,7 +14,7 @@ use holdfast_api::cluster::{
 };
 use holdfast_api::live::{Beat, StateUpdate};
 use holdfast_api::operator::{Decision, Operator, ReplicaMove};
-use holdfast_api::range::{CheckReport, Presplit, Range, SplitRequest, TransferRangeLeaderRequest};
+use holdfast_api::range::{CheckReport, Range, SplitRequest, TransferRangeLeaderRequest};
 use holdfast_api::recovery::{Recovery, RecoveryRequest};
 use holdfast_api::rule::{Rule, RuleDeleted, RuleSpec};
 use holdfast_api::settings::Settings;
@@ -140,18 +140,11 @@ pub(super) fn all() -> Vec<Endpoint> {
             .ok::<Range>()
             .problems(LOOKUP_ERRORS),
         Endpoint::new("POST /v1/ranges/split")
-            .summary(
-                "Split a range at a key or at the middle of its data, or presplit at many keys",
-            )
+            .summary("Split a range at a key or at the middle of its data")
             .wait()
             .body::<SplitRequest>(json!({"key": "m"}))
             .ok_or_accepted::<Operator>()
-            .or::<Presplit>(&[200, 202])
             .problems(MUTATION_ERRORS),
-        Endpoint::new("GET /v1/presplits/{id}")
-            .summary("Get the progress of a presplit job")
-            .ok::<Presplit>()
-            .problems(LOOKUP_ERRORS),
         Endpoint::new("POST /v1/ranges/{id}/move")
             .summary("Move a replica")
             .wait()

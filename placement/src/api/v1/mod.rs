@@ -7,8 +7,7 @@ mod consistency_check;
 mod decommission;
 mod live;
 mod operators;
-mod presplit;
-pub(super) mod ranges;
+mod ranges;
 pub(super) mod readiness;
 pub(super) mod roles;
 mod rules;
@@ -56,8 +55,7 @@ pub(super) fn routes() -> Router<AdminState> {
         )
         .route("/v1/ranges/{id}/merge", post(ranges::merge))
         .route("/v1/ranges/{id}/check", post(consistency_check::run))
-        .route("/v1/ranges/{id}/scatter", post(presplit::scatter_one))
-        .route("/v1/presplits/{id}", get(presplit::show))
+        .route("/v1/ranges/{id}/scatter", post(ranges::scatter))
         .route(
             "/v1/ranges/{id}/recover",
             post(unsafe_recovery::recover_range),

@@ -22,8 +22,7 @@ use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, Pl
 /// Maximum time to wait for an operator to end.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
 
-/// Maximum time that a request waits for an operator that a scheduler or job is running on the same
-/// range.
+/// Maximum time that a request waits for an operator that a scheduler runs on the same range.
 const BUSY_RANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// `GET /v1/operators`: running and recently finished operators, newest first.
@@ -102,9 +101,8 @@ pub(crate) async fn start_and_respond(
 
 /// Starts an operator.
 ///
-/// The caller cannot anticipate operators that a scheduler or job runs on the range, so this waits
-/// a bounded time for them. At the `max_operators` limit a job also waits, while an admin request
-/// is rejected.
+/// The caller cannot anticipate operators that a scheduler runs on the range, so this waits a
+/// bounded time for them.
 pub(crate) async fn start_operator(
     ctx: &LeaderContext,
     intent: OperatorIntent,
@@ -129,26 +127,12 @@ pub(crate) async fn start_operator(
                 is_automatic
                     && clock::timeout(remaining, wait_for_end(ctx, *busy)).await == Ok(true)
             }
-            PlanError::TooManyOperators(_) if intent.source != source::ADMIN => {
-                clock::timeout(remaining, wait_for_capacity(ctx))
-                    .await
-                    .is_ok()
-            }
             _ => false,
         };
         if !can_retry {
             return Err(error.into());
         }
     }
-}
-
-/// Waits until the number of running operators is below `max_operators`.
-async fn wait_for_capacity(ctx: &LeaderContext) {
-    let has_capacity = || {
-        let state = ctx.state();
-        state.operators.len_for_limit() < state.settings.max_operators as usize
-    };
-    wait_until(ctx.member.hub().scheduling.subscribe(), has_capacity).await;
 }
 
 /// Waits for an operator to end. Returns false if the wait times out or this member loses

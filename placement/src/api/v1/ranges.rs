@@ -1,6 +1,4 @@
-//! Handlers for listing ranges, and for manual splits, merges, replica moves and leader transfers.
-
-use std::collections::BTreeSet;
+//! Handlers for listing ranges and for changing them manually.
 
 use axum::Json;
 use axum::extract::RawQuery;
@@ -8,12 +6,12 @@ use axum::response::Response;
 use holdfast_api::Page;
 use holdfast_api::operator::ReplicaMove;
 use holdfast_api::range::{Range, SplitRequest, TransferRangeLeaderRequest};
+use holdfast_common::env::clock;
 use holdfast_common::http::query::Query;
 use holdfast_common::types::ids::{RangeId, StoreId};
-use holdfast_common::types::key::{Key, MAX_BOUND_BYTES};
+use holdfast_common::types::key::MAX_BOUND_BYTES;
 
 use super::operators::start_and_respond;
-use super::presplit;
 use crate::api::extract::{Id, JsonBody, NoQuery, Wait, parse_key};
 use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
@@ -22,6 +20,7 @@ use crate::api::response::Reply;
 use crate::api::state::LeaderContext;
 use crate::cluster::view::StoreHealth;
 use crate::operator::{OperatorKind, PlanError};
+use crate::schedule;
 
 /// `GET /v1/ranges`
 pub(crate) async fn list(ctx: LeaderContext, RawQuery(raw_query): RawQuery) -> Reply<Page<Range>> {
@@ -66,36 +65,13 @@ pub(crate) async fn show(ctx: LeaderContext, Id(id): Id<RangeId>, _: NoQuery) ->
     Ok(Json(body))
 }
 
-/// Returns the presplit keys and the single split key. Presplit keys exclude `key` and `range_id`.
-pub(crate) fn parse_split(body: &SplitRequest) -> Result<(BTreeSet<Key>, Option<Key>), Problem> {
-    let mut presplit_keys = BTreeSet::new();
-    for key in &body.keys {
-        presplit_keys.extend(parse_key(Some(key), None)?);
-    }
-    for key in &body.keys_base64 {
-        presplit_keys.extend(parse_key(None, Some(key))?);
-    }
-
-    let at = parse_key(body.key.as_deref(), body.key_base64.as_deref())?;
-    if (!presplit_keys.is_empty() || body.scatter) && (at.is_some() || body.range_id.is_some()) {
-        return Err(Problem::invalid(
-            "keys and scatter cannot be combined with key or range_id",
-        ));
-    }
-    Ok((presplit_keys, at))
-}
-
 /// `POST /v1/ranges/split`
 pub(crate) async fn split(
     ctx: LeaderContext,
     Wait(wait): Wait,
     JsonBody(body): JsonBody<SplitRequest>,
 ) -> Result<Response, Problem> {
-    let (presplit_keys, at) = parse_split(&body)?;
-    if !presplit_keys.is_empty() || body.scatter {
-        return presplit::split_many(&ctx, presplit_keys, body.scatter, wait).await;
-    }
-
+    let at = parse_key(body.key.as_deref(), body.key_base64.as_deref())?;
     let range = match (&at, body.range_id) {
         (None, Some(range)) => RangeId(range),
         (Some(key), None) => {
@@ -171,6 +147,24 @@ pub(crate) async fn transfer_leader(
     let to = StoreId(to_store);
     check_not_down(&ctx, to)?;
     start_and_respond(&ctx, range, OperatorKind::TransferLeader { to }, wait).await
+}
+
+/// `POST /v1/ranges/{id}/scatter`
+pub(crate) async fn scatter(
+    ctx: LeaderContext,
+    Id(id): Id<RangeId>,
+    Wait(wait): Wait,
+) -> Result<Response, Problem> {
+    let mut pick = |bound: usize| {
+        let bound = u64::try_from(bound.max(1)).unwrap_or(1);
+        usize::try_from(clock::random_id() % bound).unwrap_or(0)
+    };
+    let kind = ctx.with_view(|view| {
+        let range = view.state.map.get(id)?;
+        Some(schedule::scatter(range, view, &mut pick))
+    });
+    let kind = kind.ok_or_else(|| Problem::not_found(format!("range {id} not found")))?;
+    start_and_respond(&ctx, id, kind, wait).await
 }
 
 /// Rejects a target store that is down. The operator planner rejects unknown stores.
