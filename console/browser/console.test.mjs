@@ -420,11 +420,11 @@ test('a lost connection is reported and recovers', async () => {
 });
 
 test('thousands of ranges are virtualized and searchable by key', async () => {
-  const fake = await serve(3_000, 100);
+  const fake = await serve(10_000);
   const page = await browser.newPage();
   try {
     await page.goto(`${fake.url}/ranges`);
-    await page.getByText('split into 3,000 independently replicated ranges').waitFor();
+    await page.getByText('split into 10,000 independently replicated ranges').waitFor();
     await page.getByRole('searchbox').fill('table/002244');
     await page.keyboard.press('Enter');
     await page.getByLabel('Details of range 2245').waitFor();
@@ -435,4 +435,42 @@ test('thousands of ranges are virtualized and searchable by key', async () => {
     await page.close();
     fake.close();
   }
+});
+
+test('polls skip a long list, do not overlap and pause in a hidden tab', async (t) => {
+  const fake = await serve(10_000);
+  const page = await browser.newPage();
+  t.after(() => page.close().finally(fake.close));
+  await page.clock.install({ time: 0 });
+  await page.clock.pauseAt(3_600_000);
+  // Requests are counted in the page, so the counts are exact once its timers have run.
+  await page.addInitScript(() => {
+    const send = fetch;
+    window.paths = [];
+    window.fetch = async (path, init) => {
+      paths.push(path.split('?')[0]);
+      await window.stall?.promise;
+      return send(path, { ...init, signal: null });
+    };
+  });
+  const count = async (path) => (await page.evaluate('paths')).filter((it) => it === path).length;
+  const setHidden = (value) =>
+    page.evaluate((value) => {
+      Object.defineProperty(document, 'hidden', { value, configurable: true });
+      document.dispatchEvent(new Event('visibilitychange'));
+    }, value);
+  await page.goto(`${fake.url}/stores`);
+  await page.getByText('Live from placement-1').waitFor();
+
+  await setHidden(true);
+  await page.clock.runFor(3_000);
+  assert.equal(await count('/v1/cluster'), 1);
+
+  await page.evaluate(() => void (window.stall = Promise.withResolvers()));
+  await setHidden(false);
+  await page.clock.runFor(3_000);
+  assert.equal(await count('/v1/cluster'), 2);
+
+  await Promise.all([page.waitForRequest(/v1\/stores/), page.evaluate('stall.resolve()')]);
+  assert.equal(await count('/v1/ranges'), 10, 'the ten pages were loaded once');
 });

@@ -12,7 +12,7 @@ after(() => browser?.close());
 
 /** Opens a page that is 1280 px wide. Each canvas lists the text drawn on it in `labels`. */
 async function open(t, path, { samples = 40, colorScheme = 'light' } = {}) {
-  const fake = await serve(3_000, 0, samples);
+  const fake = await serve(3_000, samples);
   const page = await browser.newPage({ viewport: { width: 1280, height: 860 }, colorScheme });
   t.after(() => page.close().finally(fake.close));
   await page.addInitScript(() => {
@@ -147,6 +147,7 @@ for (const path of ['', 'stores/1', 'ranges', 'ranges/1', 'heat', 'operators', '
     assert.deepEqual(await layoutDefects(page), []);
     if (path !== 'operators') return;
     await page.getByRole('tab', { name: 'Accepted' }).click();
+    await page.getByRole('tab', { name: /Accepted\D*2/ }).waitFor();
     assert.deepEqual(await layoutDefects(page), []);
   });
 }

@@ -24,7 +24,7 @@ const ANONYMOUS_SESSION = {
 
 const keyOf = (i, count) => (i === 0 || i === count ? '' : `table/${String(i).padStart(6, '0')}`);
 
-function range(i, count, tick) {
+function range(i, count) {
   const replicas = [0, 1, 2].map((n) => ({
     id: i * 4 + n + 2,
     store_id: ((i + n * 3) % STORES) + 1,
@@ -38,11 +38,11 @@ function range(i, count, tick) {
     end: keyOf(i + 1, count),
     epoch: { bounds: 3, membership: 7 },
     replicas,
-    leader_store: replicas[tick % 3].store_id,
+    leader_store: replicas[0].store_id,
     size_bytes: ((i * 7919) % 96) << 20,
     keys: (i * 31) % 90_000,
     reads_per_second: (i * 13) % 400,
-    writes_per_second: (i * 17 + tick) % 90,
+    writes_per_second: (i * 17) % 90,
     state: i === 2 ? 'under' : 'ok',
     operator_id: null,
   };
@@ -163,7 +163,25 @@ function history(query) {
   return { items };
 }
 
+function rangePage(query, count) {
+  const from = Number(query.get('cursor'));
+  const to = Math.min(count, from + Number(query.get('limit')));
+  return {
+    items: Array.from({ length: to - from }, (_, i) => range(from + i, count)),
+    next_cursor: to < count ? String(to) : null,
+  };
+}
+
 const JSON_ENDPOINTS = {
+  '/v1/cluster': (_query, count) => clusterState(count).cluster,
+  '/v1/stores': (_query, count) => ({ items: clusterState(count).stores }),
+  '/v1/ranges': rangePage,
+  '/v1/operators': () => ({ items: OPERATORS }),
+  '/v1/decisions': () => ({ items: OPERATORS.map(decisionFor) }),
+  '/v1/config': () => ({ replication_factor: 3 }),
+  '/v1/stats/recent': (query, _count, recent) => ({
+    items: recent.filter((sample) => sample.at_ms > Number(query.get('after_ms'))),
+  }),
   '/v1/session': () => ANONYMOUS_SESSION,
   '/v1/heatmap': (_query, count) => heatmap(count),
   '/v1/stats': history,
@@ -175,7 +193,7 @@ const JSON_ENDPOINTS = {
       : { items: [slowRequest(2)], next_cursor: '2' },
 };
 
-function initialState(count) {
+function clusterState(count) {
   const stores = Array.from({ length: STORES }, (_, i) => ({
     id: i + 1,
     name: `store-${i + 1}`,
@@ -198,6 +216,8 @@ function initialState(count) {
     problems: [],
     routers: [],
     leader: 'placement-1',
+    version: '0',
+    has_launcher: false,
     members: [
       { id: 1, name: 'placement-1', role: 'leader', reachable: true, rpc: 'a:1', http: 'a:2' },
     ],
@@ -219,28 +239,22 @@ function initialState(count) {
     replication_factor: 3,
     settled: true,
   };
-  return {
-    about: { version: '0', has_launcher: false },
-    cluster,
-    stores,
-    operators: OPERATORS,
-    decisions: OPERATORS.map(decisionFor),
-    config: { replication_factor: 3 },
-  };
+  return { cluster, stores };
 }
 
-/**
- * Serves a cluster of `count` ranges and updates `updatesPerTick` of them every 250 ms. Its history
- * has `samples` samples, two seconds apart.
- */
-export async function serve(count, updatesPerTick, samples = 1) {
+/** Serves a cluster of `count` ranges. Its history has `samples` samples, two seconds apart. */
+export async function serve(count, samples = 1) {
+  const recent = Array.from({ length: samples }, (_, age) => ({
+    ...stats(2, 21 + Math.min(age, 9)),
+    at_ms: Date.now() - age * 2_000,
+    last_minute: stats(20, 11),
+  })).reverse();
   const server = createServer(async (request, response) => {
     const { pathname: path, searchParams } = new URL(request.url, 'http://x');
-    if (path === '/v1/live') return streamUpdates(response, count, updatesPerTick, samples);
     if (path in JSON_ENDPOINTS)
       return response
         .writeHead(200, { 'content-type': 'application/json' })
-        .end(JSON.stringify(JSON_ENDPOINTS[path](searchParams, count)));
+        .end(JSON.stringify(JSON_ENDPOINTS[path](searchParams, count, recent)));
     const name = extname(path) ? path.slice(1) : 'index.html';
     try {
       const body = await readFile(join(DIST, name));
@@ -287,36 +301,4 @@ function heatmap(count) {
       Array.from({ length: rows }, (_, b) => heat(t, b)),
     ),
   };
-}
-
-function streamUpdates(response, count, updatesPerTick, samples) {
-  response.writeHead(200, { 'content-type': 'text/event-stream' });
-  const send = (data) =>
-    response.write(`event: state\ndata: ${JSON.stringify({ at_ms: Date.now(), ...data })}\n\n`);
-  const all = Array.from({ length: count }, (_, i) => range(i, count, 0));
-  for (let i = 0; i < count; i += 1_000) {
-    send({
-      ...(i === 0 ? initialState(count) : {}),
-      first: i === 0,
-      more: i + 1_000 < count,
-      ranges: all.slice(i, i + 1_000),
-    });
-  }
-  for (let age = samples - 1; age >= 0; age--) {
-    const sample = {
-      ...stats(2, 21 + Math.min(age, 9)),
-      at_ms: Date.now() - age * 2_000,
-      last_minute: stats(20, 11),
-    };
-    response.write(`event: stats\ndata: ${JSON.stringify(sample)}\n\n`);
-  }
-  let tick = 0;
-  const timer = setInterval(() => {
-    tick++;
-    const ranges = Array.from({ length: updatesPerTick }, (_, n) =>
-      range((tick * updatesPerTick + n) % count, count, tick),
-    );
-    send({ first: false, more: false, ranges });
-  }, 250);
-  response.on('close', () => clearInterval(timer));
 }

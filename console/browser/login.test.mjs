@@ -132,6 +132,19 @@ test('a read-only user has disabled controls and is logged out on revocation', a
   await close();
 });
 
+test('a logout ends the watches of its session', async () => {
+  const session = `${cluster.console}/v1/session`;
+  const headers = { 'x-holdfast-console': '1', 'content-type': 'application/json' };
+  const body = JSON.stringify({ token: root });
+  const login = await fetch(session, { method: 'POST', headers, body });
+  headers.cookie = login.headers.get('set-cookie').split(';')[0];
+  const signal = AbortSignal.timeout(TIMEOUT_MS);
+  const watch = await fetch(`${cluster.console}/router/v1/watch?prefix=a`, { headers, signal });
+  assert.equal(watch.status, 200);
+  await fetch(session, { method: 'DELETE', headers });
+  await watch.text();
+});
+
 test('a prefix-scoped user can browse and edit that prefix', async () => {
   const clerk = await createToken({ name: 'clerk', role: 'read-write', prefixes: ['orders/'] });
   const { page, close, screenshot } = await open('/');

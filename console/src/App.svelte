@@ -72,11 +72,11 @@
       (UNRESTRICTED_PAGES.includes(route.page) && !session.may.read),
   );
 
-  onMount(() => live.start());
+  onMount(() => void live.run());
 
-  // The stream may have been closed because the session ended.
+  // A poll may have failed because the session ended or lost a permission.
   $effect(() => {
-    void live.disconnects;
+    void live.failures;
     void session.refresh();
   });
 
@@ -87,7 +87,7 @@
   });
 
   $effect(() => {
-    void [storeStates, live.connection, live.about];
+    void [storeStates, live.connection, launcher.isAvailable];
     void launcher.refresh();
   });
 

@@ -22,6 +22,10 @@ pub struct Cluster {
     pub problems: Vec<HealthProblem>,
     /// Name of the placement leader.
     pub leader: String,
+    /// Holdfast version of the placement leader.
+    pub version: String,
+    /// True if `holdfast up` started the cluster, so that `/api/control` is available.
+    pub has_launcher: bool,
     /// The placement members.
     pub members: Vec<Member>,
     /// The registered routers.

@@ -49,7 +49,6 @@ pub mod auth;
 pub mod backup;
 pub mod cluster;
 pub mod key;
-pub mod live;
 pub mod operator;
 pub mod range;
 pub mod recovery;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::key::{Key, Span};
 
-/// A sample of `GET /v1/stats`, and the data of a `stats` event of `GET /v1/live`.
+/// A sample of `GET /v1/stats` or `GET /v1/stats/recent`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StatsSample {
@@ -15,7 +15,7 @@ pub struct StatsSample {
     /// The statistics of the interval.
     #[serde(flatten)]
     pub interval: IntervalStats,
-    /// The statistics of the last minute. Absent except in the newest live sample.
+    /// The statistics of the last minute. Absent except in the newest of the recent samples.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_minute: Option<IntervalStats>,
 }

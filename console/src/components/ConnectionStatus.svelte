@@ -2,7 +2,7 @@
   import { duration } from '../lib/format';
   import { live } from '../lib/live.svelte';
 
-  // Status of the live stream, which shows if the data on the page is current.
+  // Result of the last poll, which shows if the data on the page is current.
   let { compact = false }: { compact?: boolean } = $props();
   const otherMembers = $derived(
     (live.cluster?.members ?? []).filter((member) => member.http !== location.host),
@@ -25,7 +25,7 @@
     </p>
     {#if !compact}
       <p class="text-fg-subtle">
-        Data is {duration(live.now - live.disconnectedAt)} old. Reconnecting…
+        Data is {duration(Math.max(0, live.now - live.updatedAt))} old. Reconnecting…
       </p>
       {#each otherMembers as member (member.id)}
         <a
@@ -37,6 +37,6 @@
         </a>
       {/each}
     {/if}
-    <button class="button small self-start" onclick={() => live.reconnect()}>Retry now</button>
+    <button class="button small self-start" onclick={() => live.refresh()}>Retry now</button>
   </div>
 {/if}

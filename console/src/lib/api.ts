@@ -80,11 +80,12 @@ export async function get<T>(path: string, init?: RequestInit): Promise<T> {
 }
 
 /** Returns the items of all pages of a list. `path` must not have a query. */
-export async function listAll<T>(path: string): Promise<T[]> {
+export async function listAll<T>(path: string, init?: () => RequestInit): Promise<T[]> {
   const items: T[] = [];
   for (let cursor = ''; ;) {
     const page = await get<{ items: T[]; next_cursor: string | null }>(
       `${path}?limit=1000${cursor}`,
+      init?.(),
     );
     items.push(...page.items);
     if (!page.next_cursor) return items;

@@ -1,6 +1,7 @@
 // State of the confirmation dialog and of the toasts that report an action's result.
 
 import { ApiError, type ProblemDetails } from './api.ts';
+import { live } from './live.svelte.ts';
 
 export interface Consequence {
   text: string;
@@ -61,6 +62,8 @@ class Feedback {
   }
 
   showSuccess(text: string): void {
+    // Show the action's effect together with its message.
+    live.refresh();
     this.#addToast({ id: this.#nextId++, severity: 'ok', text });
   }
 

@@ -6,6 +6,8 @@ const cluster = (overrides: Partial<Cluster> = {}): Cluster => ({
   id: '1',
   health: 'ok',
   leader: 'p1',
+  version: '0',
+  has_launcher: false,
   members: [],
   routers: [],
   problems: [],

@@ -10,7 +10,7 @@ class Launcher {
   error = $state<string | null>(null);
   #latestRequest = 0;
 
-  readonly isAvailable = $derived(live.about?.has_launcher === true);
+  readonly isAvailable = $derived(live.cluster?.has_launcher === true);
 
   node(name: string): Node | undefined {
     return this.nodes.find((node) => node.node_id === name);

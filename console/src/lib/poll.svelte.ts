@@ -1,8 +1,18 @@
-// Polling for data that the live stream does not carry.
+// Polling for data that only one page needs.
+
+/** Resolves once the tab is visible. */
+export async function whenVisible(): Promise<void> {
+  while (document.hidden) {
+    await new Promise((resolve) =>
+      document.addEventListener('visibilitychange', resolve, { once: true }),
+    );
+  }
+}
 
 /**
- * Calls `load` until the calling component is destroyed: `intervalMs` after each response, and
- * immediately when state that `load` reads changes. A failure keeps the previous value.
+ * Calls `load` until the calling component is destroyed: `intervalMs` after each response while the
+ * tab is visible, and immediately when state that `load` reads changes. A failure keeps the
+ * previous value.
  */
 export class Poll<T> {
   value = $state.raw<T | null>(null);
@@ -20,7 +30,9 @@ export class Poll<T> {
         .catch((error: Error) => {
           if (isCurrent) this.failure = error.message;
         })
-        .finally(() => setTimeout(() => isCurrent && this.refresh(), intervalMs));
+        .finally(() =>
+          setTimeout(() => whenVisible().then(() => isCurrent && this.refresh()), intervalMs),
+        );
       return () => (isCurrent = false);
     });
   }

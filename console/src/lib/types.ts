@@ -36,9 +36,6 @@ export interface components {
       revision: string;
       time_ms: number;
     };
-    Beat: {
-      at_ms: number;
-    };
     Capacity: {
       available: number;
       total: number;
@@ -77,6 +74,7 @@ export interface components {
       backup: null | components['schemas']['BackupStatus'];
       counts: components['schemas']['Counts'];
       divergent_ranges: components['schemas']['CheckReport'][];
+      has_launcher: boolean;
       health: components['schemas']['HealthStatus'];
       id: string;
       leader: string;
@@ -96,6 +94,7 @@ export interface components {
       };
       under_replicated_ranges: number;
       unknown_spans: number;
+      version: string;
     };
     Compaction: {
       dead_bytes: number;
@@ -555,10 +554,6 @@ export interface components {
       role: components['schemas']['ReplicaRole'];
       store_id: number;
     };
-    ServerInfo: {
-      has_launcher: boolean;
-      version: string;
-    };
     Session: {
       expires_ms: number | null;
       insecure: boolean;
@@ -651,22 +646,6 @@ export interface components {
       key?: string | null;
       key_base64?: string | null;
       range_id?: number | null;
-    };
-    StateUpdate: {
-      about?: components['schemas']['ServerInfo'];
-      at_ms: number;
-      cluster?: components['schemas']['Cluster'];
-      config?: components['schemas']['Settings'];
-      decisions?: components['schemas']['Decision'][];
-      first: boolean;
-      more: boolean;
-      operators?: components['schemas']['Operator'][];
-      ranges?: components['schemas']['Range'][];
-      removed_decisions?: number[];
-      removed_operators?: number[];
-      removed_ranges?: number[];
-      removed_stores?: number[];
-      stores?: components['schemas']['Store'][];
     };
     StatsSample: components['schemas']['IntervalStats'] & {
       at_ms: number;
@@ -780,7 +759,6 @@ export type AuthStatus = components['schemas']['AuthStatus'];
 export type AuthSwitch = components['schemas']['AuthSwitch'];
 export type BackupConfig = components['schemas']['BackupConfig'];
 export type BackupStatus = components['schemas']['BackupStatus'];
-export type Beat = components['schemas']['Beat'];
 export type Capacity = components['schemas']['Capacity'];
 export type Change = components['schemas']['Change'];
 export type ChangeKind = components['schemas']['ChangeKind'];
@@ -868,7 +846,6 @@ export type SavedUser = components['schemas']['SavedUser'];
 export type Schedulers = components['schemas']['Schedulers'];
 export type Sequencer = components['schemas']['Sequencer'];
 export type SequencerReplica = components['schemas']['SequencerReplica'];
-export type ServerInfo = components['schemas']['ServerInfo'];
 export type Session = components['schemas']['Session'];
 export type SetPasswordRequest = components['schemas']['SetPasswordRequest'];
 export type Settings = components['schemas']['Settings'];
@@ -877,7 +854,6 @@ export type SlowCall = components['schemas']['SlowCall'];
 export type SlowRequest = components['schemas']['SlowRequest'];
 export type Span = components['schemas']['Span'];
 export type SplitRequest = components['schemas']['SplitRequest'];
-export type StateUpdate = components['schemas']['StateUpdate'];
 export type StatsSample = components['schemas']['StatsSample'];
 export type Step = components['schemas']['Step'];
 export type StepDetail = components['schemas']['StepDetail'];

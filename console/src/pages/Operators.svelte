@@ -4,9 +4,11 @@
   import StatusBadge from '../components/StatusBadge.svelte';
   import StoreName from '../components/StoreName.svelte';
   import { cancel } from '../lib/actions';
+  import { listAll } from '../lib/api';
   import { timeAgo, timeOfDay, count, duration, plural, humanize } from '../lib/format';
   import { toBytes, formatKey } from '../lib/keys';
   import { live } from '../lib/live.svelte';
+  import { Poll } from '../lib/poll.svelte';
   import { route } from '../lib/route.svelte';
   import type { Decision, Operator, Step } from '../lib/types';
   import { session } from '../lib/session.svelte';
@@ -14,23 +16,27 @@
   let tab = $state<'operators' | 'taken' | 'rejected'>('operators');
   let scheduler = $state('any');
 
+  const log = new Poll(() => listAll<Decision>('/v1/decisions'));
+  const allDecisions = $derived(
+    [...(log.value ?? [])].sort((a, b) => b.at_ms - a.at_ms || b.id - a.id),
+  );
   const selected = $derived(
     live.operators.find((operator) => operator.id === Number(route.itemId)),
   );
   const running = $derived(live.operators.filter((operator) => operator.state === 'running'));
   const finished = $derived(live.operators.filter((operator) => operator.state !== 'running'));
   const schedulers = $derived(
-    [...new Set(live.decisions.map((decision) => decision.scheduler))].sort(),
+    [...new Set(allDecisions.map((decision) => decision.scheduler))].sort(),
   );
   const decisions = $derived(
-    live.decisions.filter(
+    allDecisions.filter(
       (decision) =>
         decision.verdict === tab && (scheduler === 'any' || decision.scheduler === scheduler),
     ),
   );
   const counts = $derived({
-    taken: live.decisions.filter((decision) => decision.verdict === 'taken').length,
-    rejected: live.decisions.filter((decision) => decision.verdict === 'rejected').length,
+    taken: allDecisions.filter((decision) => decision.verdict === 'taken').length,
+    rejected: allDecisions.filter((decision) => decision.verdict === 'rejected').length,
   });
 
   const tabs = $derived([

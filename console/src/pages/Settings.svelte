@@ -266,7 +266,7 @@
           <dt class="text-fg-subtle">Cluster ID</dt>
           <dd class="mono break-all">{live.cluster?.id}</dd>
           <dt class="text-fg-subtle">Version</dt>
-          <dd>{live.about?.version}</dd>
+          <dd>{live.cluster?.version}</dd>
         </dl>
       </section>
       <section class="panel">

@@ -2,7 +2,7 @@
 //! replicated, and is discarded when leadership ends.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_common::proto::consistency_check::DivergenceReport;
@@ -10,7 +10,7 @@ use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{Error, Step, StoreHeartbeat, StoreHeartbeatResponse};
 use holdfast_common::types::ids::{OperatorId, ReplicaId, StoreId};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::member::Member;
@@ -56,12 +56,10 @@ pub struct LeaderState {
     /// Queue for large heartbeats and range map pages, which arrive in a burst after a failover.
     pub(crate) bulk_work: WorkQueue,
     wake: Notify,
-    /// Number of clients subscribed to the live event stream.
-    pub watchers: AtomicUsize,
+    /// True if a client has read the recent statistics since the last scrape.
+    pub(crate) stats_polled: AtomicBool,
     /// No other lock is taken with this one.
     pub(crate) stats_history: Mutex<StatsHistory>,
-    /// Notifies of each new statistics sample.
-    pub(crate) stats_samples: watch::Sender<()>,
     /// The slow-request log. No other lock is taken with this one.
     pub(crate) slow_requests: Mutex<SlowRequests>,
     /// Cancelled when this leadership ends.

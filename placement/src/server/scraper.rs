@@ -17,11 +17,11 @@ use crate::cluster::view::ClusterView;
 use crate::coordinator::member::Member;
 use crate::stats::scrape::sample::{Sampler, ScrapeTarget, ScrapedMetrics};
 
-/// Interval between scrapes while a console is connected.
+/// Interval between scrapes while a console is polling.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Without a console, only one in this many scrapes runs, so that charts have some history when one
-/// connects.
+/// is opened.
 const IDLE_SCRAPE_DIVISOR: u32 = 5;
 
 /// Timeout for scraping one process.
@@ -46,8 +46,8 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>) -> Infallible {
             sampler = Sampler::default();
             continue;
         };
-        let is_watched = leader.watchers.load(Ordering::Acquire) > 0;
-        if !is_watched && tick_count % IDLE_SCRAPE_DIVISOR != 0 {
+        let is_polled = leader.stats_polled.swap(false, Ordering::Relaxed);
+        if !is_polled && !tick_count.is_multiple_of(IDLE_SCRAPE_DIVISOR) {
             continue;
         }
 
@@ -60,7 +60,6 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>) -> Infallible {
             let mut history = leader.stats_history.lock();
             history.push(sample);
             history.rollups.add(increases, *seconds, at_ms);
-            leader.stats_samples.send_replace(());
         }
     }
 }

@@ -93,24 +93,6 @@ async fn token_revoked_before_the_body_arrives_is_rejected() {
     assert_eq!(next_line().await, "HTTP/1.1 401 Unauthorized");
 }
 
-#[tokio::test]
-async fn reader_cannot_take_all_live_streams() {
-    let placement = TestPlacement::started(1).await;
-    let root = create_first_admin(&placement).await;
-    let greedy = create_token(&placement, 0, &root, "greedy", "read-only").await;
-    let other = create_token(&placement, 0, &root, "other", "read-only").await;
-    let url = format!("http://{}/v1/live", placement.configs[0].http);
-    let open = async |token: &str| {
-        let response = placement.http.get(&url).bearer_auth(token).send().await;
-        response.unwrap().error_for_status()
-    };
-    let mut streams = Vec::new();
-    while let Ok(stream) = open(&greedy).await {
-        streams.push(stream);
-    }
-    assert!(open(&other).await.is_ok() && open(&root).await.is_ok());
-}
-
 /// Waits until a member requires credentials.
 async fn wait_for_auth(placement: &TestPlacement, i: usize) {
     wait_until("a member to require credentials", async || {

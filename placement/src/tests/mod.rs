@@ -2,11 +2,11 @@
 
 mod access;
 mod chaos;
+mod console;
 mod decommission;
 mod fake_store;
 mod health;
 mod heartbeats;
-mod live;
 mod lost_state;
 mod member_add;
 mod members;

@@ -1,7 +1,5 @@
 //! Tests of browser sessions, which use a cookie instead of a token.
 
-use futures::StreamExt;
-use reqwest::Response;
 use reqwest::header::{COOKIE, SET_COOKIE};
 
 use super::access::{create_first_admin, create_token, request_with_token};
@@ -244,21 +242,17 @@ async fn session_ends_on_revocation_and_logout() {
         .console_request(Method::POST, "/v1/ranges/split")
         .json(&json!({"key": "m"}));
     assert_eq!(status(split).await, StatusCode::FORBIDDEN);
-    let open_stream = |browser: &Browser| browser.console_request(Method::GET, "/v1/live").send();
-    let stream = open_stream(&browser).await.expect("open event stream");
-    assert_eq!(stream.status(), StatusCode::OK);
+    let cluster = browser.console_request(Method::GET, "/v1/cluster");
+    assert_eq!(status(cluster).await, StatusCode::OK);
 
     let revoke = (Method::DELETE, "/v1/tokens/2");
     let (revoked, _) = request_with_token(&placement, 0, &root, revoke, Value::Null).await;
     assert_eq!(revoked, StatusCode::NO_CONTENT);
     let cluster = browser.console_request(Method::GET, "/v1/cluster");
     assert_eq!(status(cluster).await, StatusCode::UNAUTHORIZED);
-    wait_for_end(stream).await;
 
-    let stream = open_stream(&admin).await.expect("open event stream");
     let logout = status(admin.console_request(Method::DELETE, "/v1/session")).await;
     assert_eq!(logout, StatusCode::NO_CONTENT);
-    wait_for_end(stream).await;
     let cluster = admin.console_request(Method::GET, "/v1/cluster");
     assert_eq!(status(cluster).await, StatusCode::UNAUTHORIZED);
     let principal = admin
@@ -272,13 +266,4 @@ async fn session_ends_on_revocation_and_logout() {
         (&json!(true), &Value::Null)
     );
     placement.stop(0).await;
-}
-
-/// Waits until a stream has ended.
-async fn wait_for_end(stream: Response) {
-    let mut stream = stream.bytes_stream();
-    let drain = async { while let Some(Ok(_)) = stream.next().await {} };
-    clock::timeout(TIMEOUT, drain)
-        .await
-        .expect("the stream ends");
 }

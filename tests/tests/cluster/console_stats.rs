@@ -4,33 +4,35 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use holdfast_tests::ClusterOptions;
+use holdfast_tests::{Admin, ClusterOptions};
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::start_cluster;
 
-/// The `stats` events of `/v1/live`.
+/// The samples of `/v1/stats/recent`.
 struct Samples {
-    stream: reqwest::Response,
-    unparsed: String,
+    admin: Admin,
+    newest_ms: u64,
     received: Vec<Value>,
 }
 
 impl Samples {
     /// Receives samples until `condition` holds.
     async fn until(&mut self, condition: impl Fn(&Self) -> bool) -> anyhow::Result<()> {
-        while !condition(self) {
-            let chunk = self.stream.chunk().await?.context("the stream ended")?;
-            self.unparsed += &String::from_utf8_lossy(&chunk);
-            while let Some((event, rest)) = self.unparsed.split_once("\n\n") {
-                if let Some(data) = event.strip_prefix("event: stats\ndata: ") {
-                    self.received.push(serde_json::from_str(data)?);
-                }
-                self.unparsed = rest.to_owned();
+        let admin = self.admin.clone();
+        let poll = async || {
+            let path = format!("/v1/stats/recent?after_ms={}", self.newest_ms);
+            let page = self.admin.get(&path).await?;
+            for sample in page["items"].as_array().context("no items")? {
+                self.newest_ms = sample["at_ms"].as_u64().context("no time")?;
+                self.received.push(sample.clone());
             }
-        }
-        Ok(())
+            Ok(condition(self))
+        };
+        admin
+            .wait_until("the samples arrive", Duration::from_secs(90), poll)
+            .await
     }
 
     /// Returns the sum of a count, or the integral of a rate.
@@ -108,13 +110,9 @@ async fn console_statistics_match_a_known_load() -> anyhow::Result<()> {
     let admin = cluster.admin();
     admin.disable_schedulers().await?;
     admin.split("m").await?;
-    let url = format!("{}/v1/live", cluster.member("placement-1")?.http);
-    let request = reqwest::Client::new()
-        .get(url)
-        .timeout(Duration::from_secs(90));
     let mut samples = Samples {
-        stream: request.send().await?,
-        unparsed: String::new(),
+        admin: admin.clone(),
+        newest_ms: 0,
         received: Vec::new(),
     };
     // An idle cluster sends heartbeats and is scraped, but shows no traffic and no write stages.

@@ -190,7 +190,7 @@ async fn revoked_certificate_loses_its_connections_and_streams() -> anyhow::Resu
             .build()?;
         for (member, path) in [
             ("router-1", "/v1/watch?prefix=a&timeout_ms=60000"),
-            ("placement-1", "/v1/live"),
+            ("placement-1", "/v1/cluster"),
             ("store-1", "/debug/ranges"),
         ] {
             let url = cluster.url(member)? + path;

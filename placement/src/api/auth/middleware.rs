@@ -20,6 +20,7 @@ use axum::extract::{ConnectInfo, FromRequest, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use futures::StreamExt;
 use holdfast_common::env::clock;
 use holdfast_common::http::acceptor::RemotePeer;
 use holdfast_common::security::acl::{
@@ -34,7 +35,6 @@ use holdfast_common::types::role::Role;
 use super::audit_object::{AuditObject, describe, resolve_id};
 use crate::api::extract::REQUEST_ID;
 use crate::api::problem::Problem;
-use crate::api::response::end_event_stream;
 use crate::api::session_registry::SessionKey;
 use crate::api::state::AdminState;
 
@@ -46,7 +46,7 @@ const IDENTITY_HEADER: HeaderName = HeaderName::from_static("x-holdfast-identity
 #[derive(Clone, Copy)]
 pub(crate) struct UnverifiedToken;
 
-/// Interval at which an event stream rechecks its client's permission.
+/// Interval at which a proxied watch rechecks its session.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prefixes of the paths that only admins may read.
@@ -101,10 +101,9 @@ pub(crate) async fn authorize(
     let identity = effective_identity(request.headers(), remote.identity.as_ref());
     request.headers_mut().remove(IDENTITY_HEADER);
 
-    let session_key = request.extensions().get::<SessionKey>().copied();
     let Some(action) = required_action(request.method(), request.uri().path()) else {
-        // A router revalidates the token of a proxied stream, but does not know its session.
-        return while_permitted(next.run(request).await, admin, None, session_key);
+        let session_key = request.extensions().get::<SessionKey>().copied();
+        return while_logged_in(next.run(request).await, admin, session_key);
     };
 
     if let Some(member) = admin.member.get() {
@@ -142,8 +141,8 @@ pub(crate) async fn authorize(
             }
 
             remote.assign(principal.id());
-            request.extensions_mut().insert(principal.clone());
-            while_permitted(next.run(request).await, admin, Some(principal), session_key)
+            request.extensions_mut().insert(principal);
+            next.run(request).await
         }
         Err(AccessDenied::Unknown)
             if leader_can_verify
@@ -201,29 +200,22 @@ fn effective_identity(
     }
 }
 
-/// Ends an event stream once its client's credential or session is no longer valid.
-fn while_permitted(
-    response: Response,
-    admin: AdminState,
-    principal: Option<Principal>,
-    session_key: Option<SessionKey>,
-) -> Response {
+/// Ends a proxied watch when its session ends. The router revalidates the watch's token, but does
+/// not know the session.
+fn while_logged_in(response: Response, admin: AdminState, key: Option<SessionKey>) -> Response {
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    let is_watch = content_type.is_some_and(|it| it == "text/event-stream");
+    let Some(key) = key.filter(|_| is_watch) else {
+        return response;
+    };
+
     let ended = async move {
         let mut ticks = clock::every(RECHECK_INTERVAL);
-        let logged_in = || {
-            session_key.is_none_or(|session_key| admin.sessions.is_open(session_key, clock::now()))
-        };
-        let is_valid = |principal| {
-            admin
-                .access_table()
-                .revalidate(principal, clock::wall_ms())
-                .is_ok()
-        };
-        while logged_in() && principal.as_ref().is_none_or(is_valid) {
+        while admin.sessions.is_open(key, clock::now()) {
             ticks.tick().await;
         }
     };
-    end_event_stream(response, ended)
+    response.map(|body| Body::from_stream(body.into_data_stream().take_until(ended)))
 }
 
 /// Writes the audit log line for a change or a denial. The object is omitted for an
@@ -286,7 +278,6 @@ mod tests {
             "/v1/cluster",
             "/v1/ranges",
             "/v1/heatmap",
-            "/v1/live",
             "/v1/config",
             "/v1/made-later",
         ] {

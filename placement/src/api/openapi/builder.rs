@@ -51,7 +51,7 @@ impl Endpoint {
     }
 
     /// Adds the schema of `T` and those of its fields to the document.
-    pub(super) fn component<T: ToSchema>(mut self) -> Self {
+    fn component<T: ToSchema>(mut self) -> Self {
         let mut schemas = vec![(T::name().into_owned(), T::schema())];
         T::schemas(&mut schemas);
         for (name, schema) in schemas {

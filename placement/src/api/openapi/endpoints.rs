@@ -12,7 +12,6 @@ use holdfast_api::cluster::{
     AddMembersRequest, Cluster, LeaderTransferred, MemberRemoved, MembersAdded, Probe, Readiness,
     RemoveMemberRequest, RemoveRouterRequest, RouterRemoved, TransferLeaderRequest,
 };
-use holdfast_api::live::{Beat, StateUpdate};
 use holdfast_api::operator::{Decision, Operator, ReplicaMove};
 use holdfast_api::range::{CheckReport, Range, SplitRequest, TransferRangeLeaderRequest};
 use holdfast_api::recovery::{Recovery, RecoveryRequest};
@@ -42,16 +41,6 @@ pub(super) fn all() -> Vec<Endpoint> {
         Endpoint::new("GET /v1/readiness")
             .summary("Check the readiness of every process; works without a placement leader")
             .ok::<Readiness>()
-            .problems(READ_ERRORS),
-        Endpoint::new("GET /v1/live")
-            .summary("Stream cluster changes")
-            .unstructured(
-                "text/event-stream",
-                "Server-sent events: `state` with a StateUpdate, `stats` with a StatsSample, \
-                 and `beat` with a Beat",
-            )
-            .component::<StateUpdate>()
-            .component::<Beat>()
             .problems(READ_ERRORS),
         Endpoint::new("POST /v1/placement/transfer-leader")
             .summary("Transfer placement leadership to another member")
@@ -269,6 +258,11 @@ pub(super) fn all() -> Vec<Endpoint> {
                 "Unix time in seconds; defaults to the oldest sample",
             )
             .query::<u64>("to", "Unix time in seconds; defaults to now")
+            .page::<StatsSample>()
+            .problems(READ_ERRORS),
+        Endpoint::new("GET /v1/stats/recent")
+            .summary("Get the newest samples: 2 s apart while this is polled, and otherwise 10 s")
+            .query::<u64>("after_ms", "Return only samples with a greater `at_ms`")
             .page::<StatsSample>()
             .problems(READ_ERRORS),
         Endpoint::new("GET /v1/users")

@@ -14,7 +14,6 @@ use holdfast_common::types::role::Role;
 use super::relay::ProxyConnection;
 use crate::api::extract::MAX_BODY_BYTES;
 use crate::api::problem::Problem;
-use crate::api::response::end_event_stream;
 use crate::api::state::AdminState;
 use crate::coordinator::member::Member;
 
@@ -32,7 +31,7 @@ const OLD_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks for a leader change.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Forwards the request and returns the leader's response. An event stream ends at shutdown.
+/// Forwards the request and returns the leader's response.
 /// `error` is the reason why this member cannot handle the request.
 pub(crate) async fn to_leader(
     member: &Member,
@@ -90,8 +89,7 @@ pub(crate) async fn to_leader(
         )),
     };
 
-    let shutdown = admin.shutdown.clone().cancelled_owned();
-    Ok(end_event_stream(response, shutdown))
+    Ok(response)
 }
 
 /// Returns the admin API address of another follower, if the link to `leader` is broken.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::Json;
+use axum::extract::State;
 use futures::future::join_all;
 use holdfast_api::cluster::{
     AddMembersRequest, Cluster, Counts, LeaderTransferred, Member, MemberRemoved, MemberRole,
@@ -19,7 +20,7 @@ use crate::api::extract::{JsonBody, NoQuery, Wait};
 use crate::api::problem::Problem;
 use crate::api::render;
 use crate::api::response::Reply;
-use crate::api::state::LeaderContext;
+use crate::api::state::{AdminState, LeaderContext};
 use crate::cluster::health::{ClusterHealth, MemberProblem};
 use crate::cluster::routers::RouterState;
 use crate::cluster::view::{ClusterView, store_state};
@@ -31,16 +32,21 @@ use crate::schedule::repair::is_sequencer_changing;
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `GET /v1/cluster`
-pub(crate) async fn show(ctx: LeaderContext, _: NoQuery) -> Json<Cluster> {
+pub(crate) async fn show(
+    ctx: LeaderContext,
+    State(admin): State<AdminState>,
+    _: NoQuery,
+) -> Json<Cluster> {
     let members = members(&ctx);
     let problems = ctx.member.member_problems();
-    Json(ctx.with_view(|view| status(&ctx, members, problems, view)))
+    Json(ctx.with_view(|view| status(&ctx, &admin, members, problems, view)))
 }
 
 /// Returns the cluster status. The caller collects the members first, because that takes a lock
 /// that `view` holds.
-pub(crate) fn status(
+fn status(
     ctx: &LeaderContext,
+    admin: &AdminState,
     members: Vec<Member>,
     member_problems: Vec<MemberProblem>,
     view: &ClusterView<'_>,
@@ -73,6 +79,8 @@ pub(crate) fn status(
         reasons: health.reasons(),
         problems: health.problems,
         leader: ctx.member.name.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        has_launcher: admin.config.control.is_some(),
         members,
         routers: routers.collect(),
         sequencer: map.system().map(|range| render::sequencer(range, view)),
@@ -95,7 +103,7 @@ pub(crate) fn status(
 }
 
 /// Returns each member with its Raft role and whether the leader can reach it.
-pub(crate) fn members(ctx: &LeaderContext) -> Vec<Member> {
+fn members(ctx: &LeaderContext) -> Vec<Member> {
     let responsive = ctx.member.responsive_members();
     let metrics = ctx.member.group.raft().metrics();
     let leader = metrics.borrow_watched().current_leader;

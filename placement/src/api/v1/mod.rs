@@ -5,7 +5,6 @@ mod cluster;
 mod compaction;
 mod consistency_check;
 mod decommission;
-mod live;
 mod operators;
 mod ranges;
 pub(super) mod readiness;
@@ -18,17 +17,13 @@ pub(super) mod tokens;
 mod unsafe_recovery;
 pub(super) mod users;
 
-use std::sync::Arc;
-
+use axum::Router;
 use axum::routing::{delete, get, patch, post, put};
-use axum::{Extension, Router};
 
 use crate::api::state::AdminState;
 
 /// Returns the routes that the placement leader handles.
 pub(super) fn routes() -> Router<AdminState> {
-    let live_streams = Extension(Arc::new(live::LiveStreams::new()));
-
     Router::new()
         .route("/v1/cluster", get(cluster::show))
         .route(
@@ -69,7 +64,6 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/operators/{id}", get(operators::show))
         .route("/v1/operators/{id}", delete(operators::cancel))
         .route("/v1/decisions", get(operators::decisions))
-        .route("/v1/live", get(live::stream).layer(live_streams))
         .route("/v1/config", get(settings::show))
         .route("/v1/config", patch(settings::patch))
         .route("/v1/backup", put(backup::report))
@@ -80,6 +74,7 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/restore/users", post(users::restore))
         .route("/v1/heatmap", get(stats::heatmap))
         .route("/v1/stats", get(stats::list))
+        .route("/v1/stats/recent", get(stats::recent))
         .route("/v1/slow-requests", get(stats::slow_requests))
         .route("/v1/roles", get(roles::list).post(roles::add))
         .route("/v1/roles/{name}", delete(roles::delete))

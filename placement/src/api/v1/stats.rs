@@ -1,6 +1,7 @@
 //! Handlers for the statistics history, the heatmap and the slow-request log.
 
 use std::convert::Infallible;
+use std::sync::atomic::Ordering;
 
 use axum::Json;
 use axum::body::Body;
@@ -11,7 +12,9 @@ use bytes::Bytes;
 use futures::stream;
 use holdfast_api::Page;
 use holdfast_api::key::{Key, Span};
-use holdfast_api::stats::{Heatmap, HeatmapMetric, RequestLatency, SlowCall, SlowRequest};
+use holdfast_api::stats::{
+    Heatmap, HeatmapMetric, RequestLatency, SlowCall, SlowRequest, StatsSample,
+};
 use holdfast_common::env::clock;
 use holdfast_common::http::query::Query;
 use holdfast_common::proto::router;
@@ -49,6 +52,22 @@ fn list_parts(items: Vec<Bytes>) -> impl Iterator<Item = Bytes> {
     std::iter::once(Bytes::from(r#"{"items":["#))
         .chain(separated.skip(1))
         .chain([Bytes::from(r#"],"next_cursor":null}"#)])
+}
+
+/// `GET /v1/stats/recent`
+pub(crate) async fn recent(
+    ctx: LeaderContext,
+    RawQuery(raw_query): RawQuery,
+) -> Reply<Page<StatsSample>> {
+    let query = Query::parse(raw_query.as_deref(), &["after_ms"])?;
+    let after_ms = query.number("after_ms")?.unwrap_or(0);
+    let leader = &ctx.leader_state;
+    leader.stats_polled.store(true, Ordering::Relaxed);
+    let items = leader.stats_history.lock().after(after_ms);
+    Ok(Json(Page {
+        items,
+        next_cursor: None,
+    }))
 }
 
 /// `GET /v1/heatmap`

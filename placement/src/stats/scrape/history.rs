@@ -6,14 +6,13 @@ use holdfast_api::stats::StatsSample;
 
 use super::rollup::Rollups;
 
-/// Maximum number of samples: 15 minutes while a console is connected.
+/// Maximum number of samples: 15 minutes while a console is polling.
 const MAX_SAMPLES: usize = 450;
 
-/// The most recent samples, with sequence numbers.
+/// The most recent samples.
 #[derive(Debug, Default)]
 pub(crate) struct StatsHistory {
     samples: VecDeque<StatsSample>,
-    next: u64,
     /// Older statistics at lower resolutions.
     pub(crate) rollups: Rollups,
 }
@@ -26,17 +25,15 @@ impl StatsHistory {
             previous.last_minute = None;
         }
         self.samples.push_back(sample);
-        self.next += 1;
         if self.samples.len() > MAX_SAMPLES {
             self.samples.pop_front();
         }
     }
 
-    /// Returns the retained samples from sequence number `from` on, and the next sequence number.
-    pub(crate) fn since(&self, from: u64) -> (Vec<StatsSample>, u64) {
-        let new = usize::try_from(self.next.saturating_sub(from)).unwrap_or(usize::MAX);
-        let old = self.samples.len().saturating_sub(new);
-        (self.samples.iter().skip(old).cloned().collect(), self.next)
+    /// Returns the retained samples that ended after `at_ms`.
+    pub(crate) fn after(&self, at_ms: u64) -> Vec<StatsSample> {
+        let newer = self.samples.iter().filter(|sample| sample.at_ms > at_ms);
+        newer.cloned().collect()
     }
 }
 
@@ -54,10 +51,11 @@ mod tests {
         for i in 0..MAX_SAMPLES + 5 {
             history.push(sample(i as u64));
         }
-        let (all, next) = history.since(0);
+        let all = history.after(0);
         assert_eq!((all.len(), all[0].at_ms), (MAX_SAMPLES, 5));
-        assert_eq!(history.since(next), (vec![], next));
+        let newest_ms = all[MAX_SAMPLES - 1].at_ms;
+        assert_eq!(history.after(newest_ms), []);
         history.push(sample(u64::MAX));
-        assert_eq!(history.since(next), (vec![sample(u64::MAX)], next + 1));
+        assert_eq!(history.after(newest_ms), [sample(u64::MAX)]);
     }
 }
