@@ -62,15 +62,14 @@ def panel_values(prometheus, uid, title, since):
 
 def find_errors(cluster, prometheus):
     """Sends the load and returns the panels that do not converge to their expected values."""
-    wait_for("a settled cluster", lambda: cluster.api("/v1/cluster")["settled"], 60)
+    wait_for("a settled cluster", lambda: cluster.admin("cluster")["settled"], 60)
     since = time.time()
     scraped = f"min(timestamp(up)) > {since}"
     wait_for("the next scrape", lambda: prometheus.request("query", query=scraped)["result"], 60)
-    sizes = send_load(cluster.router)
-    members = cluster.members()
-    names = lambda role: {member["name"] for member in members if member["role"] == role}
-    stores = {store["id"]: store["name"] for store in cluster.api("/v1/stores")["items"]}
-    sequencer = stores[cluster.api("/v1/cluster")["sequencer"]["leader_store"]]
+    sizes = send_load(cluster.urls[0])
+    names = {server.name for server in cluster.processes}
+    stores = {store["id"]: store["name"] for store in cluster.admin("stores")["items"]}
+    sequencer = stores[cluster.admin("cluster")["sequencer"]["leader_store"]]
     total = lambda values: sum(values.values())
     # Dashboard, panel, a function of the panel's values, and its expected result.
     expectations = [
@@ -81,20 +80,20 @@ def find_errors(cluster, prometheus):
         ("overview", "Processes", dict, {}),
         ("overview", "Problems", dict, {}),
         ("overview", "Ranges by health", dict, {"ok": 1}),
-        ("overview", "Builds", total, len(members)),
-        ("overview", "Memory", len, len(members)),
+        ("overview", "Builds", total, len(names)),
+        ("overview", "Memory", len, len(names)),
         ("router", "Requests by operation", dict, BY_OPERATION),
         ("router", "Requests by status", dict, {"200": 6, "201": 1}),
         ("router", "Requests by router", total, len(REQUESTS)),
         ("router", "Throughput", dict, sizes),
         ("router", "Rejected", dict, {}),
-        ("raft", "Append p99 by store", set, names("store")),
-        ("store", "Used space", set, names("store")),
+        ("raft", "Append p99 by store", set, names),
+        ("store", "Used space", set, names),
         ("placement", "Stores by state", dict, {"up": len(stores)}),
         ("placement", "Sequencer leader", set, {sequencer}),
         ("placement", "Replicas", total, 3),
         ("placement", "Leaders", total, 1),
-        ("placement", "Raft log append p99", set, names("placement")),
+        ("placement", "Raft log append p99", set, names),
     ]
     deadline = time.monotonic() + 30
     while True:

@@ -4,14 +4,12 @@
 HOLDFAST names the binary under test. `--static` checks only the files.
 
 Prometheus scrapes every process while the cluster is under load, a range is split, a replica is
-moved by snapshot, and a store is killed and restarted. Every panel query must return data. One
-alert must name the killed store, and then clear.
+moved by snapshot, and a server is killed and restarted. Every panel query must return data. One
+alert must name the killed server, and then clear.
 """
 
 import math
-import os
 import shutil
-import signal
 import subprocess
 import sys
 import time
@@ -23,8 +21,9 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/compat"))
 
 import known_load  # noqa: E402
 import structure  # noqa: E402
-from harness import HOLDFAST, CommandFailed, Sandbox, http_get, log, wait_for  # noqa: E402
-from processes import GRAFANA, Cluster, Prometheus  # noqa: E402
+from harness import CommandFailed, Sandbox, http_get, init, log, wait_for  # noqa: E402
+from launcher import Holdfast  # noqa: E402
+from prometheus import GRAFANA, Prometheus  # noqa: E402
 
 
 def fail_on(errors, check):
@@ -58,24 +57,24 @@ def check_files():
 
 def check_metrics(cluster):
     errors = []
-    for member in cluster.members():
-        if member["state"] == "running":
-            text = http_get(f"{member['http']}/metrics")
+    for server, url in zip(cluster.processes, cluster.urls):
+        if server.is_running():
+            text = http_get(f"{url}/metrics")
             errors += [
-                f"{member['name']}: {error}" for error in promtool("check", "metrics", text=text)
+                f"{server.name}: {error}" for error in promtool("check", "metrics", text=text)
             ]
     fail_on(errors, "promtool check metrics on every process")
 
 
 def grant_lease(cluster):
     """Makes an etcd call, which creates the gRPC series."""
-    url = f"{cluster.member('router-1')['http']}/v3/lease/grant"
+    url = f"{cluster.urls[0]}/v3/lease/grant"
     urllib.request.urlopen(url, b'{"TTL": 5}', timeout=15).close()
 
 
 def split_and_move(cluster):
     """Splits a range and moves a replica by snapshot. Returns the name of the target store."""
-    cluster.admin("range", "split", "--at", "k000000000010000")
+    cluster.cli("range", "split", "--at", "k000000000010000")
     return wait_for("a move", lambda: try_move(cluster), 90)
 
 
@@ -84,15 +83,15 @@ def try_move(cluster):
 
     Returns None if a store has not joined yet or the placement driver is already moving the range.
     """
-    range_info = cluster.api("/v1/ranges?key=k000000000020000")["items"][0]
+    range_info = cluster.admin("ranges?key=k000000000020000")["items"][0]
     replica_stores = {replica["store_id"] for replica in range_info["replicas"]}
-    stores = {store["id"]: store["name"] for store in cluster.api("/v1/stores")["items"]}
+    stores = {store["id"]: store["name"] for store in cluster.admin("stores")["items"]}
     target = next((store for store in stores if store not in replica_stores), None)
     source = next((store for store in replica_stores if store != range_info["leader_store"]), None)
     if target is None or source is None:
         return None
     try:
-        cluster.admin("range", "move", range_info["id"], "--from", source, "--to", target)
+        cluster.cli("range", "move", range_info["id"], "--from", source, "--to", target)
     except CommandFailed:
         return None
     return stores[target]
@@ -135,33 +134,28 @@ def main():
     for program in ("prometheus", "promtool"):
         if not shutil.which(program):
             sys.exit(f"{program} not found: install the Debian package prometheus")
-    # Turn SIGTERM into an exception so that the child processes are stopped too.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    init()
     check_files()
     if "--static" in sys.argv:
         return
 
     with Sandbox("dashboards") as sandbox:
-        cluster = Cluster(sandbox, stores=4)
-        prometheus = Prometheus(
-            sandbox,
-            sandbox.directory / "prometheus",
-            [member["http"].removeprefix("http://") for member in cluster.members()],
-        )
+        # A replica can move only to a fourth server.
+        cluster = Holdfast(sandbox, size=4)
+        prometheus = Prometheus(sandbox, sandbox.directory / "prometheus", cluster.endpoints)
         since = time.time()
         log("cluster and Prometheus started")
         check_metrics(cluster)
         fail_on(known_load.find_errors(cluster, prometheus), "panel values under a known load")
         grant_lease(cluster)
         backup = (sandbox.directory / "backup").as_uri()
-        cluster.admin("backup", "create", backup, "--router", cluster.router)
-        bench = [HOLDFAST, "bench"]
-        common = ["--seconds", 150, "--router", cluster.router]
+        cluster.cli("backup", "create", backup)
         mixed = ["--clients", 4, "--rate", 200, "--keys", 30000, "--warm-up", 0, "--no-load"]
         scans = ["--clients", 1, "--rate", 5, "--keys", 1000]
-        sandbox.spawn("load", *bench, "mixed", *common, *mixed)
-        sandbox.spawn("scans", *bench, "scan", *common, *scans)
-        victim = cluster.member(split_and_move(cluster))
+        cluster.spawn_cli("load", "bench", "mixed", "--seconds=150", *mixed)
+        cluster.spawn_cli("scans", "bench", "scan", "--seconds=150", *scans)
+        target = split_and_move(cluster)
+        victim = next(server for server in cluster.processes if server.name == target)
         wait_for(
             "a snapshot",
             lambda: prometheus.request(
@@ -171,15 +165,15 @@ def main():
             60,
         )
         wait_for("all alerts to clear", lambda: not prometheus.firing(), 60)
-        os.kill(victim["pid"], signal.SIGKILL)
+        victim.kill()
         killed = time.monotonic()
-        log(f"split a range, moved a replica and killed {victim['name']}")
-        expected = {("HoldfastProcessDown", victim["name"])}
+        log(f"split a range, moved a replica and killed {victim.name}")
+        expected = {("HoldfastProcessDown", victim.name)}
         wait_for(f"only {expected} to fire", lambda: prometheus.firing() == expected, 100)
         log(f"alerts fired {time.monotonic() - killed:.0f} s after the kill")
         check_panels(prometheus, since)
         check_metrics(cluster)
-        cluster.restart(victim["name"])
+        victim.start()
         restarted = time.monotonic()
         wait_for("the alerts to clear", lambda: not prometheus.firing(), 60)
         log(f"alerts cleared {time.monotonic() - restarted:.0f} s after the restart")

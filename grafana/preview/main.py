@@ -17,8 +17,9 @@ HERE = Path(__file__).resolve().parent
 sys.path += [str(HERE.parent / "check"), str(HERE.parents[1] / "tests/compat")]
 
 import structure  # noqa: E402
-from harness import HOLDFAST, Sandbox, bench_key, command, free_ports, log, wait_for  # noqa: E402
-from processes import Prometheus  # noqa: E402
+from harness import Sandbox, bench_key, command, init, log  # noqa: E402
+from launcher import Holdfast  # noqa: E402
+from prometheus import Prometheus  # noqa: E402
 
 OUTPUT = HERE.parents[1] / "target/dashboard-preview"
 RECORDING = OUTPUT / "recording"
@@ -27,47 +28,20 @@ SCENE_SECONDS, STEP_SECONDS = 100, 2
 WIDTH, GRID_ROW_HEIGHT = 1600, 38
 
 
-def start_servers(sandbox, ports):
-    """Starts a cluster with TLS. Returns its processes by name, and an admin's environment."""
-    pki = sandbox.directory / "pki"
-    cert = lambda *args: command(HOLDFAST, "cert", *args, f"--out={pki}")
-    cert("create-ca")
-    cert("create-node", f"--ca={pki}", f"--name={','.join(ports)}", "--host=127.0.0.1")
-    cert("create-client", f"--ca={pki}", "--name=admin", "--admin")
-
-    servers, peers = {}, ",".join(f"127.0.0.1:{port}" for port in ports.values())
-    for name, port in ports.items():
-        flags = [f"--name={name}", f"--data-dir={sandbox.directory / name}", f"--base-port={port}"]
-        flags += [f"--initial-cluster={peers}", f"--tls-ca={pki}/ca.pem"]
-        flags += [f"--tls-cert={pki}/{name}.pem", f"--tls-key={pki}/{name}-key.pem"]
-        servers[name] = sandbox.spawn(name, HOLDFAST, "server", *flags)
-    return servers, {
-        "HOLDFAST_ROUTER": f"https://127.0.0.1:{ports['kv1']}",
-        "HOLDFAST_PLACEMENT": f"https://127.0.0.1:{ports['kv1'] + 10}",
-        "HOLDFAST_CA": f"{pki}/ca.pem",
-        "HOLDFAST_CERT": f"{pki}/admin.pem",
-        "HOLDFAST_CERT_KEY": f"{pki}/admin-key.pem",
-    }
-
-
 def record(sandbox):
     """Returns the time range of each scene."""
-    ports = {name: free_ports(60) for name in ("kv1", "kv2", "kv3")}
-    servers, env = start_servers(sandbox, ports)
-    cli = lambda *args: wait_for(args, lambda: command(HOLDFAST, *args, env=env) or True)
-    wait_for("three servers", lambda: json.loads(cli("status", "-ojson"))["health"] == "ok")
-    targets = [f"127.0.0.1:{port}" for port in ports.values()]
-    tls = {"ca_file": env["HOLDFAST_CA"]}
-    prometheus = Prometheus(sandbox, RECORDING, targets, scheme="https", tls_config=tls)
+    cluster = Holdfast(sandbox, tls=True)
+    servers = {server.name: server for server in cluster.processes}
+    scrape = {"scheme": "https", "tls_config": {"ca_file": str(cluster.ca)}}
+    prometheus = Prometheus(sandbox, RECORDING, cluster.endpoints, **scrape)
 
-    start, scenes = time.time(), {}
-    cli("range", "split", *(f"--key={bench_key(index, 4)}" for index in (1, 2, 3)))
-    cli("backup", "create", (sandbox.directory / "backup").as_uri())
+    start = time.time()
+    scenes = {}
+    cluster.split(*(bench_key(index, 4) for index in (1, 2, 3)))
+    cluster.cli("backup", "create", (sandbox.directory / "backup").as_uri())
     load = ["--clients=8", "--rate=30", "--keys=500", "--seconds=600"]
-    for workload, target in zip(("scan", "mixed:95", "mixed"), targets):
-        sandbox.spawn(
-            workload, HOLDFAST, "bench", workload, *load, f"--router=https://{target}", env=env
-        )
+    for workload, url in zip(("scan", "mixed:95", "mixed"), cluster.urls):
+        cluster.spawn_cli(workload, "bench", workload, *load, f"--router={url}")
 
     # kv1 founded the cluster, so it leads the placement driver.
     for scene, dead in {"healthy": [], "one-lost": ["kv1"], "two-lost": ["kv1", "kv2"]}.items():
@@ -118,6 +92,7 @@ def draw(prometheus, board, picture, start, end):
 
 
 def main(pattern=""):
+    init()
     shutil.copytree(HERE, OUTPUT, dirs_exist_ok=True)
     command("npm", "install", "--no-audit", "--ignore-scripts", cwd=OUTPUT, timeout=900)
     command("npm", "run", "build", cwd=OUTPUT)

@@ -10,7 +10,6 @@ import tools
 from harness import (
     NETWORK_ERRORS,
     TIMEOUT,
-    Holdfast,
     Loops,
     Sandbox,
     assert_equal,
@@ -21,6 +20,7 @@ from harness import (
     log,
     wait_for,
 )
+from launcher import Holdfast
 
 ACCOUNTS = [f"bank/{number:02}" for number in range(50)]
 OPENING_BALANCE = 100
@@ -189,8 +189,8 @@ def back_up_during_faults(cluster, location, rounds):
         wait_until_backed_up(cluster, follower, location.url)
         with fails_with("exited with 4"):
             cluster.cli("backup", "create", location.url)
-        for store in cluster.stores[:rounds]:
-            for process in (store, cluster.routers[0], follower):
+        for server in cluster.processes[:rounds]:
+            for process in (server, follower):
                 wait_for("a split", lambda: cluster.split(random.choice(ACCOUNTS)) is None)
                 process.kill()
                 bank.wait_for_progress()
@@ -210,7 +210,7 @@ def check_location(name, location, short):
         source.cli_environment.update(location.environment)
         *earlier, last = back_up_during_faults(source, location, rounds=1 if short else 3)
         source.cli("backup", "verify", location.url)
-        target = Holdfast(new, routers=1)
+        target = Holdfast(new)
         target.cli_environment.update(location.environment)
         for revision in [last, *random.sample(earlier, 1 if short else 10)]:
             check_restore(source, target, location.url, revision, kill=revision == last)

@@ -1,13 +1,13 @@
 """Serves etcdctl and gRPC's C core with certificates from OpenSSL, as a secured etcd has them."""
 
 import json
-import os
 import ssl
 import urllib.request
 
 import grpc
 
-from harness import HOLDFAST, TIMEOUT, Etcdctl, assert_equal, command, fails_with, wait_for
+from harness import TIMEOUT, Etcdctl, assert_equal, command, fails_with, wait_for
+from launcher import Holdfast
 
 RSA = ["genrsa", "-traditional", "2048"]
 P384 = ["ecparam", "-genkey", "-name", "secp384r1"]
@@ -42,47 +42,27 @@ def check_address_list(urls, ca, cert, key):
 
 
 def run(sandbox, _options):
-    directory, data = sandbox.directory, sandbox.directory / "data"
+    directory = sandbox.directory
     root = issue(directory, "root", None, RSA, CA)
     issuing = issue(directory, "issuing", root, P384, CA)
     names = "subjectAltName=IP:127.0.0.1,DNS:kv.example.com"
     chain, server_key = issue(directory, "server", issuing, RSA, names)
     chain.write_text(issuing[0].read_text() + chain.read_text())
 
-    files = {"CA": root[0], "TLS_CERT": chain, "TLS_KEY": server_key}
-    environment = {f"HOLDFAST_ROUTER_CLIENT_{name}": path for name, path in files.items()}
-    flags = ["--tls", "--stores=1", "--routers=2", "--base-port=0", f"--data-dir={data}"]
-    launcher = sandbox.spawn("up", HOLDFAST, "up", *flags, env={**os.environ, **environment})
-    sandbox.callback(launcher.child.wait, TIMEOUT)
-    sandbox.callback(launcher.child.terminate)
-    launcher.wait_for("the cluster", lambda: "Ctrl-C" in launcher.output())
-    members = json.loads((data / "cluster.json").read_text())["members"]
-    urls = {member["name"]: member["http"] for member in members}
-    routers = [urls["router-1"], urls["router-2"]]
+    cluster = Holdfast(sandbox, tls=True, client_tls=(root[0], chain, server_key))
+    routers = cluster.urls
 
     # The cluster's own tools, with the admin certificate.
-    cluster_ca, bundle = data / "pki/ca.pem", directory / "bundle.pem"
-    bundle.write_text(cluster_ca.read_text() + root[0].read_text())
-    admin = {
-        "HOLDFAST_PLACEMENT": urls["placement-1"],
-        "HOLDFAST_ROUTER": routers[0],
-        "HOLDFAST_CA": bundle,
-        "HOLDFAST_CERT": data / "pki/admin.pem",
-        "HOLDFAST_CERT_KEY": data / "pki/admin-key.pem",
-    }
-
-    def cli(*arguments):
-        return command(HOLDFAST, *arguments, env=admin)
-
+    cli = cluster.cli
     token = cli("token", "create", "--name=root", "--role=admin").strip()
     cli("token", "create", "--name=app", "--certificate=app", "--role=read-write")
     cli("kv", "put", "key", "value")
     cli("backup", "create", f"file://{directory}/backup")
-    for ca in cluster_ca, root[0]:
+    for ca in cluster.ca, root[0]:
         cli("probe", routers[0], f"--ca={ca}")
-    console = urllib.request.Request(f"{urls['placement-1']}/router/v1/kv/key")
+    console = urllib.request.Request(f"{cluster.admin_urls[0]}/router/v1/kv/key")
     console.add_header("authorization", f"Bearer {token}")
-    context = ssl.create_default_context(cafile=cluster_ca)
+    context = ssl.create_default_context(cafile=cluster.ca)
     wait_for("the console's proxy", lambda: urllib.request.urlopen(console, context=context).read())
 
     def etcdctl(cert, key):
@@ -96,7 +76,7 @@ def run(sandbox, _options):
     check_address_list(routers, root[0], cert, key)
     assert_equal(cli("kv", "get", "g"), "v" * 128)
 
-    shown = json.loads(cli("cert", "show", admin["HOLDFAST_CERT"], "--output=json"))
+    shown = json.loads(cli("cert", "show", cluster.pki / "admin.pem", "--output=json"))
     forged = issue(directory, "admin", root, RSA, f"subjectAltName=URI:{shown[0]['names'][0]}")
     with fails_with("etcdserver:"):
         etcdctl(*forged)("get", "key")

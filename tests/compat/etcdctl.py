@@ -2,7 +2,8 @@
 
 import subprocess
 
-from harness import TIMEOUT, Etcdctl, Holdfast, Sandbox, assert_equal, fails_with, log, wait_for
+from harness import TIMEOUT, Etcdctl, Sandbox, assert_equal, fails_with, log, wait_for
+from launcher import Holdfast
 
 SPLIT_KEYS = ["kv/b", "txn/b", "watch/b", "lease/b", "lock/4", "election/4"]
 
@@ -113,7 +114,8 @@ def check_cluster(etcdctl, urls):
     statuses = [item["Status"] for item in etcdctl.json("endpoint", "status")]
     assert_equal(len({status["header"]["member_id"] for status in statuses}), len(urls))
     assert all(status["leader"] and status["version"] for status in statuses), statuses
-    assert_equal([item["health"] for item in etcdctl.json("endpoint", "health")], [True, True])
+    health = [item["health"] for item in etcdctl.json("endpoint", "health")]
+    assert_equal(health, [True] * len(urls))
     assert_equal(etcdctl("alarm", "list"), [])
     assert_equal(etcdctl("alarm", "disarm"), [])
     etcdctl("defrag")

@@ -5,7 +5,8 @@ import re
 import sys
 
 import tools
-from harness import Holdfast, assert_equal, command
+from harness import assert_equal, command
+from launcher import Holdfast
 
 GUIDE = tools.REPOSITORY / "docs/guide/etcd.md"
 
@@ -20,7 +21,7 @@ def extract(language, path, cluster):
 
 def run(sandbox, _options):
     go = tools.install("go")
-    cluster = Holdfast(sandbox, routers=1)
+    cluster = Holdfast(sandbox)
 
     path = sandbox.directory / "example.py"
     expected = extract("python", path, cluster)

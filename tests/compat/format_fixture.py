@@ -8,11 +8,11 @@ archive, because the sequencer clock does not advance while a cluster is stopped
 import json
 import os
 import urllib.request
-from unittest import mock
 
 import harness
 import tools
-from harness import TIMEOUT, Holdfast, assert_equal, command, wait_for
+from harness import TIMEOUT, assert_equal, command, wait_for
+from launcher import SeparateRoles
 
 LIFETIME_SECONDS = 3_000_000_000
 LARGE_BYTES = 64 << 10
@@ -142,9 +142,9 @@ def run(sandbox, _options):
 
     # The directories record the addresses. Test clusters never listen on these ports.
     harness.use_ports_from(9_600)
-    with mock.patch.dict(os.environ, ENVIRONMENT):
-        cluster = Holdfast(sandbox, routers=1)
-    router, placement = Api(cluster.urls[0]), Api(cluster.cli_environment["HOLDFAST_PLACEMENT"])
+    cluster = SeparateRoles(sandbox, environment=ENVIRONMENT)
+    router = Api(cluster.urls[0])
+    placement = Api(cluster.admin_urls[0])
     write_placement_state(cluster, placement)
     cluster.wait_until_ready()
     retries, revision = write_data(cluster, router)

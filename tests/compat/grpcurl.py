@@ -3,7 +3,8 @@
 import json
 
 import tools
-from harness import Holdfast, assert_equal, command, fails_with, wait_for
+from harness import assert_equal, command, fails_with, wait_for
+from launcher import Holdfast
 
 SERVICES = [
     "etcdserverpb.KV",
@@ -17,7 +18,7 @@ SERVICES = [
 
 
 def run(sandbox, _options):
-    cluster = Holdfast(sandbox, stores=4, routers=1, tls=True)
+    cluster = Holdfast(sandbox, size=4, tls=True)
     admin, tenant = cluster.token("operator", role="admin"), cluster.token("app")
 
     def grpcurl(*arguments, flags=(), token=admin):
@@ -57,6 +58,6 @@ def run(sandbox, _options):
     join = call("holdfast.v1.Cluster/JoinCluster", peer_address="127.0.0.1:7464")
     assert "holdfast store" in join["command"], join
     with fails_with("PermissionDenied"):
-        call("holdfast.v1.Cluster/LeaveCluster", token=tenant, node_id="store-4")
-    call("holdfast.v1.Cluster/LeaveCluster", node_id="store-4")
-    wait_for("store-4 to leave", lambda: store_states().get("store-4") != "up")
+        call("holdfast.v1.Cluster/LeaveCluster", token=tenant, node_id="kv4")
+    call("holdfast.v1.Cluster/LeaveCluster", node_id="kv4")
+    wait_for("kv4 to leave", lambda: store_states().get("kv4") != "up")

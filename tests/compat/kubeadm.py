@@ -3,7 +3,8 @@
 import signal
 
 from apiserver import ApiError, ApiServer, name_of, version_of
-from harness import Etcd, Holdfast, Kubeadm, assert_equal, fails_with, log, wait_for
+from harness import Kubeadm, assert_equal, fails_with, log, wait_for
+from launcher import Etcd, Holdfast
 from migration import Guide
 
 # ConfigMaps are served from the API server's watch cache, and Secrets directly from Holdfast.
@@ -67,7 +68,7 @@ def migrate(guide, apis, etcd, cluster):
         api.process.kill()
     guide.cut_over(follower)
     assert "warning" not in follower.output(), follower.output()
-    etcd.process.kill()
+    etcd.processes[0].kill()
 
     for api in apis:
         api.restart_on(cluster)
@@ -80,7 +81,7 @@ def migrate(guide, apis, etcd, cluster):
 def restore(guide, apis, cluster):
     populate(apis, "migrated")
     saved = objects(apis[0])
-    guide.run("ETCDCTL_ENDPOINTS=$HOLDFAST_ROUTER etcdctl snapshot save nightly.db")
+    guide.run("etcdctl snapshot save nightly.db", ETCDCTL_ENDPOINTS=cluster.urls[0])
     guide.run("holdfast backup verify nightly.db")
     old_versions = {}
     for path in PATHS:
@@ -110,8 +111,8 @@ def restore(guide, apis, cluster):
 
 def run(sandbox, _options):
     kubeadm = Kubeadm(sandbox)
-    etcd = Etcd(sandbox, "--unsafe-no-fsync", kubeadm=kubeadm)
-    cluster = Holdfast(sandbox, tls=True, kubeadm=kubeadm)
+    etcd = Etcd(sandbox, "--unsafe-no-fsync", client_tls=kubeadm.etcd_tls)
+    cluster = Holdfast(sandbox, tls=True, client_tls=kubeadm.etcd_tls)
     check_preflight(kubeadm, cluster)
 
     guide = Guide(sandbox, kubeadm, etcd, cluster)

@@ -10,7 +10,8 @@ import shutil
 import time
 
 from apiserver import ApiError, ApiServer, name_of
-from harness import Holdfast, assert_equal, log, wait_for
+from harness import assert_equal, log, wait_for
+from launcher import Holdfast
 
 # The test uses ConfigMaps, because the API server's own informers keep all Secrets in memory.
 PATH = "/api/v1/namespaces/default/configmaps"
@@ -153,7 +154,7 @@ def run(sandbox, options):
     needed, free = 4 * total_bytes, shutil.disk_usage(sandbox.directory).free
     assert free > needed, f"{needed >> 30} GiB needed, {free >> 30} free; set --gib or TMPDIR"
 
-    cluster = Holdfast(sandbox, stores=5, tls=True)
+    cluster = Holdfast(sandbox, size=5, tls=True)
     # Holdfast has its defaults. A list must finish before the API server compacts its revision.
     flags = ["--watch-cache-sizes=configmaps#0", "--etcd-compaction-interval=30m"]
     api = ApiServer(sandbox, cluster, *flags)

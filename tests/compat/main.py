@@ -7,14 +7,13 @@ optionally `add_arguments(parser)`. HOLDFAST names the binary under test.
 import argparse
 import importlib
 import os
-import signal
 import sys
 import time
 import traceback
 from pathlib import Path
 
 import tools
-from harness import Sandbox, log
+from harness import Sandbox, init, log
 
 DEFAULT_TESTS = [
     "etcdctl",
@@ -35,11 +34,8 @@ DEFAULT_TESTS = [
 # These need a lot of disk space or an idle machine, so they run only when named.
 LARGE_TESTS = [
     "kubernetes_large",
-    "import_benchmark",
-    "backup_benchmark",
     "memory_benchmark",
     "network_benchmark",
-    "round_trip_benchmark",
     "scale_benchmark",
     "server_benchmark",
     "soak",
@@ -75,10 +71,7 @@ def run_test(name, module, options):
 
 def main():
     enter_virtual_environment()
-    # All servers are local, so clients must not use a proxy.
-    os.environ["no_proxy"] = f"127.0.0.1,{os.environ.get('no_proxy', 'localhost')}"
-    # Unwind on SIGTERM too, so that the sandbox stops its processes.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    init()
 
     known = DEFAULT_TESTS + LARGE_TESTS + DEPLOY_TESTS + GENERATORS
     names = [argument for argument in sys.argv[1:] if argument in known] or DEFAULT_TESTS

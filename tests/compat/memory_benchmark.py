@@ -9,7 +9,8 @@ import time
 from pathlib import Path
 
 import cgroup
-from harness import Holdfast, assert_equal, bench_key, describe_report, http_get, log, wait_for
+from harness import assert_equal, bench_key, describe_report, http_get, log, wait_for
+from launcher import SeparateRoles
 
 # Bound on a wait that grows with the data, in seconds.
 LONG_TIMEOUT = 1200
@@ -23,30 +24,24 @@ def add_arguments(parser):
     parser.add_argument("--cgroup", type=Path, default=cgroup.current(), help="the parent cgroup")
 
 
-class LimitedCluster(Holdfast):
+class LimitedCluster(SeparateRoles):
     """A cluster with a cgroup for each store."""
-
-    store_settings = {
-        # The default, which a store derives from its cgroup.
-        "HOLDFAST_STORE_MEMORY_BYTES": "0",
-        "HOLDFAST_STORE_CONSISTENCY_CHECK_BYTES_PER_SECOND": "1GiB",
-    }
 
     def __init__(self, sandbox, options):
         self.cgroups = {
             number: cgroup.Cgroup(sandbox, options.cgroup, options.limit_mib << 20)
             for number in range(1, 5)
         }
-        super().__init__(sandbox, routers=1)
-
-    def wrapper(self, role, number):
-        return self.cgroups[number].wrapper if role == "store" else []
+        super().__init__(
+            sandbox,
+            wrapper=lambda role, number: self.cgroups[number].wrapper if role == "store" else [],
+            environment={"HOLDFAST_STORE_CONSISTENCY_CHECK_BYTES_PER_SECOND": "1GiB"},
+        )
 
     def check_processes(self):
         for number, group in self.cgroups.items():
             assert group.oom_kills() == 0, f"the OOM killer ended store-{number}"
-        for process in self.processes:
-            assert process.is_running(), f"{process.name} exited:\n{process.output()[-2000:]}"
+        super().check_processes()
 
     def wait_for(self, description, condition):
         """Like `wait_for`, but fails at once if a process exits."""
@@ -100,9 +95,7 @@ def rebuild(cluster):
         return len(voters - {lost_id}) == len(range["replicas"]) == 3
 
     with cluster.phase("rebuild of a lost store"):
-        store = cluster.spawn_store(4)
-        cluster.stores.append(store)
-        cluster.processes.append(store)
+        store = cluster.add_store(4)
         store.wait_for("registration", lambda: cluster.describe_store(store))
         decommission = ["store", "decommission", lost_id, "--no-wait"]
         wait_for("the decommission to start", lambda: cluster.cli(*decommission) is not None)
@@ -144,8 +137,7 @@ def run(sandbox, options):
 
     def bench(workload, clients):
         flags = [f"--keys={count}", f"--value-size={size}", f"--clients={clients}"]
-        # With the same seed, a run would find the keys of the previous one in the caches.
-        flags += [f"--seconds={options.workload_seconds}", f"--seed={random.getrandbits(32)}"]
+        flags.append(f"--seconds={options.workload_seconds}")
         with cluster.phase(workload):
             report = cluster.cli_json("bench", workload, "--no-load", *flags)
             log(describe_report(report))

@@ -10,7 +10,8 @@ import grpc
 from aetcd import rpc
 
 import tools
-from harness import HOLDFAST, Etcd, Holdfast, Kubeadm, assert_equal, command, fails_with, log
+from harness import HOLDFAST, Kubeadm, assert_equal, command, fails_with, log
+from launcher import Etcd, Holdfast
 
 KEYS = 3000
 LOGIN_TTL_SECONDS = 3
@@ -80,7 +81,7 @@ class Client:
         files = [file.read_bytes() for file in (kubeadm.etcd_ca, key, cert)]
         tls = grpc.ssl_channel_credentials(*files)
         options = [("grpc.max_receive_message_length", -1)]
-        channel = sandbox.enter_context(grpc.secure_channel(server.endpoints[0], tls, options))
+        channel = sandbox.enter_context(grpc.secure_channel(server.endpoints[-1], tls, options))
         self.kv, self.leases = rpc.KVStub(channel), rpc.LeaseStub(channel)
 
     def put(self, key, value, lease=0):
@@ -152,7 +153,7 @@ def secure(guide, cluster):
 
 
 def check_accounts(guide, cluster):
-    router = {"ETCDCTL_ENDPOINTS": cluster.urls[0]}
+    router = {"ETCDCTL_ENDPOINTS": cluster.urls[-1]}
     show = "etcdctl user list; etcdctl role list; etcdctl user get app; etcdctl role get app"
     assert_equal(guide.run(show, **router), guide.run(show))
     guide.run("etcdctl get key/", **router, **login("app"))
@@ -165,8 +166,8 @@ def check_accounts(guide, cluster):
 def run(sandbox, _options):
     kubeadm = Kubeadm(sandbox)
     flags = ["--unsafe-no-fsync", "--bcrypt-cost=4", f"--auth-token-ttl={LOGIN_TTL_SECONDS}"]
-    etcd = Etcd(sandbox, *flags, kubeadm=kubeadm)
-    cluster = Holdfast(sandbox, routers=1, tls=True, kubeadm=kubeadm)
+    etcd = Etcd(sandbox, *flags, client_tls=kubeadm.etcd_tls)
+    cluster = Holdfast(sandbox, tls=True, client_tls=kubeadm.etcd_tls)
     cluster.split(key(1000).decode(), key(2000).decode())
     guide = Guide(sandbox, kubeadm, etcd, cluster)
     source, target = Client(sandbox, kubeadm, etcd), Client(sandbox, kubeadm, cluster)
@@ -192,11 +193,11 @@ def run(sandbox, _options):
     follower.child.send_signal(signal.SIGSTOP)
     time.sleep(LOGIN_TTL_SECONDS + 2)
     follower.child.send_signal(signal.SIGCONT)
-    etcd.process.wait_for_output("invalid auth token")
+    etcd.processes[0].wait_for_output("invalid auth token")
 
     guide.run(LATER_ACCOUNTS)
     source.put(b"expiring", b"", source.grant(3))
-    cluster.stores[0].kill()
+    cluster.processes[0].kill()
     for _ in range(30):
         change(source, leases)
     follower.wait_for("expiry", lambda: all(row[0] != b"expiring" for row in source.rows()))

@@ -16,17 +16,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import zones
-from harness import (
-    TIMEOUT,
-    Holdfast,
-    Loops,
-    Sandbox,
-    bench_key,
-    describe_report,
-    http_get,
-    log,
-    wait_for,
-)
+from harness import TIMEOUT, Loops, Sandbox, bench_key, describe_report, http_get, log, wait_for
+from launcher import SeparateRoles
 
 RANGE_STARTS = [bench_key(index, 6) for index in range(6)]
 KEYS = 3000
@@ -39,35 +30,12 @@ def add_arguments(parser):
     parser.add_argument("--failovers", type=int, default=3, help="trials per signal")
 
 
-class ZonedCluster(Holdfast):
+class ZonedCluster(SeparateRoles):
     """A cluster in which process number N of each role runs in zone N."""
 
-    store_settings = {}
-
     def __init__(self, sandbox, rtt_ms):
-        self.sandbox, self.tls = sandbox, False
-        self.wrappers = zones.create(sandbox, rtt_ms)
-        self.endpoints = [f"{zones.HOSTS[0]}:7400"]
-        self.urls = [f"http://{self.endpoints[0]}"]
-        self.cli_environment = {
-            "HOLDFAST_PLACEMENT": f"http://{zones.HOSTS[0]}:7410",
-            "HOLDFAST_ROUTER": self.urls[0],
-        }
-        hosts = list(enumerate(zones.HOSTS, 1))
-        members = ",".join(f"placement-{number}={host}:7450" for number, host in hosts)
-        join = ["--insecure", "--placement=" + ",".join(f"{host}:7450" for host in zones.HOSTS)]
-        self.placements, self.stores = [], []
-        for number, host in hosts:
-            flags = ["--insecure", f"--rpc={host}:7450", f"--members={members}"]
-            flags += ["--bootstrap"] if number == 1 else []
-            self.placements.append(self._spawn("placement", number, f"{host}:7410", *flags))
-            flags = [f"--rpc={host}:7460", f"--label=zone=zone-{number}", *join]
-            self.stores.append(self._spawn("store", number, f"{host}:7420", *flags))
-        self.routers = [self._spawn("router", 1, self.endpoints[0], *join)]
-        self.wait_until_ready()
-
-    def wrapper(self, role, number):
-        return self.wrappers[number - 1]
+        wrappers = zones.create(sandbox, rtt_ms)
+        super().__init__(sandbox, hosts=zones.HOSTS, wrapper=lambda _, number: wrappers[number - 1])
 
     def bench(self, *arguments):
         return self.cli_json("bench", *arguments, f"--keys={KEYS}", "--warm-up=1")
@@ -94,14 +62,14 @@ class ZonedCluster(Holdfast):
     def election_counters(self):
         """Returns the numbers of range elections, ended operators and placement elections."""
 
-        def total(port, metric):
-            text = "".join(http_get(f"http://{host}:{port}/metrics") for host in zones.HOSTS)
+        def total(urls, metric):
+            text = "".join(http_get(f"{url}/metrics") for url in urls)
             return sum(map(float, re.findall(rf"^{metric}{{.*}} (\S+)$", text, re.MULTILINE)))
 
         wait_for("the operators to end", self.has_no_operators)
         counters = [
-            total(7420, "holdfast_raft_elections_total"),
-            total(7410, "holdfast_placement_operators_total"),
+            total(self.store_urls(), "holdfast_raft_elections_total"),
+            total(self.admin_urls, "holdfast_placement_operators_total"),
             sum(member.output().count("became placement leader") for member in self.placements),
         ]
         assert all(counters), f"a metric or log message is missing: {counters}"

@@ -3,7 +3,8 @@
 import json
 
 import tools
-from harness import Etcdctl, Holdfast, assert_equal, command, free_address, http_get, log
+from harness import Etcdctl, assert_equal, command, free_address, http_get, log
+from launcher import Holdfast
 
 # PostgreSQL does not run as root, and Patroni detaches it from its process group. In these
 # namespaces it has an ordinary user ID and dies with Patroni, as if their machine had failed.
@@ -74,7 +75,7 @@ def run(sandbox, _options):
     second.wait_for_rows("1")
 
     # The leader key must expire and change hands while Holdfast is degraded too.
-    for process in (first.process, cluster.stores[0], cluster.routers[0]):
+    for process in (first.process, cluster.processes[0]):
         process.kill()
     second.wait_for_role("primary")
     assert_equal(etcdctl("get", "/service/pair/leader", "--print-value-only"), ["second"])

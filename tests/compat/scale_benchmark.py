@@ -11,7 +11,8 @@ import time
 from pathlib import Path
 
 import cgroup
-from harness import Holdfast, Sandbox, bench_key, describe_report, log, wait_for
+from harness import Sandbox, bench_key, describe_report, log, wait_for
+from launcher import SeparateRoles
 
 CLIENTS_PER_STORE = 100
 RANGES_PER_STORE = 3
@@ -28,15 +29,15 @@ def add_arguments(parser):
     parser.add_argument("--one-range-seconds", type=int, default=300, help="0 skips that layout")
 
 
-class LimitedCluster(Holdfast):
+class LimitedCluster(SeparateRoles):
     """A cluster with a CPU limit for each store."""
 
     def __init__(self, sandbox, options, stores):
-        self.limit = (options.cpu_cgroup, options.store_cores)
-        super().__init__(sandbox, stores=stores, routers=1)
+        def wrapper(role, _number):
+            limit = (options.cpu_cgroup, options.store_cores)
+            return cgroup.limit_cpu(sandbox, *limit) if role == "store" else []
 
-    def wrapper(self, role, number):
-        return cgroup.limit_cpu(self.sandbox, *self.limit) if role == "store" else []
+        super().__init__(sandbox, size=stores, wrapper=wrapper)
 
     def pre_split(self):
         count = RANGES_PER_STORE * len(self.stores)

@@ -4,7 +4,8 @@ import sys
 import urllib.error
 
 import tools
-from harness import Etcdctl, Holdfast, free_address, http_get
+from harness import Etcdctl, free_address, http_get
+from launcher import Holdfast
 
 
 def start_backend(sandbox, name):
@@ -46,10 +47,10 @@ def run(sandbox, _options):
     etcdctl("put", "traefik/http/routers/site/service", "green")
     traefik.wait_for("the changed route", lambda: response() == "green")
 
-    # The watch must resume, whichever router serves it.
-    for router in cluster.routers:
-        router.kill()
-        router.start()
+    # The watch must resume, whichever server it uses.
+    for server in cluster.processes:
+        server.kill()
+        server.start()
         cluster.wait_until_ready()
     etcdctl("del", "--prefix", "traefik/http/routers/")
     traefik.wait_for("the removal of the route", lambda: response() == 404)

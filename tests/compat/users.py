@@ -13,11 +13,13 @@ import urllib.error
 import urllib.request
 
 import grpc
+import tools
 from aetcd import rpc
 from differential import exclusions
 from differential.generator import SPLIT_KEYS, Generator
 from differential.server import Error
-from harness import TIMEOUT, Etcd, Holdfast, log
+from harness import TIMEOUT, log
+from launcher import Etcd, Holdfast
 
 USERS = ["ann", "bo b", "cy/d"]
 ROLES = ["r1", "r2", "r3"]
@@ -26,18 +28,15 @@ BOUNDS = [b"\0", b"a", b"b", b"c", b"c\0", b"c/1", b"d", b"f", b"h"]
 MAX_KEY_BYTES = 4096
 
 
-class FixedEtcd(Etcd):
-    # Older versions lack the checks on leases and nested transactions.
-    tool = "etcd-latest"
-
-
 def add_arguments(parser):
     parser.add_argument("--users-seed", type=int, help="users: seed (default random)")
 
 
 def run(sandbox, options):
     seed = options.users_seed or (1 if options.short else random.randrange(1, 10**6))
-    etcd = FixedEtcd(sandbox, "--unsafe-no-fsync", "--max-txn-ops=1024", "--bcrypt-cost=4")
+    flags = ["--unsafe-no-fsync", "--max-txn-ops=1024", "--bcrypt-cost=4"]
+    # Older versions lack the checks on leases and nested transactions.
+    etcd = Etcd(sandbox, *flags, program=tools.install("etcd-latest") / "etcd")
     holdfast = Holdfast(sandbox)
     holdfast.split(*SPLIT_KEYS)
     log(f"etcd {etcd.version}; repeat with --users-seed {seed}")
@@ -48,7 +47,7 @@ def run(sandbox, options):
     for (method, result), count in sorted(test.results.items()):
         log(f"{count:7} {method}: {result}")
 
-    logs = "".join(path.read_text() for path in sandbox.logs.glob("[rp]*"))
+    logs = "".join(server.output() for server in holdfast.processes)
     assert "Auth/UserAdd" in logs, "changes are audited"
     assert "secret" not in logs and "hf_login" not in logs
 

@@ -9,7 +9,8 @@ import time
 
 import tools
 from apiserver import ApiServer, name_of
-from harness import HOLDFAST, Holdfast, Loops, assert_equal, command, fails_with, log, wait_for
+from harness import HOLDFAST, Loops, assert_equal, command, fails_with, log, wait_for
+from launcher import Holdfast
 
 from .containers import DEPLOY, Buildah, Container, Network
 from .containers import check_restore, probe, request, wait_until_healthy
@@ -158,7 +159,7 @@ def run(sandbox, options):
     buildah = Buildah(sandbox)
     buildah.build()
     network = Network(sandbox)
-    api = ApiServer(sandbox, Holdfast(sandbox, routers=1, tls=True))
+    api = ApiServer(sandbox, Holdfast(sandbox, tls=True))
     flags = [f"--kubeconfig={api.kubeconfig}", "--secure-port=0", "--leader-elect=false"]
     flags.append("--controllers=statefulset,disruption,job,serviceaccount")
     flags.append("--use-service-account-credentials")

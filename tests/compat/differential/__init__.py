@@ -9,7 +9,8 @@ import difflib
 import random
 
 from aetcd import rpc
-from harness import Etcd, Holdfast, log
+from harness import log
+from launcher import Etcd, Holdfast
 
 from . import exclusions
 from .generator import FUTURE, SPLIT_KEYS, Generator

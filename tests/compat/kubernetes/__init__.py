@@ -1,4 +1,4 @@
-"""Runs a Kubernetes control plane while ranges change and stores and routers are killed."""
+"""Runs a Kubernetes control plane while ranges change and servers are killed."""
 
 import concurrent.futures
 import itertools
@@ -7,7 +7,8 @@ import uuid
 from pathlib import Path
 
 from apiserver import ApiError, ApiServer, version_of
-from harness import TIMEOUT, Holdfast, Loops, assert_equal, log, wait_for
+from harness import TIMEOUT, Loops, assert_equal, log, wait_for
+from launcher import Holdfast
 
 from .faults import Faults
 from .workload import Workload
@@ -109,7 +110,8 @@ def check_leader_change(api, controllers):
 
 
 def run(sandbox, options):
-    cluster = Holdfast(sandbox, stores=4, tls=True)
+    # A replica can move only to a fourth server.
+    cluster = Holdfast(sandbox, size=4, tls=True)
     api = ApiServer(
         sandbox,
         cluster,

@@ -19,8 +19,8 @@ class Faults:
             key = f"{workload.key_prefix}{random.getrandbits(32):08x}"
             self._change("split", lambda: [f"--key={key}"])
         self._change("move", self._random_move)
-        self._kill("store", wait_for("a leader", self._leader_store))
-        self._kill("router", self.cluster.routers[self.rounds % len(self.cluster.routers)])
+        self._kill("leader", wait_for("a leader", self._leader_store))
+        self._kill("server", self.cluster.processes[self.rounds % len(self.cluster.processes)])
         self._change("merge", lambda: [random.choice(self._ranges()[:-1])["id"]])
         self.rounds += 1
 

@@ -42,11 +42,13 @@ class Faults:
         leader, turn = self.cluster.leader(), next(self.turns)
         follower = [name for name in HOSTS if name != leader][turn // 2 % 2]
         if turn % 2:
-            name, fault = f"cut {leader}-{follower}", self.cluster.disconnected(leader, follower)
+            name = f"cut {leader}-{follower}"
+            fault = self.cluster.network.disconnected(leader, follower)
         else:
             # One server is never killed, because a restart would hide a leak.
             victim = follower if leader == self.cluster.stable else leader
-            name, fault = f"kill {victim}", self.cluster.killed(victim)
+            name = f"kill {victim}"
+            fault = self.cluster.killed(victim)
 
         log(f"{name}; {leader} leads")
         self.current = name
@@ -94,7 +96,7 @@ def measure(cluster, report):
         if operation in report:
             row[f"{operation}_{statistic}_ms"] = round(report[operation][statistic], 1)
     with contextlib.suppress(*NETWORK_ERRORS):
-        row["ranges"] = cluster.get("cluster")["counts"]["ranges"]
+        row["ranges"] = cluster.admin("cluster")["counts"]["ranges"]
     return row
 
 

@@ -7,10 +7,10 @@ import json
 
 from harness import Sandbox, log
 
-from .cluster import EtcdCluster, HoldfastCluster
+from .cluster import HoldfastCluster, start_etcd
 from .load import Load
 
-SYSTEMS = {"holdfast": HoldfastCluster, "etcd": EtcdCluster}
+SYSTEMS = {"holdfast": HoldfastCluster, "etcd": start_etcd}
 MAX_P99_MS = 100
 FIRST_NODES = 5000
 GROWTH = 1.25

@@ -1,42 +1,14 @@
-"""Test fixtures: a local cluster and a Prometheus server that scrapes it."""
+"""A Prometheus server that scrapes a test cluster."""
 
 import json
 import urllib.parse
 import urllib.request
 from pathlib import Path
 
-from harness import HOLDFAST, command, free_address, http_get, http_post, wait_for
+from harness import free_address, http_get, wait_for
 
 GRAFANA = Path(__file__).parents[1]
 RATE_INTERVAL = "20s"
-
-
-class Cluster:
-    """A cluster with three placement members, started by `holdfast up`."""
-
-    def __init__(self, sandbox, stores):
-        self.data = sandbox.directory / "cluster"
-        flags = [f"--data-dir={self.data}", "--base-port=0", f"--stores={stores}", "--placements=3"]
-        launcher = sandbox.spawn("cluster", HOLDFAST, "up", *flags)
-        sandbox.callback(launcher.interrupt)
-        launcher.wait_for_output("Ctrl-C")
-        self.router = self.member("router-1")["http"]
-        self.placement = self.member("placement-1")["http"]
-
-    def members(self):
-        return json.loads((self.data / "cluster.json").read_text(encoding="utf-8"))["members"]
-
-    def member(self, name):
-        return next(member for member in self.members() if member["name"] == name)
-
-    def admin(self, *args):
-        command(HOLDFAST, *args, "--placement", self.placement, timeout=60)
-
-    def api(self, path):
-        return json.loads(http_get(self.placement + path))
-
-    def restart(self, name):
-        http_post(f"{self.placement}/api/control/start/{name}", {})
 
 
 class Prometheus:
