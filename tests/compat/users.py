@@ -42,6 +42,7 @@ def run(sandbox, options):
     log(f"etcd {etcd.version}; repeat with --users-seed {seed}")
     test = Comparison([Cluster(sandbox, it) for it in (etcd, holdfast)], random.Random(seed))
     test.set_up()
+    test.check_overlong_key()
     while test.results.total() < (1_500 if options.short else 10_000):
         test.step()
     for (method, result), count in sorted(test.results.items()):
@@ -111,7 +112,7 @@ class Cluster:
 
 
 class ValidKeys(Generator):
-    """Avoids revisions, which differ, and empty ranges, for which Holdfast needs no rights."""
+    """Avoids revisions, which differ, and empty ranges, for which the needed rights differ."""
 
     def some_revision(self):
         return 0
@@ -125,8 +126,6 @@ class ValidKeys(Generator):
 
     def span(self, single, wide):
         span = super().span(single, wide)
-        # A longer key cannot exist in Holdfast, so it is an empty range too.
-        span["key"] = span["key"][:MAX_KEY_BYTES]
         is_empty = b"\0" < span.get("range_end", b"") <= span["key"]
         return {"key": span["key"]} if is_empty else span
 
@@ -179,6 +178,17 @@ class Comparison:
         self.auth("role/grant", name="r1")
         for path in "user/add", "role/add":
             self.auth(path, name="")
+
+    def check_overlong_key(self):
+        """A key that cannot exist in Holdfast needs rights too. Random requests rarely have one."""
+        span = {"key": b"d" * (MAX_KEY_BYTES + 1)}
+        for method, request in {
+            "Range": rpc.RangeRequest(**span),
+            "DeleteRange": rpc.DeleteRangeRequest(**span),
+            "Txn": rpc.TxnRequest(compare=[span]),
+            "Watch": rpc.WatchRequest(create_request=span),
+        }.items():
+            assert "permission denied" in self.send(USERS[0], method, request).text
 
     def enable(self):
         self.auth("enable")

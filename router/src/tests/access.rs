@@ -231,6 +231,29 @@ async fn start_with_auth_and_limits(
 }
 
 #[tokio::test]
+async fn etcd_range_without_a_valid_key_needs_rights() {
+    let (_cluster, _router, mut client) = start_with_auth().await;
+    // In base64, the starts are "a/k" and "b/k", each repetition is "kkk", and the end is "a".
+    for (start, status) in [("YS9r", 200), ("Yi9r", 403)] {
+        let overlong = json!({"key": start.to_owned() + &"a2tr".repeat(2_000)});
+        let empty = json!({"key": start, "range_end": "YQ=="});
+        for range in [overlong, empty] {
+            for (method, body) in [
+                ("range", range.clone()),
+                ("deleterange", range.clone()),
+                ("txn", json!({"compare": [range]})),
+                ("txn", json!({"failure": [{"request_range": range}]})),
+            ] {
+                let path = format!("/v3/kv/{method}");
+                let body = body.to_string();
+                let response = send_as(&mut client, "writer-a", "POST", &path, body.as_bytes());
+                assert_eq!(response.await.status, status, "{method} {body:.60}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn router_with_stale_rules_is_not_ready() {
     let limits = crate::Limits {
         access_stale_ms: 1,

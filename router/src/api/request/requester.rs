@@ -132,6 +132,18 @@ impl Requester {
         }
     }
 
+    /// Like [`Self::authorize_span`], for a range of the etcd API that begins at `start`. etcd has
+    /// no limit on the length of keys, so a range without a valid key needs rights for `start`.
+    pub(crate) fn authorize_range(
+        &self,
+        action: AccessAction,
+        start: &[u8],
+        span: Option<&Span>,
+    ) -> Result<(), Problem> {
+        let target = span.map_or(AccessTarget::Key(start), AccessTarget::Span);
+        self.authorize(action, target)
+    }
+
     /// Checks that the principal is an admin.
     pub(crate) fn authorize_admin(&self) -> Result<(), Problem> {
         self.authorize(AccessAction::Administer, AccessTarget::Cluster)

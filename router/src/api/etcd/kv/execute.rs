@@ -36,15 +36,18 @@ const MAX_READS_IN_COMMIT: usize = 2;
 
 /// Checks the principal's rights and the value limit for all branches, whichever will run.
 pub(super) fn admit(call: &Call, txn: &Transaction) -> Result<(), Problem> {
-    for span in txn.compared_spans() {
-        call.authorize_span(Read, Some(span))?;
+    for comparison in txn.all_comparisons() {
+        call.authorize_range(Read, &comparison.start, comparison.span.as_ref())?;
     }
     txn.all_ops().try_for_each(|op| match op {
-        Op::Range(range) => call.authorize_span(Read, range.span.as_ref()),
+        Op::Range(range) => call.authorize_range(Read, &range.options.key, range.span.as_ref()),
         Op::Put(put) => admit_put(call, put),
         Op::Delete(delete) => {
-            call.authorize_span(Write, delete.span.as_ref())?;
-            call.authorize_span(Read, delete.span.as_ref().filter(|_| delete.prev_kv))
+            call.authorize_range(Write, &delete.start, delete.span.as_ref())?;
+            if delete.prev_kv {
+                call.authorize_range(Read, &delete.start, delete.span.as_ref())?;
+            }
+            Ok(())
         }
         Op::Txn(_) => Ok(()),
     })

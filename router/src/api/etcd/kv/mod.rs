@@ -61,7 +61,7 @@ pub(super) async fn compact(
 /// Validates, authorizes and serves a Range request.
 pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
     let range = Range::new(request)?;
-    call.authorize_span(AccessAction::Read, range.span.as_ref())?;
+    call.authorize_range(AccessAction::Read, &range.options.key, range.span.as_ref())?;
 
     let response = read_range(call, &range).await;
     call.end_read();
@@ -143,12 +143,14 @@ pub(super) async fn delete_range(
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, Status> {
     let delete = Delete::new(request)?;
+    let start = delete.start.clone();
     let span = delete.span.clone();
     let mut txn = Transaction::of(Op::Delete(delete));
     execute::admit(call, &txn)?;
     if span.as_ref().and_then(single_key).is_some() {
         // The result of this comparison gives the number of deleted keys without a read.
         txn.comparisons.push(Comparison {
+            start,
             span,
             relation: Relation::Greater,
             operand: Operand::Version(0),

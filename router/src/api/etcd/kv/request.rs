@@ -97,6 +97,8 @@ impl Put {
 
 /// A delete of all keys in a span.
 pub(super) struct Delete {
+    /// The `key` of the request, which may be too long to exist.
+    pub start: Bytes,
     pub span: Option<Span>,
     pub prev_kv: bool,
 }
@@ -105,6 +107,7 @@ impl Delete {
     pub(super) fn new(delete: DeleteRangeRequest) -> Result<Self, Status> {
         Ok(Self {
             span: span(require_key(&delete.key)?, &delete.range_end),
+            start: delete.key,
             prev_kv: delete.prev_kv,
         })
     }
@@ -112,6 +115,8 @@ impl Delete {
 
 /// A condition on every key in a span. A span without records counts as one absent key.
 pub(super) struct Comparison {
+    /// The `key` of the request, which may be too long to exist.
+    pub start: Bytes,
     pub span: Option<Span>,
     pub relation: Relation,
     pub operand: Operand,
@@ -147,6 +152,7 @@ impl Comparison {
         };
 
         Ok(Self {
+            start: compare.key,
             span,
             relation,
             operand,
@@ -281,14 +287,18 @@ impl Transaction {
         })
     }
 
-    /// Returns the spans of the comparisons at all levels.
-    pub(super) fn compared_spans(&self) -> impl Iterator<Item = &Span> {
+    /// Returns the comparisons at all levels.
+    pub(super) fn all_comparisons(&self) -> impl Iterator<Item = &Comparison> {
         let nested = self.all_ops().flat_map(|op| match op {
             Op::Txn(txn) => &txn.comparisons[..],
             _ => &[],
         });
-        let all = self.comparisons.iter().chain(nested);
-        all.filter_map(|comparison| comparison.span.as_ref())
+        self.comparisons.iter().chain(nested)
+    }
+
+    /// Returns the spans of the comparisons at all levels.
+    pub(super) fn compared_spans(&self) -> impl Iterator<Item = &Span> {
+        self.all_comparisons().filter_map(|it| it.span.as_ref())
     }
 }
 

@@ -35,7 +35,7 @@ pub(in crate::api::etcd) async fn start(
     request: RangeRequest,
 ) -> Result<BoxStream<'static, Result<RangeStreamResponse, Status>>, Status> {
     let range = Range::new(request)?;
-    call.authorize_span(AccessAction::Read, range.span.as_ref())?;
+    call.authorize_range(AccessAction::Read, &range.options.key, range.span.as_ref())?;
 
     // A failure of the first page is the status of the request in the metrics, as for Range.
     let (first, rest) = match (&range.span, range.options.sort_target()) {

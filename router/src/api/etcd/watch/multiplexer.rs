@@ -340,13 +340,17 @@ impl Multiplexer {
 
         // etcd treats an empty key as the smallest key.
         let key = request.key.clone().max(Bytes::from_static(&[0]));
-        let span = kv::span(&key, &request.range_end).ok_or("mvcc: watcher range is empty")?;
-        let permit = self
-            .call
-            .authorize_span(AccessAction::Read, Some(&span))
-            .and_then(|()| self.call.reserve_watch(&span))
-            .map_err(Status::from)
-            .map_err(|it| format!("rpc error: code = {:?} desc = {}", it.code(), it.message()))?;
+        let span = kv::span(&key, &request.range_end);
+        let reason = |problem| {
+            let status = Status::from(problem);
+            let code = status.code();
+            format!("rpc error: code = {code:?} desc = {}", status.message())
+        };
+        self.call
+            .authorize_range(AccessAction::Read, &key, span.as_ref())
+            .map_err(reason)?;
+        let span = span.ok_or("mvcc: watcher range is empty")?;
+        let permit = self.call.reserve_watch(&span).map_err(reason)?;
 
         let id = match request.watch_id {
             0 => {
