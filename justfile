@@ -8,7 +8,8 @@ holdfast := env("HOLDFAST", target_dir / "release/holdfast")
 # The Cargo profile that the benchmark recipes build. `just bench_profile=release compare` builds
 # sooner and measures a slower binary.
 bench_profile := "dist"
-bench_dir := target_dir / bench_profile
+bench_holdfast := env("HOLDFAST", target_dir / bench_profile / "holdfast")
+run_compare := "HOLDFAST=" + quote(bench_holdfast) + " python3 -B bench/compare.py"
 
 # Long test runs repay the time it takes to optimize the store and the router. Short ones reuse the
 # build of `cargo test` instead: `just optimized= sim`.
@@ -110,9 +111,9 @@ workflows:
 
 # Run Clippy on all targets, with warnings as errors
 lint:
-    cargo clippy --workspace --features holdfast-bench/etcd --all-targets -- -D warnings
+    cargo clippy --workspace --all-targets -- -D warnings
     # `--all-targets` omits the tests that run only when named.
-    cargo clippy --workspace --features holdfast-bench/etcd --test '*' -- -D warnings
+    cargo clippy --workspace --test '*' -- -D warnings
     # The binary alone, which lacks the features that the tests enable.
     cargo clippy -- -D warnings
     # The part of the backup library that the router may use.
@@ -193,10 +194,9 @@ smoke: build-holdfast
     bash deploy/smoke.sh "{{holdfast}}"
     bash deploy/package.sh "{{holdfast}}" "{{target_dir}}/smoke"
 
-# Test the `compare` tool, including a short run of each row on the release binary
+# Test `just compare`, including a short run of each row on the release binary
 bench-smoke: build-holdfast
-    HOLDFAST="{{holdfast}}" cargo test --workspace --features holdfast-bench/etcd \
-        --bin compare --test compare --test etcd
+    HOLDFAST="{{holdfast}}" python3 -B bench/test_compare.py
 
 # Installs the programs under target/compat; needs APT, `micromamba` and Python's `venv` module.
 [doc("Test the etcd API with real programs, or with some: `just compat etcdctl kubernetes`")]
@@ -279,7 +279,10 @@ sbom:
 
 # Profile one row of `compare` by function and thread: `just profile lock --ranges 8`
 profile row="put" *args: build-to-compare
-    bash bench/profile.sh "{{bench_dir}}/compare" {{row}} {{args}}
+    # Separate processes let the report attribute each sample to a role.
+    {{run_compare}} --alone --separate --rounds 1 --warm-up 1 --seconds 6 \
+        --profile "{{target_dir}}/profile" --rows {{row}} {{args}}
+    python3 -B bench/cpu_breakdown.py "{{target_dir}}/profile"
 
 # Run the microbenchmarks, or those that match a filter: `just micro apply`
 micro *args:
@@ -287,23 +290,20 @@ micro *args:
         --bench codec --bench raft_log --bench transport --bench apply --bench range_cache \
         -- {{args}}
 
-# Builds `holdfast` and `compare`. The second command also names the CLI package so that Cargo
-# selects the same features for the shared libraries and does not compile them again.
 [private]
 build-to-compare:
     [ -n "${HOLDFAST:-}" ] || cargo build --profile {{bench_profile}}
-    cargo build --profile {{bench_profile}} -p holdfast-cli -p holdfast-bench \
-        --features holdfast-bench/etcd --bin compare
 
 # Compare PUT throughput on 1,000 active ranges with that on 10
 many-ranges rounds="7" *args: build-to-compare
-    "{{bench_dir}}/compare" --ranges 1000 --rows http-put --clients 256 \
-        --baseline "${HOLDFAST:-{{bench_dir}}/holdfast}" --baseline-ranges 10 \
+    {{run_compare}} --ranges 1000 --rows http-put --clients 256 \
+        --baseline "{{bench_holdfast}}" --baseline-ranges 10 \
         --config '{"schedulers":{"split_by_load":false,"merge":false}}' --rounds {{rounds}} {{args}}
 
 # Benchmark Holdfast against etcd; see docs/benchmarks.md
+[positional-arguments]
 compare *args: build-to-compare
-    "{{bench_dir}}/compare" {{args}}
+    {{run_compare}} "$@"
 
 # Draw the charts of docs/benchmarks.md from docs/benchmarks/; installs Matplotlib under target/
 charts:

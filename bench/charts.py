@@ -9,6 +9,8 @@ from pathlib import Path
 import matplotlib.pyplot as plt
 from matplotlib.ticker import NullLocator, StrMethodFormatter
 
+from scorecard import scored
+
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 RESULTS = DOCS / "benchmarks"
 # From the palette of Okabe and Ito, which suits color-blind readers.
@@ -17,27 +19,11 @@ NUMBER = StrMethodFormatter("{x:,g}")
 SERVERS = ["kv1", "kv2", "kv3"]
 
 
-def ratios(file):
-    """Returns each row's ratios, one per round. Above 1, Holdfast is better."""
-
-    def ratio(name, ours, theirs):
-        if name == "watch":
-            return theirs["p50_ms"] / ours["p50_ms"]
-        return ours["operations_per_second"] / theirs["operations_per_second"]
-
-    return {
-        row["name"]: [ratio(row["name"], *pair) for pair in zip(*row["systems"])]
-        for row in json.loads((RESULTS / file).read_text())["rows"]
-        # The two systems get different requests in this row.
-        if row["name"] != "http-put"
-    }
-
-
 def scorecard():
     figure, panels = plt.subplots(1, 2, figsize=(9, 6), sharex=True, sharey=True)
     files = {"Defaults": "scorecard.json", "Eight ranges": "scorecard-pre-split.json"}
     for axes, (title, file) in zip(panels, files.items()):
-        rows = ratios(file)
+        rows = scored(json.loads((RESULTS / file).read_text())["rows"])
         for name, rounds in rows.items():
             median = statistics.median(rounds)
             spread = [[median - min(rounds)], [max(rounds) - median]]

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Prints CPU usage by role, function and thread from a perf recording. Called by profile.sh.
+"""Prints CPU usage by role, function and thread from a perf recording: `just profile`.
 
-Usage: cpu_breakdown.py PERF.DATA CLUSTER.JSON GENERATOR-PID
+Usage: cpu_breakdown.py DIRECTORY, as written by `compare.py --profile DIRECTORY`
 
 `perf report` groups threads by name or ID. Neither works here: all roles run the same binary,
 routers and stores use the same thread names, and the three stores should be reported together.
@@ -89,13 +89,12 @@ def print_threads(threads):
 
 
 def main():
-    if len(sys.argv) != 4:
+    if len(sys.argv) != 2:
         sys.exit(__doc__)
-    recording, cluster, generator = sys.argv[1:]
-    members = json.loads(Path(cluster).read_text(encoding="utf-8"))["members"]
-    processes = {member["pid"]: member["name"].partition("-")[0] for member in members}
-    processes |= {0: IDLE, int(generator): "load generator"}
-    roles, threads = count_samples(recording, processes)
+    directory = Path(sys.argv[1])
+    names = json.loads((directory / "roles.json").read_text(encoding="utf-8"))
+    processes = {0: IDLE, **{int(pid): name for pid, name in names.items()}}
+    roles, threads = count_samples(directory / "perf.data", processes)
     print_report(roles)
     print_threads(threads)
 

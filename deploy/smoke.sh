@@ -19,9 +19,9 @@ until "$holdfast" status; do
 done
 "$holdfast" range ls
 
-# These workloads fail if they lose a watch event or a lease.
-for workload in watch:25 fanout:3 leases:20; do
-    "$holdfast" bench "$workload" --etcd "$HOLDFAST_ROUTER" --no-load --clients 4 --rate 200 \
+# These workloads fail if they lose a watch event, or if a key outlives its lease.
+for workload in watch register; do
+    "$holdfast" bench "$workload" --etcd "$HOLDFAST_ROUTER" --keys 100 --clients 4 --rate 200 \
         --warm-up 0 --seconds 2 >/dev/null
 done
 

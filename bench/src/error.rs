@@ -24,24 +24,13 @@ pub enum Error {
         /// The cause of the failure.
         failure: Failure,
     },
-    /// Writing a key of the initial key set failed after all retries.
-    #[error("cannot load key {key}: {failure}")]
-    Load {
-        /// The key as text.
-        key: String,
-        /// The failure of the last attempt.
-        failure: Failure,
-    },
-    /// A workload with streaming calls failed.
-    #[error("{0:#}")]
-    Stream(anyhow::Error),
-    /// Creating a runtime, thread or timer failed.
-    #[error("cannot start the load generator: {0}")]
-    System(#[from] io::Error),
+    /// Loading the keys or preparing the run failed.
+    #[error(transparent)]
+    Setup(#[from] anyhow::Error),
 }
 
 /// The reason an operation failed. Reports group failures by this value.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Failure {
     /// An unexpected HTTP status.
     #[error("status {0}")]

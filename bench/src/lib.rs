@@ -6,41 +6,39 @@
 //!
 //! # Design
 //! ```text
-//! workload ─▶ generator (seed → operations) ─▶ runner ─▶ session ─▶ HTTP/1.1 │ HTTP/2 │ etcd gRPC
-//!                keys                            │
-//!                                                └─▶ recorder ─▶ report
+//! runner ─▶ operations ─▶ session ─▶ HTTP/1.1 │ HTTP/2 │ etcd gRPC
+//!    └─▶ recorder ─▶ report
 //! ```
 //! * **Low client overhead.** The generator and the cluster usually share a machine, so CPU time
-//!   spent here is taken from the cluster. Each client thread runs one `current_thread` runtime. A
-//!   client either owns an HTTP/1.1 keep-alive connection or shares an HTTP/2 connection with other
-//!   clients, as gRPC clients do.
+//!   spent here is taken from the cluster. All clients run on one thread. A client either owns an
+//!   HTTP/1.1 keep-alive connection or shares an HTTP/2 connection, as gRPC clients do.
 //! * **Closed and open loop.** In a closed loop, each client sends its next request when the
 //!   previous one completes, which measures capacity. In an open loop (`rate`), requests are
 //!   scheduled at fixed times regardless of the server, and latency is measured from the
 //!   *scheduled* time. A stall therefore shows in every request that it delayed (no coordinated
 //!   omission).
-//! * **Time and randomness.** This crate reads the monotonic clock directly, because it measures
-//!   real time. All randomness derives from the workload's seed.
+//! * **No launcher.** `compare.py` starts the clusters of the scorecard, and runs each of its rows
+//!   as one `holdfast bench` command.
 
 #![forbid(unsafe_code)]
 
 mod error;
+mod etcd;
 mod http;
+mod keys;
+mod operations;
 mod pacing;
 mod preload;
 mod recorder;
 mod report;
 mod runner;
 mod session;
-mod streams;
 mod workload;
 
 pub use error::{Error, Failure};
 pub use http::endpoint::Credentials;
-pub use pacing::{OpenLoopSchedule, Pacer};
 pub use preload::load;
-pub use report::{Latency, LoadReport, OperationReport, RunReport};
+pub use report::{Latency, OperationReport, RunReport};
 pub use runner::run;
 pub use session::{Session, Target};
-pub use workload::keys::{Key, KeySpace};
-pub use workload::{Consistency, StreamKind, Workload, WorkloadKind};
+pub use workload::{Workload, WorkloadKind};

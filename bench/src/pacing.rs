@@ -13,7 +13,7 @@ use tokio::net::unix::pipe;
 
 /// Schedules the requests of one client.
 #[derive(Debug)]
-pub enum Pacer {
+pub(crate) enum Pacer {
     /// Closed loop: the next request is due when the previous one completes.
     Closed,
     /// Open loop: requests are due at fixed times.
@@ -22,7 +22,7 @@ pub enum Pacer {
 
 /// The fixed times at which one client's requests are due.
 #[derive(Debug)]
-pub struct OpenLoopSchedule {
+pub(crate) struct OpenLoopSchedule {
     next: Instant,
     interval: Duration,
     timer: PreciseTimer,
@@ -32,7 +32,7 @@ impl Pacer {
     /// Creates the pacer for `client`, one of `clients` that together send `rate` requests per
     /// second from `start`. Clients are staggered so that requests are evenly spaced. A `rate` of
     /// `None` selects the closed loop.
-    pub fn new(
+    pub(crate) fn new(
         rate: Option<f64>,
         client: usize,
         clients: usize,
@@ -52,7 +52,7 @@ impl Pacer {
 
     /// Waits until the next request is due and returns its scheduled time, which is in the past if
     /// the client has fallen behind.
-    pub async fn next_due(&mut self) -> io::Result<Instant> {
+    pub(crate) async fn next_due(&mut self) -> io::Result<Instant> {
         match self {
             Self::Closed => Ok(Instant::now()),
             Self::Open(schedule) => {

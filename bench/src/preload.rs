@@ -1,64 +1,69 @@
-//! Load phase: writes every key of the key set once, with bounded retries.
+//! Load phase: writes every key of the key set once.
 
-use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::time::timeout;
+use anyhow::{Context, Result};
+use futures::future::try_join_all;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use tokio::time::{sleep, timeout};
 
-use crate::session::{Session, Target};
+use crate::error::{Error, Failure};
+use crate::etcd;
+use crate::keys::{OBJECTS, plain_key, value};
+use crate::session::{Api, Session, Target};
 use crate::workload::Workload;
-use crate::workload::generator::OperationGenerator;
-use crate::workload::keys::{Key, KeySpace};
-use crate::{Error, LoadReport};
 
-/// Maximum number of attempts per key.
+/// Maximum number of attempts per request.
 const MAX_ATTEMPTS: u64 = 50;
 /// Delay after a failed attempt. 50 attempts take longer than a leader election.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Writes every key of the workload's key set once, using the workload's clients, and blocks until
-/// done. Failed writes are retried. Returns an error if one key fails 50 times.
+/// Writes the plain keys through the HTTP API, or the objects through the etcd API, and blocks
+/// until done. Returns an error if one request fails 50 times.
 #[tokio::main(flavor = "current_thread")]
-pub async fn load(workload: &Workload, target: &Target) -> Result<LoadReport, Error> {
-    workload.validate()?;
-    let sessions = target.connect(0..workload.clients).await?;
-    let keys = KeySpace::new(workload.keys);
+pub async fn load(workload: &Workload, target: &Target) -> Result<(), Error> {
+    workload.validate(target.api)?;
+    let mut sessions = target.connect(workload.clients).await?;
 
-    // Each client takes the next unclaimed key until none are left.
-    let start = Instant::now();
-    let next_index = Cell::new(0);
-    let loader = async |(mut generator, mut session): (OperationGenerator, Session)| {
-        let mut retries = 0;
-        while next_index.get() < workload.keys {
-            let key = keys.key(next_index.replace(next_index.get() + 1));
-            retries += put(&mut session, key, generator.next_value(), workload.timeout).await?;
+    if target.api == Api::Etcd {
+        let mut rng = SmallRng::from_os_rng();
+        for keys in etcd::batches(OBJECTS, workload.keys, workload.value_bytes) {
+            let put = |key| etcd::put(key, value(&mut rng, workload.value_bytes), 0);
+            let puts = Vec::from_iter(keys.into_iter().map(put));
+            retry(workload, async || {
+                sessions[0].put_if(&[], puts.clone()).await
+            })
+            .await?;
         }
-        Ok::<_, Error>(retries)
-    };
-    let loaders = OperationGenerator::for_clients(*workload).zip(sessions);
-    let retries = futures::future::try_join_all(loaders.map(&loader)).await?;
+        return Ok(());
+    }
 
-    Ok(LoadReport {
-        keys: workload.keys,
-        seconds: start.elapsed().as_secs_f64(),
-        retries: retries.iter().sum(),
-    })
+    let load_share = async |(first, mut session): (usize, Session)| {
+        let mut rng = SmallRng::from_os_rng();
+        for index in (first..workload.keys).step_by(workload.clients) {
+            let key = plain_key(index, workload.keys);
+            let value = value(&mut rng, workload.value_bytes);
+            retry(workload, async || {
+                session.http_put(&key, value.clone()).await
+            })
+            .await?;
+        }
+        anyhow::Ok(())
+    };
+    try_join_all(sessions.into_iter().enumerate().map(&load_share)).await?;
+    Ok(())
 }
 
-/// Writes one key and returns the number of retries. Each attempt may take up to `limit`.
-async fn put(session: &mut Session, key: Key, value: &[u8], limit: Duration) -> Result<u64, Error> {
-    let mut retries = 0;
+async fn retry<T>(workload: &Workload, mut write: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let mut attempts = 0;
     loop {
-        let result = timeout(limit, session.put(key, value)).await;
-        let Err(failure) = result.unwrap_or(Err(crate::Failure::Timeout)) else {
-            return Ok(retries);
-        };
-
-        retries += 1;
-        if retries >= MAX_ATTEMPTS {
-            let key = key.to_string();
-            return Err(Error::Load { key, failure });
+        let result = timeout(workload.timeout, write()).await;
+        let result = result.unwrap_or_else(|_| Err(Failure::Timeout.into()));
+        attempts += 1;
+        if result.is_ok() || attempts == MAX_ATTEMPTS {
+            return result.context("cannot load the keys");
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        sleep(RETRY_DELAY).await;
     }
 }

@@ -8,7 +8,7 @@ use comfy_table::{CellAlignment, Table};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::recorder::LatencyRecorder;
+use crate::recorder::Recorder;
 use crate::session::Target;
 use crate::workload::Workload;
 
@@ -26,7 +26,7 @@ pub struct RunReport {
     /// Value size, in bytes.
     pub value_bytes: usize,
     /// Number of keys in the key set.
-    pub keys: u64,
+    pub keys: usize,
     /// Length of the measurement window, in seconds.
     pub seconds: f64,
     /// The successful operations that were scheduled within the window.
@@ -36,8 +36,10 @@ pub struct RunReport {
     pub by_operation: BTreeMap<&'static str, OperationReport>,
     /// Successful reads of missing keys. Included in `operations`.
     pub not_found: u64,
-    /// Failed operations by kind of failure. Not included in `operations`.
+    /// Failed operations and checks of the whole run, by message. Not included in `operations`.
     pub errors: BTreeMap<String, u64>,
+    /// Number of `errors` that are failed checks of a response or of the data.
+    pub failed_checks: u64,
     /// Operations scheduled but never sent, because the target fell behind (open loop only).
     pub unsent: u64,
     /// Successful operations of the whole run, including the warm-up.
@@ -72,19 +74,8 @@ pub struct Latency {
     pub max_us: u64,
 }
 
-/// The results of loading the key set.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub struct LoadReport {
-    /// Number of keys written.
-    pub keys: u64,
-    /// Elapsed time, in seconds.
-    pub seconds: f64,
-    /// Number of failed attempts that were retried.
-    pub retries: u64,
-}
-
 impl RunReport {
-    pub(crate) fn new(workload: &Workload, target: &Target, recorder: &LatencyRecorder) -> Self {
+    pub(crate) fn new(workload: &Workload, target: &Target, recorder: Recorder) -> Self {
         let seconds = workload.duration.as_secs_f64();
         let summarize = |histogram: &Histogram<u64>| OperationReport {
             operations: histogram.len(),
@@ -92,7 +83,7 @@ impl RunReport {
             latency: Latency::from_histogram(histogram),
         };
         let latencies = recorder.latencies.iter();
-        let by_operation = latencies.map(|(kind, histogram)| (kind.name(), summarize(histogram)));
+        let by_operation = latencies.map(|(kind, histogram)| (*kind, summarize(histogram)));
 
         Self {
             target: target.name(),
@@ -105,11 +96,8 @@ impl RunReport {
             total: summarize(&recorder.total()),
             by_operation: by_operation.collect(),
             not_found: recorder.not_found,
-            errors: recorder
-                .failures
-                .iter()
-                .map(|(failure, count)| (failure.to_string(), *count))
-                .collect(),
+            errors: recorder.errors,
+            failed_checks: recorder.failed_checks,
             unsent: recorder.unsent,
             total_operations: recorder.total_operations,
         }
@@ -212,41 +200,25 @@ mod tests {
     use std::time::Duration;
 
     fn target() -> Target {
-        Target::etcd("127.0.0.1:1").expect("valid address")
+        Target::etcd(&["127.0.0.1:1"]).expect("valid address")
     }
 
     use clap::Parser;
 
     use super::*;
     use crate::error::Failure;
-    use crate::recorder::OperationKind;
-    use crate::session::OpOutcome;
+    use crate::recorder::Outcome;
 
     fn report() -> RunReport {
         let mut workload = Workload::parse_from(["bench"]);
         workload.duration = Duration::from_secs(2);
-        let mut recorder = LatencyRecorder::default();
+        let mut recorder = Recorder::default();
         for micros in 1..=100 {
-            recorder.record(
-                OperationKind::Read,
-                true,
-                Duration::from_micros(micros),
-                Ok(OpOutcome::Done),
-            );
-            recorder.record(
-                OperationKind::Update,
-                true,
-                Duration::from_millis(micros),
-                Ok(OpOutcome::Done),
-            );
+            recorder.record(Outcome::Read, Duration::from_micros(micros));
+            recorder.record(Outcome::Updated, Duration::from_millis(micros));
         }
-        recorder.record(
-            OperationKind::Update,
-            true,
-            Duration::ZERO,
-            Err(Failure::Status(503)),
-        );
-        RunReport::new(&workload, &target(), &recorder)
+        recorder.record_error(&Failure::Status(503).into());
+        RunReport::new(&workload, &target(), recorder)
     }
 
     #[test]
@@ -306,7 +278,7 @@ mod tests {
         let report = RunReport::new(
             &Workload::parse_from(["bench"]),
             &target(),
-            &LatencyRecorder::default(),
+            Recorder::default(),
         );
         assert_eq!(
             (

@@ -1,11 +1,9 @@
 //! Targets, and the sessions that send a client's operations through the HTTP or the etcd API.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_grpc::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use http::{Method, Request, Response, header, request};
 use prost::Message;
 use tokio::time::sleep;
@@ -15,7 +13,6 @@ use crate::http::dedicated::DedicatedConnection;
 use crate::http::endpoint::{Credentials, Endpoint, Servers};
 use crate::http::grpc;
 use crate::http::shared::SharedConnection;
-use crate::workload::keys::Key;
 
 /// Default number of etcd clients per connection. Sharing is cheapest for both sides.
 const ETCD_CLIENTS_PER_CONNECTION: usize = 256;
@@ -59,12 +56,12 @@ impl Target {
         })
     }
 
-    /// Selects the etcd API of an etcd member or a router, without TLS or credentials.
-    pub fn etcd(member: &str) -> Result<Self, Error> {
+    /// Selects the etcd API of etcd members or routers, without TLS or credentials.
+    pub fn etcd(members: &[impl AsRef<str>]) -> Result<Self, Error> {
         Ok(Self {
             api: Api::Etcd,
             clients_per_connection: ETCD_CLIENTS_PER_CONNECTION,
-            ..Self::holdfast(&[member], &Credentials::default())?
+            ..Self::holdfast(members, &Credentials::default())?
         })
     }
 
@@ -83,11 +80,10 @@ impl Target {
         }
     }
 
-    /// Connects a session for each of the clients with these numbers.
-    pub async fn connect(&self, clients: Range<usize>) -> Result<Vec<Session>, Error> {
-        let api = self.api;
+    /// Connects a session for each client.
+    pub async fn connect(&self, clients: usize) -> Result<Vec<Session>, Error> {
         let mut connections = Vec::new();
-        for group in Vec::from_iter(clients).chunks(self.clients_per_connection) {
+        for group in Vec::from_iter(0..clients).chunks(self.clients_per_connection) {
             let servers = Servers {
                 endpoints: self.endpoints.clone(),
                 position: group[0] / self.clients_per_connection,
@@ -95,7 +91,7 @@ impl Target {
             let target = servers.current().address.to_string();
             let failed = |failure| Error::Connect { target, failure };
 
-            if api == Api::Http && self.clients_per_connection == 1 {
+            if self.api == Api::Http && self.clients_per_connection == 1 {
                 let own = DedicatedConnection::open(servers).await.map_err(failed)?;
                 connections.push(Connection::Dedicated(own));
             } else {
@@ -103,24 +99,14 @@ impl Target {
                 connections.extend(group.iter().map(|_| Connection::Shared(shared.clone())));
             }
         }
-        let session = |connection| Session { connection, api };
+        let session = |connection| Session { connection };
         Ok(connections.into_iter().map(session).collect())
     }
 }
 
-/// The outcome of a successful operation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum OpOutcome {
-    Done,
-    NotFound,
-}
-
-pub(crate) type OpResult = Result<OpOutcome, Failure>;
-
 /// One client.
 pub struct Session {
     connection: Connection,
-    api: Api,
 }
 
 enum Connection {
@@ -129,8 +115,7 @@ enum Connection {
 }
 
 impl Session {
-    /// Calls the unary gRPC method at `path` (`/package.Service/Method`). With `()` as the response
-    /// type, it skips the response's fields.
+    /// Calls the unary gRPC method at `path` (`/package.Service/Method`).
     pub async fn unary<R: Message + Default>(
         &mut self,
         path: &str,
@@ -144,72 +129,22 @@ impl Session {
         response
     }
 
-    /// Writes a key through Holdfast's HTTP API, regardless of the target's API.
-    pub async fn put_over_http(&mut self, key: Key, value: &[u8]) -> Result<(), Failure> {
+    pub(crate) async fn http_put(&mut self, key: &str, value: Bytes) -> anyhow::Result<()> {
         let request = Request::builder().method(Method::PUT);
         let request = request.header(header::CONTENT_LENGTH, value.len());
-        let path = ["/v1/kv/", key.as_str()];
-        let body = Bytes::copy_from_slice(value);
-        match self.send(request, &path, body).await?.status().as_u16() {
+        let response = self.send(request, &["/v1/kv/", key], value).await?;
+        match response.status().as_u16() {
             201 | 204 => Ok(()),
-            status => Err(Failure::Status(status)),
+            status => Err(Failure::Status(status).into()),
         }
     }
 
-    pub(crate) async fn put(&mut self, key: Key, value: &[u8]) -> Result<(), Failure> {
-        if self.api == Api::Http {
-            return self.put_over_http(key, value).await;
-        }
-        let request = PutRequest {
-            key: key.into(),
-            value: Bytes::copy_from_slice(value),
-            ..PutRequest::default()
-        };
-        self.unary("/etcdserverpb.KV/Put", &request).await
-    }
-
-    pub(crate) async fn get(&mut self, key: Key, is_stale: bool) -> OpResult {
-        if self.api == Api::Http {
-            let query = if is_stale { "?consistency=stale" } else { "" };
-            return match self.get_over_http(&["/v1/kv/", key.as_str(), query]).await {
-                Err(Failure::Status(404)) => Ok(OpOutcome::NotFound),
-                result => result,
-            };
-        }
-        let request = RangeRequest {
-            key: key.into(),
-            serializable: is_stale,
-            ..RangeRequest::default()
-        };
-        let response: RangeResponse = self.unary("/etcdserverpb.KV/Range", &request).await?;
-        match response.kvs.is_empty() {
-            true => Ok(OpOutcome::NotFound),
-            false => Ok(OpOutcome::Done),
-        }
-    }
-
-    pub(crate) async fn scan(&mut self, from: Key, limit: u32, is_stale: bool) -> OpResult {
-        if self.api == Api::Http {
-            let path = format!("/v1/kv?start={from}&limit={limit}");
-            let query = if is_stale { "&consistency=stale" } else { "" };
-            return self.get_over_http(&[&path, query]).await;
-        }
-        let request = RangeRequest {
-            key: from.into(),
-            // A single zero byte means "to the end of the key space".
-            range_end: Bytes::from_static(&[0]),
-            limit: i64::from(limit),
-            serializable: is_stale,
-            ..RangeRequest::default()
-        };
-        self.unary::<()>("/etcdserverpb.KV/Range", &request).await?;
-        Ok(OpOutcome::Done)
-    }
-
-    async fn get_over_http(&mut self, path: &[&str]) -> OpResult {
+    /// Returns the body of the response, or `None` for status 404.
+    pub(crate) async fn http_get(&mut self, path: &[&str]) -> Result<Option<Bytes>, Failure> {
         let response = self.send(Request::builder(), path, Bytes::new()).await?;
         match response.status().as_u16() {
-            200 => Ok(OpOutcome::Done),
+            200 => Ok(Some(response.into_body())),
+            404 => Ok(None),
             status => Err(Failure::Status(status)),
         }
     }
@@ -234,7 +169,7 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_grpc::etcdserverpb::StatusResponse;
+    use holdfast_grpc::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, StatusResponse};
 
     use super::*;
 
@@ -294,13 +229,13 @@ mod tests {
             "127.0.0.1:7400",
             "http://127.0.0.1:7400/",
         ] {
-            let target = Target::etcd(url).expect("valid address");
+            let target = Target::etcd(&[url]).expect("valid address");
             assert_eq!(target.endpoints[0].origin, "http://127.0.0.1:7400");
         }
         assert!(Target::holdfast(&[""; 0], &Credentials::default()).is_err());
         for url in ["https://127.0.0.1:2379", "127.0.0.1", "http://", ""] {
             assert!(
-                matches!(Target::etcd(url), Err(Error::InvalidTarget { .. })),
+                matches!(Target::etcd(&[url]), Err(Error::InvalidTarget { .. })),
                 "{url:?}"
             );
         }

@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use holdfast_bench::{Credentials, Error, Failure as RequestFailure, Target, Workload};
@@ -18,8 +18,9 @@ pub(crate) struct BenchArgs {
     #[command(flatten)]
     workload: Workload,
     /// Clients per HTTP/2 connection; 1 gives each client its own HTTP/1.1 connection
-    #[arg(long, default_value = "1")]
-    clients_per_connection: NonZeroUsize,
+    /// [default: 1, or 256 with --etcd]
+    #[arg(long)]
+    clients_per_connection: Option<NonZeroUsize>,
     /// Skip writing the initial key set
     #[arg(long)]
     no_load: bool,
@@ -33,9 +34,9 @@ pub(crate) struct BenchArgs {
     )]
     router: Vec<String>,
     /// Use the etcd API of this etcd member (preferably the leader) or router instead of --router,
-    /// without TLS or credentials
-    #[arg(long, value_name = "URL", conflicts_with = "clients_per_connection")]
-    etcd: Option<String>,
+    /// without TLS or credentials (repeatable)
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    etcd: Vec<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
@@ -46,18 +47,27 @@ pub(crate) struct BenchArgs {
 /// Loads the key set, runs the workload and prints the report.
 pub(crate) fn run(args: BenchArgs) -> CliResult {
     let workload = args.workload;
-    let target = args.target()?;
-    if !args.no_load {
-        let loaded = holdfast_bench::load(&workload, &target).map_err(to_cli_error)?;
-        output::note(format!(
-            "loaded {} keys in {:.1} s",
-            loaded.keys, loaded.seconds
-        ));
+    let mut target = args.target()?;
+    if let Some(clients) = args.clients_per_connection {
+        target = target.with_clients_per_connection(clients.get());
     }
+
+    if !args.no_load {
+        let start = Instant::now();
+        holdfast_bench::load(&workload, &target).map_err(to_cli_error)?;
+        let seconds = start.elapsed().as_secs_f64();
+        output::note(format!("loaded {} keys in {seconds:.1} s", workload.keys));
+    }
+
     let report = holdfast_bench::run(&workload, &target).map_err(to_cli_error)?;
     match args.output {
         OutputFormat::Json => output::json(&report)?,
         OutputFormat::Table => output::multiline(report.to_string())?,
+    }
+
+    if report.failed_checks > 0 {
+        let message = "a response or the data was wrong: see the errors in the report";
+        return Err(CliError::new(ExitKind::Other, message));
     }
     // A server that is not a router returns 404 for every read.
     if report.total.operations == report.not_found {
@@ -87,8 +97,8 @@ fn skip_unreachable(routers: &mut Vec<String>) {
 
 impl BenchArgs {
     fn target(&self) -> CliResult<Target> {
-        if let Some(url) = &self.etcd {
-            return Target::etcd(url).map_err(to_cli_error);
+        if !self.etcd.is_empty() {
+            return Target::etcd(&self.etcd).map_err(to_cli_error);
         }
 
         let mut routers = self.auth.urls(&self.router);
@@ -100,8 +110,7 @@ impl BenchArgs {
             tls: tls.transpose()?.map(Arc::new),
             token: self.auth.token()?,
         };
-        let target = Target::holdfast(&routers, &credentials).map_err(to_cli_error)?;
-        Ok(target.with_clients_per_connection(self.clients_per_connection.get()))
+        Target::holdfast(&routers, &credentials).map_err(to_cli_error)
     }
 }
 

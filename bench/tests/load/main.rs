@@ -1,6 +1,7 @@
 //! Tests the load generator against an in-memory HTTP server that implements the router's data
 //! routes.
 
+mod etcd;
 mod server;
 mod shared_connections;
 
@@ -38,8 +39,7 @@ fn target(server: &MockServer) -> Target {
 #[test]
 fn loading_writes_every_key_once() {
     let server = MockServer::start(ServerFault::None);
-    let report = load(&workload("put"), &target(&server)).expect("connect to the test server");
-    assert_eq!((report.keys, report.retries), (200, 0));
+    load(&workload("put"), &target(&server)).expect("connect to the test server");
     let values = server.values();
     assert_eq!(values.len(), 200);
     assert!(values.values().all(|value| value.len() == 128));
@@ -66,14 +66,11 @@ fn every_workload_runs_without_errors() {
 }
 
 #[test]
-fn stale_reads_and_scans_need_no_leader() {
-    let server = MockServer::start(ServerFault::NoLeader);
-    for kind in ["get", "scan"] {
-        let mut stale = workload(kind);
-        stale.consistency = holdfast_bench::Consistency::Stale;
-        let report = run_on(&server, &stale);
-        assert!(report.total.operations > 0, "{report}");
-    }
+fn lost_put_fails_the_data_check() {
+    let server = MockServer::start(ServerFault::LoseWrites);
+    let report = run_on(&server, &workload("put"));
+    assert_eq!(report.errors["a put was lost"], 1, "{report}");
+    assert_eq!(report.failed_checks, 1, "{report}");
 }
 
 #[test]
@@ -94,6 +91,7 @@ fn rejections_are_counted_by_status() {
     assert_eq!(report.total.operations, 0);
     assert!(report.errors["status 503"] > 0, "{report}");
     assert_eq!(report.errors.len(), 1, "{report}");
+    assert_eq!(report.failed_checks, 0, "{report}");
 }
 
 #[test]
@@ -154,26 +152,6 @@ fn open_loop_counts_unsent_requests_during_a_stall() {
     let report = run_on(&server, &stalled);
     assert!(report.unsent > 0, "{report}");
     assert_eq!(report.total.operations, 0, "{report}");
-}
-
-#[test]
-fn clients_are_spread_over_threads() {
-    let server = MockServer::start(ServerFault::None);
-    let report = run_on(
-        &server,
-        &Workload {
-            threads: 3,
-            ..workload("put")
-        },
-    );
-    assert!(report.total.operations > 0);
-    assert_eq!(
-        (
-            report.error_count(),
-            server.connections.load(Ordering::Relaxed)
-        ),
-        (0, 4)
-    );
 }
 
 #[test]

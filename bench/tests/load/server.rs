@@ -25,8 +25,8 @@ pub(crate) enum ServerFault {
     None,
     /// Responds to every request with this status.
     Status(u16),
-    /// Serves only stale reads.
-    NoLeader,
+    /// Acknowledges puts without storing them.
+    LoseWrites,
     /// Never responds.
     Hang,
     /// Closes each connection after this many requests, by disabling keep-alive (HTTP/1.1) or
@@ -151,8 +151,9 @@ impl Handler {
             ServerFault::Status(status) => {
                 with_status(StatusCode::from_u16(status).expect("valid status code"))
             }
-            ServerFault::NoLeader if !request.uri().to_string().contains("consistency=stale") => {
-                with_status(StatusCode::SERVICE_UNAVAILABLE)
+            ServerFault::LoseWrites if request.method() == Method::PUT => {
+                request.collect().await.expect("read request body");
+                with_status(StatusCode::NO_CONTENT)
             }
             _ => self.serve(request).await,
         })

@@ -55,18 +55,6 @@ fn only_the_needed_connections_are_opened() {
         (0, 2),
         "{report}"
     );
-
-    let server = MockServer::start(ServerFault::None);
-    let two_threads = Workload {
-        threads: 2,
-        ..workload("put")
-    };
-    let report = run_shared(&server, &two_threads, 4);
-    assert_eq!(
-        (report.error_count(), connections(&server)),
-        (0, 2),
-        "{report}"
-    );
 }
 
 #[test]

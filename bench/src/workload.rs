@@ -1,7 +1,4 @@
-//! Workload parameters and their bounds, and the generation of keys and operations from them.
-
-pub(crate) mod generator;
-pub(crate) mod keys;
+//! Workload parameters and their bounds.
 
 use std::fmt;
 use std::ops::Range;
@@ -11,6 +8,7 @@ use std::time::{Duration, Instant};
 use holdfast_common::text::units::{self, Unit};
 
 use crate::error::Error;
+use crate::session::Api;
 
 /// Maximum number of concurrent clients. Each holds a connection and one or two file descriptors.
 const MAX_CLIENTS: usize = 10_000;
@@ -24,16 +22,15 @@ const DEFAULT_SCAN_ITEMS: u32 = 100;
 /// The parameters of one run, which are also arguments of `holdfast bench`.
 #[derive(Clone, Copy, Debug, clap::Parser)]
 pub struct Workload {
-    /// put, get, mixed or scan; mixed:READ% sets the read percentage, scan:ITEMS the scan length;
-    /// with --etcd, also watch:WATCHERS, fanout:WATCHERS and leases:LEASES
-    #[arg(value_name = "WORKLOAD", default_value = "mixed")]
+    /// put, get, mixed or scan; mixed:READ% sets the read percentage, scan:ITEMS the scan length.
+    /// With --etcd, a workload of the scorecard: put, get, get-serializable, list, list-keys,
+    /// count, watch, lock, lock-contended, register, transfer, delete-prefix, create, create-leased
+    /// or update
+    #[arg(value_name = "WORKLOAD", default_value = "mixed", value_parser = WorkloadKind::from_str)]
     pub kind: WorkloadKind,
     /// Number of concurrent clients, each with one request in flight
     #[arg(long, default_value_t = 64)]
     pub clients: usize,
-    /// Number of client threads
-    #[arg(long, default_value_t = 1)]
-    pub threads: usize,
     /// Measurement duration, in seconds or with a unit
     #[arg(id = "SECONDS", long = "seconds", default_value = "10", value_parser = parse_seconds)]
     pub duration: Duration,
@@ -49,10 +46,7 @@ pub struct Workload {
     pub value_bytes: usize,
     /// Number of keys, starting at k000000000000000 and spread evenly over the key space
     #[arg(long, default_value_t = 50_000)]
-    pub keys: u64,
-    /// Read consistency
-    #[arg(long, value_enum, default_value = "linearizable")]
-    pub consistency: Consistency,
+    pub keys: usize,
     /// Run an open loop at this total rate, in operations per second; latency is measured from each
     /// request's scheduled time
     #[arg(long)]
@@ -60,46 +54,69 @@ pub struct Workload {
     /// Request timeout, in seconds or with a unit
     #[arg(long, default_value = "10", value_parser = parse_seconds)]
     pub timeout: Duration,
-    /// Random seed
-    #[arg(long, default_value_t = 1)]
-    pub seed: u64,
+    /// Before and after the clients run, print `paused` to stderr and wait for a line on stdin
+    #[arg(long, hide = true)]
+    pub pause: bool,
 }
 
-/// The operation mix of a workload. Text form: `put`, `get`, `mixed` or `mixed:READ%`, `scan` or
-/// `scan:ITEMS`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The operation that the clients repeat.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum WorkloadKind {
-    /// Overwrite keys.
+    /// Overwrite a plain key.
     Put,
-    /// Read keys.
+    /// Read a plain key, or with the etcd API an object.
     Get,
-    /// A mix of reads and overwrites, with the percentage of reads.
-    Mixed(u32),
-    /// Scan this number of items from a random start key.
-    Scan(u32),
-    /// Streaming calls of the etcd API, with the number of watchers or leases. Text form:
-    /// `watch:N`, `fanout:N` or `leases:N`.
-    Stream(StreamKind, u32),
-}
-
-/// The workloads that use streaming calls.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub enum StreamKind {
-    /// Each watcher has its own key. An operation is a delivered event.
+    /// Read an object, allowing stale data.
+    GetSerializable,
+    /// Write an object, and read the first page of its prefix.
+    List,
+    /// Write an object, and read all keys of its prefix.
+    ListKeys,
+    /// Write an object, and count the keys of its prefix.
+    Count,
+    /// Write an object, and receive its event.
     Watch,
-    /// Each watcher receives every write. An operation is a delivered event.
-    Fanout,
-    /// The clients renew the leases in turn. An operation is a keep-alive.
-    Leases,
+    /// Acquire and release the client's own lock.
+    Lock,
+    /// Acquire and release a lock that all clients share.
+    LockContended,
+    /// Grant a lease, put a key with it, and revoke it.
+    Register,
+    /// Read two accounts, then compare and put both.
+    Transfer,
+    /// Put ten keys, and delete their prefix.
+    DeletePrefix,
+    /// Put a key if it is absent.
+    Create,
+    /// Put a key with a shared lease if it is absent.
+    CreateLeased,
+    /// Overwrite an object if its revision matches.
+    Update,
+    /// Read or overwrite a plain key, with this percentage of reads.
+    #[value(skip)]
+    Mixed(u32),
+    /// Scan this number of items from a plain key.
+    #[value(skip)]
+    Scan(u32),
 }
 
-/// Read consistency.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub enum Consistency {
-    /// Reads see every write acknowledged before they began.
-    Linearizable,
-    /// Reads may return stale data from any replica (etcd: `serializable`).
-    Stale,
+impl WorkloadKind {
+    /// Returns true if each client writes only its own share of the keys, so that the last write to
+    /// a key is known.
+    pub(crate) fn divides_keys(self) -> bool {
+        matches!(
+            self,
+            Self::Put | Self::List | Self::ListKeys | Self::Count | Self::Update
+        )
+    }
+
+    fn supports(self, api: Api) -> bool {
+        match self {
+            Self::Put | Self::Get => true,
+            Self::Mixed(_) | Self::Scan(_) => api == Api::Http,
+            _ => api == Api::Etcd,
+        }
+    }
 }
 
 impl Workload {
@@ -109,11 +126,20 @@ impl Workload {
     }
 
     /// Checks that every parameter is within its bounds.
-    pub(crate) fn validate(&self) -> Result<(), Error> {
+    pub(crate) fn validate(&self, api: Api) -> Result<(), Error> {
         let problem = if !(1..=MAX_CLIENTS).contains(&self.clients) {
             "clients must be between 1 and 10,000"
-        } else if !(1..=self.clients).contains(&self.threads) {
-            "threads must be between 1 and the number of clients"
+        } else if !self.kind.supports(api) {
+            match api {
+                Api::Http => "this workload needs --etcd",
+                Api::Etcd => "mixed and scan do not support --etcd: choose another workload",
+            }
+        } else if self.kind == WorkloadKind::Transfer && self.keys < 2 {
+            "transfer needs at least two keys"
+        } else if self.kind == WorkloadKind::Watch && self.value_bytes < 8 {
+            "watch needs values of at least 8 bytes"
+        } else if self.kind.divides_keys() && self.keys < self.clients {
+            "this workload needs a key for each client: raise --keys, or use mixed:0"
         } else if self.duration.is_zero() {
             "measurement duration must not be zero"
         } else if self.value_bytes > MAX_VALUE_BYTES {
@@ -153,19 +179,13 @@ impl FromStr for WorkloadKind {
             Ok(value) if (low..=high).contains(&value) => Ok(value),
             _ => Err(format!("the parameter must be between {low} and {high}")),
         };
-        if let Ok(kind) = clap::ValueEnum::from_str(name, false) {
-            return Ok(Self::Stream(kind, parameter(1, 100_000)?));
-        }
 
         match (name, text.contains(':')) {
-            ("put", false) => Ok(Self::Put),
-            ("get", false) => Ok(Self::Get),
-            ("put" | "get", true) => Err(format!("workload {name:?} takes no parameter")),
             ("mixed", false) => Ok(Self::Mixed(50)),
             ("mixed", true) => parameter(0, 100).map(Self::Mixed),
             ("scan", false) => Ok(Self::Scan(DEFAULT_SCAN_ITEMS)),
             ("scan", true) => parameter(1, MAX_SCAN_ITEMS).map(Self::Scan),
-            _ => Err("unknown workload: expected put, get, mixed[:READ%] or scan[:ITEMS]".into()),
+            _ => clap::ValueEnum::from_str(text, false).map_err(|_| "unknown workload".to_owned()),
         }
     }
 }
@@ -173,14 +193,13 @@ impl FromStr for WorkloadKind {
 impl fmt::Display for WorkloadKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Put => formatter.write_str("put"),
-            Self::Get => formatter.write_str("get"),
             Self::Mixed(50) => formatter.write_str("mixed"),
             Self::Mixed(read_percent) => write!(formatter, "mixed:{read_percent}"),
             Self::Scan(DEFAULT_SCAN_ITEMS) => formatter.write_str("scan"),
             Self::Scan(limit) => write!(formatter, "scan:{limit}"),
-            Self::Stream(kind, count) => {
-                formatter.write_str(&format!("{kind:?}:{count}").to_lowercase())
+            _ => {
+                let value = clap::ValueEnum::to_possible_value(self).ok_or(fmt::Error)?;
+                formatter.write_str(value.get_name())
             }
         }
     }
@@ -194,7 +213,7 @@ mod tests {
 
     #[test]
     fn workload_kind_round_trips_through_text() {
-        for text in ["put", "get", "mixed", "mixed:95", "scan", "scan:10"] {
+        for text in ["put", "list-keys", "mixed", "mixed:95", "scan", "scan:10"] {
             assert_eq!(
                 text.parse::<WorkloadKind>().map(|kind| kind.to_string()),
                 Ok(text.to_owned())
@@ -214,7 +233,7 @@ mod tests {
         let is_valid = |change: fn(&mut Workload)| {
             let mut workload = Workload::parse_from(["bench"]);
             change(&mut workload);
-            workload.validate().is_ok()
+            workload.validate(Api::Http).is_ok()
         };
         assert!(is_valid(|_| ()));
         assert!(Workload::try_parse_from(["bench", "--seconds=-1"]).is_err());
@@ -222,7 +241,7 @@ mod tests {
         // The interval between requests would overflow a `Duration`.
         assert!(!is_valid(|workload| workload.rate = Some(1e-30)));
         assert!(!is_valid(|workload| workload.clients = 0));
-        assert!(!is_valid(|workload| workload.threads = 65));
+        assert!(!is_valid(|workload| workload.kind = WorkloadKind::Lock));
         assert!(!is_valid(|workload| workload.duration = Duration::ZERO));
         assert!(!is_valid(|workload| workload.keys = 0));
         assert!(!is_valid(|workload| workload.rate = Some(f64::NAN)));

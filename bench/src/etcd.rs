@@ -1,44 +1,41 @@
-//! The etcd requests that the workloads send, and their keys and values.
+//! The etcd requests that the workloads send.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use holdfast_bench::{KeySpace, Session};
+use futures::{StreamExt, stream};
 use holdfast_common::types::key::Span;
 use holdfast_grpc::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use holdfast_grpc::etcdserverpb::request_op::Request;
+use holdfast_grpc::etcdserverpb::watch_client::WatchClient;
+use holdfast_grpc::etcdserverpb::watch_request::RequestUnion;
 use holdfast_grpc::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+    RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
+    WatchResponse,
 };
 use holdfast_grpc::mvccpb::KeyValue;
 use holdfast_grpc::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use rand::RngCore;
-use rand::rngs::SmallRng;
+use tonic::Streaming;
+use tonic::transport::Endpoint;
 
-/// Number of prefixes over which every group of keys is spread.
-pub(crate) const PREFIXES: usize = 16;
+use crate::keys::{PREFIXES, key, prefix};
+use crate::session::{Session, Target};
+
+/// Limits on a transaction that loads keys, which are within etcd's defaults.
+const BATCH_KEYS: usize = 100;
+const BATCH_BYTES: usize = 1 << 20;
 
 /// Long enough that no lease expires during a comparison.
 const LEASE_TTL_SECONDS: i64 = 86_400;
 
-/// Returns the prefix of key number `index` of a group. Consecutive keys are far apart, so that
-/// even a few of them span the ranges of a split cluster.
-pub(crate) fn prefix(group: &str, index: usize) -> String {
-    let part = KeySpace::new(PREFIXES as u64).key((index * 5 % PREFIXES) as u64);
-    [part.as_str(), "/", group, "/"].concat()
-}
-
-/// Returns key number `index` of a group.
-pub(crate) fn key(group: &str, index: usize) -> Bytes {
-    format!("{}{index:09}", prefix(group, index)).into()
-}
-
-/// Returns a value whose first half is random.
-pub(crate) fn value(rng: &mut SmallRng, bytes: usize) -> Vec<u8> {
-    let mut value = vec![b'v'; bytes];
-    rng.fill_bytes(&mut value[..bytes / 2]);
-    value
+/// Divides the first `count` keys of a group into transactions.
+pub(crate) fn batches(group: &str, count: usize, value_bytes: usize) -> Vec<Vec<Bytes>> {
+    // In key order, a transaction rarely spans ranges.
+    let mut keys = Vec::from_iter((0..count).map(|index| key(group, index)));
+    keys.sort();
+    let size = (BATCH_BYTES / value_bytes.max(1)).clamp(1, BATCH_KEYS);
+    keys.chunks(size).map(Vec::from).collect()
 }
 
 pub(crate) fn put(key: Bytes, value: impl Into<Bytes>, lease: i64) -> PutRequest {
@@ -60,12 +57,29 @@ pub(crate) fn list(prefix: String) -> RangeRequest {
     }
 }
 
-/// One client of the etcd API.
-pub(crate) struct Api(pub(crate) Session);
+/// Watches all keys on the target's first server, with their previous values.
+pub(crate) async fn watch_everything(target: &Target) -> Result<Streaming<WatchResponse>> {
+    let create = WatchCreateRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        prev_kv: true,
+        ..WatchCreateRequest::default()
+    };
+    let request_union = Some(RequestUnion::CreateRequest(create));
+    let requests = stream::iter([WatchRequest { request_union }]).chain(stream::pending());
 
-impl Api {
+    let url = target.endpoints[0].origin.clone();
+    let channel = Endpoint::from_shared(url)?.connect().await?;
+    let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+    let mut watch = client.watch(requests).await?.into_inner();
+    let first = watch.message().await?.context("the watch ended")?;
+    ensure!(first.created && !first.canceled, "cannot watch: {first:?}");
+    Ok(watch)
+}
+
+impl Session {
     pub(crate) async fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse> {
-        Ok(self.0.unary("/etcdserverpb.KV/Range", request).await?)
+        Ok(self.unary("/etcdserverpb.KV/Range", request).await?)
     }
 
     /// Reads a key that must exist.
@@ -96,7 +110,7 @@ impl Api {
 
     /// Returns the revision of the write.
     pub(crate) async fn put(&mut self, request: &PutRequest) -> Result<i64> {
-        let response: PutResponse = self.0.unary("/etcdserverpb.KV/Put", request).await?;
+        let response: PutResponse = self.unary("/etcdserverpb.KV/Put", request).await?;
         revision(response.header)
     }
 
@@ -121,7 +135,7 @@ impl Api {
             success: puts.into_iter().map(operation).collect(),
             failure: Vec::new(),
         };
-        let response: TxnResponse = self.0.unary("/etcdserverpb.KV/Txn", &request).await?;
+        let response: TxnResponse = self.unary("/etcdserverpb.KV/Txn", &request).await?;
         Ok(response.succeeded.then_some(revision(response.header)?))
     }
 
@@ -134,7 +148,7 @@ impl Api {
             prev_kv: false,
         };
         let path = "/etcdserverpb.KV/DeleteRange";
-        let response: DeleteRangeResponse = self.0.unary(path, &request).await?;
+        let response: DeleteRangeResponse = self.unary(path, &request).await?;
         Ok(response.deleted)
     }
 
@@ -144,22 +158,22 @@ impl Api {
             id: 0,
         };
         let path = "/etcdserverpb.Lease/LeaseGrant";
-        let LeaseGrantResponse { id, .. } = self.0.unary(path, &request).await?;
+        let LeaseGrantResponse { id, .. } = self.unary(path, &request).await?;
         (id != 0).then_some(id).context("a lease has no ID")
     }
 
     pub(crate) async fn revoke(&mut self, id: i64) -> Result<()> {
         let path = "/etcdserverpb.Lease/LeaseRevoke";
-        let _: LeaseRevokeResponse = self.0.unary(path, &LeaseRevokeRequest { id }).await?;
+        let _: LeaseRevokeResponse = self.unary(path, &LeaseRevokeRequest { id }).await?;
         Ok(())
     }
 
     /// Acquires a lock and releases it. Returns the revisions of both steps.
     pub(crate) async fn lock_and_unlock(&mut self, name: Bytes, lease: i64) -> Result<(i64, i64)> {
         let request = LockRequest { name, lease };
-        let LockResponse { header, key } = self.0.unary("/v3lockpb.Lock/Lock", &request).await?;
+        let LockResponse { header, key } = self.unary("/v3lockpb.Lock/Lock", &request).await?;
         let request = UnlockRequest { key };
-        let unlocked: UnlockResponse = self.0.unary("/v3lockpb.Lock/Unlock", &request).await?;
+        let unlocked: UnlockResponse = self.unary("/v3lockpb.Lock/Unlock", &request).await?;
         Ok((revision(header)?, revision(unlocked.header)?))
     }
 }

@@ -1,4 +1,4 @@
-//! Tests the etcd client against a mock gRPC server. (`compare` exercises it against real etcd.)
+//! Tests the etcd client against a mock gRPC server. `just compare` runs it against real etcd.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -71,8 +71,8 @@ async fn serve() -> SocketAddr {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_succeeds_and_grpc_errors_are_counted() {
-    let member = Target::etcd(&serve().await.to_string()).expect("valid address");
-    let mut sessions = member.connect(0..1).await.expect("connect");
+    let member = Target::etcd(&[serve().await.to_string()]).expect("valid address");
+    let mut sessions = member.connect(1).await.expect("connect");
     let status: StatusResponse = sessions[0]
         .unary("/etcdserverpb.Maintenance/Status", &StatusRequest {})
         .await
