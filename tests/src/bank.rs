@@ -87,6 +87,11 @@ impl Bank {
         })
     }
 
+    /// Returns a client that shares the bank's history.
+    pub fn recorder(&self) -> Recorder {
+        self.auditor.recorder.clone()
+    }
+
     /// Waits until `transfers` more transfers and one more paged scan have completed.
     ///
     /// # Errors
@@ -125,7 +130,7 @@ impl Bank {
         // Creating the accounts again changes nothing, but has to lock them.
         let audit = async || auditor.read_all().await && auditor.create_accounts().await;
         retry_until("all accounts can be read and locked", AUDIT_TIMEOUT, audit).await?;
-        Ok(std::mem::take(&mut auditor.recorder.shared.lock()))
+        Ok(auditor.recorder.recording())
     }
 }
 
@@ -160,6 +165,7 @@ impl BankClient {
                 92..99 => self.scan(rng.random_bool(0.3)).await,
                 _ => self.export().await,
             }
+            self.recorder.think().await;
         }
     }
 

@@ -37,5 +37,6 @@ pub use client::{Client, HttpResponse};
 pub use cluster::{Cluster, ClusterOptions, MemberInfo};
 pub use dataset::{Dataset, unicode};
 pub use tls_cluster::TlsCluster;
+pub use transport::connect_grpc;
 pub use watch::{SseBlock, WatchStream};
 pub use writers::{WriteHistory, Writers};

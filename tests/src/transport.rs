@@ -1,4 +1,4 @@
-//! HTTP transport for test clients, over the real network or the simulated one.
+//! HTTP and gRPC transport for test clients, over the real network or the simulated one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 use reqwest::header::{HOST, HeaderMap, HeaderValue};
 use reqwest::{RequestBuilder, StatusCode};
 use tokio::task::JoinHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::{Channel, Endpoint};
 
 /// Response timeout in a simulation, unless the request sets its own.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -170,4 +172,28 @@ async fn dial(address: &str) -> anyhow::Result<(SendRequest<Full<Bytes>>, JoinHa
         .map_err(|error| not_sent(&error))?;
     let task = tokio::spawn(async move { drop(connection.await) });
     Ok((sender, task))
+}
+
+/// Opens a gRPC connection to `url`, of the form `http://HOST:PORT`. Dropping the guard closes it.
+pub async fn connect_grpc(url: &str) -> anyhow::Result<(Channel, DropGuard)> {
+    let address = url.trim_start_matches("http://").to_owned();
+    let connector = tower::service_fn(move |_: http::Uri| {
+        let address = address.clone();
+        async move { TcpStream::connect(address.as_str()).await.map(TokioIo::new) }
+    });
+
+    let closed = CancellationToken::new();
+    let guard = closed.clone().drop_guard();
+    let endpoint = Endpoint::from_shared(url.to_owned())?.executor(CancellableExecutor(closed));
+    Ok((endpoint.connect_with_connector(connector).await?, guard))
+}
+
+/// Runs the tasks of a gRPC connection, which an endless request stream would otherwise keep open.
+#[derive(Clone)]
+struct CancellableExecutor(CancellationToken);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CancellableExecutor {
+    fn execute(&self, task: F) {
+        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
+    }
 }

@@ -42,7 +42,7 @@ impl Grant {
 }
 
 /// Everything that the coordination workload observed.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct CoordinationHistory {
     /// The watcher's connections, the final scans and the unexpected responses.
     pub(super) recording: Recording,

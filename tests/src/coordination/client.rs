@@ -40,9 +40,10 @@ impl CoordinationClient {
         clone
     }
 
-    pub(super) fn into_history(self) -> CoordinationHistory {
-        let mut history = std::mem::take(&mut *self.history.lock());
-        history.recording = std::mem::take(&mut self.recorder.shared.lock());
+    /// Returns everything that the workload has recorded so far.
+    pub fn history(&self) -> CoordinationHistory {
+        let mut history = self.history.lock().clone();
+        history.recording = self.recorder.recording();
         history
     }
 

@@ -119,7 +119,7 @@ impl Coordination {
         if let Err(error) = self.drain().await {
             self.client.recorder.report(error.to_string());
         }
-        self.client.into_history()
+        self.client.history()
     }
 
     async fn drain(&mut self) -> anyhow::Result<()> {

@@ -144,6 +144,8 @@ pub enum ChangeKind {
     Delete,
     /// The key's TTL expired.
     Expire,
+    /// The key was removed. etcd's events do not state the cause.
+    DeleteOrExpire,
 }
 
 /// A committed change to one key.

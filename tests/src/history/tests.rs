@@ -468,3 +468,15 @@ fn watch_event_has_the_previous_record_and_is_readable() {
         .get(4..5, "a", record(10))
         .fails("stale read");
 }
+
+#[test]
+fn removal_without_a_cause_must_match_the_timeline() {
+    let with_removal = |after: u64, revision| {
+        let removal = event("a", revision, ChangeKind::DeleteOrExpire);
+        let history = base().delete(2..3, "a", Applied(20));
+        history.watch(after, &[removal])
+    };
+    with_removal(10, 20).passes();
+    with_removal(10, 19).fails("was not removed");
+    with_removal(20, 21).fails("was not removed");
+}

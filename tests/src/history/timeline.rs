@@ -88,6 +88,7 @@ impl<'a> Timeline<'a> {
                     ChangeKind::Put(record) => self.add_record(key, record, violations),
                     ChangeKind::Delete => self.add(key, revision, Effect::Delete, violations),
                     ChangeKind::Expire => self.add(key, revision, Effect::Expire, violations),
+                    ChangeKind::DeleteOrExpire => {}
                 }
                 if let Some(Some(record)) = &change.previous {
                     self.add_record(key, record, violations);

@@ -3,12 +3,12 @@
 //! ahead of the changes.
 //!
 //! Delivered changes are part of the timeline, so [`super::writes`] reports those that no write
-//! explains.
+//! explains. A removal without a stated cause is instead compared with the timeline here.
 
 use std::collections::BTreeSet;
 
 use super::timeline::Timeline;
-use super::{Change, Watch};
+use super::{Change, ChangeKind, Watch};
 
 pub(super) fn check(watches: &[Watch], timeline: &Timeline<'_>, violations: &mut Vec<String>) {
     let mut changes = BTreeSet::new();
@@ -39,14 +39,20 @@ pub(super) fn check(watches: &[Watch], timeline: &Timeline<'_>, violations: &mut
         for Change {
             key,
             revision,
+            kind,
             previous,
-            ..
         } in watch.changes()
         {
             if !span.contains(key) || !delivered.insert((*revision, &**key)) {
                 report(format!(
                     "{key} at revision {revision} is repeated or outside the span"
                 ));
+            }
+            if matches!(kind, ChangeKind::DeleteOrExpire)
+                && (timeline.certain_state(key, revision - 1) == Some(None)
+                    || timeline.contradiction(key, None, *revision).is_some())
+            {
+                report(format!("{key} was not removed at revision {revision}"));
             }
             let Some(previous) = previous else { continue };
             let state = previous.as_ref().map(|record| record.revision);

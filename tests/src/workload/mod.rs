@@ -4,8 +4,9 @@
 //! The clients run reads, conditional writes, deletes, TTLs, transactions and paged scans, and read
 //! old revisions again. They share their keys, which lie under several prefixes so that splits
 //! spread them over several ranges. Optional [watchers](Workload::start_watchers) record the events
-//! that the writes produce.
+//! that the writes produce, over both the HTTP API and etcd's.
 
+mod etcd_watcher;
 mod keys;
 pub(crate) mod parse;
 mod recorder;
@@ -17,6 +18,7 @@ mod worker;
 use std::time::Duration;
 
 use anyhow::ensure;
+use etcd_watcher::{EtcdWatchCounts, EtcdWatcher};
 pub(crate) use keys::ACCOUNT_MARKER;
 pub use keys::{KEY_PREFIXES, account_key, probe_key, round_key};
 use rand::SeedableRng;
@@ -59,6 +61,7 @@ pub struct Workload {
     clients: Vec<JoinHandle<()>>,
     /// The position and the task of each watcher.
     watchers: Vec<(watch::Receiver<Option<u64>>, AbortOnDropHandle<()>)>,
+    etcd_counts: Option<watch::Receiver<EtcdWatchCounts>>,
 }
 
 impl Workload {
@@ -90,6 +93,7 @@ impl Workload {
             stop,
             clients,
             watchers: Vec::new(),
+            etcd_counts: None,
         }
     }
 
@@ -110,6 +114,13 @@ impl Workload {
                 AbortOnDropHandle::new(tokio::spawn(watcher.run())),
             ));
         }
+
+        let watcher = EtcdWatcher::new(self.recorder(), StdRng::seed_from_u64(seed ^ 0xe7cd));
+        self.etcd_counts = Some(watcher.counts());
+        self.watchers.push((
+            watcher.position(),
+            AbortOnDropHandle::new(tokio::spawn(watcher.run())),
+        ));
     }
 
     /// Returns a client that adds its operations on [`round_key`]s to the history.
@@ -190,27 +201,41 @@ impl StoppedWorkload {
             recorder,
             round,
             watchers,
+            etcd_counts,
             ..
         } = &mut self.0;
+
         let key = round_key("k", "last", *round, 0);
         let mut outcome = Outcome::Unknown;
+        let mut behind = Vec::from_iter(watchers.iter().map(|(position, _)| position.clone()));
         let is_drained = async || {
             let Outcome::Applied(revision) = outcome else {
                 outcome = recorder.put(&[&key]).await;
                 return false;
             };
-            watchers.retain(|(position, _)| *position.borrow() < Some(revision));
-            watchers.is_empty()
+            behind.retain(|position| *position.borrow() < Some(revision));
+            behind.is_empty()
         };
         let result = retry_until("the watchers catch up", FINAL_READ_TIMEOUT, is_drained).await;
         if let Err(error) = result {
             recorder.report(format!("{error}; last write: {outcome:?}"));
         }
+
+        // The checkers would accept an etcd watcher that has received nothing.
+        if let Some(counts) = etcd_counts {
+            let description = "the etcd watcher has received each kind of response";
+            let is_complete = async || counts.borrow().is_complete();
+            if let Err(error) = retry_until(description, FINAL_READ_TIMEOUT, is_complete).await {
+                let counts = *counts.borrow();
+                recorder.report(format!("{error}: {counts:?}"));
+            }
+        }
+        watchers.clear();
     }
 
     /// Returns everything that was recorded.
     pub fn into_recording(self) -> Recording {
-        std::mem::take(&mut self.0.recorder.shared.lock())
+        self.0.recorder.recording()
     }
 }
 

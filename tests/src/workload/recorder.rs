@@ -7,7 +7,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use reqwest::{Method, RequestBuilder, header};
 use serde_json::{Value, json};
 
-use super::{SharedRecording, parse};
+use super::{Recording, SharedRecording, parse};
 use crate::history::{
     Change, KeySpan, KeyState, Micros, Mutation, Outcome, Read, Record, Snapshot, Watch,
     WatchEvent, Write,
@@ -88,6 +88,25 @@ impl Recorder {
             shared,
             routers: routers.iter().cloned().map(Client::new).collect(),
             router: 0,
+        }
+    }
+
+    /// Returns everything recorded so far. Writes in flight have an unknown outcome, so the history
+    /// can be checked at any time.
+    pub fn recording(&self) -> Recording {
+        self.shared.lock().clone()
+    }
+
+    /// Makes all clients of this history pause between their operations, which lowers the load.
+    pub fn set_think_time(&self, time: Duration) {
+        *self.shared.think_time.lock() = time;
+    }
+
+    /// Pauses for the think time.
+    pub(crate) async fn think(&self) {
+        let time = *self.shared.think_time.lock();
+        if !time.is_zero() {
+            tokio::time::sleep(time).await;
         }
     }
 
@@ -340,6 +359,17 @@ impl Recorder {
             open_writes.insert(start);
             start
         };
+        let index = {
+            let writes = &mut self.shared.lock().history.writes;
+            writes.push(Write {
+                time: start..Micros::MAX,
+                conditions: write.conditions.clone(),
+                mutations: write.mutations.clone(),
+                outcome: Outcome::Unknown,
+            });
+            writes.len() - 1
+        };
+
         let mut outcome = self.attempt(&write, start).await;
         for _ in 0..MAX_RETRIES {
             if !write.is_idempotent || outcome != Outcome::Unknown {
@@ -352,19 +382,12 @@ impl Recorder {
                 retried => outcome = retried,
             }
         }
+
         self.shared.open_writes.lock().remove(&start);
-        let WriteRequest {
-            conditions,
-            mutations,
-            ..
-        } = write;
-        let write = Write {
-            time: start..self.shared.now(),
-            conditions,
-            mutations,
-            outcome,
-        };
-        self.shared.lock().history.writes.push(write);
+        let end = self.shared.now();
+        let recorded = &mut self.shared.lock().history.writes[index];
+        recorded.time.end = end;
+        recorded.outcome = outcome;
         outcome
     }
 

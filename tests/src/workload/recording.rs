@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -19,7 +20,7 @@ pub enum ClockMode {
 }
 
 /// The operations and responses recorded by a workload.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Recording {
     /// All operations.
     pub history: History,
@@ -71,6 +72,8 @@ pub(crate) struct SharedRecording {
     pub(super) run_id: u64,
     /// The start times of the writes that may still be retried.
     pub(super) open_writes: Mutex<BTreeSet<Micros>>,
+    /// The pause of each client between two operations.
+    pub(super) think_time: Mutex<Duration>,
     /// The text that the recorded keys contain. Other keys belong to other histories.
     key_marker: String,
 }
@@ -88,6 +91,7 @@ impl SharedRecording {
             last_time: Mutex::new(0),
             run_id: rand::random(),
             open_writes: Mutex::default(),
+            think_time: Mutex::default(),
             key_marker,
         })
     }

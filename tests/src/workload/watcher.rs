@@ -18,10 +18,10 @@ use crate::history::{KeySpan, Watch, WatchEvent};
 use crate::watch::{SseBlock, WatchStream};
 
 /// Lifetime of a connection in milliseconds, unless it breaks earlier.
-const CONNECTED_MS: Range<u64> = 50..6_000;
+pub(super) const CONNECTED_MS: Range<u64> = 50..6_000;
 
 /// Delay before reconnecting, in milliseconds.
-const DISCONNECTED_MS: Range<u64> = 0..500;
+pub(super) const DISCONNECTED_MS: Range<u64> = 0..500;
 
 pub(crate) struct Watcher {
     pub(crate) recorder: Recorder,

@@ -52,6 +52,7 @@ impl Worker {
                 97 => self.recorder.key_history(&key).await,
                 _ => self.scan().await,
             }
+            self.recorder.think().await;
         }
     }
 
