@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use futures::future::try_join_all;
+use holdfast_common::testing::simulation::has_small_tables;
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
@@ -22,9 +23,8 @@ const FAULT_DURATION: Duration = Duration::from_secs(6);
 /// Time within which health and leadership must reflect the start or the end of a fault.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Leaders avoid a store for a minute after it needed relays, so earlier faults can leave a range
-/// without a target for that long.
-const LEADER_MOVE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time for which the placement driver moves no leader to a store that has needed relays.
+const RELAY_AVOIDANCE: Duration = Duration::from_secs(60);
 
 /// Pause between two rounds of requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -123,11 +123,7 @@ impl LinkTest<'_> {
         fault: LinkFault,
         network: &mut impl Network,
     ) -> anyhow::Result<Duration> {
-        let admin = &self.admins[0];
-        let is_repaired = async || Ok(broken_links(admin).await.is_some_and(|it| it.is_empty()));
-        admin
-            .wait_until("no link is broken", REPORT_TIMEOUT, is_repaired)
-            .await?;
+        self.wait_until_repaired().await?;
         let [one, other] = fault.ends();
         let one_name = self.name(*one).await?;
         let named = if let LinkFault::NoInbound(_) = fault {
@@ -139,6 +135,9 @@ impl LinkTest<'_> {
             }
         };
 
+        let mut ended = operators(&self.admins[0]).await?;
+        ended.retain(|operator| operator["state"] != "running");
+
         // The clients start first, so that the fault hits open connections and running leases.
         let clients: Vec<_> = self.routers.iter().cloned().map(Client::new).collect();
         let mut longest = vec![Duration::ZERO; clients.len()];
@@ -148,7 +147,8 @@ impl LinkTest<'_> {
         let checks = async {
             sleep(2 * POLL_INTERVAL).await;
             network.inject(&named)?;
-            tokio::try_join!(biased; self.check_health(&named), self.check_leaders(&named))
+            let leaders = self.check_leaders(&named, &ended);
+            tokio::try_join!(biased; self.check_health(&named), leaders)
         };
         let result = tokio::select! {
             biased;
@@ -160,6 +160,27 @@ impl LinkTest<'_> {
         network.repair()?;
         result.with_context(|| format!("during {fault:?}, which is {named:?}"))?;
         Ok(longest.into_iter().max().unwrap_or_default())
+    }
+
+    /// Waits until earlier faults cannot leave the leaders that `fault` displaces without a target.
+    ///
+    /// # Errors
+    /// Fails if health keeps reporting a broken link.
+    pub async fn wait_for_leader_targets(&self, fault: LinkFault) -> anyhow::Result<()> {
+        if let LinkFault::NoInbound(_) = fault {
+            self.wait_until_repaired().await?;
+            // No API reports the end of this period.
+            sleep(RELAY_AVOIDANCE).await;
+        }
+        Ok(())
+    }
+
+    async fn wait_until_repaired(&self) -> anyhow::Result<()> {
+        let admin = &self.admins[0];
+        let is_repaired = async || Ok(broken_links(admin).await.is_some_and(|it| it.is_empty()));
+        admin
+            .wait_until("no link is broken", REPORT_TIMEOUT, is_repaired)
+            .await
     }
 
     async fn name(&self, end: End) -> anyhow::Result<String> {
@@ -201,27 +222,42 @@ impl LinkTest<'_> {
     }
 
     /// Checks that no leadership flaps, and waits until a store that accepts no connections leads
-    /// nothing.
-    async fn check_leaders(&self, fault: &LinkFault<String>) -> anyhow::Result<()> {
+    /// nothing. `ended` has the operators that ended before the fault.
+    async fn check_leaders(
+        &self,
+        fault: &LinkFault<String>,
+        ended: &[Value],
+    ) -> anyhow::Result<()> {
         let started = Instant::now();
         let mut history = BTreeMap::<_, Vec<_>>::new();
         loop {
             sleep(POLL_INTERVAL).await;
             ensure!(
-                started.elapsed() < LEADER_MOVE_TIMEOUT,
+                started.elapsed() < REPORT_TIMEOUT,
                 "the leaders did not move: {history:?}"
             );
-            let Ok(Ok(leaders)) = timeout(MAX_OUTAGE, leaders(&self.admins[0])).await else {
+            let admin = &self.admins[0];
+            let state = async { anyhow::Ok((leaders(admin).await?, operators(admin).await?)) };
+            let Ok(Ok((leaders, mut operators))) = timeout(MAX_OUTAGE, state).await else {
                 continue;
             };
+            operators.retain(|operator| ended.iter().all(|old| old["id"] != operator["id"]));
 
-            // The fault may cause an election, and a scheduler may then move the leader back.
+            // A leader may change twice, or once by an election and once for each operator. The
+            // schedulers stay on because they could cause flapping, which `terms` detects.
             for (range, leader) in &leaders {
                 let seen = history.entry(*range).or_default();
                 seen.push(leader.clone());
                 seen.dedup();
                 let terms = seen.iter().filter(|store| *store == leader).count();
-                ensure!(terms <= 2, "range {range} was led by {seen:?}");
+                let moves = operators
+                    .iter()
+                    .filter(|it| it["range_id"] == *range)
+                    .count();
+                ensure!(
+                    terms <= 2 && seen.len() <= 3.max(2 + moves),
+                    "range {range} was led by {seen:?}, with {moves} operators"
+                );
             }
 
             let is_misplaced = |leader| *fault == LinkFault::NoInbound(leader);
@@ -241,6 +277,12 @@ async fn broken_links(admin: &Admin) -> Option<String> {
     let cluster = timeout(MAX_OUTAGE, admin.cluster()).await.ok()?.ok()?;
     let failed = items(&cluster["problems"]).filter(|problem| problem["check"] == "link_broken");
     Some(failed.filter_map(|it| it["reason"].as_str()).collect())
+}
+
+/// Returns the latest operators.
+async fn operators(admin: &Admin) -> anyhow::Result<Vec<Value>> {
+    let page = admin.get("/v1/operators?limit=100").await?;
+    Ok(items(&page["items"]).cloned().collect())
 }
 
 /// Returns the name of each range's leading store.
@@ -265,8 +307,9 @@ async fn use_keys(client: &Client, longest: &mut Duration) -> anyhow::Result<()>
     loop {
         let round = watches.iter_mut().map(|(key, watch)| async move {
             // A range with a full session table cannot tell the outcome of an interrupted write.
+            // Only the small tables of some simulation runs fill up.
             let mut put = client.put(&*key, "alive").await?;
-            while put.status == 504 {
+            while put.status == 504 && has_small_tables() {
                 put = client.put(&*key, "alive").await?;
             }
             ensure!(put.status < 300, "PUT {key}: {:?}", put.code());

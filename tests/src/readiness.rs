@@ -12,7 +12,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::workload::{KEY_PREFIXES, probe_key};
-use crate::{Admin, Client};
+use crate::{Admin, Client, HttpResponse};
 
 /// A server that is still catching up is not ready, although its router serves requests.
 const READINESS_PATH: &str = "/readyz?exclude=non_learner";
@@ -32,6 +32,14 @@ const READINESS_SAMPLES: usize = 11;
 /// samples is not ready, but the requests that wait for it succeed.
 const RESTART_SAMPLES: usize = 6;
 
+/// Parts of the reasons that a router gives only while it stops or starts.
+const RESTART_REASONS: [&str; 4] = [
+    "is shutting down",
+    "no range map yet",
+    "access rules have not been received",
+    "has not completed its first request",
+];
+
 /// Number of samples that span 8 s. The placement driver suspects a process only after 5 s.
 const HEALTH_SAMPLES: usize = 17;
 
@@ -41,6 +49,8 @@ const HEALTH_SAMPLES: usize = 17;
 struct Sample {
     at: Duration,
     is_ready: Option<bool>,
+    /// True if the router gave one of the [`RESTART_REASONS`].
+    is_restarting: bool,
     is_health_ok: bool,
     /// True if a read of the current revision succeeded. Every etcd request depends on that.
     revision: Option<bool>,
@@ -101,12 +111,12 @@ async fn observe(client: Client, admins: Vec<Admin>, stop: CancellationToken) ->
 async fn sample(client: Client, admin: Admin, at: Duration) -> Sample {
     let request = |method, path: &str| {
         let path = format!("{path}?timeout_ms={}", REQUEST_TIMEOUT.as_millis());
-        succeeds(&client, method, path, REQUEST_TIMEOUT + REPORT_TIMEOUT)
+        send(&client, method, path, REQUEST_TIMEOUT + REPORT_TIMEOUT)
     };
     let writes =
         KEY_PREFIXES.map(|prefix| request(Method::PUT, &format!("/v1/kv/{}", probe_key(prefix))));
-    let (is_ready, cluster, revision, writes) = tokio::join!(
-        succeeds(
+    let (readiness, cluster, revision, writes) = tokio::join!(
+        send(
             &client,
             Method::GET,
             READINESS_PATH.to_owned(),
@@ -116,23 +126,33 @@ async fn sample(client: Client, admin: Admin, at: Duration) -> Sample {
         request(Method::GET, "/v1/revision"),
         join_all(writes),
     );
+
+    let is_restarting = readiness.as_ref().is_some_and(|response| {
+        let text = String::from_utf8_lossy(&response.body);
+        RESTART_REASONS.iter().any(|reason| text.contains(reason))
+    });
     Sample {
         at,
-        is_ready,
+        is_ready: has_succeeded(readiness.as_ref()),
+        is_restarting,
         is_health_ok: matches!(cluster, Ok(Ok(cluster)) if cluster["health"] == "ok"),
-        revision,
-        writes: std::array::from_fn(|index| writes[index]),
+        revision: has_succeeded(revision.as_ref()),
+        writes: std::array::from_fn(|index| has_succeeded(writes[index].as_ref())),
     }
 }
 
-async fn succeeds(
+async fn send(
     client: &Client,
     method: Method,
     path: String,
     timeout: Duration,
-) -> Option<bool> {
+) -> Option<HttpResponse> {
     let request = client.request(method, &path).timeout(timeout);
-    match client.send(request).await.ok()?.status {
+    client.send(request).await.ok()
+}
+
+fn has_succeeded(response: Option<&HttpResponse>) -> Option<bool> {
+    match response?.status {
         ..300 => Some(true),
         503 | 504 => Some(false),
         _ => None,
@@ -155,7 +175,12 @@ fn check_last(samples: &[Sample]) -> Option<&'static str> {
     let has_served =
         |sample: &Sample| sample.revision == Some(true) && sample.writes.contains(&Some(true));
     let is_unready = |sample: &Sample| sample.is_ready == Some(false);
-    if throughout(RESTART_SAMPLES, &is_unready) && throughout(READINESS_SAMPLES, &has_served) {
+    let unready_samples = if last.is_restarting {
+        RESTART_SAMPLES
+    } else {
+        1
+    };
+    if throughout(unready_samples, &is_unready) && throughout(READINESS_SAMPLES, &has_served) {
         return Some("the router is not ready, but requests have succeeded for 5 s");
     }
 
@@ -187,6 +212,7 @@ mod tests {
             let sample = Sample {
                 at: Duration::ZERO,
                 is_ready: Some(is_ready),
+                is_restarting: false,
                 is_health_ok,
                 revision: Some(revision),
                 writes: [Some(writes); KEY_PREFIXES.len()],
@@ -195,5 +221,21 @@ mod tests {
             let found = check_last(&[sample; HEALTH_SAMPLES]);
             assert_eq!(found.is_some(), is_violation, "{sample:?}");
         }
+    }
+
+    #[test]
+    fn only_a_restart_explains_brief_unreadiness() {
+        let mut samples = [Sample {
+            at: Duration::ZERO,
+            is_ready: Some(true),
+            is_restarting: false,
+            is_health_ok: true,
+            revision: Some(true),
+            writes: [Some(true); KEY_PREFIXES.len()],
+        }; READINESS_SAMPLES];
+        samples[READINESS_SAMPLES - 1].is_ready = Some(false);
+        assert!(check_last(&samples).is_some());
+        samples[READINESS_SAMPLES - 1].is_restarting = true;
+        assert_eq!(check_last(&samples), None);
     }
 }
