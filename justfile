@@ -60,7 +60,7 @@ nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "
 
 # Run the nightly simulations and fault tests
 nightly-faults: (keep-going "'sim --seeds 200'" "sim-crash-points" "faults" \
-    "'faults --servers 3'" "'faults --servers 5'")
+    "'faults --separate-roles'" "'faults --servers 5'")
 
 # Runs each recipe even if an earlier one failed, and lists the failures at the end.
 [private]
@@ -161,7 +161,7 @@ endurance *args: build-holdfast
 # Injects kills, pauses, partitions, packet loss, clock jumps and disk faults into clusters in
 # network namespaces, then checks the client histories. Needs root and the Debian packages
 # iproute2, nftables, strace and faketime.
-[doc("Run the fault tests: `just faults --minutes 30 --seed 7 --concurrent-faults 2`")]
+[doc("Run the fault tests on three servers: `just faults --minutes 30 --concurrent-faults 2`")]
 faults *args:
     {{long_test}} --test faults -- {{args}}
 
@@ -172,7 +172,7 @@ sim *args:
 # Crash simulated processes at each crash point, and again during recovery
 sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 
-# Run the simulation's directed schedules, and one seed on servers
+# Run the simulation's directed schedules, and one seed that erases the disk of a server
 sim-directed: (sim "--directed" "--seeds" "3") (sim "--directed" "--leases" "--seeds" "3") (sim "--seed" "7")
 
 # Three bugs also run a fault test, which needs what `just faults` needs. `--sim-only` skips those.

@@ -7,6 +7,7 @@ use anyhow::{Context, ensure};
 
 use super::schedule::{Fault, Partition, ScheduledFault, Victim};
 use crate::disk_snapshot::DiskSnapshot;
+use crate::liveness;
 use crate::netns_cluster::{
     DiskFiller, MemberIndex, MemberRole, NetnsCluster, SyncFault, SyncFaultInjector,
 };
@@ -30,15 +31,15 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct NemesisSummary {
     /// Number of faults injected.
     pub faults: usize,
-    /// Number of faults that could not be injected, for example because the target leader was
-    /// unknown.
-    pub skipped: usize,
+    /// Number of faults that another fault prevented, and that were injected after the schedule.
+    pub postponed: usize,
     /// Number of times a store kept running after a failed fsync. It is required to exit.
     pub survived_failed_syncs: usize,
 }
 
 /// A fault that is currently in effect.
 struct ActiveFault {
+    scheduled: ScheduledFault,
     until: Instant,
     undo: UndoAction,
 }
@@ -62,6 +63,8 @@ pub struct Nemesis<'a> {
     active: Vec<ActiveFault>,
     /// A wiped member that has not rejoined yet, and the ID of its old store.
     wiped: Option<(MemberIndex, u64)>,
+    /// Faults that could not be injected or had no effect.
+    missed: Vec<ScheduledFault>,
     summary: NemesisSummary,
 }
 
@@ -72,15 +75,17 @@ impl<'a> Nemesis<'a> {
             cluster,
             active: Vec::new(),
             wiped: None,
+            missed: Vec::new(),
             summary: NemesisSummary::default(),
         }
     }
 
-    /// Executes the schedule, calling `log` as each fault starts. On success, all faults have
-    /// ended.
+    /// Executes the schedule, calling `log` as each fault starts. On success, every fault has been
+    /// injected and has ended.
     ///
     /// # Errors
-    /// Fails if a member exits unexpectedly or cannot be restarted.
+    /// Fails if a fault cannot be injected even alone, or if a member exits unexpectedly or cannot
+    /// be restarted.
     pub async fn run(
         mut self,
         schedule: &[ScheduledFault],
@@ -99,23 +104,54 @@ impl<'a> Nemesis<'a> {
             if self.active.is_empty() {
                 self.check_rejoined().await;
             }
-            let result = self.inject(scheduled.fault).await;
-            (previous, previous_ms) = (Instant::now(), scheduled.at_ms);
-            match result {
-                Ok((undo, victim)) => {
-                    log(&format!("{scheduled} {victim}"));
-                    self.summary.faults += 1;
-                    self.active.push(ActiveFault {
-                        until: Instant::now() + Duration::from_millis(scheduled.duration_ms),
-                        undo,
-                    });
+            if let Err(error) = self.start(*scheduled, &mut log).await {
+                // Only another fault explains a failure, for example by hiding the target leader.
+                if self.active.is_empty() && self.wiped.is_none() {
+                    return Err(error);
                 }
-                Err(error) => {
-                    log(&format!("{scheduled}: skipped: {error:#}"));
-                    self.summary.skipped += 1;
-                }
+                log(&format!("{scheduled}: postponed: {}", error.root_cause()));
+                self.missed.push(*scheduled);
             }
+            previous = Instant::now();
+            previous_ms = scheduled.at_ms;
         }
+        self.wait_until_ended().await?;
+
+        // Repeat the missed faults one at a time, on a cluster that serves requests.
+        for scheduled in std::mem::take(&mut self.missed) {
+            liveness::wait_writable(&self.cluster.router_urls()).await?;
+            self.start(scheduled, &mut log).await?;
+            self.wait_until_ended().await?;
+            ensure!(
+                self.missed.is_empty(),
+                "{:?} had no effect",
+                scheduled.fault
+            );
+            self.summary.postponed += 1;
+        }
+        self.summary.faults = schedule.len();
+        Ok(self.summary)
+    }
+
+    async fn start(
+        &mut self,
+        scheduled: ScheduledFault,
+        log: &mut impl FnMut(&str),
+    ) -> anyhow::Result<()> {
+        let fault = scheduled.fault;
+        let injected = self.inject(fault).await;
+        let (undo, victim) = injected.with_context(|| format!("failed to inject {fault:?}"))?;
+        log(&format!("{scheduled} {victim}"));
+        self.active.push(ActiveFault {
+            scheduled,
+            until: Instant::now() + Duration::from_millis(scheduled.duration_ms),
+            undo,
+        });
+        Ok(())
+    }
+
+    /// Waits until all faults have ended and a wiped member has rejoined.
+    async fn wait_until_ended(&mut self) -> anyhow::Result<()> {
         while !self.active.is_empty() {
             self.undo_expired(Instant::now())?;
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -129,7 +165,7 @@ impl<'a> Nemesis<'a> {
             self.check_rejoined().await;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        Ok(self.summary)
+        Ok(())
     }
 
     async fn check_rejoined(&mut self) {
@@ -155,7 +191,7 @@ impl<'a> Nemesis<'a> {
     fn undo_expired(&mut self, now: Instant) -> anyhow::Result<()> {
         while let Some(index) = self.active.iter().position(|fault| fault.until <= now) {
             let fault = self.active.swap_remove(index);
-            self.undo(fault.undo)?;
+            self.undo(fault)?;
         }
         self.check_exits()
     }
@@ -183,8 +219,8 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    fn undo(&mut self, undo: UndoAction) -> anyhow::Result<()> {
-        match undo {
+    fn undo(&mut self, fault: ActiveFault) -> anyhow::Result<()> {
+        match fault.undo {
             UndoAction::Restart(members) => {
                 for member in members {
                     self.cluster.restart(member)?;
@@ -213,8 +249,11 @@ impl<'a> Nemesis<'a> {
             }
             UndoAction::RestartAfterFailedSync(injector, member) => {
                 let has_exited = self.cluster.exited().contains(&member);
-                self.summary.survived_failed_syncs +=
-                    usize::from(!has_exited && injector.has_injected_error());
+                if injector.has_injected_error() {
+                    self.summary.survived_failed_syncs += usize::from(!has_exited);
+                } else {
+                    self.missed.push(fault.scheduled);
+                }
                 drop(injector);
                 // The process may be about to exit.
                 self.cluster.kill(member)?;
@@ -241,6 +280,10 @@ impl<'a> Nemesis<'a> {
             | Fault::PacketLoss(_) => None,
         };
         let name = victim.map_or(String::new(), |victim| self.cluster.name(victim).to_owned());
+        ensure!(
+            !victim.is_some_and(|victim| self.is_down(victim)),
+            "{name} is down"
+        );
         let undo = match (fault, victim) {
             (Fault::Kill(_), Some(victim)) => {
                 self.cluster.kill(victim)?;
@@ -284,6 +327,7 @@ impl<'a> Nemesis<'a> {
             }
             (Fault::Partition(partition), _) => {
                 let links = self.partitioned_links(partition).await?;
+                ensure!(!links.is_empty(), "the partition breaks no link");
                 self.cluster.partition(&links)?;
                 UndoAction::HealPartition(links)
             }
@@ -302,6 +346,12 @@ impl<'a> Nemesis<'a> {
             (_, _) => self.kill(self.cluster.members())?,
         };
         Ok((undo, name))
+    }
+
+    /// Returns true if an active fault has killed or stopped `member`.
+    fn is_down(&self, member: MemberIndex) -> bool {
+        let mut undos = self.active.iter().map(|fault| &fault.undo);
+        undos.any(|undo| matches!(undo, UndoAction::Restart(down) if down.contains(&member)))
     }
 
     fn kill(&mut self, members: Vec<MemberIndex>) -> anyhow::Result<UndoAction> {

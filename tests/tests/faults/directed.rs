@@ -1,7 +1,7 @@
 //! Directed fault tests, which repeat the one fault that tests a safety rule. `just mutants` runs
 //! them on binaries that break the rule.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 use holdfast_tests::nemesis::{Fault, Partition, ScheduledFault, Victim};
@@ -50,8 +50,8 @@ pub(crate) async fn run(scenario: Scenario, args: &Args, seed: u64) -> anyhow::R
         link_faults: &[],
         admin_ops: scenario == Scenario::StaleRoutes,
         clocks: ClockMode::Synchronized,
+        think_time: Duration::ZERO,
         with_watchers: false,
-        require_all_faults: true,
     };
     let report = round.run(&mut cluster).await;
     finish_run(cluster, &report, args.keep, started.elapsed())

@@ -24,14 +24,17 @@ const ROUND_DURATION: Duration = Duration::from_secs(75);
 #[derive(Parser)]
 struct Args {
     /// Duration of the run, in minutes
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     minutes: u64,
     /// Seed for all random choices [default: a random seed, which is printed]
     #[arg(long)]
     seed: Option<u64>,
-    /// Run this many servers instead of a separate process for each role
-    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=9))]
-    servers: Option<u8>,
+    /// Number of servers
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
+    servers: u8,
+    /// Run three placement members, four stores and two routers instead of servers
+    #[arg(long, conflicts_with = "servers")]
+    separate_roles: bool,
     /// Number of faults that may be active at the same time
     #[arg(long, default_value_t = 1)]
     concurrent_faults: u8,
@@ -61,7 +64,7 @@ struct Args {
 impl Args {
     fn cluster_options(&self) -> NetnsOptions {
         NetnsOptions {
-            servers: self.servers.map(usize::from),
+            servers: (!self.separate_roles).then_some(self.servers.into()),
             failpoints: format!("answer-lost={}%return", self.lost_responses),
             other_version: self.mixed_version.clone(),
             threads: self.threads,
@@ -123,8 +126,8 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
             link_faults: link_faults.next().unwrap_or_default(),
             admin_ops: true,
             clocks: ClockMode::Skewed,
+            think_time: Duration::ZERO,
             with_watchers: true,
-            require_all_faults: false,
         };
         total.merge(round.run(&mut cluster).await);
         if !total.failures.is_empty() {
@@ -140,7 +143,7 @@ fn after_disk_loss(mut faults: Vec<ScheduledFault>, turn: u64, args: &Args) -> V
     let fault = match turn % 4 {
         0 => Fault::DiskRollback(Victim::PlacementLeader),
         // A separate placement member does not replace itself.
-        1 if args.servers.is_some() => Fault::Wipe(Victim::PlacementLeader),
+        1 if !args.separate_roles => Fault::Wipe(Victim::PlacementLeader),
         2 => Fault::DiskRollback(Victim::Leader(turn as usize)),
         _ => Fault::Wipe(Victim::Sequencer),
     };
@@ -159,8 +162,6 @@ fn after_disk_loss(mut faults: Vec<ScheduledFault>, turn: u64, args: &Args) -> V
 /// Runs one round with a fixed sequence of faults.
 async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
     let mut kinds = vec![
-        // The wipe at the end must hit the same disk, which may not have been rebuilt by then.
-        (Fault::DiskRollback(Victim::Store(0)), 2_000),
         (Fault::Partition(Partition::IsolateLeader(0)), 4_000),
         (Fault::Partition(Partition::DropFromLeader(1)), 4_000),
         (Fault::Partition(Partition::DropToLeader(2)), 4_000),
@@ -176,14 +177,18 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
         (Fault::Pause(Victim::Leader(4)), 2_000),
         (Fault::Partition(Partition::IsolatePlacement), 4_000),
     ];
-    if args.servers.is_none() {
+    if args.separate_roles {
         // On servers, the faults above include these.
-        kinds.insert(1, (Fault::DiskRollback(Victim::PlacementLeader), 2_000));
+        kinds.insert(0, (Fault::DiskRollback(Victim::PlacementLeader), 2_000));
         kinds.push((
             Fault::Partition(Partition::IsolateLeaderWithRouter(0)),
             4_000,
         ));
     }
+
+    // Disk losses come last: until one of three servers is rebuilt, every other fault stops the
+    // whole cluster. The wipe must hit the same disk, which may not have been rebuilt by then.
+    kinds.push((Fault::DiskRollback(Victim::Store(0)), 4_000));
     kinds.push((Fault::Wipe(Victim::Store(0)), 500));
 
     let mut at_ms = 2_000;
@@ -193,7 +198,9 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
             duration_ms,
             fault,
         };
-        at_ms += duration_ms + 2_000;
+        // A process needs time to detect its rollback and to rejoin.
+        let is_rollback = matches!(fault, Fault::DiskRollback(_));
+        at_ms += duration_ms + if is_rollback { 8_000 } else { 2_000 };
         scheduled
     });
     let faults = Vec::from_iter(faults);
@@ -208,8 +215,9 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
         link_faults: &[LinkFault::NoInbound(End::Sequencer)],
         admin_ops: true,
         clocks: ClockMode::Synchronized,
+        // An unoptimized build that saturates the CPUs misses the time limits for recovery.
+        think_time: Duration::from_millis(200),
         with_watchers: true,
-        require_all_faults: true,
     };
     let report = round.run(&mut cluster).await;
     finish_run(cluster, &report, args.keep, started.elapsed())

@@ -30,15 +30,15 @@ pub(crate) struct Round<'a> {
     pub(crate) number: u64,
     pub(crate) seed: u64,
     pub(crate) faults: &'a [ScheduledFault],
-    /// Injected one at a time once the cluster has recovered from `faults`.
+    /// Injected one at a time before `faults`.
     pub(crate) link_faults: &'a [LinkFault],
     pub(crate) admin_ops: bool,
     /// Must be `Skewed` if this round or an earlier one skews any clock.
     pub(crate) clocks: ClockMode,
+    /// The pause of each client between two operations.
+    pub(crate) think_time: Duration,
     /// If true, watchers observe the clients' writes, and the coordination workload runs.
     pub(crate) with_watchers: bool,
-    /// If true, a fault that cannot be injected fails the round.
-    pub(crate) require_all_faults: bool,
 }
 
 /// Statistics and failures of one or more rounds.
@@ -46,7 +46,7 @@ pub(crate) struct Round<'a> {
 pub(crate) struct FaultReport {
     rounds: usize,
     faults: usize,
-    skipped: usize,
+    postponed: usize,
     operations: usize,
     unknown: usize,
     snapshots: usize,
@@ -94,6 +94,7 @@ impl Round<'_> {
             self.number,
             self.clocks,
         );
+        workload.recorder().set_think_time(self.think_time);
         let mut coordination = None;
         if self.with_watchers {
             workload.start_watchers(self.seed);
@@ -107,6 +108,7 @@ impl Round<'_> {
             .await?;
         let observed = cluster.router_urls().into_iter().take(OBSERVED_ROUTERS);
         let readiness = ReadinessObserver::start(observed.collect(), &cluster.admins());
+        self.break_links(cluster, report).await;
         let stop = Arc::new(AtomicBool::new(!self.admin_ops));
         let admin_ops_task =
             tokio::spawn(admin_ops::run(cluster.admins(), self.seed, stop.clone()));
@@ -118,9 +120,6 @@ impl Round<'_> {
         report.admin_ops = admin_ops_task.await?;
         let replicated = liveness::wait_replicated(&cluster.admin()).await;
         let replicated = cluster.wait_for_placement().await.and(replicated);
-        if replicated.is_ok() {
-            self.break_links(cluster, report).await;
-        }
         report.failures.extend(readiness.finish().await?);
         coordination.iter().for_each(Coordination::stop_clients);
         let mut stopped = workload.stop().await?;
@@ -147,14 +146,11 @@ impl Round<'_> {
         }
         let NemesisSummary {
             faults,
-            skipped,
+            postponed,
             survived_failed_syncs,
         } = summary?;
-        (report.faults, report.skipped) = (faults, skipped);
-        ensure!(
-            skipped == 0 || !self.require_all_faults,
-            "{skipped} faults could not be injected"
-        );
+        report.faults = faults;
+        report.postponed = postponed;
         ensure!(
             survived_failed_syncs == 0,
             "a store kept running after a failed fsync ({survived_failed_syncs} times)"
@@ -169,8 +165,15 @@ impl Round<'_> {
             routers: &cluster.router_urls(),
             lease_ttl: Duration::from_secs(4),
         };
-        for fault in self.link_faults {
-            match test.run(*fault, cluster).await {
+        for (index, fault) in self.link_faults.iter().enumerate() {
+            let follows_faults = self.number > 1 || index > 0;
+            let run = async {
+                if follows_faults {
+                    test.wait_for_leader_targets(*fault).await?;
+                }
+                test.run(*fault, cluster).await
+            };
+            match run.await {
                 Ok(longest) => println!("{fault:?}: requests took at most {longest:.1?}"),
                 Err(error) => report.failures.push(format!("progress: {error:#}")),
             }
@@ -222,7 +225,7 @@ impl FaultReport {
     pub(crate) fn merge(&mut self, other: FaultReport) {
         self.rounds += other.rounds;
         self.faults += other.faults;
-        self.skipped += other.skipped;
+        self.postponed += other.postponed;
         self.operations += other.operations;
         self.unknown += other.unknown;
         self.snapshots += other.snapshots;
@@ -244,10 +247,10 @@ impl fmt::Display for FaultReport {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             formatter,
-            "{} rounds, {} faults ({} skipped), admin operations completed: {}",
+            "{} rounds, {} faults ({} postponed), admin operations completed: {}",
             self.rounds,
             self.faults,
-            self.skipped,
+            self.postponed,
             self.admin_ops
                 .iter()
                 .map(|(kind, (requested, completed))| format!("{completed} of {requested} {kind}s"))
