@@ -1,5 +1,4 @@
-//! The simulated cluster: one or three placement members, four stores, two routers and one client
-//! machine. Without separate members, each store's machine runs one as a server does.
+//! The simulated cluster: the machines of a [`Layout`], and one for the clients.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -9,23 +8,21 @@ use holdfast_common::process::Process;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::volume::CrashKind;
+use holdfast_common::types::role::Role;
 use holdfast_placement::config::{Founding, ServerMember};
 use rand::Rng;
 
+use crate::layout::{Layout, PLACEMENT_HTTP, PLACEMENT_RPC, ROUTER_HTTP, STORE_HTTP, STORE_RPC};
 use crate::machine::{Machine, MachineRole, ProcessFuture, never_cancelled, process_future};
 
-const STORES: u8 = 4;
-const ROUTERS: u8 = 2;
-
-const PLACEMENT_HTTP: u16 = 7410;
-const PLACEMENT_RPC: u16 = 7450;
-const STORE_HTTP: u16 = 7420;
-const STORE_RPC: u16 = 7460;
-const ROUTER_HTTP: u16 = 7400;
+/// The exit reason of a server whose placement member must start again to get a new ID. A real
+/// server restarts only that role, but a simulated machine has one runtime for all.
+const MUST_REJOIN: &str = "the placement member must rejoin";
 
 /// All simulated machines and the simulated clock.
 pub(crate) struct SimCluster {
     pub(crate) world: Arc<SimWorld>,
+    layout: Layout,
     pub(crate) machines: Vec<Machine>,
     /// Milliseconds since the start of the simulation.
     pub(crate) now: u64,
@@ -47,29 +44,31 @@ impl SimCluster {
         seed: u64,
         world: Arc<SimWorld>,
         root_dir: &Path,
-        placements: u8,
+        layout: Layout,
         clients: ProcessFuture,
     ) -> anyhow::Result<Self> {
         let mut machines = Vec::new();
-        let mut add = |role, name: &str, count: u8, base_octet: u8| {
-            for number in 1..=count {
-                machines.push(Machine::new(
-                    &format!("{name}{number}"),
-                    role,
-                    base_octet + number,
-                    root_dir,
-                ));
+        for (role, prefix) in [
+            (MachineRole::Placement, "p"),
+            (MachineRole::Store, "s"),
+            (MachineRole::Router, "r"),
+            (MachineRole::Clients, "c"),
+        ] {
+            // On servers, the stores' machines also run the other roles.
+            let is_server = layout.has_servers() && role != MachineRole::Clients;
+            if is_server && role != MachineRole::Store {
+                continue;
             }
-        };
-        add(MachineRole::Placement, "p", placements, 10);
-        add(MachineRole::Store, "s", STORES, 20);
-        add(MachineRole::Router, "r", ROUTERS, 30);
-        add(MachineRole::Clients, "c", 1, 40);
-        for machine in &mut machines {
-            machine.is_server = placements == 0 && machine.role == MachineRole::Store;
+            for (octet, number) in layout.octets(role).zip(1..) {
+                let mut machine = Machine::new(&format!("{prefix}{number}"), role, octet, root_dir);
+                machine.is_server = is_server;
+                machines.push(machine);
+            }
         }
+
         let mut cluster = Self {
             world,
+            layout,
             machines,
             now: 0,
             unexpected_exits: Vec::new(),
@@ -96,27 +95,6 @@ impl SimCluster {
         Ok(cluster)
     }
 
-    /// Returns the HTTP addresses of the routers.
-    pub(crate) fn router_urls() -> Vec<String> {
-        (1..=ROUTERS)
-            .map(|number| format!("http://127.0.0.{}:{ROUTER_HTTP}", 30 + number))
-            .collect()
-    }
-
-    /// Returns the HTTP addresses of the placement members.
-    pub(crate) fn admin_urls(placements: u8) -> Vec<String> {
-        Self::member_octets(placements)
-            .map(|octet| format!("http://127.0.0.{octet}:{PLACEMENT_HTTP}"))
-            .collect()
-    }
-
-    fn member_octets(placements: u8) -> impl Iterator<Item = u8> {
-        match placements {
-            0 => 21..=20 + STORES,
-            _ => 11..=10 + placements,
-        }
-    }
-
     /// Returns the IP address of a store or placement member by name, or of a router by address.
     pub(crate) fn ip_of(name: &str) -> Option<IpAddr> {
         let (base, number) = match name.split_at_checked(1)? {
@@ -127,7 +105,7 @@ impl SimCluster {
         Some([127, 0, 0, base + number.parse::<u8>().ok()?].into())
     }
 
-    /// Returns the IP address of the router at this index of [`Self::router_urls`].
+    /// Returns the IP address of the separate router at this index of [`Layout::router_urls`].
     pub(crate) fn router_ip(index: u8) -> IpAddr {
         [127, 0, 0, 31 + index].into()
     }
@@ -139,7 +117,12 @@ impl SimCluster {
 
     /// Returns every IP address that a placement member, store or router can have.
     pub(crate) fn server_ips() -> impl Iterator<Item = IpAddr> {
-        (11..=30 + ROUTERS).map(|octet| [127, 0, 0, octet].into())
+        (11..=32).map(|octet| [127, 0, 0, octet].into())
+    }
+
+    /// Like [`Self::server_ips`], without `ip`. No network fault separates the roles of a server.
+    pub(crate) fn peers_of(ip: IpAddr) -> impl Iterator<Item = IpAddr> {
+        Self::server_ips().filter(move |other| *other != ip)
     }
 
     /// Returns the index of the machine with this name.
@@ -153,7 +136,7 @@ impl SimCluster {
     pub(crate) fn with_role(&self, role: MachineRole) -> Vec<usize> {
         let all = self.machines.iter().enumerate();
         all.filter(|(_, machine)| {
-            machine.role == role || (machine.is_server && role == MachineRole::Placement)
+            machine.role == role || (machine.is_server && role != MachineRole::Clients)
         })
         .map(|(index, _)| index)
         .collect()
@@ -186,7 +169,10 @@ impl SimCluster {
             if let Some(exit) = exit {
                 let name = machine.name.clone();
                 machine.crash(&self.world, now, CrashKind::Process);
-                if machine.role != MachineRole::Clients || exit.is_err() {
+                if machine.was_rolled_back && exit.as_ref().is_err_and(|it| it == MUST_REJOIN) {
+                    self.restarts
+                        .push((now + 1, (offset + now as usize) % count));
+                } else if machine.role != MachineRole::Clients || exit.is_err() {
                     self.unexpected_exits
                         .push(format!("{now} ms: {name} exited unexpectedly: {exit:?}"));
                 }
@@ -224,13 +210,7 @@ impl SimCluster {
     }
 
     fn process_for(&self, machine: &Machine) -> ProcessFuture {
-        let separate = self
-            .machines
-            .iter()
-            .filter(|it| it.role == MachineRole::Placement);
-        let placement: Vec<String> = Self::member_octets(separate.count() as u8)
-            .map(|octet| format!("127.0.0.{octet}:{PLACEMENT_RPC}"))
-            .collect();
+        let placement = self.layout.member_addresses();
         let name = machine.name.clone();
         match machine.role {
             MachineRole::Placement => {
@@ -278,33 +258,31 @@ impl SimCluster {
                     never_cancelled(),
                 ))
             }
-            MachineRole::Router => {
-                let address = machine.address(ROUTER_HTTP);
-                process_future(async move {
-                    let config = serde_json::json!({
-                        "http": address,
-                        "placement": placement,
-                        "name": name,
-                        "limits": {
-                            // Shorter than most clock skews, which must not end the window.
-                            "idempotency_window_ms": 120_000,
-                            // Frequent polls meet more locks and elections.
-                            "watch_progress_interval_ms": 250,
-                        },
-                    });
-                    let config =
-                        serde_json::from_value(config).map_err(|error| error.to_string())?;
-                    let run =
-                        holdfast_router::run(config, 1, Default::default(), never_cancelled());
-                    run.await.map_err(|error| error.to_string())
-                })
-            }
+            MachineRole::Router => router(machine, &placement, Process::default()),
             MachineRole::Clients => process_future(std::future::ready(Ok::<_, String>(()))),
         }
     }
 }
 
-/// Runs a store together with a server's placement member. The first three found the cluster.
+fn router(machine: &Machine, placement: &[String], process: Process) -> ProcessFuture {
+    let config = serde_json::json!({
+        "http": machine.address(ROUTER_HTTP),
+        "placement": placement,
+        "name": machine.name,
+        "limits": {
+            // Shorter than most clock skews, which must not end the window.
+            "idempotency_window_ms": 120_000,
+            // Frequent polls meet more locks and elections.
+            "watch_progress_interval_ms": 250,
+        },
+    });
+    Box::pin(async move {
+        let config = serde_json::from_value(config).map_err(|error| error.to_string())?;
+        process_future(holdfast_router::run(config, 1, process, never_cancelled())).await
+    })
+}
+
+/// Runs all roles, as `holdfast server` does. The first three servers found the cluster.
 /// After a wipe, the first has no seeds and must rejoin by invitation.
 fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) -> ProcessFuture {
     let (seeds, founding) = match is_wiped && machine.name == "s1" {
@@ -326,16 +304,25 @@ fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) 
     store.placement = vec![member.rpc.clone()];
 
     let process = Process::default();
+    process.set_catching_up(Role::Store, true);
     let member = holdfast_placement::run(member, process.clone(), never_cancelled());
-    let store = process_future(async move {
+    let router = router(machine, &store.placement, process.clone());
+    let other_roles = async move {
         process.joined.cancelled().await;
-        holdfast_store::run(store, process, never_cancelled()).await
-    });
+        tokio::select! {
+            biased;
+            exit = process_future(holdfast_store::run(store, process, never_cancelled())) => exit,
+            exit = router => exit,
+        }
+    };
     Box::pin(async {
         tokio::select! {
             biased;
-            exit = process_future(member) => exit,
-            exit = store => exit,
+            exit = member => exit.map_err(|error| match error.can_rejoin() {
+                true => MUST_REJOIN.to_owned(),
+                false => error.to_string(),
+            }),
+            exit = other_roles => exit,
         }
     })
 }

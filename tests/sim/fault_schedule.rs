@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::network::LinkConditions;
@@ -11,8 +12,9 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use crate::cluster::SimCluster;
+use crate::layout::Layout;
 use crate::machine::MachineRole;
-use crate::rollback::{MachineSnapshot, RollbackVictim};
+use crate::rollback::MachineSnapshot;
 
 /// Length of the fault phase, in milliseconds.
 const FAULT_PHASE_MS: u64 = 12_000;
@@ -49,8 +51,8 @@ const BOOTSTRAP_STEPS: [CrashPoint; 4] = [
     CrashPoint::OperatorStarted,
 ];
 
-/// Optional faults for a run.
-#[derive(Clone, Copy, Debug, Default)]
+/// The layout, the load and the optional faults of a run.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct FaultOptions {
     /// Crash processes at this crash point, and afterwards at others too.
     pub(crate) crash_at: Option<CrashPoint>,
@@ -64,10 +66,11 @@ pub(crate) struct FaultOptions {
     pub(crate) power_loss_only: bool,
     /// Erase one store's disks after all other faults have healed.
     pub(crate) wipe_store: bool,
-    /// Run the placement members in the stores' processes.
-    pub(crate) servers: bool,
-    /// Restart this process from a snapshot of its disks.
-    pub(crate) rollback: Option<RollbackVictim>,
+    /// Restart a process with this role from a snapshot of its disks.
+    pub(crate) rollback: Option<MachineRole>,
+    pub(crate) layout: Layout,
+    /// The pause of each client between two operations.
+    pub(crate) think_time: Duration,
 }
 
 impl FaultOptions {
@@ -184,7 +187,7 @@ impl FaultSchedule {
         };
         let elapsed = cluster.now - self.started_at;
         if elapsed == 0 {
-            let machines = cluster.with_role(victim.role());
+            let machines = cluster.with_role(victim);
             let machine = machines.choose(&mut self.rng).copied().unwrap_or_default();
             self.snapshot = Some(MachineSnapshot::take(cluster, machine)?);
         } else if elapsed == ROLLBACK_WINDOW_MS.start {
@@ -335,6 +338,7 @@ impl FaultSchedule {
         let mut one_side = Vec::new();
         for (other, other_ip) in &servers {
             match kind {
+                0..3 if *other_ip == ip => {}
                 0 => {
                     network.partition(ip, *other_ip);
                     network.partition(*other_ip, ip);
@@ -371,7 +375,7 @@ impl FaultSchedule {
         let (from, to) = (&cluster.machines[from], &cluster.machines[to]);
         let mut network = cluster.world.network();
         if from.ip == to.ip || self.rng.random_bool(0.2) {
-            SimCluster::server_ips().for_each(|client| network.block_connections(client, to.ip));
+            SimCluster::peers_of(to.ip).for_each(|client| network.block_connections(client, to.ip));
             return format!("connections to {} blocked for {duration_ms} ms", to.name);
         }
         network.partition(from.ip, to.ip);

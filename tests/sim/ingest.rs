@@ -17,7 +17,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::SimCluster;
+use crate::layout::Layout;
 
 /// Number of batches. Each has one key under every prefix.
 const BATCHES: u64 = 6;
@@ -46,23 +46,29 @@ fn item(prefix: &str, batch: u64) -> Value {
 
 /// Allows ingest writes, and returns a mark for [`verify`]. `PUT /v1/restore` would also stop
 /// merges, and discard the history that the other clients check.
-pub(crate) async fn begin(admin: &Admin) -> anyhow::Result<Value> {
+pub(crate) async fn begin(layout: Layout, admin: &Admin) -> anyhow::Result<Value> {
     let sequencer = sequencer_client(admin).await?;
     let deadline = clock::now() + Duration::from_secs(60);
     let recent = sequencer.current(deadline).await?.current;
     sequencer
         .call(Request::BeginRestore(recent), deadline)
         .await?;
-    Ok(send(Method::POST, "/v1/marks", Some(json!({}))).await?["mark"].take())
+    Ok(send(layout, Method::POST, "/v1/marks", Some(json!({}))).await?["mark"].take())
 }
 
 /// Sends each batch until it is acknowledged.
-pub(crate) async fn load() -> anyhow::Result<()> {
+pub(crate) async fn load(layout: Layout) -> anyhow::Result<()> {
     for batch in 0..BATCHES {
         sleep(INTERVAL).await;
         let items = KEY_PREFIXES.map(|prefix| item(prefix, batch));
         let body = json!({"items": items, "leases": [{"id": LEASE, "ttl": TTL_SECONDS}]});
-        let response = send(Method::POST, "/v1/ingest?timeout_ms=2000", Some(body)).await?;
+        let response = send(
+            layout,
+            Method::POST,
+            "/v1/ingest?timeout_ms=2000",
+            Some(body),
+        )
+        .await?;
         ensure!(response["conflicts"] == 0, "ingest conflict: {response}");
     }
     Ok(())
@@ -70,8 +76,14 @@ pub(crate) async fn load() -> anyhow::Result<()> {
 
 /// Checks that all records have their metadata, and that the lease lists all its keys. Also checks
 /// that no fault since `mark` looks like a rollback of the whole cluster.
-pub(crate) async fn verify(mark: Value) -> anyhow::Result<()> {
-    let marked = send(Method::POST, "/v1/marks", Some(json!({"previous": mark}))).await?;
+pub(crate) async fn verify(layout: Layout, mark: Value) -> anyhow::Result<()> {
+    let marked = send(
+        layout,
+        Method::POST,
+        "/v1/marks",
+        Some(json!({"previous": mark})),
+    )
+    .await?;
     let is_kept = matches!(
         marked["continuity"].as_str(),
         Some("uninterrupted" | "extends")
@@ -79,11 +91,11 @@ pub(crate) async fn verify(mark: Value) -> anyhow::Result<()> {
     ensure!(is_kept, "the sequencer has lost mark {mark}: {marked}");
 
     for prefix in KEY_PREFIXES {
-        let items = scan(prefix).await?;
+        let items = scan(layout, prefix).await?;
         let expected = Value::from_iter((0..BATCHES).map(|batch| item(prefix, batch)));
         ensure!(items == expected, "ingested records differ: {items}");
     }
-    let lease = send(Method::GET, &format!("/v1/leases/{LEASE}"), None).await?;
+    let lease = send(layout, Method::GET, &format!("/v1/leases/{LEASE}"), None).await?;
     let keys = lease["keys"].as_array().context("the lease has no keys")?;
     ensure!(
         keys.len() == KEY_PREFIXES.len() * BATCHES as usize / 2,
@@ -94,7 +106,7 @@ pub(crate) async fn verify(mark: Value) -> anyhow::Result<()> {
 
 /// Ends the restore, and checks that the lease then expires. This discards the history, so the
 /// other clients must have stopped.
-pub(crate) async fn end(admin: &Admin) -> anyhow::Result<()> {
+pub(crate) async fn end(layout: Layout, admin: &Admin) -> anyhow::Result<()> {
     let sequencer = sequencer_client(admin).await?;
     let limit = Duration::from_secs(60);
     sequencer
@@ -102,10 +114,11 @@ pub(crate) async fn end(admin: &Admin) -> anyhow::Result<()> {
         .await?;
 
     let has_expired = async || {
-        let mut is_gone = send(Method::GET, "/v1/leases", None).await?["items"] == json!([]);
+        let mut is_gone =
+            send(layout, Method::GET, "/v1/leases", None).await?["items"] == json!([]);
         for prefix in KEY_PREFIXES {
             let unleased = (1..BATCHES).step_by(2).map(|batch| item(prefix, batch));
-            is_gone &= scan(prefix).await? == Value::from_iter(unleased);
+            is_gone &= scan(layout, prefix).await? == Value::from_iter(unleased);
         }
         Ok(is_gone)
     };
@@ -114,9 +127,9 @@ pub(crate) async fn end(admin: &Admin) -> anyhow::Result<()> {
         .await
 }
 
-async fn scan(prefix: &str) -> anyhow::Result<Value> {
+async fn scan(layout: Layout, prefix: &str) -> anyhow::Result<Value> {
     let path = format!("/v1/kv?prefix={prefix}-ingest-");
-    Ok(send(Method::GET, &path, None).await?["items"].take())
+    Ok(send(layout, Method::GET, &path, None).await?["items"].take())
 }
 
 async fn sequencer_client(admin: &Admin) -> anyhow::Result<SequencerClient> {
@@ -142,8 +155,13 @@ async fn sequencer_client(admin: &Admin) -> anyhow::Result<SequencerClient> {
 }
 
 /// Sends a request to the routers in turn until one serves it.
-async fn send(method: Method, path: &str, body: Option<Value>) -> anyhow::Result<Value> {
-    for url in SimCluster::router_urls().into_iter().cycle().take(200) {
+async fn send(
+    layout: Layout,
+    method: Method,
+    path: &str,
+    body: Option<Value>,
+) -> anyhow::Result<Value> {
+    for url in layout.router_urls().into_iter().cycle().take(200) {
         let client = Client::new(url);
         let mut request = client.request(method.clone(), path);
         if let Some(body) = &body {

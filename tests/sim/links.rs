@@ -1,5 +1,6 @@
 //! Checks that the cluster makes progress while a link is broken.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -8,28 +9,56 @@ use holdfast_tests::Admin;
 use holdfast_tests::link_faults::{End, LinkFault, LinkTest, Network};
 
 use crate::cluster::SimCluster;
+use crate::layout::Layout;
+use crate::machine::MachineRole;
 
 /// Injects the link fault that `seed` selects.
-pub(crate) async fn run(admins: &[Admin], world: &SimWorld, seed: u64) -> anyhow::Result<Duration> {
+pub(crate) async fn run(
+    layout: Layout,
+    admins: &[Admin],
+    world: &SimWorld,
+    seed: u64,
+) -> anyhow::Result<Duration> {
     let mut faults = LinkFault::all();
     faults.retain(|fault| admins.len() > 1 || !fault.ends().contains(&&End::PlacementFollower));
     let test = LinkTest {
         admins,
-        routers: &SimCluster::router_urls(),
+        routers: &layout.router_urls(),
         // The shortest TTL of the etcd API.
         lease_ttl: Duration::from_secs(2),
     };
-    let fault = faults[seed as usize % faults.len()];
-    test.run(fault, &mut SimLinks(world)).await
+    // The stride gives consecutive seeds different kinds of faults, and still reaches all.
+    let fault = faults[seed as usize % faults.len() * 7 % faults.len()];
+    test.wait_for_leader_targets(fault).await?;
+    test.run(fault, &mut SimLinks { world, layout }).await
 }
 
-struct SimLinks<'a>(&'a SimWorld);
+struct SimLinks<'a> {
+    world: &'a SimWorld,
+    layout: Layout,
+}
 
 impl Network for SimLinks<'_> {
+    fn link(&self, ends: [String; 2]) -> [String; 2] {
+        let servers = || self.layout.octets(MachineRole::Store);
+        let find = |name: &String| {
+            let ip = SimCluster::ip_of(name)?;
+            servers().position(|octet| ip == IpAddr::from([127, 0, 0, octet]))
+        };
+        match ends.each_ref().map(find) {
+            [Some(one), Some(other)] if self.layout.has_servers() => {
+                // If one server has both roles, break its link to the next server.
+                let other = (other + usize::from(one == other)) % servers().count();
+                [one, other].map(|index| format!("s{}", index + 1))
+            }
+            _ => ends,
+        }
+    }
+
     fn inject(&mut self, fault: &LinkFault<String>) -> anyhow::Result<()> {
         let [one, other] = fault.ends().map(|name| SimCluster::ip_of(name));
         let (one, other) = one.zip(other).context("unknown process")?;
-        let mut network = self.0.network();
+        let mut network = self.world.network();
         match fault {
             LinkFault::Cut(..) => {
                 network.partition(one, other);
@@ -37,14 +66,14 @@ impl Network for SimLinks<'_> {
             }
             LinkFault::OneWay(..) => network.partition(one, other),
             LinkFault::NoInbound(_) => {
-                SimCluster::server_ips().for_each(|client| network.block_connections(client, one));
+                SimCluster::peers_of(one).for_each(|client| network.block_connections(client, one));
             }
         }
         Ok(())
     }
 
     fn repair(&mut self) -> anyhow::Result<()> {
-        self.0.network().heal();
+        self.world.network().heal();
         Ok(())
     }
 }

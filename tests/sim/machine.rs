@@ -61,7 +61,7 @@ pub(crate) struct Machine {
     /// The machine does not run until this simulated time.
     pub(crate) paused_until: u64,
     pub(crate) was_rolled_back: bool,
-    /// True if the process is a placement member as well as a store.
+    /// True if the process is a placement member and a router as well as a store.
     pub(crate) is_server: bool,
 }
 

@@ -3,13 +3,14 @@
 //!
 //! Each seed runs in its own process, and all randomness in that process derives from the seed
 //! (`random.c`), so a failing seed fails again when replayed. By default the test runs a few seeds
-//! and repeats one to check determinism; `just sim --seeds N` runs more.
+//! under a light load and repeats one to check determinism; `just sim --seeds N` runs more.
 
 mod cluster;
 mod directed;
 mod fault_schedule;
 mod ingest;
 mod invariants;
+mod layout;
 mod links;
 mod load;
 mod machine;
@@ -20,16 +21,25 @@ mod scenario;
 mod snapshots;
 mod users;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
-use std::time::Instant;
+use std::process::{Command, ExitCode};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use clap::Parser;
+use clap::parser::ValueSource;
+use clap::{CommandFactory, Parser, ValueEnum};
 use holdfast_common::testing::failpoint::CrashPoint;
+use parking_lot::Mutex;
 
 use crate::fault_schedule::FaultOptions;
-use crate::rollback::RollbackVictim;
+use crate::layout::Layout;
+
+const DEFAULT_TIMEOUT_SECONDS: u64 = 360;
+
+/// The think time under `cargo test`. The cost of a run grows with the number of requests.
+const LIGHT_LOAD_THINK_MS: u64 = 80;
 
 /// Simulates a cluster in a single thread, injects faults and checks invariants.
 #[derive(Clone, Debug, Parser)]
@@ -43,6 +53,15 @@ struct Args {
     /// First seed to run
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     from: u64,
+    /// Processes of the cluster [default: chosen by the seed]
+    #[arg(long, value_enum, conflicts_with = "directed")]
+    layout: Option<Layout>,
+    /// Pause of each client between two operations [default: 0 with --seed or --seeds, else 80]
+    #[arg(long, value_name = "MS")]
+    think_ms: Option<u64>,
+    /// Simulated time after which a run fails, and its history so far is checked
+    #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_TIMEOUT_SECONDS)]
+    timeout: u64,
     /// Crash processes at this crash point, and then at others while they recover
     #[arg(long, value_name = "STEP", value_parser = parse_step)]
     crash_at: Option<CrashPoint>,
@@ -74,7 +93,12 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    let args = Args::parse();
+    let mut args = Args::parse();
+    let seeds_source = Args::command().get_matches().value_source("seeds");
+    if args.seed.is_none() && seeds_source == Some(ValueSource::DefaultValue) {
+        args.think_ms.get_or_insert(LIGHT_LOAD_THINK_MS);
+    }
+
     let result = match (args.child, args.seed) {
         (true, Some(seed)) => run_in_process(seed, &args),
         (_, Some(seed)) => run_single_seed(seed, &args),
@@ -102,18 +126,24 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
         .init();
     let _failpoints = fail::FailScenario::setup();
     let root_dir = scratch_dir(seed)?;
-    let servers = seed.is_multiple_of(7) && !args.directed;
+
+    // The directed schedules break the links between single roles.
+    let layout = match args.directed {
+        true => Layout::SeparateRoles,
+        false => args.layout.unwrap_or(Layout::for_seed(seed)),
+    };
     let options = FaultOptions {
         crash_at: args.crash_at,
         directed: args.directed,
         leases: args.leases,
         collects_history: seed.is_multiple_of(4),
         power_loss_only: args.power_loss_only,
-        wipe_store: args.wipe_store || servers,
-        servers,
-        rollback: RollbackVictim::for_seed(seed).filter(|_| !args.wipe_store),
+        wipe_store: args.wipe_store || (layout.has_servers() && seed.is_multiple_of(7)),
+        layout,
+        think_time: Duration::from_millis(args.think_ms.unwrap_or(0)),
+        rollback: rollback::victim(seed).filter(|_| !args.wipe_store),
     };
-    let report = run::run_seed(seed, &root_dir, options);
+    let report = run::run_seed(seed, &root_dir, options, args.timeout);
     let _ = std::fs::remove_dir_all(&root_dir);
     let report = report?;
     if args.log.is_some() {
@@ -158,91 +188,111 @@ fn run_single_seed(seed: u64, args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs all seeds, then repeats the first to check determinism.
+/// Calls `run` for each job, on one thread per core. Returns the results in the order of the jobs.
+fn in_parallel<J: Sync, T: Send>(
+    jobs: &[J],
+    run: impl Fn(&J) -> anyhow::Result<T> + Sync,
+) -> anyhow::Result<Vec<T>> {
+    // The threads would otherwise race to build the library.
+    build_random_library()?;
+
+    let queue = Mutex::new(jobs.iter().enumerate());
+    let next_job = || queue.lock().next();
+    let results = Mutex::new(BTreeMap::new());
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(|| {
+                while let Some((index, job)) = next_job() {
+                    let result = run(job);
+                    results.lock().insert(index, result);
+                }
+            });
+        }
+    });
+    results.into_inner().into_values().collect()
+}
+
+/// Runs all seeds, and repeats the first to check determinism.
 fn run_seeds(args: &Args) -> anyhow::Result<()> {
     let started = Instant::now();
-    let mut failed_seeds = Vec::new();
-    let mut first_fingerprint = None;
-    for seed in (args.from..args.from + args.seeds).chain([args.from]) {
-        let output = child_command(seed, args)?.stderr(Stdio::piped()).output()?;
-        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        print!("seed {seed}: {stdout}");
-        let fingerprint = stdout.split(' ').next().unwrap_or_default().to_owned();
-        let differs = seed == args.from
-            && first_fingerprint
-                .as_ref()
-                .is_some_and(|first_fingerprint| *first_fingerprint != fingerprint);
-        ensure!(
-            !differs,
-            "seed {seed} is not deterministic: fingerprint {first_fingerprint:?}, then \
-             {fingerprint}"
-        );
-        first_fingerprint.get_or_insert(fingerprint);
+    let seeds = args.from..args.from + args.seeds;
+    let jobs = Vec::from_iter(seeds.clone().chain([args.from]));
+    let outputs = in_parallel(&jobs, |seed| {
+        let started = Instant::now();
+        let output = child_command(*seed, args)?.output()?;
+        let mut text = String::from_utf8_lossy(&output.stdout);
         if !output.status.success() {
-            print!("{}", String::from_utf8_lossy(&output.stderr));
-            failed_seeds.push(seed);
+            text += String::from_utf8_lossy(&output.stderr);
         }
-    }
+        print!("seed {seed} in {:.0?}: {text}", started.elapsed());
+        Ok(output)
+    })?;
+
+    let failures = seeds
+        .zip(&outputs)
+        .filter(|(_, output)| !output.status.success());
+    let failed_seeds = Vec::from_iter(failures.map(|(seed, _)| seed));
     println!(
-        "{} seeds in {:.0} s; failed seeds: {failed_seeds:?}",
+        "{} seeds in {:.0?}; failed seeds: {failed_seeds:?}",
         args.seeds,
-        started.elapsed().as_secs_f64()
+        started.elapsed()
     );
-    ensure!(
-        failed_seeds.is_empty(),
-        "replay with: just sim --seed {} {}",
-        failed_seeds[0],
-        fault_flags(args).join(" ")
-    );
+    ensure!(failed_seeds.is_empty(), replay_hint(failed_seeds[0], args));
+
+    // The output starts with the fingerprint.
+    let [first, repeated] =
+        [outputs.first(), outputs.last()].map(|output| output.map(|it| (it.status, &it.stdout)));
+    ensure!(first == repeated, "seed {} is not deterministic", args.from);
     Ok(())
 }
 
 /// Runs seeds until every crash point has been hit the requested number of times.
 fn run_crash_points(args: &Args) -> anyhow::Result<()> {
     let started = Instant::now();
-    let min_crashes = args.crash_points.unwrap_or(1);
-    for step in CrashPoint::ALL {
-        let step_args = Args {
-            crash_at: Some(*step),
-            ..args.clone()
-        };
-        let mut crashes = 0;
-        let mut runs = 0;
-        for seed in args.from..args.from + args.seeds {
-            let output = child_command(seed, &step_args)?
-                .stderr(Stdio::piped())
-                .output()?;
-            let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-            ensure!(
-                output.status.success(),
-                "{stdout}{}\nreplay with: just sim --seed {seed} --crash-at {}",
-                String::from_utf8_lossy(&output.stderr),
-                step.name()
-            );
-            let count = stdout
-                .lines()
-                .find_map(|line| line.strip_prefix("crashes "));
-            crashes += count
-                .context("no crash count in the output")?
-                .parse::<usize>()?;
-            runs += 1;
-            if crashes >= min_crashes {
-                break;
-            }
-        }
-        println!("{}: {crashes} crashes in {runs} runs", step.name());
-        ensure!(
-            crashes >= min_crashes,
-            "only {crashes} crashes at {}",
-            step.name()
-        );
-    }
+    in_parallel(CrashPoint::ALL, |step| run_crash_point(*step, args))?;
     println!(
-        "{} crash points in {:.0} s",
+        "{} crash points in {:.0?}",
         CrashPoint::ALL.len(),
-        started.elapsed().as_secs_f64()
+        started.elapsed()
     );
     Ok(())
+}
+
+fn run_crash_point(step: CrashPoint, args: &Args) -> anyhow::Result<()> {
+    let args = Args {
+        crash_at: Some(step),
+        ..args.clone()
+    };
+    let mut crashes = 0;
+    for (seed, runs) in (args.from..args.from + args.seeds).zip(1..) {
+        let output = child_command(seed, &args)?.output()?;
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        ensure!(
+            output.status.success(),
+            "{stdout}{}\n{}",
+            String::from_utf8_lossy(&output.stderr),
+            replay_hint(seed, &args)
+        );
+
+        let count = stdout
+            .lines()
+            .find_map(|line| line.strip_prefix("crashes "));
+        crashes += count
+            .context("no crash count in the output")?
+            .parse::<usize>()?;
+        if crashes >= args.crash_points.unwrap_or(1) {
+            println!("{}: {crashes} crashes in {runs} runs", step.name());
+            return Ok(());
+        }
+    }
+    anyhow::bail!("only {crashes} crashes at {}", step.name())
+}
+
+fn replay_hint(seed: u64, args: &Args) -> String {
+    format!(
+        "replay with: just sim --seed {seed} {}",
+        run_flags(args).join(" ")
+    )
 }
 
 fn parse_step(name: &str) -> Result<CrashPoint, String> {
@@ -258,8 +308,10 @@ fn parse_step(name: &str) -> Result<CrashPoint, String> {
         .ok_or_else(|| format!("expected one of {}", names().join(", ")))
 }
 
-/// Returns the flags that, with the seed, determine the faults of a run.
-fn fault_flags(args: &Args) -> Vec<&'static str> {
+/// Returns the flags that, with the seed, determine a run.
+fn run_flags(args: &Args) -> Vec<String> {
+    let layout = args.layout.and_then(|layout| layout.to_possible_value());
+    let has_timeout = args.timeout != DEFAULT_TIMEOUT_SECONDS;
     let crash_at = args
         .crash_at
         .into_iter()
@@ -269,6 +321,10 @@ fn fault_flags(args: &Args) -> Vec<&'static str> {
         .chain(args.directed.then_some("--directed"))
         .chain(args.leases.then_some("--leases"))
         .chain(args.wipe_store.then_some("--wipe-store"))
+        .map(str::to_owned)
+        .chain(layout.map(|layout| format!("--layout={}", layout.get_name())))
+        .chain(args.think_ms.map(|ms| format!("--think-ms={ms}")))
+        .chain(has_timeout.then(|| format!("--timeout={}", args.timeout)))
         .collect()
 }
 
@@ -285,7 +341,7 @@ fn child_command(seed: u64, args: &Args) -> anyhow::Result<Command> {
     if let Some(filter) = &args.log {
         command.args(["--log", filter]);
     }
-    command.args(fault_flags(args));
+    command.args(run_flags(args));
     Ok(command)
 }
 

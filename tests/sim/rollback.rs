@@ -6,32 +6,12 @@ use holdfast_tests::disk_snapshot::{DiskSnapshot, was_quarantined};
 use crate::cluster::SimCluster;
 use crate::machine::MachineRole;
 
-/// The process whose disk is rolled back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RollbackVictim {
-    Store,
-    /// One of three placement members.
-    PlacementMember,
-    /// The only placement member, which has to recover its state from the stores.
-    SolePlacementMember,
-}
-
-impl RollbackVictim {
-    /// Returns the victim for `seed`. Three of seven seeds have one.
-    pub(crate) fn for_seed(seed: u64) -> Option<Self> {
-        match seed % 7 {
-            2 => Some(Self::Store),
-            3 => Some(Self::SolePlacementMember),
-            4 => Some(Self::PlacementMember),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn role(self) -> MachineRole {
-        match self {
-            Self::Store => MachineRole::Store,
-            Self::PlacementMember | Self::SolePlacementMember => MachineRole::Placement,
-        }
+/// Returns the role of the process whose disk is rolled back. Three of seven seeds have one.
+pub(crate) fn victim(seed: u64) -> Option<MachineRole> {
+    match seed % 7 {
+        2 => Some(MachineRole::Store),
+        3 | 4 => Some(MachineRole::Placement),
+        _ => None,
     }
 }
 

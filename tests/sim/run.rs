@@ -7,17 +7,16 @@ use std::sync::Arc;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::crash_points::InjectedCrash;
+use holdfast_tests::coordination::CoordinationClient;
+use holdfast_tests::workload::Recorder;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cluster::SimCluster;
 use crate::fault_schedule::{FaultOptions, FaultSchedule};
 use crate::invariants::{liveness, replica_consistency, serializability, tiling};
-use crate::rollback::{self, RollbackVictim};
+use crate::rollback;
 use crate::scenario::{Scenario, SimPhase};
-
-/// Maximum length of a run, in simulated milliseconds.
-const MAX_RUN_MS: u64 = 300_000;
 
 /// The result of a simulation run.
 pub(crate) struct RunReport {
@@ -38,24 +37,20 @@ pub(crate) fn run_seed(
     seed: u64,
     root_dir: &Path,
     options: FaultOptions,
+    timeout_seconds: u64,
 ) -> anyhow::Result<RunReport> {
     let panics = record_panics();
     let world = SimWorld::new(seed);
     let scenario = Scenario::new(world.clone(), options);
-    let placements = match options.rollback {
-        Some(RollbackVictim::SolePlacementMember) => 1,
-        _ if options.servers => 0,
-        _ => 3,
-    };
-    let clients = scenario.clients(seed, placements);
-    let mut cluster = SimCluster::start(seed, world, root_dir, placements, clients)?;
+    let clients = scenario.clients(seed);
+    let mut cluster = SimCluster::start(seed, world, root_dir, options.layout, clients)?;
     options.arm_bootstrap_crash(&cluster);
 
     let mut schedule = None;
     while scenario.phase() != SimPhase::Finished {
         // A timeout fails the recovery check. The other checks must still run, because they report
         // the cause, such as a quorum of stores that lost acknowledged writes.
-        if cluster.now >= MAX_RUN_MS {
+        if cluster.now / 1_000 >= timeout_seconds {
             let error = format!("the run timed out in phase {:?}", scenario.phase());
             scenario.results.lock().errors.push(error);
             break;
@@ -80,6 +75,14 @@ pub(crate) fn run_seed(
     }
 
     let results = scenario.results.lock();
+    let [workload, bank] = [&results.workload, &results.bank]
+        .map(|client| client.as_ref().map(Recorder::recording).unwrap_or_default());
+    let coordination = results
+        .coordination
+        .as_ref()
+        .map(CoordinationClient::history)
+        .unwrap_or_default();
+
     let mut violations = Vec::new();
     let mut report = |check: &str, found: Vec<String>| {
         violations.extend(
@@ -88,8 +91,11 @@ pub(crate) fn run_seed(
                 .map(|violation| format!("{check}: {violation}")),
         );
     };
-    report("serializability", serializability::violations(&results));
-    report("coordination", results.coordination.violations());
+    report(
+        "serializability",
+        serializability::violations(&workload, &bank),
+    );
+    report("coordination", coordination.violations());
     report("rollback", rollback::violations(&cluster).collect());
     report("recovery", liveness::violations(&results));
     report("coverage", Vec::from_iter(tiling::violations(&results)));
@@ -106,7 +112,7 @@ pub(crate) fn run_seed(
     }
     report("panic", panics.lock().clone());
 
-    let history = serde_json::to_vec(&results.recording.history)?;
+    let history = serde_json::to_vec(&workload.history)?;
     let delivered = cluster.world.network().delivered();
     let (mut faults, counts) = schedule
         .map(|schedule| (schedule.log, schedule.counts))
@@ -120,16 +126,17 @@ pub(crate) fn run_seed(
     let is_requested = |crash: &&(u64, String, CrashPoint)| Some(crash.2) == options.crash_at;
     let crashes = cluster.injected_crashes.iter().filter(is_requested).count();
     let stats = format!(
-        "{:.1} s simulated, {} packets, {} faults {:?}, clients: {}, bank: {}, coordination: {}, \
-         admin operations {:?}, writable after {:.1} s, replicated after {:.1} s, \
-         delayed {link_delay:.1} s by a broken link",
+        "{:?}, {:.1} s simulated, {} packets, {} faults {:?}, clients: {}, bank: {}, \
+         coordination: {}, admin operations {:?}, writable after {:.1} s, \
+         replicated after {:.1} s, delayed {link_delay:.1} s by a broken link",
+        options.layout,
         cluster.now as f64 / 1_000.0,
         delivered,
         faults.len(),
         counts,
-        results.recording,
-        results.bank,
-        results.coordination,
+        workload,
+        bank,
+        coordination,
         results.changes,
         results.writable_after.as_secs_f64(),
         results.replicated_after.as_secs_f64(),

@@ -9,17 +9,17 @@ use std::time::Duration;
 use anyhow::Context;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_tests::bank::Bank;
-use holdfast_tests::coordination::{Coordination, CoordinationHistory, SPLIT_KEYS};
+use holdfast_tests::coordination::{Coordination, CoordinationClient, SPLIT_KEYS};
 use holdfast_tests::nemesis::admin_ops;
 use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
-use holdfast_tests::workload::{ClockMode, Recording, Workload};
+use holdfast_tests::workload::{ClockMode, Recorder, Workload};
 use holdfast_tests::{Admin, Range, liveness, replica_check};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::cluster::SimCluster;
 use crate::fault_schedule::FaultOptions;
+use crate::layout::Layout;
 use crate::machine::ProcessFuture;
 use crate::{directed, ingest};
 use crate::{links, load, rules, snapshots, users};
@@ -63,9 +63,11 @@ pub(crate) struct Scenario {
 /// Everything the clients observed during a run.
 #[derive(Default)]
 pub(crate) struct ClientResults {
-    pub(crate) recording: Recording,
-    pub(crate) bank: Recording,
-    pub(crate) coordination: CoordinationHistory,
+    /// A client of each workload that has started. They give access to the histories even if the
+    /// run fails or times out.
+    pub(crate) workload: Option<Recorder>,
+    pub(crate) bank: Option<Recorder>,
+    pub(crate) coordination: Option<CoordinationClient>,
     pub(crate) changes: AdminOpCounts,
     pub(crate) writable_after: Duration,
     pub(crate) replicated_after: Duration,
@@ -99,10 +101,10 @@ impl Scenario {
     }
 
     /// Returns the future that the client machine runs.
-    pub(crate) fn clients(self: &Arc<Self>, seed: u64, placements: u8) -> ProcessFuture {
+    pub(crate) fn clients(self: &Arc<Self>, seed: u64) -> ProcessFuture {
         let scenario = self.clone();
         Box::pin(async move {
-            if let Err(error) = scenario.run(seed, placements).await {
+            if let Err(error) = scenario.run(seed).await {
                 scenario.results.lock().errors.push(format!("{error:#}"));
             }
             scenario.enter_phase(SimPhase::Finished);
@@ -110,11 +112,9 @@ impl Scenario {
         })
     }
 
-    async fn run(&self, seed: u64, placements: u8) -> anyhow::Result<()> {
-        let admins: Vec<Admin> = SimCluster::admin_urls(placements)
-            .into_iter()
-            .map(Admin::new)
-            .collect();
+    async fn run(&self, seed: u64) -> anyhow::Result<()> {
+        let layout = self.options.layout;
+        let admins: Vec<Admin> = layout.admin_urls().into_iter().map(Admin::new).collect();
         let admin = admins.first().context("no placement member")?;
         admin
             .wait_settled(3, Duration::from_secs(30))
@@ -127,20 +127,19 @@ impl Scenario {
                 .configure(json!({"history_retention_seconds": 10, "history_retention_bytes": 0}))
                 .await?;
         }
-        let mut coordination = Coordination::open(&SimCluster::router_urls(), seed, 1).await?;
+        let mut coordination = Coordination::open(&layout.router_urls(), seed, 1).await?;
+        let coordination_client = coordination.client();
+        self.results.lock().coordination = Some(coordination_client.clone());
         if !self.options.directed {
             // A crash point can make this fail. The admin operations also split at this key.
             let _ = admin.split(SPLIT_KEYS[0]).await;
             coordination.start_clients(seed);
         }
         let clients = if self.options.directed { 0 } else { CLIENTS };
-        let mut workload = Workload::start(
-            SimCluster::router_urls(),
-            clients,
-            seed,
-            1,
-            ClockMode::Skewed,
-        );
+        let mut workload =
+            Workload::start(layout.router_urls(), clients, seed, 1, ClockMode::Skewed);
+        self.results.lock().workload = Some(workload.recorder());
+        workload.recorder().set_think_time(self.options.think_time);
         workload.start_watchers(seed);
         let recovered = match self.options.directed {
             true => {
@@ -149,7 +148,7 @@ impl Scenario {
                     self.world.clone(),
                     &self.clock_skews,
                     workload.recorder(),
-                    coordination.client(),
+                    coordination_client,
                     self.options.leases,
                 )
                 .await
@@ -160,20 +159,18 @@ impl Scenario {
         let mut stopped = workload.stop().await?;
         let compared = replica_check::verify_each_replica(admin, &mut stopped).await;
         stopped.drain_watchers().await;
-        self.results.lock().recording = stopped.into_recording();
-        let coordination = coordination.close().await;
-        self.results.lock().coordination = coordination;
+        coordination.close().await;
         recovered?;
         compared.context("failed to verify each replica")?;
         // Only some runs end the restore, because that leaves less history to compare on the disks.
         if !self.options.directed && self.options.collects_history {
-            ingest::end(admin).await?;
+            ingest::end(layout, admin).await?;
         }
         if !self.options.directed && !self.options.wipe_store {
-            let result = links::run(&admins, &self.world, seed).await;
+            let result = links::run(layout, &admins, &self.world, seed).await;
             self.results.lock().link_fault = Some(result);
             if seed % 5 == 1 {
-                users::run(&SimCluster::admin_urls(placements), &self.world, seed).await?;
+                users::run(layout, &self.world, seed).await?;
             }
         }
         self.record_final_state(admin).await
@@ -186,18 +183,26 @@ impl Scenario {
         workload: &Workload,
         seed: u64,
     ) -> anyhow::Result<()> {
-        let mark = ingest::begin(&admins[0]).await?;
-        let bank = Bank::open(SimCluster::router_urls(), BANK_CLIENTS, seed).await?;
+        let layout = self.options.layout;
+        let mark = ingest::begin(layout, &admins[0]).await?;
+        let bank = Bank::open(layout.router_urls(), BANK_CLIENTS, seed).await?;
+        self.results.lock().bank = Some(bank.recorder());
+        // An operation of the bank takes about three requests.
+        bank.recorder().set_think_time(3 * self.options.think_time);
         workload
             .wait_for_progress(50, Duration::from_secs(30))
             .await?;
-        load::run(&admins[0], seed).await?;
+        if self.options.think_time.is_zero() {
+            load::run(&admins[0], seed).await?;
+        }
         let stop = Arc::new(AtomicBool::new(false));
         let changes_task =
             tokio::task::spawn_local(admin_ops::run(admins.to_vec(), seed, stop.clone()));
-        let rules_task = (seed % 5 == 3 && !self.options.wipe_store)
+        // The rules need a fourth store.
+        let has_spare_store = layout != Layout::ThreeServers && !self.options.wipe_store;
+        let rules_task = (seed % 5 == 3 && has_spare_store)
             .then(|| tokio::task::spawn_local(rules::run(admins.to_vec(), seed, stop.clone())));
-        let ingest_task = tokio::task::spawn_local(ingest::load());
+        let ingest_task = tokio::task::spawn_local(ingest::load(layout));
         let snapshots_task =
             tokio::task::spawn_local(snapshots::run(workload.recorder(), stop.clone()));
         self.enter_phase(SimPhase::Faults);
@@ -208,7 +213,7 @@ impl Scenario {
             () = self.track_sequencer(admins) => {}
         }
         stop.store(true, Ordering::Relaxed);
-        let writable = liveness::wait_writable(&SimCluster::router_urls()).await;
+        let writable = liveness::wait_writable(&layout.router_urls()).await;
         let changes = changes_task.await?;
         if let Some(task) = rules_task
             && let Err(error) = task.await?
@@ -222,14 +227,14 @@ impl Scenario {
         let saved = snapshots_task.await?;
         let bank = bank.close().await;
         let ingested = match writable.is_ok() {
-            true => ingest_task.await?.and(ingest::verify(mark).await),
+            true => ingest_task.await?.and(ingest::verify(layout, mark).await),
             false => Ok(()),
         };
         let mut results = self.results.lock();
         results.changes = changes;
         results.writable_after = writable?;
         results.replicated_after = replicated?;
-        results.bank = bank?;
+        bank?;
         ingested.and(saved)
     }
 

@@ -4,13 +4,18 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use holdfast_common::testing::simulation::SimWorld;
-use holdfast_tests::Client;
+use holdfast_grpc::etcdserverpb::watch_client::WatchClient;
+use holdfast_grpc::etcdserverpb::watch_request::RequestUnion;
+use holdfast_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use holdfast_tests::{Client, connect_grpc};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::cluster::SimCluster;
+use crate::layout::Layout;
 
 /// The key to which the users have rights, and another one, in base64.
 const OWN_KEY: &str = "dXV1";
@@ -64,6 +69,27 @@ impl Session<'_> {
             .await
     }
 
+    /// Returns true if the router accepts a watch from [`OWN_KEY`] up to `range_end`.
+    async fn may_watch(self, range_end: &'static str) -> Result<bool> {
+        let create = RequestUnion::CreateRequest(WatchCreateRequest {
+            key: BASE64_STANDARD.decode(OWN_KEY)?.into(),
+            range_end: range_end.into(),
+            ..WatchCreateRequest::default()
+        });
+        let mut request = tonic::Request::new(futures::stream::iter([WatchRequest {
+            request_union: Some(create),
+        }]));
+        request.metadata_mut().insert("token", self.1.parse()?);
+
+        let (channel, _connection) = connect_grpc(self.0.url()).await?;
+        let mut responses = WatchClient::new(channel).watch(request).await?.into_inner();
+        Ok(!responses
+            .message()
+            .await?
+            .context("the stream ended")?
+            .canceled)
+    }
+
     async fn log_in(self, name: &str) -> Result<String> {
         let body = json!({"name": name, "password": "old"});
         let (_, response) = self.until(&[200], "auth/authenticate", &body).await?;
@@ -72,8 +98,8 @@ impl Session<'_> {
 }
 
 /// Withdraws the access of one user for each placement member, while that member is isolated.
-pub(crate) async fn run(admin_urls: &[String], world: &SimWorld, seed: u64) -> Result<()> {
-    let routers = Vec::from_iter(SimCluster::router_urls().into_iter().map(Client::new));
+pub(crate) async fn run(layout: Layout, world: &SimWorld, seed: u64) -> Result<()> {
+    let routers = Vec::from_iter(layout.router_urls().into_iter().map(Client::new));
     let anonymous = Session(&routers[0], "");
     let read = &json!({"key": OWN_KEY});
     let grant = json!({"name": "app", "perm": {"permType": "READWRITE", "key": OWN_KEY}});
@@ -85,7 +111,7 @@ pub(crate) async fn run(admin_urls: &[String], world: &SimWorld, seed: u64) -> R
     anonymous.change("auth/enable", json!({})).await?;
     let root = &anonymous.log_in("root").await?;
 
-    for (round, member) in (seed as usize..).zip(admin_urls) {
+    for (round, member) in (seed as usize..).zip(&layout.admin_urls()) {
         let router = &routers[round / 2 % routers.len()];
         let name = &round.to_string();
         Session(&routers[0], root).add_user(name, "app").await?;
@@ -99,7 +125,16 @@ pub(crate) async fn run(admin_urls: &[String], world: &SimWorld, seed: u64) -> R
             anyhow::Ok(())
         };
         expect_everywhere(200).await?;
-        race_revocations(Session(router, root), Session(router, user)).await?;
+        let session = Session(router, user);
+        ensure!(
+            session.may_watch("").await?,
+            "a permitted watch was rejected"
+        );
+        ensure!(
+            !session.may_watch("\0").await?,
+            "a watch of foreign keys was accepted"
+        );
+        race_revocations(Session(router, root), session).await?;
 
         let (path, body, denied) = match round % 2 {
             0 => (
@@ -134,7 +169,7 @@ pub(crate) async fn run(admin_urls: &[String], world: &SimWorld, seed: u64) -> R
 async fn isolate(url: &str, world: &SimWorld, delay_ms: u64) -> Result<()> {
     let ip = SimCluster::ip_of(url.trim_start_matches("http://")).context("no address")?;
     sleep(Duration::from_millis(delay_ms)).await;
-    for other in SimCluster::server_ips().filter(|other| *other != ip) {
+    for other in SimCluster::peers_of(ip) {
         world.network().partition(ip, other);
         world.network().partition(other, ip);
     }

@@ -2,9 +2,9 @@
 //! a serial execution in revision order. This includes durability, at-most-once writes, atomicity
 //! and the completeness of watches.
 
-use crate::scenario::ClientResults;
+use holdfast_tests::workload::Recording;
 
 /// Returns the violations of this invariant.
-pub(crate) fn violations(results: &ClientResults) -> Vec<String> {
-    [results.recording.violations(), results.bank.violations()].concat()
+pub(crate) fn violations(workload: &Recording, bank: &Recording) -> Vec<String> {
+    [workload.violations(), bank.violations()].concat()
 }
