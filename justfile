@@ -172,8 +172,9 @@ sim *args:
 # Crash simulated processes at each crash point, and again during recovery
 sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 
-# Run the simulation's directed schedules, and one seed that erases the disk of a server
-sim-directed: (sim "--directed" "--seeds" "3") (sim "--directed" "--leases" "--seeds" "3") (sim "--seed" "7")
+# Run the simulation's directed schedules, a seed with history GC and one that erases a server
+sim-directed: (sim "--directed" "--seeds" "3") (sim "--directed" "--leases" "--seeds" "3") \
+    (sim "--seed" "4" "--think-ms" "80") (sim "--seed" "7")
 
 # Three bugs also run a fault test, which needs what `just faults` needs. `--sim-only` skips those.
 [doc("Check that the tests catch each bug in tests/mutants, or some: `just mutants locks-ignored`")]

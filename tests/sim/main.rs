@@ -48,7 +48,7 @@ struct Args {
     #[arg(long, value_name = "SEED")]
     seed: Option<u64>,
     /// Number of seeds to run
-    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(long, value_name = "N", default_value_t = 3)]
     seeds: u64,
     /// First seed to run
     #[arg(long, value_name = "SEED", default_value_t = 1)]
