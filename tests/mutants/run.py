@@ -1,7 +1,8 @@
 """Applies each patch in this directory to a copy of the source and requires the tests to catch it.
 
 See "Planted bugs" in docs/internals/testing.md. The copy has its own Cargo target directory, so no
-other recipe can run a binary that contains a bug.
+other recipe can run a binary that contains a bug. Mutants are built one at a time, while the other
+cores run the earlier ones.
 """
 
 import argparse
@@ -13,25 +14,56 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
 PATCHES = Path(__file__).resolve().parent
 ROOT = PATCHES.parents[1]
-SCRATCH = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "mutants"
-SOURCE, UNPATCHED, LOGS = SCRATCH / "source", SCRATCH / "unpatched", SCRATCH / "logs"
+MAIN_TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
+SCRATCH = MAIN_TARGET / "mutants"
+SOURCE = SCRATCH / "source"
+TARGET = SCRATCH / "target"
+UNPATCHED = SCRATCH / "unpatched"
+LOGS = SCRATCH / "logs"
 
 SERVER = "holdfast-under-test"
 # Number of seeds after which a bug counts as missed.
 MAX_SEEDS = {"sim": 40, "faults": 8}
 RUN_TIMEOUT_SECONDS = 900
+# Mutants test the checkers, so an assertion in these crates must not stop a run first.
+WITHOUT_ASSERTIONS = ["holdfast-store", "holdfast-placement"]
+# Builds and simulations must not slow down the tests that depend on real time.
+LOW_PRIORITY = ["nice", "-n", "10"]
+
+# Held while a thread uses SOURCE or TARGET.
+build_lock = threading.Lock()
+# Set when the runner exits, so that the threads end their runs.
+stopping = threading.Event()
 
 
 class Failure(Exception):
     """The reason why a mutant does not count as caught."""
 
 
-def copy_source():
+def reuse_main_build():
+    """Starts from a copy of the working tree and its libraries, which Cargo then finds fresh."""
+    shutil.rmtree(SOURCE)
+    copy_source(shutil.copy2)
+
+    def executables(directory, names):
+        return [name for name in names if Path(directory).name == "deps" and "." not in name]
+
+    # The fingerprints come last, so that Cargo rebuilds whatever an interrupted copy lacks.
+    for name in ("debug/deps", "debug/build", "debug/.fingerprint"):
+        if (MAIN_TARGET / name).is_dir():
+            shutil.copytree(MAIN_TARGET / name, TARGET / name, symlinks=True, ignore=executables)
+
+
+def copy_source(copy_file=shutil.copy):
     """Makes SOURCE equal to the working tree, which also undoes the patch of an interrupted run."""
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     listed = subprocess.check_output(command, cwd=ROOT, text=True).split("\0")
@@ -44,7 +76,7 @@ def copy_source():
     for copy, original in files.items():
         if not copy.exists() or copy.read_bytes() != original.read_bytes():
             copy.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(original, copy)
+            copy_file(original, copy)
 
 
 @contextmanager
@@ -76,11 +108,28 @@ def parse_header(patch):
     return [(test, int(seed), args.split()) for test, seed, args in runs], expected[1]
 
 
+def add_unit_target(patch):
+    """Names the patched crate's unit tests as a test target in SOURCE, and returns that name.
+
+    `--lib` would build the tests of every crate, and `-p` would rebuild the dependencies.
+    """
+    crate = patched_files(patch)[0].split("/src/")[0]
+    name = f"{Path(crate).name}-unit"
+    target = f'\n[[test]]\nname = "{name}"\npath = "src/lib.rs"\n'
+    manifest = SOURCE / crate / "Cargo.toml"
+    manifest.write_text(manifest.read_text().removesuffix(target) + target)
+    return name
+
+
 def build(*tests):
     """Builds tests in SOURCE. Returns their executables and the server's, by name."""
-    target = str(SCRATCH / "target")
+    if stopping.is_set():
+        raise Failure("interrupted")
+    target = str(TARGET)
     env = {"CARGO_TARGET_DIR": target, "CARGO_BUILD_BUILD_DIR": target, "CARGO_INCREMENTAL": "1"}
-    command = ["cargo", "test", "--workspace", "--no-run", "--quiet"]
+    command = [*LOW_PRIORITY, "cargo", "test", "--workspace", "--no-run", "--quiet"]
+    for crate in WITHOUT_ASSERTIONS:
+        command += ["--config", f"profile.dev.package.{crate}.debug-assertions=false"]
     command += ["--message-format=json-render-diagnostics", *(f"--test={test}" for test in tests)]
     cargo = subprocess.run(command, cwd=SOURCE, env=os.environ | env, capture_output=True)
     if cargo.returncode != 0:
@@ -90,17 +139,29 @@ def build(*tests):
     return {m["target"]["name"]: m["executable"] for m in messages if m.get("executable")}
 
 
+def copy_executables(executables, directory):
+    """Copies executables, which the next build would replace."""
+    return {name: shutil.copy(path, Path(directory, name)) for name, path in executables.items()}
+
+
 def run(executables, test, args, log):
     """Runs a test with its output in the file `log`, and returns its exit status."""
     command = [executables[test], *args]
     if test == "faults":
         command += ["--program", executables[SERVER]]
-    with log.open("w") as output:
-        child = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True)
+    elif test == "sim":
+        command = [*LOW_PRIORITY, *command]
+
+    # HOLDFAST would make a cluster test start another binary.
+    env = {name: value for name, value in os.environ.items() if name != "HOLDFAST"}
+    with log.open("w") as out:
+        child = subprocess.Popen(command, env=env, stdout=out, stderr=out, start_new_session=True)
+    deadline = time.monotonic() + RUN_TIMEOUT_SECONDS
     try:
-        return child.wait(RUN_TIMEOUT_SECONDS)
-    except subprocess.TimeoutExpired:
-        raise Failure(f"the run timed out; see {log}") from None
+        while child.poll() is None:
+            if stopping.wait(0.1) or time.monotonic() > deadline:
+                raise Failure(f"the run did not finish; see {log}")
+        return child.returncode
     finally:
         if child.poll() is None:
             os.killpg(child.pid, signal.SIGKILL)
@@ -124,36 +185,64 @@ def find_violation(executables, test, first_seed, flags, expected, log):
     raise Failure(f"{test} did not report `{expected}` in {MAX_SEEDS[test]} seeds; see {log}")
 
 
-def check_cluster_test(patch, name, expected):
-    """Requires a cluster test to fail with the patch. `cargo test` runs it without."""
-    with applied(patch):
-        executables = build("cluster")
+def check_named_test(patch, kind, name, expected):
+    """Requires a cluster or unit test to fail with the patch. `cargo test` runs it without."""
     log = LOGS / f"{patch.stem}.log"
-    if run(executables, "cluster", [name], log) == 0 or not re.search(expected, log.read_text()):
+    # The lock also covers the run, because a cluster test starts the server in TARGET.
+    with build_lock, applied(patch):
+        started = time.monotonic()
+        test = add_unit_target(patch) if kind == "unit" else kind
+        executables = build(test)
+        built = time.monotonic()
+        status = run(executables, test, [name], log)
+
+    if status == 0 or not re.search(expected, log.read_text()):
         raise Failure(f"{name} did not report `{expected}`; see {log}")
-    print(f"{patch.stem}: caught by `cluster {name}`", flush=True)
+    return f"{times(started, built)}\n  `{kind} {name}`"
+
+
+def check_seeded_runs(patch, tests, unpatched, passed):
+    """Requires each run to fail with the patch and to pass without. `passed` caches the latter."""
+    runs, expected = parse_header(patch)
+    with tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
+        with build_lock, applied(patch):
+            started = time.monotonic()
+            mutated = unpatched | copy_executables(build("sim"), directory)
+            built = time.monotonic()
+
+        found = ""
+        for number, (test, first_seed, flags) in enumerate(runs, 1):
+            if test not in tests:
+                continue
+            log = LOGS / f"{patch.stem}-{number}.log"
+            args, violation = find_violation(mutated, test, first_seed, flags, expected, log)
+
+            command = " ".join([test, *args])
+            log = log.with_suffix(".unpatched.log")
+            if command not in passed and run(unpatched, test, args, log) != 0:
+                raise Failure(f"`{command}` also fails without the patch; see {log}")
+            passed.add(command)
+            found += f"\n  `{command}`: {violation[:300]}"
+    return times(started, built) + found
+
+
+def times(started, built):
+    return f"built in {built - started:.0f} s, ran in {time.monotonic() - built:.0f} s"
 
 
 def check(patch, tests, unpatched, passed):
-    """Requires each run to fail with the patch and to pass without. `passed` caches the latter."""
-    if header := re.search(r"^Run: cluster (\S+)\nExpect: (.+)$", patch.read_text(), re.M):
-        return check_cluster_test(patch, *header.groups())
-
-    runs, expected = parse_header(patch)
-    with applied(patch):
-        mutated = unpatched | build("sim")
-
-    for number, (test, first_seed, flags) in enumerate(runs, 1):
-        if test not in tests:
-            continue
-        log = LOGS / f"{patch.stem}-{number}.log"
-        args, violation = find_violation(mutated, test, first_seed, flags, expected, log)
-
-        command, log = " ".join([test, *args]), log.with_suffix(".unpatched.log")
-        if command not in passed and run(unpatched, test, args, log) != 0:
-            raise Failure(f"`{command}` also fails without the patch; see {log}")
-        passed.add(command)
-        print(f"{patch.stem}: caught by `{command}`\n    {violation[:300]}", flush=True)
+    """Prints the result for one mutant, and returns True if it was caught."""
+    named = re.search(r"^Run: (cluster|unit) (\S+)\nExpect: (.+)$", patch.read_text(), re.M)
+    try:
+        if named:
+            summary = check_named_test(patch, *named.groups())
+        else:
+            summary = check_seeded_runs(patch, tests, unpatched, passed)
+    except Failure as failure:
+        print(f"{patch.stem}: NOT CAUGHT: {failure}", flush=True)
+        return False
+    print(f"{patch.stem}: caught; {summary}", flush=True)
+    return True
 
 
 def main():
@@ -174,18 +263,25 @@ def main():
     # Concurrent runs would mix their patches. The lock is held until the process exits.
     fcntl.flock(os.open(SCRATCH, os.O_RDONLY), fcntl.LOCK_EX)
     print(f"building the unpatched code in {SCRATCH}", flush=True)
+    started = time.monotonic()
+    if not TARGET.exists():
+        reuse_main_build()
     copy_source()
-    unpatched = {name: shutil.copy(path, UNPATCHED / name) for name, path in build(*tests).items()}
+    unpatched = copy_executables(build(*tests), UNPATCHED)
+    print(f"built in {time.monotonic() - started:.0f} s", flush=True)
 
-    # Group the patches by crate to keep the rebuilds small. `common` affects the most and is last.
-    missed, passed = [], set()
-    for patch in sorted(patches, key=patched_files, reverse=True):
-        try:
-            check(patch, tests, unpatched, passed)
-        except Failure as failure:
-            print(f"{patch.stem}: NOT CAUGHT: {failure}", flush=True)
-            missed.append(patch.stem)
-    print(f"{len(patches) - len(missed)} of {len(patches)} mutants caught")
+    # Group the patches by crate to keep the rebuilds small.
+    patches.sort(key=patched_files, reverse=True)
+    passed = set()
+    pool = ThreadPoolExecutor(len(os.sched_getaffinity(0)))
+    try:
+        caught = list(pool.map(lambda patch: check(patch, tests, unpatched, passed), patches))
+    finally:
+        stopping.set()
+        pool.shutdown(cancel_futures=True)
+
+    missed = [patch.stem for patch, is_caught in zip(patches, caught) if not is_caught]
+    print(f"{sum(caught)} of {len(patches)} mutants caught in {time.monotonic() - started:.0f} s")
     if missed:
         raise Failure(f"not caught: {' '.join(missed)}")
 

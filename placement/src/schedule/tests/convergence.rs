@@ -227,6 +227,17 @@ fn surplus_voter_on_decommissioning_store_is_removed() {
 }
 
 #[test]
+fn surplus_voter_stays_while_the_quorum_needs_it() {
+    let mut cluster = build_cluster(&["a", "a", "a"], 1, &[]);
+    assert!(set_intent(&mut cluster, 3, StoreIntent::Decommissioning));
+    cluster.state.settings.replication_factor = 2;
+    cluster.stores.stop(StoreId(2));
+    cluster.now += cluster.state.settings.store_down_after_ms;
+    cluster.heartbeats();
+    assert_eq!(evacuate::propose(&cluster.view()), []);
+}
+
+#[test]
 fn blocked_proposals_do_not_starve_others() {
     let store = StoreId(3);
     let intent = StoreIntent::Decommissioning;
