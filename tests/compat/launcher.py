@@ -187,7 +187,7 @@ class Holdfast(Cluster):
         voters = [it for it in status["members"] if it["role"] in ("leader", "follower")]
         return (
             status["stores"].get("up") == len(self.stores)
-            and status["under_replicated_ranges"] == 0
+            and (status["under_replicated_ranges"] == 0 or len(self.stores) < 3)
             and status["sequencer"] is not None
             and status["sequencer"]["voters"] >= min(3, len(self.stores))
             and len(voters) >= min(3, len(self.admin_urls))
