@@ -24,8 +24,8 @@ use tokio::sync::oneshot;
 
 use super::database::{BackgroundSignals, FjallShared};
 use super::keyspace::Keyspace;
-use super::{GarbageFilter, LEVELS, Options};
 use crate::stats::CompactionBacklog;
+use crate::{GarbageFilter, LEVELS, Options};
 
 /// Disk space that flushes and compactions leave for the WAL, in bytes.
 const MIN_FREE_BYTES: u64 = 16 << 20;

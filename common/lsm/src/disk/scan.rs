@@ -12,7 +12,7 @@ use lsm_tree::merge::Merger;
 use lsm_tree::{BoxedIterator, InternalValue, Memtable, Slice, ValueType};
 
 use super::version::VersionAt;
-use super::{BYTES_PER_COST, KeyRange, SEEK_COST, ScannedKey, Snapshot as _};
+use crate::{BYTES_PER_COST, KeyRange, SEEK_COST, ScannedKey, Snapshot as _};
 
 /// Versions of one key after which the scan seeks past the rest, like RocksDB's
 /// `max_sequential_skip_in_iterations`.
@@ -20,7 +20,7 @@ const MAX_VERSIONS: usize = 16;
 
 pub(super) type OwnedRange = (Bound<Slice>, Bound<Slice>);
 
-/// See [`Snapshot::scan`](super::Snapshot::scan).
+/// See [`Snapshot::scan`](crate::Snapshot::scan).
 pub(super) struct KeyScan {
     entries: Peekable<BoxedIterator<'static>>,
     // Dropped after `entries`, so that a reader never frees a memtable or deletes an SST.

@@ -8,8 +8,8 @@ use std::{fs, io, mem};
 use fjall::{AbstractTree as _, AnyTree, Result, SeqNo};
 use parking_lot::{Mutex, RwLock};
 
-use super::KeyspaceStats;
 use super::version::{Version, VersionAt};
+use crate::KeyspaceStats;
 use crate::file::remove_if_exists;
 
 /// fjall blocks a commit, with no way to fail, while level 0 has this many runs.

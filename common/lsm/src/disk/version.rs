@@ -15,7 +15,7 @@ use lsm_tree::table::{Block, DataBlock};
 use lsm_tree::{BoxedIterator, CompressionType, InternalValue, Memtable, Table, Tree};
 
 use super::scan::{KeyScan, OwnedRange};
-use super::{Iter, KeyRange, Scan, Snapshot, SstInfo};
+use crate::{Iter, KeyRange, Scan, Snapshot, SstInfo};
 
 type SearchSsts = dyn Fn(&[u8], SeqNo) -> lsm_tree::Result<Option<InternalValue>> + Send + Sync;
 type ReadRuns = dyn Fn(&OwnedRange) -> Vec<BoxedIterator<'static>> + Send + Sync;

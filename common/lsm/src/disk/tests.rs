@@ -6,12 +6,14 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{fs, io, thread};
 
+use bytes::Bytes;
 use fjall::AbstractTree as _;
+use fjall::PersistMode;
 use holdfast_common::env::clock;
 use tempfile::TempDir;
 
 use super::database::FjallDatabase;
-use super::*;
+use crate::*;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MIB: usize = 1 << 20;

@@ -30,7 +30,7 @@ use tokio::sync::oneshot;
 
 use super::compaction::{self, CompactionControl};
 use super::keyspace::Keyspace;
-use super::{Database, Ingestion, KeyspaceId, KeyspaceStats, KeyspaceWrite, Options, Snapshot};
+use crate::{Database, Ingestion, KeyspaceId, KeyspaceStats, KeyspaceWrite, Options, Snapshot};
 
 /// Interval at which a running flush is polled; fjall has no completion callback.
 const FLUSH_POLL: Duration = Duration::from_millis(5);
@@ -50,7 +50,7 @@ const MAX_MEMTABLE_BYTES: u64 = 512 << 20;
 const BLOCK_BYTES: u32 = 16 << 10;
 
 /// An open fjall database and its background threads.
-pub(super) struct FjallDatabase {
+pub(crate) struct FjallDatabase {
     pub(super) shared: Arc<FjallShared>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -92,7 +92,7 @@ impl BackgroundSignals {
 }
 
 impl FjallDatabase {
-    pub(super) fn open(dir: &Path, options: &Options) -> Result<Self> {
+    pub(crate) fn open(dir: &Path, options: &Options) -> Result<Self> {
         let control = Arc::new(CompactionControl::new(dir));
         let compression = match options.compression {
             true => CompressionType::Lz4,
