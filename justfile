@@ -35,13 +35,10 @@ dist:
 # Every test uses the build of `cargo test`, so each crate's code is generated once.
 [doc("Run the checks that every change must pass")]
 ci: format spelling links workflows deploy-check dashboard-files console (test "--no-run") \
-    (with-background "test" "rust-checks")
+    (with-background "test" "lint")
     cargo test --workspace --no-run --test faults
     HOLDFAST="{{target_dir}}/debug/holdfast-under-test" {{just_executable()}} \
         with-background short-live-tests short-simulations
-
-[private]
-rust-checks: lint docs
 
 [private]
 short-live-tests: browser-test (compat "tutorials" "three_hosts" "differential" "users" "--short")
@@ -52,7 +49,11 @@ short-simulations:
     {{just_executable()}} optimized= sim-directed
 
 # Run the long checks, which take hours and need root and an idle machine
-nightly: (keep-going "nightly-release" "nightly-faults" "mutants" "endurance" "fuzz" "msrv")
+nightly: (keep-going "nightly-release" "nightly-faults" "mutants" "endurance" "fuzz" \
+    "nightly-static")
+
+# Run the static checks that need another build
+nightly-static: (keep-going "lint-features" "docs" "msrv")
 
 # Run the nightly checks of the release binary
 nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "compat" \
@@ -111,9 +112,12 @@ workflows:
 
 # Run Clippy on all targets, with warnings as errors
 lint:
-    cargo clippy --workspace --all-targets -- -D warnings
     # `--all-targets` omits the tests that run only when named.
+    cargo clippy --workspace --all-targets -- -D warnings
     cargo clippy --workspace --test '*' -- -D warnings
+
+# Run Clippy on the other combinations of features, each of which checks the dependencies again
+lint-features:
     # The binary alone, which lacks the features that the tests enable.
     cargo clippy -- -D warnings
     # The part of the backup library that the router may use.

@@ -14,7 +14,7 @@ jobs:
       fail-fast: false
       matrix:
         # The parts of `just nightly`, each on its own machine, and the advisory check.
-        recipe: [nightly-release, nightly-faults, mutants, endurance, fuzz, msrv, deny]
+        recipe: [nightly-release, nightly-faults, mutants, endurance, fuzz, nightly-static, deny]
     uses: ./.github/workflows/checks.yml
     with:
       recipe: ${{ matrix.recipe }}
