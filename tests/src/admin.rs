@@ -1,18 +1,19 @@
 //! Test client for the placement driver's HTTP API.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use holdfast_client::ClientOptions;
 use holdfast_client::admin::AdminClient;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use reqwest::{Method, StatusCode};
+use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::transport::Transport;
+use crate::transport::{RawResponse, Transport};
 
 /// Maximum time for the placement driver to learn of both halves of a split.
 const RANGE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,17 +69,19 @@ pub struct Admin {
     base: String,
     http: reqwest::Client,
     transport: Transport,
+    /// Time for which reads and operators are retried while there is no placement leader.
+    election_timeout: Duration,
 }
 
 impl Admin {
     /// Creates a client for `base`, of the form `http://HOST:PORT`.
     pub fn new(base: String) -> Self {
-        let http = reqwest::Client::builder()
-            .timeout(Duration::from_secs(60))
-            .no_proxy()
-            .build()
-            .unwrap_or_default();
-        Self::with_client(base, http)
+        Self::with_client(base, http_client(None).unwrap_or_default())
+    }
+
+    /// Creates a client for an HTTPS URL that uses the admin certificate in the directory `pki`.
+    pub fn with_tls(base: String, pki: &Path) -> anyhow::Result<Self> {
+        Ok(Self::with_client(base, http_client(Some(pki))?))
     }
 
     /// Like [`Self::new`], but uses the given HTTP client.
@@ -88,6 +91,26 @@ impl Admin {
             base,
             http,
             transport,
+            election_timeout: Duration::ZERO,
+        }
+    }
+
+    /// Makes reads and operators wait for a placement leader, as after the loss of a server.
+    pub(crate) fn waiting_for_elections(mut self) -> Self {
+        self.election_timeout = Duration::from_secs(30);
+        self
+    }
+
+    /// Sends a request, and repeats it after a 503, which means that nothing was applied.
+    async fn send_to_leader(&self, request: RequestBuilder) -> anyhow::Result<RawResponse> {
+        let deadline = Instant::now() + self.election_timeout;
+        loop {
+            let attempt = request.try_clone().context("the body is a stream")?;
+            let response = self.transport.send(attempt).await?;
+            if response.status != StatusCode::SERVICE_UNAVAILABLE || Instant::now() >= deadline {
+                return Ok(response);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
@@ -209,7 +232,7 @@ impl Admin {
     /// Creates an operator with a POST and waits for it. Fails unless it ends in state `done`.
     pub async fn run_operator(&self, path: &str, body: Value) -> anyhow::Result<Value> {
         let request = self.http.post(format!("{}{path}?wait=true", self.base));
-        let response = self.transport.send(request.json(&body)).await?;
+        let response = self.send_to_leader(request.json(&body)).await?;
         let status = response.status;
         let text = response.text();
         ensure!(status.is_success(), "{path} {body}: {status}: {text}");
@@ -308,7 +331,7 @@ impl Admin {
     /// Sends a GET and parses the JSON response. Fails unless the status is 2xx.
     pub async fn get(&self, path: &str) -> anyhow::Result<Value> {
         let request = self.http.get(format!("{}{path}", self.base));
-        let response = self.transport.send(request).await?;
+        let response = self.send_to_leader(request).await?;
         let status = response.status;
         let text = response.text();
         ensure!(status.is_success(), "{path}: {status}: {text}");
@@ -347,6 +370,22 @@ impl Admin {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
+}
+
+/// Returns an HTTP client. With `pki`, it uses the admin certificate in that directory.
+pub(crate) fn http_client(pki: Option<&Path>) -> anyhow::Result<reqwest::Client> {
+    let mut builder = reqwest::Client::builder()
+        .timeout(Duration::from_secs(60))
+        .no_proxy();
+    if let Some(pki) = pki {
+        let read = |name| std::fs::read(pki.join(name));
+        let identity = [read("admin.pem")?, read("admin-key.pem")?].concat();
+        builder = builder
+            .use_rustls_tls()
+            .add_root_certificate(reqwest::Certificate::from_pem(&read("ca.pem")?)?)
+            .identity(reqwest::Identity::from_pem(&identity)?);
+    }
+    Ok(builder.build()?)
 }
 
 /// Fails unless the ranges cover the key space without gaps or overlaps.

@@ -1,6 +1,6 @@
 //! Test harness for clusters of real processes.
 //!
-//! [`Cluster`] runs `holdfast up` in a temporary directory on free ports and can kill its members.
+//! [`Cluster`] runs servers on loopback addresses through the [`launcher`], and can kill them.
 //! [`Client`] calls the router's HTTP API and [`Admin`] the placement driver's. [`Writers`]
 //! generates write load and tracks the acknowledged writes.
 //!
@@ -19,6 +19,7 @@ pub mod coordination;
 mod dataset;
 pub mod disk_snapshot;
 pub mod history;
+pub mod launcher;
 pub mod link_faults;
 pub mod liveness;
 pub mod metrics;
@@ -36,6 +37,7 @@ pub use admin::{Admin, Range, check_tiling};
 pub use client::{Client, HttpResponse};
 pub use cluster::{Cluster, ClusterOptions, MemberInfo};
 pub use dataset::{Dataset, unicode};
+pub use launcher::MemberRole;
 pub use tls_cluster::TlsCluster;
 pub use transport::connect_grpc;
 pub use watch::{SseBlock, WatchStream};

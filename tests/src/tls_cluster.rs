@@ -1,26 +1,13 @@
-//! A test cluster with TLS and authentication, started by `holdfast up --tls`.
+//! A test cluster with TLS and authentication.
 
 use std::fs;
 use std::ops::Deref;
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use crate::admin::Admin;
 use crate::cluster::{Cluster, ClusterOptions};
-
-/// Role and name of each member.
-const MEMBERS: [(&str, &str); 6] = [
-    ("placement", "placement-1"),
-    ("store", "store-1"),
-    ("store", "store-2"),
-    ("store", "store-3"),
-    ("router", "router-1"),
-    ("router", "router-2"),
-];
 
 /// A generous timeout for every wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,8 +18,6 @@ const LOG_FILTER: &str = "debug,openraft=debug,openraft::raft=debug,fjall=debug,
 /// A running [`Cluster`] with TLS, and the credentials for it.
 pub struct TlsCluster {
     cluster: Cluster,
-    /// Uses an admin certificate and opens a new connection for each request.
-    admin: reqwest::Client,
 }
 
 impl Deref for TlsCluster {
@@ -44,35 +29,28 @@ impl Deref for TlsCluster {
 }
 
 impl TlsCluster {
-    /// Starts a cluster with `program` and waits until all members are ready.
-    pub fn start(program: &str) -> anyhow::Result<Self> {
+    /// Starts three servers with `program` and waits until they are ready.
+    pub async fn start(program: &str) -> anyhow::Result<Self> {
+        Self::start_with(program, ClusterOptions::default()).await
+    }
+
+    /// Starts servers with debug logs, for tests that search them for secrets.
+    pub async fn start_verbose(program: &str, servers: u16) -> anyhow::Result<Self> {
         let options = ClusterOptions {
-            routers: 2,
-            tls: true,
             environment: &[("HOLDFAST_LOG", LOG_FILTER)],
-            ..ClusterOptions::default()
+            ..ClusterOptions::servers(servers).heavy()
         };
-        let cluster = Cluster::start(program, options)?;
-        let admin = cluster.admin_tls_client()?;
-        Ok(Self { cluster, admin })
+        Self::start_with(program, options).await
     }
 
-    /// Restarts a killed member and waits until it is ready.
-    pub async fn restart(&self, name: &str) -> anyhow::Result<()> {
-        self.start_member(name).await?;
-        let url = format!("{}/ready", self.url(name)?);
-        let is_ready = async || {
-            let response = self.admin.get(&url).send().await;
-            Ok(response.is_ok_and(|response| response.status().is_success()))
+    /// Like [`Self::start`], with custom options.
+    pub async fn start_with(program: &str, options: ClusterOptions) -> anyhow::Result<Self> {
+        let options = ClusterOptions {
+            tls: true,
+            ..options
         };
-        self.admin()?
-            .wait_until(&format!("{name} is ready"), TIMEOUT, is_ready)
-            .await
-    }
-
-    /// Returns a member's data directory.
-    pub fn data_dir(&self, name: &str) -> PathBuf {
-        self.dir().join(name)
+        let cluster = Cluster::start(program, options).await?;
+        Ok(Self { cluster })
     }
 
     /// Returns a member's HTTPS base URL.
@@ -80,32 +58,17 @@ impl TlsCluster {
         Ok(self.member(name)?.http)
     }
 
-    /// Returns the certificate directory.
-    pub fn pki(&self) -> PathBuf {
-        self.dir().join("pki")
-    }
-
     /// Returns the CA certificate in PEM format.
     pub fn ca(&self) -> anyhow::Result<Vec<u8>> {
         Ok(fs::read(self.pki().join("ca.pem"))?)
     }
 
-    fn log(&self, name: &str) -> PathBuf {
-        self.dir().join(format!("logs/{name}.log"))
-    }
-
-    /// Returns an admin API client that uses the admin certificate.
-    pub fn admin(&self) -> anyhow::Result<Admin> {
-        Ok(Admin::with_client(
-            self.url("placement-1")?,
-            self.admin.clone(),
-        ))
-    }
-
     /// Returns each member's name and log so far.
-    pub fn logs(&self) -> anyhow::Result<Vec<(&'static str, String)>> {
-        let log = |(_, name): (_, &'static str)| Ok((name, fs::read_to_string(self.log(name))?));
-        MEMBERS.into_iter().map(log).collect()
+    pub fn logs(&self) -> anyhow::Result<Vec<(String, String)>> {
+        let members = self.members().into_iter();
+        members
+            .map(|member| Ok((member.name.clone(), self.log(&member.name)?)))
+            .collect()
     }
 
     /// Creates a token for all keys. Returns its ID and the token.
@@ -123,7 +86,7 @@ impl TlsCluster {
     ) -> anyhow::Result<(u64, String)> {
         let request = json!({"name": name, "role": role, "prefixes": prefixes});
         let url = format!("{}/v1/tokens", self.url("placement-1")?);
-        let response = self.admin.post(url).json(&request).send().await?;
+        let response = self.http_client()?.post(url).json(&request).send().await?;
         let status = response.status();
         let created = response.json::<Value>().await?;
         ensure!(status.is_success(), "{status}: {created}");
@@ -139,42 +102,24 @@ impl TlsCluster {
     /// Revokes a token.
     pub async fn revoke_token(&self, id: u64) -> anyhow::Result<()> {
         let url = format!("{}/v1/tokens/{id}", self.url("placement-1")?);
-        let status = self.admin.delete(url).send().await?.status();
+        let status = self.http_client()?.delete(url).send().await?.status();
         ensure!(status.is_success(), "{status}");
-        Ok(())
-    }
-
-    /// Runs `holdfast cert` in the certificate directory.
-    pub fn cert_command(&self, args: &[&str]) -> anyhow::Result<()> {
-        let output = Command::new(self.program())
-            .arg("cert")
-            .args(args)
-            .current_dir(self.pki())
-            .output()?;
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{args:?}: {stderr}");
         Ok(())
     }
 
     /// Issues every member a new certificate, valid for `days`, and waits until each has reloaded
     /// it.
     pub async fn rotate_certificates(&self, days: u32) -> anyhow::Result<()> {
-        for (role, name) in MEMBERS {
-            let before = self.certificate_expiry(name).await?;
-            let days = days.to_string();
-            let args = [
-                "create-node",
-                "--role",
-                role,
-                "--name",
-                name,
-                "--days",
-                &days,
-                "--force",
-            ];
-            self.cert_command(&args)?;
+        let mut expiries = Vec::new();
+        for member in self.members() {
+            let before = self.certificate_expiry(&member.name).await?;
+            self.issue_certificate(&member, days)?;
+            expiries.push((member.name, before));
+        }
+
+        for (name, before) in expiries {
             let deadline = Instant::now() + TIMEOUT;
-            while self.certificate_expiry(name).await? == before {
+            while self.certificate_expiry(&name).await? == before {
                 ensure!(
                     Instant::now() < deadline,
                     "{name} still uses its old certificate"
@@ -188,7 +133,7 @@ impl TlsCluster {
     /// Returns the metric line with the expiry time of the member's current certificate.
     async fn certificate_expiry(&self, name: &str) -> anyhow::Result<String> {
         let response = self
-            .admin
+            .http_client()?
             .get(format!("{}/metrics", self.url(name)?))
             .send()
             .await?;

@@ -6,9 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use futures::{StreamExt, stream};
 use tokio::task::JoinHandle;
 
 use crate::Client;
+
+const CONCURRENT_READS: usize = 32;
 
 /// The writes of one or more writers. Each key has a single writer, so its possible values are
 /// known exactly.
@@ -122,8 +125,11 @@ impl WriteHistory {
     /// Reads every key back and checks that it has the last acknowledged value or one with an
     /// unknown outcome.
     pub async fn verify(&self, client: &Client) -> anyhow::Result<()> {
-        for (key, possible) in &self.keys {
-            let response = client.get(key).await?;
+        let reads =
+            stream::iter(&self.keys).map(|entry| async move { (entry, client.get(entry.0).await) });
+        let mut reads = reads.buffer_unordered(CONCURRENT_READS);
+        while let Some(((key, possible), response)) = reads.next().await {
+            let response = response?;
             let value = match response.status {
                 200 => Some(String::from_utf8(response.body)?),
                 404 => None,

@@ -14,14 +14,15 @@ use anyhow::{Context, ensure};
 pub use disk_faults::{DiskFiller, SyncFaultInjector};
 use network::BridgeNetwork;
 use process::MemberProcess;
-pub use process::MemberRole;
 
 use crate::disk_snapshot::DiskSnapshot;
+use crate::launcher::FOUNDERS;
+pub use crate::launcher::MemberRole;
 use crate::link_faults::{LinkFault, Network};
 use crate::{Admin, Client};
 
 /// Number of placement members that vote.
-const PLACEMENT_VOTERS: usize = 3;
+const PLACEMENT_VOTERS: usize = FOUNDERS;
 
 /// Size and configuration of a [`NetnsCluster`].
 #[derive(Clone, Debug, Default)]
@@ -137,7 +138,7 @@ impl NetnsCluster {
     /// Returns the members with this role, in order. A server has every role.
     pub fn with_role(&self, role: MemberRole) -> Vec<MemberIndex> {
         (0..self.processes.len())
-            .filter(|member| self.processes[*member].has_role(role))
+            .filter(|member| self.processes[*member].config.has_role(role))
             .collect()
     }
 
@@ -148,15 +149,15 @@ impl NetnsCluster {
 
     /// Returns a member's name.
     pub fn name(&self, member: MemberIndex) -> &str {
-        &self.processes[member].name
+        &self.processes[member].config.name
     }
 
     /// Returns the member with this name, or the router at this `HOST:PORT`.
     pub fn find_by_name(&self, name: &str) -> Option<MemberIndex> {
         let url = format!("http://{name}");
-        self.processes
-            .iter()
-            .position(|process| process.name == name || process.url(MemberRole::Router) == url)
+        self.processes.iter().position(|process| {
+            process.config.name == name || process.url(MemberRole::Router) == url
+        })
     }
 
     /// Returns the base URLs of the routers.
@@ -246,7 +247,7 @@ impl NetnsCluster {
 
     /// Fills a store's disk, except for `leave_bytes`, until the returned guard is dropped.
     pub fn fill_disk(&self, member: MemberIndex, leave_bytes: u64) -> anyhow::Result<DiskFiller> {
-        DiskFiller::fill(&self.processes[member].data_dir, leave_bytes)
+        DiskFiller::fill(&self.processes[member].config.data_dir, leave_bytes)
     }
 
     /// Takes a crash-consistent snapshot of a running member's disk.
@@ -255,7 +256,7 @@ impl NetnsCluster {
         process.pause()?;
         let snapshot = process
             .wait_until_paused()
-            .and_then(|()| DiskSnapshot::take(&process.data_dir));
+            .and_then(|()| DiskSnapshot::take(&process.config.data_dir));
         process.resume()?;
         snapshot
     }
@@ -276,8 +277,8 @@ impl NetnsCluster {
         std::fs::create_dir_all(to)?;
         for process in &mut self.processes {
             process.kill()?;
-            if process.data_dir.exists() {
-                let from = process.data_dir.display().to_string();
+            if process.config.data_dir.exists() {
+                let from = process.config.data_dir.display().to_string();
                 network::run("cp", &["-a", &from, &to.display().to_string()])?;
             }
         }

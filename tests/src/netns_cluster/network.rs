@@ -12,6 +12,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail, ensure};
 
+use crate::launcher::BASE_PORT;
+
 /// Environment variable that is set inside the outer namespace.
 const INSIDE_ENV_VAR: &str = "HOLDFAST_FAULTS_INSIDE";
 
@@ -160,7 +162,8 @@ impl BridgeNetwork {
                 writeln!(rules, "ip saddr {} drop", address(*from))?;
             }
             if self.no_inbound == Some(member) {
-                rules.push_str("ip saddr != 10.77.0.1 tcp dport 7400-7499 drop\n");
+                let ports = format!("{BASE_PORT}-{}", BASE_PORT + 99);
+                rules.push_str(&format!("ip saddr != 10.77.0.1 tcp dport {ports} drop\n"));
             }
             if self.loss_percent > 0 {
                 let percent = self.loss_percent;

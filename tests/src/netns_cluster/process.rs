@@ -1,35 +1,21 @@
 //! The member processes of a cluster in network namespaces.
 
-use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
 use anyhow::{Context, ensure};
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use rustix::process::Signal;
 
 use super::network::{self, address, namespace};
 use super::{MemberIndex, NetnsOptions, PLACEMENT_VOTERS};
+use crate::launcher::{self, Member, MemberRole, Process, Topology};
 
-/// The role of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemberRole {
-    /// A placement member.
-    Placement,
-    /// A store.
-    Store,
-    /// A router.
-    Router,
-    /// A server, which has the other three roles.
-    Server,
-}
-
-/// The roles of a cluster without servers, and the number of processes of each.
-const SEPARATE_ROLES: [(MemberRole, usize); 3] = [
-    (MemberRole::Placement, PLACEMENT_VOTERS),
-    (MemberRole::Store, 4),
-    (MemberRole::Router, 2),
-];
+/// The processes of a cluster without servers.
+const SEPARATE_ROLES: Topology = Topology::Separate {
+    placements: PLACEMENT_VOTERS,
+    routers: 2,
+};
+const SEPARATE_STORES: usize = 4;
 
 /// Size of a store's tmpfs, followed by its free-space reserve. Both are small so that tests can
 /// fill the disk.
@@ -38,25 +24,18 @@ const DISK_RESERVE_BYTES: u64 = 128 << 20;
 
 /// A member's configuration and, while it is running, its process.
 pub(super) struct MemberProcess {
-    role: MemberRole,
-    pub(super) name: String,
-    pub(super) data_dir: PathBuf,
+    pub(super) config: Member,
     program: PathBuf,
     /// The binary of another version, which alternates with `program`.
     other_version: Option<PathBuf>,
     starts: usize,
     member: MemberIndex,
-    arguments: Vec<String>,
     failpoints: String,
     clock_file: PathBuf,
-    log: PathBuf,
-    child: Option<Child>,
+    child: Option<Process>,
     /// True after SIGTERM was sent.
     stopping: bool,
 }
-
-/// Maximum duration of a graceful shutdown, even on a slowed disk.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the members that `options` describes, without starting them.
 pub(super) fn configure_members(
@@ -64,62 +43,23 @@ pub(super) fn configure_members(
     dir: &Path,
     options: &NetnsOptions,
 ) -> Vec<MemberProcess> {
-    let roles = match options.servers {
-        Some(count) => vec![(MemberRole::Server, count)],
-        None => SEPARATE_ROLES.to_vec(),
-    };
-    let rpc = |member: usize| format!("{}:7450", address(member));
-    let list = |entry: &dyn Fn(usize) -> String| {
-        Vec::from_iter((0..PLACEMENT_VOTERS).map(entry)).join(",")
+    let members = match options.servers {
+        Some(count) => launcher::plan(Topology::Servers, count, dir, address),
+        None => launcher::plan(SEPARATE_ROLES, SEPARATE_STORES, dir, address),
     };
 
-    roles
+    members
         .into_iter()
-        .flat_map(|(role, count)| (1..=count).map(move |number| (role, number)))
         .enumerate()
-        .map(|(member, (role, number))| {
-            let role_name = role.as_str();
-            let name = format!("{role_name}-{number}");
-            let data_dir = dir.join(&name);
-            let mut arguments = vec![role_name.to_owned(), "--insecure".to_owned()];
-            let mut add_flag =
-                |flag: &str, value: String| arguments.extend([format!("--{flag}"), value]);
-
-            if role == MemberRole::Server {
-                add_flag("listen", address(member));
-            } else {
-                add_flag("http", http_address(member, role));
-            }
-            if role != MemberRole::Router {
-                add_flag("name", name.clone());
-                add_flag("data-dir", data_dir.display().to_string());
-            }
+        .map(|(member, mut config)| {
+            let role = config.role;
+            config.flag("--insecure");
             if let Some(threads) = options.threads.filter(|_| role != MemberRole::Placement) {
-                add_flag("threads", threads.to_string());
-            }
-            match role {
-                MemberRole::Placement => {
-                    add_flag("rpc", rpc(member));
-                    add_flag(
-                        "members",
-                        list(&|it| format!("placement-{}={}", it + 1, rpc(it))),
-                    );
-                }
-                MemberRole::Store => {
-                    add_flag("rpc", rpc(member));
-                    add_flag("placement", list(&rpc));
-                }
-                MemberRole::Router => add_flag("placement", list(&rpc)),
-                MemberRole::Server => {
-                    add_flag("initial-cluster", list(&|it| http_address(it, role)))
-                }
+                config.flag(format!("--threads={threads}"));
             }
 
             MemberProcess {
-                role,
                 member,
-                arguments,
-                data_dir,
                 program: program.to_owned(),
                 other_version: options.other_version.clone(),
                 starts: 0,
@@ -127,9 +67,8 @@ pub(super) fn configure_members(
                     MemberRole::Store | MemberRole::Server => options.failpoints.clone(),
                     MemberRole::Placement | MemberRole::Router => String::new(),
                 },
-                clock_file: dir.join(format!("{name}.clock")),
-                log: dir.join(format!("logs/{name}.log")),
-                name,
+                clock_file: config.data_dir.with_extension("clock"),
+                config,
                 child: None,
                 stopping: false,
             }
@@ -137,54 +76,30 @@ pub(super) fn configure_members(
         .collect()
 }
 
-impl MemberRole {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Placement => "placement",
-            Self::Store => "store",
-            Self::Router => "router",
-            Self::Server => "server",
-        }
-    }
-}
-
-fn http_address(member: MemberIndex, role: MemberRole) -> String {
-    let port = match role {
-        MemberRole::Placement => 7410,
-        MemberRole::Store => 7420,
-        MemberRole::Router | MemberRole::Server => 7400,
-    };
-    format!("{}:{port}", address(member))
-}
-
 impl MemberProcess {
-    pub(super) fn has_role(&self, role: MemberRole) -> bool {
-        self.role == role || self.role == MemberRole::Server
-    }
-
     /// Returns the base URL of the HTTP server of one of its roles.
     pub(super) fn url(&self, role: MemberRole) -> String {
-        format!("http://{}", http_address(self.member, role))
+        format!("http://{}", role.http_address(&self.config.host))
     }
 
     /// Kills the process and replaces its tmpfs with an empty one.
     pub(super) fn wipe(&mut self) -> anyhow::Result<()> {
         self.kill()?;
-        network::run("umount", &[&self.data_dir.display().to_string()])?;
+        network::run("umount", &[&self.config.data_dir.display().to_string()])?;
         self.prepare()
     }
 
     /// Returns the process ID, if the member is running.
     pub(super) fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
+        self.child.as_ref().and_then(Process::pid)
     }
 
     /// Creates the clock offset file and, for a store, mounts its tmpfs.
     pub(super) fn prepare(&self) -> anyhow::Result<()> {
         self.set_clock_offset(0)?;
-        if self.has_role(MemberRole::Store) {
-            let dir = self.data_dir.display().to_string();
-            std::fs::create_dir_all(&self.data_dir)?;
+        if self.config.has_role(MemberRole::Store) {
+            let dir = self.config.data_dir.display().to_string();
+            std::fs::create_dir_all(&self.config.data_dir)?;
             network::run(
                 "mount",
                 &["-t", "tmpfs", "-o", TMPFS_OPTIONS, "tmpfs", &dir],
@@ -194,34 +109,29 @@ impl MemberProcess {
     }
 
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
-        if self.stopping {
-            self.wait_for_exit()?;
+        if let Some(child) = &self.child
+            && self.stopping
+        {
+            self.resume()?;
+            child.wait().context(self.config.name.clone())?;
+            self.kill()?;
         }
-        if self.child.is_some() && !self.has_exited() {
+        if self.pid().is_some() {
             return Ok(());
         }
-        let log = OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(&self.log)?;
+
+        let inner = self.config.command(self.next_program());
         let mut command = Command::new("ip");
         command
             .args(["netns", "exec", &namespace(self.member)])
-            .arg(self.next_program())
-            .args(&self.arguments)
+            .arg(inner.get_program())
+            .args(inner.get_args())
             .env("FAILPOINTS", &self.failpoints)
             .envs(["STORE", "SERVER"].map(|role| {
                 let name = format!("HOLDFAST_{role}_DISK_RESERVE_BYTES");
                 (name, DISK_RESERVE_BYTES.to_string())
-            }))
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        // A cluster is bootstrapped once, by one member, in an empty directory.
-        if self.name == "placement-1" && !self.data_dir.exists() {
-            command.arg("--bootstrap");
-        }
-        if self.role != MemberRole::Router {
+            }));
+        if self.config.role != MemberRole::Router {
             command
                 .env("LD_PRELOAD", faketime_library()?)
                 .env("FAKETIME_TIMESTAMP_FILE", &self.clock_file)
@@ -230,7 +140,7 @@ impl MemberProcess {
                 .env("DONT_FAKE_MONOTONIC", "1")
                 .env("NO_FAKE_STAT", "1");
         }
-        self.child = Some(command.spawn()?);
+        self.child = Some(Process::spawn(&mut command, &self.config.log)?);
         self.starts += 1;
         Ok(())
     }
@@ -251,31 +161,10 @@ impl MemberProcess {
         Ok(())
     }
 
-    fn wait_for_exit(&mut self) -> anyhow::Result<()> {
-        self.resume()?;
-        let started = Instant::now();
-        while !self.is_terminated() {
-            ensure!(
-                started.elapsed() < SHUTDOWN_TIMEOUT,
-                "{} did not shut down in time",
-                self.name
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        self.kill()
-    }
-
-    fn is_terminated(&mut self) -> bool {
-        let child = self.child.as_mut();
-        child.is_none_or(|child| !matches!(child.try_wait(), Ok(None)))
-    }
-
     pub(super) fn kill(&mut self) -> anyhow::Result<()> {
         self.stopping = false;
-        if let Some(mut child) = self.child.take() {
-            child.kill()?;
-            child.wait()?;
-        }
+        self.send_signal(Signal::KILL)?;
+        self.child = None;
         Ok(())
     }
 
@@ -286,8 +175,7 @@ impl MemberProcess {
     /// Waits until all threads have stopped after [`Self::pause`].
     pub(super) fn wait_until_paused(&self) -> anyhow::Result<()> {
         let child = self.child.as_ref().context("the process is not running")?;
-        waitpid(Some(Pid::from_child(child)), WaitOptions::UNTRACED)?;
-        Ok(())
+        child.wait_until_paused()
     }
 
     pub(super) fn resume(&self) -> anyhow::Result<()> {
@@ -295,9 +183,7 @@ impl MemberProcess {
     }
 
     fn send_signal(&self, signal: Signal) -> anyhow::Result<()> {
-        let Some(pid) = self.pid() else { return Ok(()) };
-        let pid = Pid::from_raw(i32::try_from(pid)?).context("invalid pid")?;
-        Ok(kill_process(pid, signal)?)
+        self.child.iter().try_for_each(|child| child.signal(signal))
     }
 
     pub(super) fn set_clock_offset(&self, seconds: i64) -> anyhow::Result<()> {
@@ -308,16 +194,16 @@ impl MemberProcess {
 
     /// Returns true if the process was started and has exited on its own.
     pub(super) fn has_exited(&mut self) -> bool {
-        self.child.is_some() && !self.stopping && self.is_terminated()
+        self.child.is_some() && !self.stopping && self.pid().is_none()
     }
 
     pub(super) fn log_errors(&self) -> Vec<String> {
-        let text = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let text = std::fs::read_to_string(&self.config.log).unwrap_or_default();
         text.lines()
             .filter(|line| {
                 line.contains("panicked at") || line.contains("damaged") || line.contains("corrupt")
             })
-            .map(|line| format!("{}: {line}", self.name))
+            .map(|line| format!("{}: {line}", self.config.name))
             .collect()
     }
 }
@@ -325,8 +211,8 @@ impl MemberProcess {
 impl Drop for MemberProcess {
     fn drop(&mut self) {
         let _ = self.kill();
-        if self.has_role(MemberRole::Store) {
-            let _ = network::run("umount", &[&self.data_dir.display().to_string()]);
+        if self.config.has_role(MemberRole::Store) {
+            let _ = network::run("umount", &[&self.config.data_dir.display().to_string()]);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use holdfast_common::security::acl::key_tag;
-use holdfast_tests::{Client, Cluster, ClusterOptions};
+use holdfast_tests::{Client, Cluster, ClusterOptions, MemberRole};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -12,12 +12,7 @@ use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audit_log_names_objects_and_no_secrets() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        placements: 3,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::default()).await?;
     let client = cluster.client();
     for key in ["private/1", "private/2"] {
         ensure!(client.put(key, "value").await?.status == 201);
@@ -26,26 +21,25 @@ async fn audit_log_names_objects_and_no_secrets() -> anyhow::Result<()> {
         .send(client.request(Method::DELETE, "/v1/kv?prefix=private/"))
         .await?;
     let tag = key_tag(b"private/");
-    await_line(&cluster, "router-1", &["delete_range", "anyone", &tag]).await?;
-    await_line(&cluster, "router-1", &["range delete ended", "deleted=2"]).await?;
+    await_line(&cluster, "server-1", &["delete_range", "anyone", &tag]).await?;
+    await_line(&cluster, "server-1", &["range delete ended", "deleted=2"]).await?;
 
     let state = cluster.admin().cluster().await?;
     let leader = state["leader"].as_str().context("no leader")?;
-    let follower = if leader == "placement-1" {
-        "placement-2"
-    } else {
-        "placement-1"
-    };
-    let api = Client::new(cluster.member(follower)?.http);
+    let members = cluster.with_role(MemberRole::Placement);
+    let follower = members
+        .iter()
+        .find(|member| member.name != leader)
+        .context("no follower")?;
+    let api = Client::new(follower.http.clone());
+    let follower = follower.name.as_str();
     let post = |path, body: Value| api.request(Method::POST, path).json(&body);
-    api.send(post("/api/control/add", json!({"node_id": "store-1"})))
-        .await?;
-    await_line(&cluster, follower, &["/api/control/add", "store-1"]).await?;
+    let store = cluster.store(1)?.name;
     let root = json!({"name": "root", "role": "admin"});
     let mut response = Value::Null;
     for (path, body, object) in [
         ("/v1/ranges/split", json!({"key": "private/"}), tag.as_str()),
-        ("/v1/stores/1/resume", json!({}), "store-1"),
+        ("/v1/stores/1/resume", json!({}), store.as_str()),
         ("/v1/placement/remove", json!({"name": "absent"}), "absent"),
         ("/v1/tokens", root, r#""name":"root","role":"admin""#),
     ] {
@@ -61,7 +55,7 @@ async fn audit_log_names_objects_and_no_secrets() -> anyhow::Result<()> {
         api.send(revoke.bearer_auth(token)).await?;
     }
     await_line(&cluster, leader, &["DELETE", r#""name":"root""#]).await?;
-    for member in ["router-1", follower, leader] {
+    for member in ["server-1", follower, leader] {
         for line in audit_lines(&cluster, member)? {
             ensure!(!line.contains(token) && !line.contains("private"), "{line}");
         }
@@ -70,7 +64,7 @@ async fn audit_log_names_objects_and_no_secrets() -> anyhow::Result<()> {
 }
 
 fn audit_lines(cluster: &Cluster, member: &str) -> anyhow::Result<Vec<String>> {
-    let log = std::fs::read_to_string(cluster.dir().join(format!("logs/{member}.log")))?;
+    let log = cluster.log(member)?;
     let lines = log.lines().filter(|line| line.contains("audit"));
     Ok(lines.map(str::to_owned).collect())
 }

@@ -24,6 +24,8 @@ const PRINCIPALS: [(&str, &str, &[&str]); 7] = [
     ("reader-bc", "read-only", &["b/", "c/"]),
 ];
 
+const ROUTERS: [&str; 3] = ["router-1", "router-2", "router-3"];
+
 const PREFIXES: [&str; 4] = ["a/", "b/", "c/", "d/"];
 
 /// Split keys, both inside the prefixes and on their boundaries.
@@ -254,7 +256,7 @@ impl AuthChecker<'_> {
         principal: Option<(&str, &str, &[&str])>,
         request: TestRequest,
     ) -> anyhow::Result<()> {
-        let router = ["router-1", "router-2"][usize::from(self.random.random::<bool>())];
+        let router = ROUTERS[self.random.random_range(..ROUTERS.len())];
         let (member, path) = match request.path.strip_prefix("placement-1") {
             Some(path) => ("placement-1", path),
             None => (router, request.path.as_str()),
@@ -329,7 +331,7 @@ impl AuthChecker<'_> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permissions_hold_during_splits_and_logs_have_no_secrets() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start(PROGRAM)?;
+    let cluster = TlsCluster::start_verbose(PROGRAM, 3).await?;
     let http = reqwest::Client::builder()
         .add_root_certificate(Certificate::from_pem(&cluster.ca()?)?)
         .no_proxy()
@@ -354,7 +356,7 @@ async fn permissions_hold_during_splits_and_logs_have_no_secrets() -> anyhow::Re
         allowed: 0,
     };
     checker.check_all(&tokens).await?;
-    let splits = tokio::spawn(split(cluster.admin()?));
+    let splits = tokio::spawn(split(cluster.admin()));
     while !splits.is_finished() {
         checker.check_all(&tokens).await?;
     }
@@ -369,7 +371,7 @@ async fn permissions_hold_during_splits_and_logs_have_no_secrets() -> anyhow::Re
         "too few requests were sent"
     );
 
-    let ranges = cluster.admin()?.ranges().await?;
+    let ranges = cluster.admin().ranges().await?;
     check_tiling(&ranges)?;
     ensure!(ranges.len() > SPLITS.len(), "{ranges:?}");
     ensure!(
@@ -379,13 +381,13 @@ async fn permissions_hold_during_splits_and_logs_have_no_secrets() -> anyhow::Re
     assert_no_secret_logged(&cluster, &tokens)
 }
 
-/// Waits until both routers accept `token`, the most recently created one.
+/// Waits until all routers accept `token`, the most recently created one.
 async fn wait_for_token(
     cluster: &TlsCluster,
     http: &reqwest::Client,
     token: &str,
 ) -> anyhow::Result<()> {
-    for router in ["router-1", "router-2"] {
+    for router in ROUTERS {
         let url = format!("{}/v1/kv/b/heard", cluster.url(router)?);
         loop {
             let status = http.get(&url).bearer_auth(token).send().await?.status();
@@ -434,18 +436,14 @@ fn assert_no_secret_logged(cluster: &TlsCluster, tokens: &[String]) -> anyhow::R
         let audited = log
             .lines()
             .any(|line| line.contains("audit") && line.contains("forbidden"));
-        let checks_access = !member.starts_with("store");
-        ensure!(
-            audited == checks_access,
-            "{member}: only routers and placement members must log rejections to the audit log"
-        );
+        ensure!(audited, "{member} has no rejection in its audit log");
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http2_and_http1_are_negotiated_over_tls() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start(PROGRAM)?;
+    let cluster = TlsCluster::start(PROGRAM).await?;
     let ca = Certificate::from_pem(&cluster.ca()?)?;
     let client = || {
         reqwest::Client::builder()

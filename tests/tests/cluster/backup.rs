@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::disk_rollback::{roll_back_all, snapshot_all};
+use crate::disk_rollback;
 use crate::history::next_changes;
 use crate::{PROGRAM, start_cluster};
 
@@ -63,11 +63,7 @@ async fn status(cluster: &Cluster) -> Result<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_continues_across_compactions() -> Result<()> {
-    let cluster = &start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = &start_cluster(ClusterOptions::servers(1)).await?;
     let client = &Client::new(&cluster.member("router-1")?.http)?;
     for key in ["k/changed", "k/deleted", "k/same"] {
         client.put(key, "1").await?;
@@ -139,18 +135,11 @@ async fn backup_continues_across_compactions() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_does_not_combine_two_histories() -> Result<()> {
-    let cluster = &start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = &start_cluster(ClusterOptions::servers(1)).await?;
     let client = &Client::new(&cluster.member("router-1")?.http)?;
     client.put("k/kept", "1").await?;
-    let roll_back = async |snapshots| {
-        // A surviving router would notice the rollback and discard the history.
-        cluster.kill("router-1")?;
-        roll_back_all(cluster, snapshots).await?;
-        cluster.start_member("router-1").await?;
+    let roll_back = async |snapshot| {
+        disk_rollback::roll_back(cluster, "server-1", snapshot).await?;
         let can_write = async || Ok(client.put("k/later", "1").await.is_ok());
         cluster
             .admin()
@@ -160,24 +149,24 @@ async fn backup_does_not_combine_two_histories() -> Result<()> {
 
     // The cluster keeps the last increment, but loses a change that the backup has received since.
     let follower = follow(cluster).await?;
-    let snapshots = snapshot_all(cluster)?;
+    let snapshot = cluster.snapshot_disk("server-1")?;
     let mut watch = client.watch(Scan::all()).await?;
     for key in ["k/lost", "k/lost-too"] {
         client.put(key, "1").await?;
         next_changes(&mut watch).await?;
     }
-    roll_back(snapshots).await?;
+    roll_back(snapshot).await?;
     stop(follower).await?;
     restore_undoes_deletes(cluster, client).await?;
 
     // The cluster loses an increment, and restarts first above and then below its revision.
     for lost_revision in [1, 1 << 30] {
-        let snapshots = snapshot_all(cluster)?;
+        let snapshot = cluster.snapshot_disk("server-1")?;
         client.advance_revision(lost_revision).await?;
         client.delete("k/kept").await?;
         let lost = client.revision().await?.current;
         backup(cluster, "create", 0).await?;
-        roll_back(snapshots).await?;
+        roll_back(snapshot).await?;
         let text = backup(cluster, "create", 0).await?;
         restore_undoes_deletes(cluster, client).await?;
         ensure!(text.contains("rolled back"), "{text}");
@@ -190,7 +179,7 @@ async fn backup_does_not_combine_two_histories() -> Result<()> {
         if kind == "differential" {
             save_lost_delete(cluster, client).await?;
         }
-        roll_back(snapshot_all(cluster)?).await?;
+        roll_back(cluster.snapshot_disk("server-1")?).await?;
         let text = backup(cluster, "create", 0).await?;
         ensure!(text.starts_with(kind), "{text}");
     }
@@ -215,10 +204,7 @@ async fn save_lost_delete(cluster: &Cluster, client: &Client) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partial_backup_does_not_need_a_lost_range() -> Result<()> {
-    let options = ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    };
+    let options = ClusterOptions::servers(1);
     let cluster = &start_cluster(options).await?;
     let admin = cluster.admin();
     let client = &Client::new(cluster.client().url())?;
@@ -265,26 +251,13 @@ async fn partial_backup_does_not_need_a_lost_range() -> Result<()> {
 
     // The store returns, and no backup or watch may rely on the history that it might have lost.
     let before = client.revision().await?.current;
-    let store = cluster.member("store-2")?;
-    let _store = Command::new(PROGRAM)
-        .args([
-            "store",
-            "--name=store-2",
-            "--http=127.0.0.1:0",
-            "--accept-rollback",
-        ])
-        .args(["--rpc", &store.rpc.context("no address")?])
-        .args(["--placement", &cluster.placement_rpc(), "--data-dir"])
-        .arg(store.data_dir.context("no directory")?)
-        .stderr(Stdio::null())
-        .kill_on_drop(true)
-        .spawn()?;
+    cluster.spawn_with("store-2", &["--accept-rollback"])?;
     let is_discarded = async || Ok(client.revision().await?.compact > before);
     admin
         .wait_until("the history is discarded", TIMEOUT, is_discarded)
         .await?;
 
-    let target = &cluster.start_another(options)?;
+    let target = &cluster.start_another(options).await?;
     std::fs::rename(cluster.dir().join("backup"), target.dir().join("backup"))?;
     for args in ["ls", "verify", "restore"] {
         let text = backup(target, args, 0).await?;

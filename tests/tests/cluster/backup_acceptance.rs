@@ -28,7 +28,7 @@ struct Source {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restores_equal_scans_despite_splits_and_crashes() -> Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::default().heavy()).await?;
     cluster.admin().disable_schedulers().await?;
     let router = cluster.client().url().to_owned();
     let source = Source {
@@ -62,7 +62,7 @@ async fn restores_equal_scans_despite_splits_and_crashes() -> Result<()> {
     }
     source.wait_until_backed_up().await?;
     let busiest = source.cluster.admin().busiest_store().await?;
-    for member in [source.cluster.store(busiest)?.name.as_str(), "router-1"] {
+    for member in [source.cluster.store(busiest)?.name.as_str(), "server-1"] {
         source.cluster.kill(member)?;
         source.cluster.start_member(member).await?;
         make_progress().await?;
@@ -86,7 +86,7 @@ async fn restores_equal_scans_despite_splits_and_crashes() -> Result<()> {
     let random = (0..env_or("HOLDFAST_RESTORES", 1)?)
         .map(|_| revisions[rand::random_range(..revisions.len())]);
     for revision in random.chain([last]) {
-        let target = source.empty_cluster()?;
+        let target = source.empty_cluster().await?;
         let restore = source.backup(&target, &format!("restore --to-revision {revision}"))?;
         restore.expect_exit(0).await?;
         source.check_restored(&target, revision).await?;
@@ -106,11 +106,8 @@ impl Source {
         Process::start(cluster, &format!("backup {line}"), &[&self.url])
     }
 
-    fn empty_cluster(&self) -> Result<Cluster> {
-        self.cluster.start_another(ClusterOptions {
-            stores: 1,
-            ..ClusterOptions::default()
-        })
+    async fn empty_cluster(&self) -> Result<Cluster> {
+        self.cluster.start_another(ClusterOptions::servers(1)).await
     }
 
     async fn backed_up_revision(&self) -> Result<u64> {
@@ -156,7 +153,7 @@ impl Source {
     }
 
     async fn resume_killed_restore(&self, revision: u64) -> Result<()> {
-        let target = self.empty_cluster()?;
+        let target = self.empty_cluster().await?;
         let client = Client::new(target.client().url())?;
         let line = format!("restore --to-revision {revision}");
         let mut killed = self.backup(&target, &format!("{line} --rate-limit 1MiB"))?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use holdfast_tests::bank::Bank;
 use holdfast_tests::workload::{KEY_PREFIXES, account_key};
-use holdfast_tests::{ClusterOptions, liveness};
+use holdfast_tests::{ClusterOptions, MemberRole, liveness};
 
 use crate::merge::merge_first;
 use crate::start_cluster;
@@ -20,12 +20,7 @@ const ACCOUNTS_PER_PREFIX: usize = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn total_is_constant_across_crashes_splits_merges_and_moves() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 4,
-        routers: 2,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(4).heavy()).await?;
     let admin = cluster.admin();
     admin.disable_schedulers().await?;
     let first_accounts = |prefix| {
@@ -37,18 +32,18 @@ async fn total_is_constant_across_crashes_splits_merges_and_moves() -> anyhow::R
         admin.split(&key).await?;
     }
     admin.wait_settled(3, MINUTE).await?;
-    let members = cluster.members()?.into_iter();
-    let routers: Vec<_> = members.filter(|member| member.role == "router").collect();
+    let routers = cluster.with_role(MemberRole::Router);
     let addresses = routers.iter().map(|router| router.http.clone()).collect();
     let bank = Bank::with_accounts(addresses, CLIENTS, 1, ACCOUNTS_PER_PREFIX).await?;
     bank.wait_for_progress(50, MINUTE).await?;
 
-    for router in &routers {
+    for router in &routers[..2] {
         cluster.kill(&router.name)?;
         // Transfers must continue past the locks that the killed router left behind.
         bank.wait_for_progress(50, MINUTE).await?;
         cluster.start_member(&router.name).await?;
     }
+    admin.wait_settled(3, MINUTE).await?;
     let sequencer = admin.system_range().await?.leader_store;
     for store in [
         sequencer.context("no sequencer leader")?,

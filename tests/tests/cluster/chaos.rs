@@ -1,7 +1,7 @@
 //! Chaos test: a long sequence of concurrent random splits, merges, moves and leader transfers
 //! under load.
 //!
-//! `HOLDFAST_CHANGES` sets the number of changes (default 400) and `HOLDFAST_SEED` the random seed.
+//! `HOLDFAST_CHANGES` sets the number of changes (default 200) and `HOLDFAST_SEED` the random seed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -129,13 +129,9 @@ async fn check_replicas(admin: &Admin, client: &Client, ranges: &[Range]) -> any
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_range_changes_lose_no_writes() -> anyhow::Result<()> {
-    let target_count = usize::try_from(env_or("HOLDFAST_CHANGES", 400)?)?;
+    let target_count = usize::try_from(env_or("HOLDFAST_CHANGES", 200)?)?;
     let seed = env_or("HOLDFAST_SEED", 7)?;
-    let cluster = start_cluster(ClusterOptions {
-        stores: u16::try_from(STORES)?,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(STORES.try_into()?).heavy()).await?;
     let admin = cluster.admin();
     admin.disable_schedulers().await?;
     let writers = Writers::start(

@@ -9,27 +9,24 @@ use holdfast_client::admin::operator::OperatorState;
 use holdfast_client::{Client, Condition, Operation, OperationResult, Scan, Txn};
 use holdfast_tests::{Cluster, ClusterOptions};
 
+use crate::shared::shared_cluster;
 use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_reads_writes_and_scans() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
-    reads_writes_and_scans(&cluster, Client::new(cluster.client().url())?).await
+    let cluster = shared_cluster().await?;
+    reads_writes_and_scans(&cluster, Client::new(cluster.client().url())?, "http1").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http2_client_reads_writes_and_scans() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
-    reads_writes_and_scans(&cluster, http2_client(cluster.client().url())?).await
+    let cluster = shared_cluster().await?;
+    reads_writes_and_scans(&cluster, http2_client(cluster.client().url())?, "http2").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn admin_client_splits_and_moves_a_range() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 4,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(4)).await?;
     cluster.admin().disable_schedulers().await?;
     cluster
         .admin()
@@ -86,15 +83,20 @@ fn http2_client(router: &str) -> Result<Client, holdfast_client::Error> {
     Client::with_options(router, options)
 }
 
-async fn reads_writes_and_scans(cluster: &Cluster, client: Client) -> anyhow::Result<()> {
-    let first = client.put("k", "1").await?;
+async fn reads_writes_and_scans(
+    cluster: &Cluster,
+    client: Client,
+    prefix: &str,
+) -> anyhow::Result<()> {
+    let key = |name: &str| format!("{prefix}/{name}");
+    let first = client.put(key("k"), "1").await?;
     ensure!(first.created);
-    let record = client.get("k").await?.context("key not found")?;
+    let record = client.get(key("k")).await?.context("key not found")?;
     ensure!((&record.value[..], record.revision) == (&b"1"[..], first.revision));
-    ensure!(client.get("nothing").await?.is_none());
+    ensure!(client.get(key("nothing")).await?.is_none());
     // Any replica may serve a stale read, and followers learn of an isolated write slightly later.
     let is_visible = async || {
-        let stale = client.get_stale("k", Duration::from_secs(60)).await?;
+        let stale = client.get_stale(key("k"), Duration::from_secs(60)).await?;
         Ok(stale.is_some_and(|stale| stale == record))
     };
     let admin = cluster.admin();
@@ -107,14 +109,14 @@ async fn reads_writes_and_scans(cluster: &Cluster, client: Client) -> anyhow::Re
         .await?;
 
     let second = client
-        .write("k", "2")
+        .write(key("k"), "2")
         .only_if(Condition::Revision(first.revision))
         .idempotency_key("second")
         .send()
         .await?;
     ensure!(!second.created && second.revision > first.revision);
     let retried = client
-        .write("k", "2")
+        .write(key("k"), "2")
         .only_if(Condition::Revision(first.revision))
         .idempotency_key("second")
         .send()
@@ -124,24 +126,29 @@ async fn reads_writes_and_scans(cluster: &Cluster, client: Client) -> anyhow::Re
         "a retry with the same idempotency key must return the same result"
     );
     let conflicting = client
-        .write("k", "3")
+        .write(key("k"), "3")
         .only_if(Condition::Absent)
         .send()
         .await;
     ensure!(conflicting.is_err_and(|error| error.is_precondition_failed()));
     ensure!(
         client
-            .delete_if_revision("k", first.revision)
+            .delete_if_revision(key("k"), first.revision)
             .await
             .is_err()
     );
-    client.delete_if_revision("k", second.revision).await?;
-    client.delete("k").await?;
+    client.delete_if_revision(key("k"), second.revision).await?;
+    client.delete(key("k")).await?;
 
-    cluster.admin().split("row/0500").await?;
+    cluster.admin().presplit(&[key("row/0500")]).await?;
     for chunk in 0..2 {
         let puts: Vec<_> = (0..500)
-            .map(|row| Operation::put(format!("row/{:04}", chunk * 500 + row), vec![0xff; 10]))
+            .map(|row| {
+                Operation::put(
+                    format!("{prefix}/row/{:04}", chunk * 500 + row),
+                    vec![0xff; 10],
+                )
+            })
             .collect();
         let outcomes = client.batch(&puts).await?;
         ensure!(
@@ -151,24 +158,30 @@ async fn reads_writes_and_scans(cluster: &Cluster, client: Client) -> anyhow::Re
             "{outcomes:?}"
         );
     }
-    let rows: Vec<_> = client.scan(Scan::prefix("row/")).try_collect().await?;
+    let rows: Vec<_> = client.scan(Scan::prefix(key("row/"))).try_collect().await?;
     ensure!(rows.len() == 1_000 && rows.is_sorted_by(|a, b| a.key < b.key));
     ensure!(rows.iter().all(|row| row.record.value[..] == [0xff; 10]));
     let reversed: Vec<_> = client
-        .scan(Scan::between("row/0990", "row/0995").reverse().keys_only())
+        .scan(
+            Scan::between(key("row/0990"), key("row/0995"))
+                .reverse()
+                .keys_only(),
+        )
         .try_collect()
         .await?;
     ensure!(
-        reversed.len() == 5 && reversed[0].key == "row/0994" && reversed[0].record.value.is_empty(),
+        reversed.len() == 5
+            && reversed[0].key == key("row/0994")
+            && reversed[0].record.value.is_empty(),
         "{reversed:?}"
     );
 
     let txn = Txn::new()
-        .when("row/0000", Condition::Value(vec![0xff; 10].into()))
-        .then(Operation::put("row/0000", "taken"))
-        .then(Operation::put("row/0999", "taken, too"))
-        .then(Operation::delete("row/0001"))
-        .otherwise(Operation::get("row/0000"));
+        .when(key("row/0000"), Condition::Value(vec![0xff; 10].into()))
+        .then(Operation::put(key("row/0000"), "taken"))
+        .then(Operation::put(key("row/0999"), "taken, too"))
+        .then(Operation::delete(key("row/0001")))
+        .otherwise(Operation::get(key("row/0000")));
     let first_result = client.txn(&txn).await?;
     let [
         OperationResult::Written(first_revision),
@@ -188,18 +201,18 @@ async fn reads_writes_and_scans(cluster: &Cluster, client: Client) -> anyhow::Re
     };
     ensure!(!second_result.succeeded && record.value == "taken");
 
-    let middle = Scan::between("row/0400", "row/0600");
+    let middle = Scan::between(key("row/0400"), key("row/0600"));
     let progress: Vec<_> = client.delete_range(middle).try_collect().await?;
     ensure!(
         progress.last() == Some(&200) && progress.is_sorted(),
         "{progress:?}"
     );
     let rest_progress: Vec<_> = client
-        .delete_range(Scan::prefix("row/"))
+        .delete_range(Scan::prefix(key("row/")))
         .try_collect()
         .await?;
     ensure!(rest_progress.last() == Some(&799), "{rest_progress:?}");
-    let remaining: Vec<_> = client.scan(Scan::prefix("row/")).try_collect().await?;
+    let remaining: Vec<_> = client.scan(Scan::prefix(key("row/"))).try_collect().await?;
     ensure!(remaining.is_empty(), "{remaining:?}");
     Ok(())
 }
@@ -207,7 +220,11 @@ async fn reads_writes_and_scans(cluster: &Cluster, client: Client) -> anyhow::Re
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn increments_apply_once_across_a_leader_crash() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;
-    let client = Client::new(cluster.client().url())?;
+    cluster.admin().disable_schedulers().await?;
+    let leader = cluster.admin().range_of("counter").await?.leader_store;
+    let victim = cluster.store(leader.context("no leader")?)?.name;
+    let router = cluster.client_avoiding(&victim);
+    let client = Client::new(router.url())?;
     client.put("counter", "0").await?;
     let add = |client: Client| async move {
         let mut added = 0;
@@ -225,18 +242,12 @@ async fn increments_apply_once_across_a_leader_crash() -> anyhow::Result<()> {
         }
         anyhow::Ok(())
     };
-    let shared = http2_client(cluster.client().url())?;
+    let shared = http2_client(router.url())?;
     let clients = [&client, &shared].into_iter().cycle().take(8);
     let tasks: Vec<_> = clients
         .map(|client| tokio::spawn(add(client.clone())))
         .collect();
-    let leader = cluster
-        .admin()
-        .range_of("counter")
-        .await?
-        .leader_store
-        .context("no leader")?;
-    cluster.kill(&cluster.store(leader)?.name)?;
+    cluster.kill(&victim)?;
     for task in tasks {
         task.await??;
     }
@@ -247,13 +258,13 @@ async fn increments_apply_once_across_a_leader_crash() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cross_range_transactions_update_both_counters() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
-    cluster.admin().split("m").await?;
+    let cluster = shared_cluster().await?;
+    cluster.admin().presplit(&["counters/m".into()]).await?;
     let client = Client::new(cluster.client().url())?;
     let count = |client: Client| async move {
         for _ in 0..10 {
             let counted = client.transact(async |txn| {
-                for key in ["a", "z"] {
+                for key in ["counters/a", "counters/z"] {
                     let before = txn.get(key).await?.unwrap_or_default();
                     let before: u64 = str::from_utf8(&before)?.parse().unwrap_or(0);
                     txn.put(key, (before + 1).to_string());
@@ -270,7 +281,7 @@ async fn cross_range_transactions_update_both_counters() -> anyhow::Result<()> {
     for counter in counters {
         counter.await??;
     }
-    for key in ["a", "z"] {
+    for key in ["counters/a", "counters/z"] {
         let counted = client.get(key).await?.context("counter not found")?;
         ensure!(counted.value == "40", "{counted:?}");
     }

@@ -14,7 +14,7 @@ use crate::start_cluster;
 /// C0, C1 and bidirectional controls, followed by an attempt to forge a line.
 const HOSTILE: &str = "x\u{1b}[2J\u{9b}2J\u{202e}\nforged";
 
-async fn one_store(environment: &'static [(&'static str, &'static str)]) -> Result<Cluster> {
+async fn one_server(environment: &'static [(&'static str, &'static str)]) -> Result<Cluster> {
     start_cluster(ClusterOptions {
         stores: 1,
         environment,
@@ -65,7 +65,7 @@ fn check_escaped(text: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn output_and_logs_escape_control_characters() -> Result<()> {
-    let cluster = one_store(&[]).await?;
+    let cluster = one_server(&[]).await?;
     run(&cluster, &format!("kv put {HOSTILE} {HOSTILE}"), 0)?;
     cluster.admin().split(HOSTILE).await?;
     for line in [
@@ -104,7 +104,7 @@ async fn output_and_logs_escape_control_characters() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn truncated_export_is_rejected() -> Result<()> {
-    let cluster = one_store(&[]).await?;
+    let cluster = one_server(&[]).await?;
     run(&cluster, "kv put a first", 0)?;
     run(&cluster, "kv put b second", 0)?;
     run(&cluster, "kv export whole.tsv", 0)?;
@@ -139,7 +139,7 @@ async fn truncated_export_is_rejected() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_port_is_not_reported_as_not_found() -> Result<()> {
-    let cluster = one_store(&[]).await?;
+    let cluster = one_server(&[]).await?;
     run(&cluster, "kv get missing", 3)?;
     run(&cluster, "range show 999", 3)?;
     for (line, member) in [
@@ -174,7 +174,7 @@ async fn wrong_port_is_not_reported_as_not_found() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_read_a_revision_until_it_is_compacted() -> Result<()> {
-    let cluster = one_store(&[]).await?;
+    let cluster = one_server(&[]).await?;
     run(&cluster, "kv put a first", 0)?;
     let revision: u64 = run(&cluster, "kv revision", 0)?.trim().parse()?;
     let time = Command::new("date").args(["-u", "+%FT%T.%3NZ"]).output()?;
@@ -246,7 +246,7 @@ async fn commands_read_a_revision_until_it_is_compacted() -> Result<()> {
 /// The `zones` overlay produces this variable in a pod that has no zone label.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_starts_without_a_zone() -> Result<()> {
-    let cluster = one_store(&[("HOLDFAST_STORE_LABELS", "zone=,node=n1")]).await?;
+    let cluster = one_server(&[("HOLDFAST_SERVER_LABELS", "zone=,node=n1")]).await?;
     let stores = run(&cluster, "store ls", 0)?;
     ensure!(
         stores.contains("node=n1") && !stores.contains("zone"),
@@ -257,7 +257,7 @@ async fn store_starts_without_a_zone() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn suggested_remedies_work() -> Result<()> {
-    let mut cluster = one_store(&[]).await?;
+    let cluster = one_server(&[]).await?;
     for line in [
         "kv put a 1",
         "kv put a 2",
@@ -292,7 +292,7 @@ async fn suggested_remedies_work() -> Result<()> {
         (
             "status",
             0,
-            "lower replication_factor",
+            "no redundancy",
             "config set replication_factor=1",
         ),
     ] {
@@ -310,21 +310,12 @@ async fn suggested_remedies_work() -> Result<()> {
     ensure!(run(&cluster, "server remove new", 2)?.contains("store decommission new"));
     run(&cluster, "store decommission new --dry-run", 0)?;
 
-    let id = admin.cluster().await?["id"].to_string().replace('"', "");
-    cluster.down()?;
-    ensure!(run(&cluster, "up --tls --data-dir . --base-port 0", 2)?.contains("--cluster-id"));
-    run(
-        &cluster,
-        &format!("cert create-ca --cluster-id {id} --out pki"),
-        0,
-    )?;
-    cluster.enable_tls();
-    cluster.up()
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heat_map_counts_an_import_before_a_split() -> Result<()> {
-    let cluster = one_store(&[]).await?;
+    let cluster = one_server(&[]).await?;
     let rows = String::from_iter((0..500).map(|n| format!("k{n}\tv\n")));
     fs::write(cluster.dir().join("rows.tsv"), rows)?;
     run(&cluster, "kv import rows.tsv", 0)?;

@@ -11,11 +11,7 @@ use crate::{PROGRAM, start_cluster};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_compaction_frees_the_space_of_deleted_keys() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     let run = |args: &[&str]| -> anyhow::Result<_> {
         Ok(Command::new(PROGRAM)
             .env("HOLDFAST_PLACEMENT", cluster.member("placement-1")?.http)

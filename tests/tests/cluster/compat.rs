@@ -72,7 +72,8 @@ async fn documented_curl_commands_run_unchanged() -> anyhow::Result<()> {
     // kvstore: without a content type
     json(r#"curl -X POST "http://HOST/set" -d '{"key": "foo", "value": "bar"}'"#)?;
     ensure!(run(r#"curl "http://HOST/get?key=foo""#, &url)?.trim_end() == "bar");
-    let leave = r#"curl -X POST http://HOST/leave -d '{"node_id":"store-3"}'"#;
+    let body = json!({"node_id": cluster.store(3)?.name});
+    let leave = &format!("curl -X POST http://HOST/leave -d '{body}'");
     ensure!(json(leave)?["code"] == "precondition_failed");
     cluster
         .admin()

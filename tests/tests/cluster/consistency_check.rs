@@ -50,10 +50,7 @@ async fn inject_record(cluster: &Cluster, store: u64, key: &str) -> anyhow::Resu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_replica_is_reported_until_it_is_moved() -> anyhow::Result<()> {
-    let options = ClusterOptions {
-        stores: 4,
-        ..ClusterOptions::default()
-    };
+    let options = ClusterOptions::servers(4);
     let cluster = start_cluster(options).await?;
     let client = cluster.client();
     let admin = cluster.admin();

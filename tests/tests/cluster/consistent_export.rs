@@ -21,7 +21,7 @@ const EXPORTS: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consistent_export_preserves_the_total_balance() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::default().heavy()).await?;
     split_and_spread(&cluster.admin()).await?;
     let router = cluster.client().url().to_owned();
     let client = Client::new(&router)?;
@@ -43,12 +43,8 @@ async fn consistent_export_preserves_the_total_balance() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn export_resumes_at_its_revision_after_a_router_crash() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+async fn export_resumes_at_its_revision_after_a_server_crash() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     let client = Client::new(cluster.client().url())?;
     // More data than the socket buffers hold, so that the crash interrupts the response.
     let keys: Vec<_> = (10..42).map(|number| format!("k{number}")).collect();
@@ -61,8 +57,8 @@ async fn export_resumes_at_its_revision_after_a_router_crash() -> anyhow::Result
     client.put("k40", "changed").await?;
     client.delete("k41").await?;
     client.put("k42", "added").await?;
-    cluster.kill("router-1")?;
-    cluster.start_member("router-1").await?;
+    cluster.kill("server-1")?;
+    cluster.start_member("server-1").await?;
     rows.extend(export.rows.try_collect::<Vec<_>>().await?);
     ensure!(rows.iter().map(|row| &row.key).eq(&keys));
     ensure!(rows.iter().all(|row| row.value == value));

@@ -105,7 +105,7 @@ fn known_load() -> Vec<(Method, &'static str, Value, [usize; 3])> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn console_statistics_match_a_known_load() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 3, 1)).await?;
     let client = cluster.client();
     let admin = cluster.admin();
     admin.disable_schedulers().await?;

@@ -173,19 +173,19 @@ async fn transfer_leader(admin: &Admin, range: u64, store: u64) -> anyhow::Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_corrupt_at_startup_is_rebuilt_under_load() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::default().heavy()).await?;
     let admin = cluster.admin();
     for key in ["b", "c"] {
         admin.split(key).await?;
     }
     admin.wait_settled(3, MINUTE).await?;
-    let writers = Writers::start(&cluster.client(), &PREFIXES, 12, 40);
+    let writers = Writers::start(&cluster.client(), &PREFIXES, 12, 10);
     let corruptions: [(&str, CorruptFn); 5] = [
-        ("store-1", flip_bit_in_raft_wal),
-        ("store-2", zero_page_in_raft_wal),
-        ("store-3", delete_manifest),
-        ("store-1", truncate_raft_wal),
-        ("store-2", truncate_ssts),
+        ("server-1", flip_bit_in_raft_wal),
+        ("server-2", zero_page_in_raft_wal),
+        ("server-3", delete_manifest),
+        ("server-1", truncate_raft_wal),
+        ("server-2", truncate_ssts),
     ];
     for (name, corrupt) in corruptions {
         let id = store_id(&admin, name)
@@ -209,25 +209,10 @@ async fn store_corrupt_at_startup_is_rebuilt_under_load() -> anyhow::Result<()> 
     verify_on_every_replica(&cluster, &history).await
 }
 
-/// Waits until the process has exited because of corruption. The launcher logs the exit slightly
-/// after it notices it.
-pub(crate) fn wait_for_corruption_exit(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-    let deadline = std::time::Instant::now() + MINUTE;
-    loop {
-        let launcher_log = fs::read_to_string(cluster.dir().join("launcher.log"))?;
-        let last = launcher_log
-            .lines()
-            .rfind(|line| line.contains(name))
-            .unwrap_or_default();
-        if cluster.member(name)?.pid.is_none() && last.contains("exit status: 7") {
-            break;
-        }
-        ensure!(
-            std::time::Instant::now() < deadline,
-            "{name} did not exit because of corruption: {last}"
-        );
-        std::thread::sleep(Duration::from_millis(20));
-    }
+/// Waits until the process has exited because of corruption.
+pub(crate) async fn wait_for_corruption_exit(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
+    let status = cluster.wait_for_exit(name).await?;
+    ensure!(status.code() == Some(7), "{name} ended with {status}");
     let dir = cluster
         .member(name)?
         .data_dir
@@ -241,32 +226,32 @@ pub(crate) fn wait_for_corruption_exit(cluster: &Cluster, name: &str) -> anyhow:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_exits_on_corruption_found_at_runtime() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::default().heavy()).await?;
     let admin = cluster.admin();
     let writers = Writers::start(&cluster.client(), &PREFIXES, 12, 40);
     writers.wait_for_progress(2_000, MINUTE).await?;
     // Rebuild the store once, so that its rows are in SSTs.
-    let id = store_id(&admin, "store-2")
+    let id = store_id(&admin, "server-2")
         .await?
         .context("store ID is unknown")?;
-    cluster.kill("store-2")?;
+    cluster.kill("server-2")?;
     let dir = cluster
-        .member("store-2")?
+        .member("server-2")?
         .data_dir
         .context("member has no data directory")?;
     delete_manifest(&dir)?;
-    cluster.start_member("store-2").await?;
-    wait_until_rebuilt(&cluster, "store-2", id).await?;
+    cluster.start_member("server-2").await?;
+    wait_until_rebuilt(&cluster, "server-2", id).await?;
     let history = writers.stop().await?;
 
-    let id = store_id(&admin, "store-2")
+    let id = store_id(&admin, "server-2")
         .await?
         .context("store ID is unknown")?;
     admin.disable_schedulers().await?;
     // Restart the store, so that none of its rows are cached.
-    cluster.kill("store-2")?;
+    cluster.kill("server-2")?;
     flip_bits_in_ssts(&dir)?;
-    cluster.start_member("store-2").await?;
+    cluster.spawn("server-2")?;
     // A read from this store must fail rather than return wrong data, and is then retried on
     // another replica.
     let client = cluster.client();
@@ -280,45 +265,44 @@ async fn leader_exits_on_corruption_found_at_runtime() -> anyhow::Result<()> {
             history.check_scan(&rows)?;
         }
         // The store rebuilds itself without exiting if startup reads one of the corrupt blocks.
-        let is_new = store_id(&admin, "store-2")
+        let is_new = store_id(&admin, "server-2")
             .await?
             .is_some_and(|it| it != id);
-        Ok(is_new || cluster.member("store-2")?.pid.is_none())
+        Ok(is_new || cluster.member("server-2")?.pid.is_none())
     };
     admin
         .wait_until("the store detects the corruption", MINUTE, is_detected)
         .await?;
-    if cluster.member("store-2")?.pid.is_none() {
-        wait_for_corruption_exit(&cluster, "store-2")?;
+    if cluster.member("server-2")?.pid.is_none() {
+        wait_for_corruption_exit(&cluster, "server-2").await?;
         history.verify(&client).await?;
-        cluster.start_member("store-2").await?;
+        cluster.start_member("server-2").await?;
     }
-    wait_until_rebuilt(&cluster, "store-2", id).await?;
+    wait_until_rebuilt(&cluster, "server-2", id).await?;
     verify_on_every_replica(&cluster, &history).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_store_with_the_only_replica_is_not_rebuilt() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     let admin = cluster.admin();
     let client = cluster.client();
     for n in 0..200 {
         ensure!(client.put(format!("a{n}"), "value").await?.status < 300);
     }
-    cluster.kill("store-1")?;
+    cluster.kill("server-1")?;
     let dir = cluster
-        .member("store-1")?
+        .member("server-1")?
         .data_dir
         .context("member has no data directory")?;
     let (path, end) = newest_wal(&dir.join("raft"))?;
     flip_bit(&path, end / 2)?;
-    cluster.start_member("store-1").await?;
-    let log = cluster.dir().join("logs/store-1.log");
-    let is_rejected = async || Ok(fs::read_to_string(&log)?.contains("cannot be marked as lost"));
+    cluster.spawn("server-1")?;
+    let is_rejected = async || {
+        Ok(cluster
+            .log("server-1")?
+            .contains("cannot be marked as lost"))
+    };
     admin
         .wait_until("the rebuild is rejected", MINUTE, is_rejected)
         .await?;

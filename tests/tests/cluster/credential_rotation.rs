@@ -99,7 +99,7 @@ async fn write_and_read(login: RouterLogin, stop: Arc<AtomicBool>) -> anyhow::Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_are_revoked_and_certificates_rotated_under_load() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start(PROGRAM)?;
+    let cluster = TlsCluster::start(PROGRAM).await?;
     // The first token must be an admin token.
     cluster.create_token("root", "admin").await?;
     let (_, valid) = cluster.create_token("keeper", "read-write").await?;
@@ -175,7 +175,7 @@ async fn tokens_are_revoked_and_certificates_rotated_under_load() -> anyhow::Res
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_certificate_loses_its_connections_and_streams() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start(PROGRAM)?;
+    let cluster = TlsCluster::start(PROGRAM).await?;
     cluster.cert_command(&["create-client", "--name", "stolen", "--admin"])?;
     let read = |name| std::fs::read(cluster.pki().join(name));
     let pem = [read("stolen.pem")?, read("stolen-key.pem")?].concat();
@@ -220,7 +220,7 @@ fn cli_rejects_a_revoked_server(cluster: &TlsCluster) -> anyhow::Result<()> {
     for name in ["ca.pem", "ca-key.pem", "crl.pem"] {
         std::fs::copy(cluster.pki().join(name), dir.join(name))?;
     }
-    cluster.cert_command(&["revoke", "--ca", "cli", "router-1.pem"])?;
+    cluster.cert_command(&["revoke", "--ca", "cli", "server-1.pem"])?;
 
     let probe = |member: &str, error: Option<&str>| -> anyhow::Result<()> {
         let output = Command::new(PROGRAM)

@@ -111,10 +111,10 @@ async fn requests_are_traced_logged_and_bundled() -> anyhow::Result<()> {
     let collector = Collector::default();
     let serving = tokio::spawn(collector.clone().serve(listener));
     let environment = vec![
-        ("HOLDFAST_ROUTER_OTLP_ENDPOINT", endpoint),
-        ("HOLDFAST_ROUTER_OTLP_HEADERS", "api-key=confidential"),
-        ("HOLDFAST_ROUTER_TRACE_SAMPLE_RATIO", "0"),
-        ("HOLDFAST_ROUTER_SLOW_REQUEST_MS", "1ms"),
+        ("HOLDFAST_SERVER_OTLP_ENDPOINT", endpoint),
+        ("HOLDFAST_SERVER_OTLP_HEADERS", "api-key=confidential"),
+        ("HOLDFAST_SERVER_TRACE_SAMPLE_RATIO", "0"),
+        ("HOLDFAST_SERVER_SLOW_REQUEST_MS", "1ms"),
     ];
     let cluster = start_cluster(ClusterOptions {
         environment: environment.leak(),
@@ -133,7 +133,7 @@ async fn requests_are_traced_logged_and_bundled() -> anyhow::Result<()> {
         )
         .await?;
     cluster.assert_no_errors()?;
-    check_bundles(&cluster)
+    check_bundles(&cluster).await
 }
 
 async fn check_traces(cluster: &Cluster, collector: &Collector) -> anyhow::Result<()> {
@@ -229,31 +229,32 @@ async fn check_slow_request(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn check_bundles(cluster: &Cluster) -> anyhow::Result<()> {
+async fn check_bundles(cluster: &Cluster) -> anyhow::Result<()> {
     let token = format!("hf_{}", PRIVATE.repeat(4));
     std::fs::write(cluster.dir().join("logs/client.log"), token)?;
-    cluster.kill("store-3")?;
+    cluster.kill("server-3")?;
+    cluster.admin().wait_settled(3, TIMEOUT).await?;
     let files = bundle(cluster, "first.tar.gz")?;
     let count = |suffix| files.keys().filter(|name| name.ends_with(suffix)).count();
     ensure!(
-        count("/metrics.txt") == 4 && count("/ranges.json") == 2,
+        count("/metrics.txt") == 6 && count("/ranges.json") == 2,
         "{:?}",
         files.keys()
     );
     ensure!(files["slow-requests.json"].contains("replicate_us"));
-    ensure!(files["logs/router-1.log"].contains("slow request"));
+    ensure!(files["logs/server-1.log"].contains("slow request"));
     for (name, text) in &files {
         ensure!(!text.contains(PRIVATE), "{name} contains private data");
     }
     let manifest: Value = serde_json::from_str(&files["manifest.json"])?;
     let mut missing = manifest["errors"].as_object().context("no errors")?.keys();
     ensure!(
-        missing.len() >= 3 && missing.all(|name| name.starts_with("processes/store-")),
+        missing.len() == 7 && missing.all(|name| name.contains(&cluster.host(3))),
         "{manifest}"
     );
     ensure!(bundle(cluster, "first.tar.gz").is_err());
 
-    cluster.kill("placement-1")?;
+    cluster.kill("server-1")?;
     let files = bundle(cluster, "second.tar.gz")?;
     ensure!(files.keys().any(|name| name.ends_with("/ranges.json")));
     Ok(())
@@ -265,7 +266,7 @@ fn bundle(cluster: &Cluster, file: &str) -> anyhow::Result<BTreeMap<String, Stri
         .current_dir(cluster.dir())
         .args(["debug", "bundle", file, "--logs", "logs"])
         .args(["--placement", &cluster.member("placement-1")?.http])
-        .args(["--process", &cluster.member("store-1")?.http])
+        .args(["--process", &cluster.member("store-2")?.http])
         .output()?;
     ensure!(output.status.success(), "{output:?}");
     let mut archive = tar::Archive::new(GzDecoder::new(File::open(cluster.dir().join(file))?));

@@ -8,7 +8,6 @@ use holdfast_client::{Client, ClientOptions, Scan, TlsOptions, Token};
 use holdfast_tests::disk_snapshot::{DiskSnapshot, was_quarantined};
 use holdfast_tests::{Admin, Cluster, ClusterOptions, TlsCluster};
 use reqwest::Method;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::history::next_changes;
@@ -19,51 +18,23 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Takes a snapshot of a member's disk during a restart.
 async fn snapshot(cluster: &Cluster, name: &str) -> anyhow::Result<DiskSnapshot> {
     cluster.stop_member(name).await?;
-    let snapshot = DiskSnapshot::take(&cluster.member(name)?.data_dir.context("no directory")?)?;
+    let snapshot = DiskSnapshot::take(&cluster.data_dir(name))?;
     cluster.start_member(name).await?;
     wait_until_healthy(&cluster.admin()).await?;
     Ok(snapshot)
 }
 
-async fn roll_back(cluster: &Cluster, name: &str, snapshot: DiskSnapshot) -> anyhow::Result<()> {
+pub(crate) async fn roll_back(
+    cluster: &Cluster,
+    name: &str,
+    snapshot: DiskSnapshot,
+) -> anyhow::Result<()> {
     cluster.kill(name)?;
     snapshot.restore()?;
     cluster.start_member(name).await
 }
 
-/// The members with a disk in a cluster with one store.
-const STATEFUL: [&str; 2] = ["placement-1", "store-1"];
-
-/// Takes snapshots of all disks at one instant, without a restart.
-pub(crate) fn snapshot_all(cluster: &Cluster) -> anyhow::Result<Vec<DiskSnapshot>> {
-    let signal_all = |signal| {
-        STATEFUL.iter().try_for_each(|name| {
-            let pid = cluster
-                .member(name)?
-                .pid
-                .and_then(|id| Pid::from_raw(id.cast_signed()));
-            anyhow::Ok(kill_process(pid.context("not running")?, signal)?)
-        })
-    };
-    signal_all(Signal::STOP)?;
-    let snapshots = STATEFUL.map(|name| DiskSnapshot::take(&cluster.dir().join(name)));
-    signal_all(Signal::CONT)?;
-    snapshots.into_iter().collect()
-}
-
-pub(crate) async fn roll_back_all(
-    cluster: &Cluster,
-    snapshots: Vec<DiskSnapshot>,
-) -> anyhow::Result<()> {
-    STATEFUL.iter().try_for_each(|name| cluster.kill(name))?;
-    snapshots.into_iter().try_for_each(DiskSnapshot::restore)?;
-    for name in STATEFUL {
-        cluster.start_member(name).await?;
-    }
-    Ok(())
-}
-
-async fn wait_until_healthy(admin: &Admin) -> anyhow::Result<()> {
+pub(crate) async fn wait_until_healthy(admin: &Admin) -> anyhow::Result<()> {
     let is_healthy = async || {
         Ok(admin
             .cluster()
@@ -111,10 +82,7 @@ async fn store_is_rebuilt_and_counts_towards_the_quorum_again() -> anyhow::Resul
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn placement_member_rejoins_under_a_new_id() -> anyhow::Result<()> {
-    let options = ClusterOptions {
-        placements: 3,
-        ..ClusterOptions::default()
-    };
+    let options = ClusterOptions::separate(3, 3, 1);
     let cluster = start_cluster(options).await?;
     let admin = cluster.admin();
     let name = "placement-3";
@@ -147,7 +115,7 @@ async fn placement_member_rejoins_under_a_new_id() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sole_placement_member_relearns_ids_ranges_stores_and_settings() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 3, 1)).await?;
     let admin = cluster.admin();
     let client = cluster.client();
     let old = snapshot(&cluster, "placement-1").await?;
@@ -177,13 +145,13 @@ async fn sole_placement_member_relearns_ids_ranges_stores_and_settings() -> anyh
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_token_stays_revoked() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start(PROGRAM)?;
-    let admin = cluster.admin()?;
+    let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::separate(1, 3, 1)).await?;
+    let admin = cluster.admin();
     cluster.create_token("root", "admin").await?;
     let (id, revoked) = cluster.create_token("revoked", "admin").await?;
     cluster.kill("placement-1")?;
     let old = DiskSnapshot::take(&cluster.data_dir("placement-1"))?;
-    cluster.restart("placement-1").await?;
+    cluster.start_member("placement-1").await?;
     admin.wait_settled(3, MINUTE).await?;
     let (_, created) = cluster.create_token("created", "admin").await?;
     // The response proves that most stores have both changes.
@@ -192,8 +160,8 @@ async fn revoked_token_stays_revoked() -> anyhow::Result<()> {
     cluster.kill("placement-1")?;
     cluster.kill("router-1")?;
     old.restore()?;
-    cluster.restart("placement-1").await?;
-    cluster.restart("router-1").await?;
+    cluster.start_member("placement-1").await?;
+    cluster.start_member("router-1").await?;
     let can_write = async |token: &str| {
         let options = ClientOptions {
             tls: Some(TlsOptions::from_ca(cluster.ca()?)),
@@ -215,7 +183,7 @@ async fn revoked_token_stays_revoked() -> anyhow::Result<()> {
 /// The lagging store and the rolled-back one would form a quorum that lacks the write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_survives_while_its_only_other_copy_is_down() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 3, 1)).await?;
     let admin = cluster.admin();
     let client = cluster.client();
     cluster.stop_member("store-3").await?;
@@ -225,7 +193,7 @@ async fn write_survives_while_its_only_other_copy_is_down() -> anyhow::Result<()
         .data_dir
         .context("no directory")?;
     let old = DiskSnapshot::take(&dir)?;
-    cluster.start_member("store-3").await?;
+    cluster.spawn("store-3")?;
     let can_write = async || Ok(client.put("a", "newer").await?.status < 300);
     admin
         .wait_until("writes succeed", MINUTE, can_write)
@@ -233,13 +201,13 @@ async fn write_survives_while_its_only_other_copy_is_down() -> anyhow::Result<()
     cluster.kill("store-1")?;
     cluster.kill("store-3")?;
     old.restore()?;
-    cluster.start_member("store-2").await?;
-    cluster.start_member("store-3").await?;
+    cluster.spawn("store-2")?;
+    cluster.spawn("store-3")?;
     let is_detected = async || Ok(was_quarantined(&dir));
     admin
         .wait_until("the rollback is detected", MINUTE, is_detected)
         .await?;
-    cluster.start_member("store-1").await?;
+    cluster.spawn("store-1")?;
     wait_until_healthy(&admin).await?;
     ensure!(client.get("a").await?.body == b"newer");
     Ok(())
@@ -247,17 +215,13 @@ async fn write_survives_while_its_only_other_copy_is_down() -> anyhow::Result<()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn surviving_router_follows_a_rollback_of_all_disks() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     let admin = cluster.admin();
-    let http = cluster.client();
+    let http = cluster.add_router("router").await?;
     http.put("z", "kept").await?;
-    let snapshots = snapshot_all(&cluster)?;
+    let old = cluster.snapshot_disk("server-1")?;
 
-    // The router learns routes, revisions and access rules that the snapshots lack.
+    // The router learns routes, revisions and access rules that the snapshot lacks.
     admin.split("m").await?;
     let client = Client::new(http.url())?;
     client.advance_revision(1 << 30).await?;
@@ -283,10 +247,10 @@ async fn surviving_router_follows_a_rollback_of_all_disks() -> anyhow::Result<()
     admin
         .wait_until("the router has the token", MINUTE, is_closed)
         .await?;
-    roll_back_all(&cluster, snapshots).await?;
+    roll_back(&cluster, "server-1", old).await?;
 
     cluster
-        .await_metric("router-1", "holdfast_router_access_version 0")
+        .await_metric("router", "holdfast_router_access_version 0")
         .await?;
     ensure!(is_closed().await?, "the rollback disabled authentication");
     let client = create_admin().await?;
@@ -307,18 +271,14 @@ async fn surviving_router_follows_a_rollback_of_all_disks() -> anyhow::Result<()
 /// The rollback is usually too short for the sequencer's marks to reveal it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_that_saw_a_lost_write_ends_with_a_compaction_error() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
-    let client = Client::new(cluster.client().url())?;
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
+    let client = Client::new(cluster.add_router("router").await?.url())?;
     client.put("z", "kept").await?;
     let mut watch = client.watch(Scan::all()).await?;
-    let snapshots = snapshot_all(&cluster)?;
+    let old = cluster.snapshot_disk("server-1")?;
     client.put("z", "lost").await?;
     next_changes(&mut watch).await?;
-    roll_back_all(&cluster, snapshots).await?;
+    roll_back(&cluster, "server-1", old).await?;
 
     let next = tokio::time::timeout(MINUTE, watch.try_next()).await?;
     ensure!(

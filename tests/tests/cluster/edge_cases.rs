@@ -4,10 +4,12 @@ use anyhow::ensure;
 use holdfast_tests::ClusterOptions;
 use reqwest::Method;
 
+use crate::shared::shared_cluster;
 use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn binary_data_round_trips_and_oversize_is_rejected() -> anyhow::Result<()> {
+    // The smallest and largest keys have no prefix, so this test needs its own cluster.
     let cluster = start_cluster(ClusterOptions::default()).await?;
     let client = cluster.client();
 
@@ -83,22 +85,32 @@ async fn binary_data_round_trips_and_oversize_is_rejected() -> anyhow::Result<()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditions_are_enforced_and_revisions_increase() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = shared_cluster().await?;
     let client = cluster.client();
-    let first = client.put("k", "1").await?.revision.unwrap_or_default();
-    ensure!(client.compare_and_set("k", first + 1, "x").await?.status == 412);
-    let second = client.compare_and_set("k", first, "2").await?;
+    let first = client
+        .put("conditions/k", "1")
+        .await?
+        .revision
+        .unwrap_or_default();
+    ensure!(
+        client
+            .compare_and_set("conditions/k", first + 1, "x")
+            .await?
+            .status
+            == 412
+    );
+    let second = client.compare_and_set("conditions/k", first, "2").await?;
     ensure!(
         second.status == 204 && second.revision > Some(first),
         "{second:?}"
     );
-    ensure!(client.delete("k").await?.status == 204);
+    ensure!(client.delete("conditions/k").await?.status == 204);
     ensure!(
-        client.delete("k").await?.status == 204,
+        client.delete("conditions/k").await?.status == 204,
         "deleting a missing key must succeed"
     );
-    ensure!(client.get("k").await?.status == 404);
-    let recreated = client.put("k", "3").await?;
+    ensure!(client.get("conditions/k").await?.status == 404);
+    let recreated = client.put("conditions/k", "3").await?;
     ensure!(
         recreated.status == 201 && recreated.revision > second.revision,
         "{recreated:?}"
@@ -110,15 +122,16 @@ async fn conditions_are_enforced_and_revisions_increase() -> anyhow::Result<()> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_value_is_read_concurrently() -> anyhow::Result<()> {
     const READERS: usize = 16;
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = shared_cluster().await?;
     let client = cluster.client();
     let value: Vec<u8> = (0..8 * 1024 * 1024_u32).map(|i| (i % 251) as u8).collect();
-    ensure!(client.put("value", value.clone()).await?.status == 201);
-    let reads = futures::future::try_join_all((0..READERS).map(|_| client.get("value"))).await?;
+    ensure!(client.put("large/value", value.clone()).await?.status == 201);
+    let reads =
+        futures::future::try_join_all((0..READERS).map(|_| client.get("large/value"))).await?;
     for read in reads {
         ensure!(read.status == 200 && read.body == value, "{}", read.status);
     }
-    let txn = serde_json::json!({"then": [{"get": {"key": "value"}}]});
+    let txn = serde_json::json!({"then": [{"get": {"key": "large/value"}}]});
     let send_txn = || client.send(client.request(Method::POST, "/v1/txn").json(&txn));
     for read in futures::future::try_join_all((0..READERS).map(|_| send_txn())).await? {
         ensure!(read.status == 200, "{}: {:?}", read.status, read.code());

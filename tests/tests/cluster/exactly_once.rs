@@ -109,7 +109,7 @@ async fn increments_apply_once_despite_lost_responses() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions {
         stores: 4,
         failpoints: "answer-lost=5%return",
-        ..ClusterOptions::default()
+        ..ClusterOptions::default().heavy()
     })
     .await?;
     let admin = cluster.admin();

@@ -7,18 +7,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::Client;
+use holdfast_tests::{Client, Cluster, ClusterOptions};
 use reqwest::Method;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::PROGRAM;
-use crate::plaintext::KillOnDrop;
-use crate::servers::Hosts;
+use crate::disk_rollback::wait_until_healthy;
+use crate::{PROGRAM, command_line, start_cluster};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures");
-const SERVERS: &[u8] = &[1, 2, 3];
 
 /// The export in the documentation of 0.1.0. The archives have none.
 const EXPORT: &str = r#"{"holdfast_export":"begin","revision":"41237"}
@@ -74,39 +72,43 @@ async fn each_release_is_upgraded_through_its_backup() -> Result<()> {
 /// Follows "From 0.1 to 0.2" in docs/operations/upgrade.md. The archive has the result of step 1.
 async fn upgrade(version: &str) -> Result<()> {
     let old = unpack(version).await?;
-    let hosts = Hosts::new()?;
     let expected = std::fs::read(old.path().join("expected.json"))?;
     let expected: Value = serde_json::from_slice(&expected)?;
     let old_url = format!("file://{}/backup", old.path().display());
-    let new_url = format!("file://{}", hosts.dir(9).display());
-    let run = |line: &str, text: &str| hosts.cli(SERVERS, line, 0, text);
 
     // Step 2: verify the backup while no cluster runs.
-    run(&format!("backup verify {old_url}"), "intact")?;
+    let verified = Command::new(PROGRAM)
+        .args(["backup", "verify", &old_url])
+        .output()
+        .await?;
+    let text = String::from_utf8([verified.stdout, verified.stderr].concat())?;
+    ensure!(
+        verified.status.success() && text.contains("intact"),
+        "{text}"
+    );
 
     // Step 3: start three servers with empty directories.
-    let addresses = Vec::from_iter(SERVERS.iter().map(|it| format!("{}:7300", hosts.ip(*it))));
-    let mut servers = Vec::new();
-    for &host in SERVERS {
-        let mut command = hosts.command(host, &format!("kv{host}"), &[]);
-        command.arg("--initial-cluster").arg(addresses.join(","));
-        servers.push(KillOnDrop(command.spawn()?));
-    }
-    hosts.wait_for(1, |it| it["health"] == "ok").await?;
+    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let run = |line: &str, code, expected: &str| {
+        let text = command_line::run(&cluster, line, code)?;
+        ensure!(text.contains(expected), "{line}: {text}");
+        Ok(())
+    };
 
     // Step 4: restore the backup.
-    run(&format!("backup restore {old_url}"), "restored")?;
-    hosts.wait_for(1, |it| it["health"] == "ok").await?;
-    for &host in SERVERS {
-        check_responses(&hosts.ip(host), &expected["backed_up"]).await?;
+    run(&format!("backup restore {old_url}"), 0, "restored")?;
+    wait_until_healthy(&cluster.admin()).await?;
+    for server in 1..=3 {
+        check_responses(&cluster, server, &expected["backed_up"]).await?;
     }
 
     // Step 5: back up to a new location.
-    hosts.cli(SERVERS, &format!("backup create {old_url}"), 4, "belongs")?;
-    run(&format!("backup create {new_url}"), "full backup")?;
+    let new_url = format!("file://{}/backup", cluster.dir().display());
+    run(&format!("backup create {old_url}"), 4, "belongs")?;
+    run(&format!("backup create {new_url}"), 0, "full backup")?;
 
     // Step 6: clients can write, and their old revisions are compacted.
-    let client = hosts.client(2);
+    let client = Client::new(cluster.member("router-2")?.http);
     ensure!(client.put("overwritten", "new").await?.status == 204);
     let read = client.request(Method::GET, "/v1/kv?revision=100");
     ensure!(client.send(read).await?.status == 410);
@@ -114,7 +116,7 @@ async fn upgrade(version: &str) -> Result<()> {
     // Old exports remain readable too.
     let export = old.path().join("export.ndjson");
     std::fs::write(&export, EXPORT)?;
-    run(&format!("kv import {}", export.display()), "imported")?;
+    run(&format!("kv import {}", export.display()), 0, "imported")?;
     ensure!(client.get("greeting").await?.body == b"hello");
     Ok(())
 }
@@ -133,9 +135,9 @@ async fn unpack(version: &str) -> Result<TempDir> {
 }
 
 /// Repeats the GET requests in `responses`, which maps a role and a path to a response.
-async fn check_responses(ip: &str, responses: &Value) -> Result<()> {
-    for (role, port) in [("router", 7300), ("placement", 7310)] {
-        let client = Client::new(format!("http://{ip}:{port}"));
+async fn check_responses(cluster: &Cluster, server: u8, responses: &Value) -> Result<()> {
+    for role in ["router", "placement"] {
+        let client = Client::new(cluster.member(&format!("{role}-{server}"))?.http);
         for (path, expected) in responses[role].as_object().context("no responses")? {
             let response = client.send(client.request(Method::GET, path)).await?;
             ensure!(response.status == 200, "{path}: {:?}", response.code());

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use holdfast_tests::{Cluster, ClusterOptions};
+use holdfast_tests::{Cluster, ClusterOptions, MemberRole};
 
 use crate::locks::Process;
 use crate::start_cluster;
@@ -24,7 +24,7 @@ fn keys() -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hibernated_ranges_accept_writes_after_a_leader_crash() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::default().heavy()).await?;
     cluster.admin().disable_schedulers().await?;
     let split = format!("range split --key {}", keys().join(" --key "));
     Process::start(&cluster, &split, &[])?
@@ -123,8 +123,8 @@ async fn sum_metric(
     value: &str,
 ) -> anyhow::Result<f64> {
     let mut total = 0.0;
-    let stores = cluster.members()?.into_iter();
-    for store in stores.filter(|member| member.role == "store" && member.pid.is_some()) {
+    let stores = cluster.with_role(MemberRole::Store).into_iter();
+    for store in stores.filter(|member| member.pid.is_some()) {
         // A store that is still starting does not serve metrics yet.
         let Ok(response) = reqwest::get(format!("{}/metrics", store.http)).await else {
             continue;

@@ -118,11 +118,7 @@ pub(crate) async fn next_changes(watch: &mut WatchStream) -> Result<Vec<Change>>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn history_survives_a_split_a_merge_a_move_and_a_crash() -> Result<()> {
-    let mut cluster = start_cluster(ClusterOptions {
-        stores: 4,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(4)).await?;
     let admin = cluster.admin();
     let client = Client::new(cluster.client().url())?;
     admin.disable_schedulers().await?;
@@ -154,7 +150,7 @@ async fn history_survives_a_split_a_merge_a_move_and_a_crash() -> Result<()> {
     step("moved").await?;
 
     cluster.kill_all()?;
-    cluster.up()?;
+    cluster.up().await?;
     step("restarted").await?;
     model.check_watch(live).await?;
     let future = client.get_at("a", u64::MAX / 2).await;
@@ -182,11 +178,8 @@ async fn key_expires_under_an_abandoned_read_lock() -> Result<()> {
         .await;
     ensure!(response.is_err(), "the router did not crash");
     let timeout = Duration::from_secs(60);
-    let has_exited = async || Ok(cluster.member("router-1")?.state == "exited");
-    admin
-        .wait_until("the router has exited", timeout, has_exited)
-        .await?;
-    cluster.start_member("router-1").await?;
+    cluster.wait_for_exit("server-1").await?;
+    cluster.start_member("server-1").await?;
     let is_gone = async || Ok(http.scan_all().await.is_ok_and(|rows| rows.is_empty()));
     admin
         .wait_until("the key has expired", timeout, is_gone)

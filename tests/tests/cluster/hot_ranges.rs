@@ -66,8 +66,8 @@ impl Readers {
 /// Starts a cluster whose stores are busy at a low load. Only load causes moves.
 async fn load_sensitive_cluster() -> anyhow::Result<Cluster> {
     let cluster = start_cluster(ClusterOptions {
-        environment: &[("HOLDFAST_STORE_MODELED_CAPACITY", "30")],
-        ..ClusterOptions::default()
+        environment: &[("HOLDFAST_SERVER_MODELED_CAPACITY", "30")],
+        ..ClusterOptions::default().heavy()
     })
     .await?;
     cluster.admin().disable_schedulers().await?;

@@ -10,9 +10,8 @@ async fn store_proc_status(
     environment: &'static [(&'static str, &'static str)],
 ) -> anyhow::Result<String> {
     let options = ClusterOptions {
-        stores: 1,
         environment,
-        ..ClusterOptions::default()
+        ..ClusterOptions::separate(1, 1, 1)
     };
     let cluster = start_cluster(options).await?;
     let pid = cluster

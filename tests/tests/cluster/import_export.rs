@@ -17,11 +17,7 @@ const SPLITS: [&str; 8] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn import_survives_splits_moves_and_leader_changes() -> anyhow::Result<()> {
-    let mut cluster = start_cluster(ClusterOptions {
-        stores: 5,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(5).heavy()).await?;
     cluster.admin().disable_schedulers().await?;
     let data = unicode()?;
 
@@ -48,8 +44,8 @@ async fn import_survives_splits_moves_and_leader_changes() -> anyhow::Result<()>
         "the JSON scan differs from what was imported"
     );
 
-    cluster.down()?;
-    cluster.up()?;
+    cluster.down().await?;
+    cluster.up().await?;
     ensure!(
         export(&cluster)? == data.text,
         "the export differs after a restart"

@@ -14,12 +14,9 @@ use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn import_copies_follows_and_cuts_over() -> Result<()> {
-    let options = ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    };
+    let options = ClusterOptions::servers(1);
     let cluster = start_cluster(options).await?;
-    let etcd = cluster.start_another(options)?;
+    let etcd = cluster.start_another(options).await?;
     let url = etcd.client().url().to_owned();
     let (source, target) = (Client::new(&url)?, Client::new(cluster.client().url())?);
     let command = format!("kv import --from-etcd {url}");
@@ -64,8 +61,8 @@ async fn import_copies_follows_and_cuts_over() -> Result<()> {
 
     // The source compacts a delete while the import is disconnected.
     import.signal(Signal::STOP)?;
-    etcd.kill("router-1")?;
-    etcd.start_member("router-1").await?;
+    etcd.kill("server-1")?;
+    etcd.start_member("server-1").await?;
     source.delete("app/3").await?;
     let revision = source.put("app/4", "2").await?.revision.cast_signed();
     let mut kv = KvClient::new(Channel::from_shared(url)?.connect().await?);

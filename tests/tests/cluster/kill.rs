@@ -1,19 +1,21 @@
-//! Tests `kill -9` of each kind of process, and of all of them: no acknowledged write is lost, and
-//! writes resume.
+//! Tests `kill -9` of a server, of separate roles and of all servers: no acknowledged write is
+//! lost, and writes resume.
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use holdfast_tests::{Cluster, ClusterOptions, WriteHistory, Writers};
 
+use crate::placement_failover::leader;
 use crate::start_cluster;
 
 const SPLITS: [&str; 3] = ["b", "c", "d"];
 const PREFIXES: [&str; 4] = ["a", "b", "c", "d"];
 const WRITERS: usize = 32;
+const MINUTE: Duration = Duration::from_secs(60);
 
 async fn split_cluster(options: ClusterOptions) -> anyhow::Result<Cluster> {
-    let cluster = start_cluster(options).await?;
+    let cluster = start_cluster(options.heavy()).await?;
     for key in SPLITS {
         cluster.admin().split(key).await?;
     }
@@ -31,40 +33,36 @@ fn prefix_index(key: &str) -> usize {
         .unwrap_or_default()
 }
 
-/// Gives the writers time to get some writes acknowledged on every range.
-async fn warm_up() {
-    tokio::time::sleep(Duration::from_secs(2)).await;
+/// Waits until the average writer has written to every range several times.
+async fn make_progress(writers: &Writers) -> anyhow::Result<()> {
+    writers
+        .wait_for_progress(4 * WRITERS * PREFIXES.len(), MINUTE)
+        .await
 }
 
-/// Fails unless every range acknowledged a write within `bound` of the kill.
-fn assert_resumed(history: &WriteHistory, killed: Instant, bound: Duration) -> anyhow::Result<()> {
-    let resumed = history.resumed_after(killed, prefix_index, PREFIXES.len());
-    eprintln!(
-        "acknowledged {}, failures {:?}, resumed after {resumed:?}",
-        history.acknowledged(),
-        history.failures
-    );
-    for (prefix, after) in PREFIXES.iter().zip(resumed) {
-        let after = after.with_context(|| format!("no write under {prefix} after the kill"))?;
-        ensure!(
-            after <= bound,
-            "writes under {prefix} resumed too late, after {after:?}"
-        );
-    }
-    Ok(())
+/// Stops the writers after a fault. Fails unless every range acknowledges writes again.
+async fn stop_once_resumed(writers: Writers) -> anyhow::Result<WriteHistory> {
+    // Responses that were in flight during the fault do not count.
+    make_progress(&writers).await?;
+    let from = Instant::now();
+    make_progress(&writers).await?;
+
+    let history = writers.stop().await?;
+    let resumed = history.resumed_after(from, prefix_index, PREFIXES.len());
+    ensure!(resumed.iter().all(Option::is_some), "{resumed:?}");
+    Ok(history)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_resume_after_the_busiest_store_is_killed() -> anyhow::Result<()> {
+async fn writes_resume_after_the_busiest_server_is_killed() -> anyhow::Result<()> {
     let cluster = split_cluster(ClusterOptions::default()).await?;
-    let writers = Writers::start(&cluster.client(), &PREFIXES, WRITERS, 4);
-    warm_up().await;
+    cluster.admin().disable_schedulers().await?;
     let victim = cluster.store(cluster.admin().busiest_store().await?)?.name;
+    let writers = Writers::start(&cluster.client_avoiding(&victim), &PREFIXES, WRITERS, 4);
+    make_progress(&writers).await?;
+
     cluster.kill(&victim)?;
-    let killed = Instant::now();
-    tokio::time::sleep(Duration::from_secs(6)).await;
-    let history = writers.stop().await?;
-    assert_resumed(&history, killed, Duration::from_secs(3))?;
+    let history = stop_once_resumed(writers).await?;
     history.verify(&cluster.client()).await?;
 
     cluster.start_member(&victim).await?;
@@ -76,28 +74,27 @@ async fn writes_resume_after_the_busiest_store_is_killed() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn router_restart_loses_nothing_and_serves_immediately() -> anyhow::Result<()> {
+async fn restart_of_the_clients_server_loses_nothing() -> anyhow::Result<()> {
     let cluster = split_cluster(ClusterOptions::default()).await?;
     let writers = Writers::start(&cluster.client(), &PREFIXES, WRITERS, 4);
-    warm_up().await;
-    cluster.kill("router-1")?;
-    cluster.start_member("router-1").await?;
-    let started = Instant::now();
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    let history = writers.stop().await?;
-    assert_resumed(&history, started, Duration::from_secs(3))?;
+    make_progress(&writers).await?;
+    cluster.kill("server-1")?;
+    cluster.start_member("server-1").await?;
+    let history = stop_once_resumed(writers).await?;
     history.verify(&cluster.client()).await?;
     cluster.assert_no_errors()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_path_is_unaffected_by_a_placement_crash() -> anyhow::Result<()> {
-    let cluster = split_cluster(ClusterOptions::default()).await?;
+    let cluster = split_cluster(ClusterOptions::separate(1, 3, 1)).await?;
     let writers = Writers::start(&cluster.client(), &PREFIXES, WRITERS, 4);
-    warm_up().await;
+    make_progress(&writers).await?;
     cluster.kill("placement-1")?;
+
+    // The outage must outlast the timeouts of the calls to the placement driver.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let history = writers.stop().await?;
+    let history = stop_once_resumed(writers).await?;
     history.verify_no_failures(&cluster.client()).await?;
 
     cluster.start_member("placement-1").await?;
@@ -111,9 +108,9 @@ async fn data_path_is_unaffected_by_a_placement_crash() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_cluster_crash_loses_no_acknowledged_write() -> anyhow::Result<()> {
-    let mut cluster = split_cluster(ClusterOptions::default()).await?;
+    let cluster = split_cluster(ClusterOptions::default()).await?;
     let writers = Writers::start(&cluster.client(), &PREFIXES, WRITERS, 4);
-    warm_up().await;
+    make_progress(&writers).await?;
     cluster.kill_all()?;
     let history = writers.stop().await?;
     ensure!(
@@ -121,7 +118,7 @@ async fn full_cluster_crash_loses_no_acknowledged_write() -> anyhow::Result<()> 
         "only {} writes",
         history.acknowledged()
     );
-    cluster.up()?;
+    cluster.up().await?;
     history.verify(&cluster.client()).await?;
     cluster
         .admin()
@@ -131,31 +128,19 @@ async fn full_cluster_crash_loses_no_acknowledged_write() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_placement_members_survive_a_leader_crash() -> anyhow::Result<()> {
-    let cluster = split_cluster(ClusterOptions {
-        placements: 3,
-        ..ClusterOptions::default()
-    })
-    .await?;
-    let writers = Writers::start(&cluster.client(), &PREFIXES, WRITERS, 4);
-    warm_up().await;
-    let leader = cluster.admin().cluster().await?["leader"]
-        .as_str()
-        .context("no leader")?
-        .to_owned();
-    cluster.kill(&leader)?;
-    let killed = Instant::now();
-    let other = (1..=3)
-        .find(|number| leader != format!("placement-{number}"))
-        .context("no surviving member")?;
-    while let Err(error) = cluster.admin_of(other).split("cc").await {
-        ensure!(
-            killed.elapsed() < Duration::from_secs(5),
-            "no split within 5 s of the kill: {error:#}"
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    eprintln!("a split succeeded {:?} after the kill", killed.elapsed());
+async fn ranges_split_after_the_placement_leader_is_killed() -> anyhow::Result<()> {
+    let cluster = split_cluster(ClusterOptions::default()).await?;
+    let victim = leader(&cluster.admin()).await?;
+    let writers = Writers::start(&cluster.client_avoiding(&victim), &PREFIXES, WRITERS, 4);
+    make_progress(&writers).await?;
+
+    cluster.kill(&victim)?;
+    let admin = cluster.admin();
+    let is_split = async || Ok(admin.split("cc").await.is_ok());
+    admin
+        .wait_until("a split succeeds", MINUTE, is_split)
+        .await?;
+
     let history = writers.stop().await?;
     history.verify_no_failures(&cluster.client()).await
 }

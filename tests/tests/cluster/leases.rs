@@ -197,6 +197,7 @@ async fn expiry_survives_a_failover(cluster: &Cluster) -> Result<()> {
         }
     };
     cluster.kill(&cluster.store(leader.context("no leader")?)?.name)?;
+    let http = &cluster.client();
     let expiry = expect_removal(http, &written, "expire", &["b", "y"]);
     tokio::time::timeout(TIMEOUT, expiry).await??;
     call(http, "POST /v1/leases/7/keepalive", "", 404).await?;
@@ -207,7 +208,7 @@ async fn expiry_survives_a_failover(cluster: &Cluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
-    let cluster = TlsCluster::start(PROGRAM)?;
+    let cluster = TlsCluster::start(PROGRAM).await?;
     let http = reqwest::Client::builder()
         .add_root_certificate(Certificate::from_pem(&cluster.ca()?)?)
         .no_proxy()

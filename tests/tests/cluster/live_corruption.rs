@@ -12,10 +12,10 @@ use crate::corruption::{
 };
 use crate::start_cluster;
 
-/// The smallest memory budget that a store accepts. Its caches hold about a third of the rows.
-const MIN_MEMORY_BYTES: &str = "134217728";
-const ROWS: u64 = 20_000;
-const VALUE_BYTES: u64 = 4 << 10;
+/// The smallest memory budget that a server accepts. Its caches hold about a third of the rows.
+const MIN_MEMORY_BYTES: &str = "268435456";
+const ROWS: u64 = 5_000;
+const VALUE_BYTES: u64 = 16 << 10;
 const WRITERS: u64 = 16;
 
 fn key(number: u64) -> String {
@@ -60,15 +60,15 @@ async fn scan_and_verify(client: &Client) -> anyhow::Result<bool> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ssts_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions {
-        environment: &[("HOLDFAST_STORE_MEMORY_BYTES", MIN_MEMORY_BYTES)],
-        ..ClusterOptions::default()
+        environment: &[("HOLDFAST_SERVER_MEMORY_BYTES", MIN_MEMORY_BYTES)],
+        ..ClusterOptions::default().heavy()
     })
     .await?;
     let admin = cluster.admin();
     let client = cluster.client();
     fill(&client).await?;
     let dir = cluster
-        .member("store-2")?
+        .member("server-2")?
         .data_dir
         .context("member has no data directory")?;
     let sst_dir = dir.join("data/keyspaces/1/tables");
@@ -83,7 +83,7 @@ async fn ssts_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Result<(
         .await?;
     ensure!(scan_and_verify(&client).await?, "full scan failed");
 
-    let id = store_id(&admin, "store-2")
+    let id = store_id(&admin, "server-2")
         .await?
         .context("store ID is unknown")?;
     admin.disable_schedulers().await?;
@@ -105,7 +105,7 @@ async fn ssts_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Result<(
     }
     let has_exited = async || {
         scan_and_verify(&client).await?;
-        Ok(cluster.member("store-2")?.pid.is_none())
+        Ok(cluster.member("server-2")?.pid.is_none())
     };
     admin
         .wait_until(
@@ -114,13 +114,13 @@ async fn ssts_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Result<(
             has_exited,
         )
         .await?;
-    wait_for_corruption_exit(&cluster, "store-2")?;
+    wait_for_corruption_exit(&cluster, "server-2").await?;
     let is_readable = async || scan_and_verify(&client).await;
     admin
         .wait_until("the other replicas serve all rows", MINUTE, is_readable)
         .await?;
-    cluster.start_member("store-2").await?;
-    wait_until_rebuilt(&cluster, "store-2", id).await?;
+    cluster.start_member("server-2").await?;
+    wait_until_rebuilt(&cluster, "server-2", id).await?;
     ensure!(scan_and_verify(&client).await?, "full scan failed");
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! Process-level tests. Each starts a real cluster with `holdfast up`, then writes to it, kills
-//! members and restarts them.
+//! Process-level tests. They start real servers, write to them, kill them and restart them.
+//!
+//! A test uses separate roles only if it is about them, or if one role must fail alone.
 
 mod audit_log;
 mod authorization;
@@ -49,6 +50,7 @@ mod restore;
 mod scheduling;
 mod sequencer;
 mod servers;
+mod shared;
 mod startup_checks;
 mod status;
 mod unsafe_recovery;
@@ -62,13 +64,7 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast-under-test");
 
 /// Starts a cluster and waits until its ranges are fully replicated.
 async fn start_cluster(options: ClusterOptions) -> anyhow::Result<Cluster> {
-    let cluster = Cluster::start(PROGRAM, options)?;
-    let voters = usize::from(options.stores.min(3));
-    cluster
-        .admin()
-        .wait_settled(voters, std::time::Duration::from_secs(60))
-        .await?;
-    Ok(cluster)
+    Cluster::start(PROGRAM, options).await
 }
 
 /// Reads a number from the environment variable `name`, or returns `default` if it is not set.

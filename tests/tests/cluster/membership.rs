@@ -11,11 +11,11 @@ use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn range_moves_to_a_new_store_under_load() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::default().heavy()).await?;
     cluster.admin().disable_schedulers().await?;
     cluster.admin().split("m").await?;
     let writers = Writers::start(&cluster.client(), &["a", "z"], 16, 4);
-    cluster.add_store("node5").await?;
+    cluster.add_server("node5").await?;
     let new_store = cluster
         .member("node5")?
         .id
@@ -55,20 +55,16 @@ async fn range_moves_to_a_new_store_under_load() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn single_store_cluster_grows_to_three() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+async fn single_server_grows_to_three() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     ensure!(cluster.client().put("k", "alone").await?.status == 201);
-    cluster.add_store("second").await?;
-    cluster.add_store("third").await?;
+    cluster.add_server("second").await?;
+    cluster.add_server("third").await?;
     cluster
         .admin()
         .wait_settled(3, Duration::from_secs(30))
         .await?;
-    cluster.kill("store-1")?;
+    cluster.kill("server-1")?;
     let read = cluster.client().get("k").await?;
     ensure!(read.status == 200 && read.body == b"alone", "{read:?}");
     Ok(())
@@ -76,7 +72,7 @@ async fn single_store_cluster_grows_to_three() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_are_added_and_removed_under_load() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::default().heavy()).await?;
     let admin = cluster.admin();
     for key in ["b", "d", "f", "h", "j", "l", "n", "p", "r", "t", "v"] {
         admin.split(key).await?;
@@ -88,9 +84,13 @@ async fn stores_are_added_and_removed_under_load() -> anyhow::Result<()> {
         "decommission must be rejected, two stores cannot hold three replicas: {reason}"
     );
 
-    let writers = Writers::start(&cluster.client(), &["a", "g", "m", "s", "y"], 8, 4);
-    cluster.add_store("node4").await?;
-    cluster.add_store("node5").await?;
+    // The server of a removed store stops serving.
+    let leaving = cluster.store(1)?.name;
+    let admin = cluster.admin_avoiding(&leaving);
+    let client = cluster.client_avoiding(&leaving);
+    let writers = Writers::start(&client, &["a", "g", "m", "s", "y"], 8, 4);
+    cluster.add_server("node4").await?;
+    cluster.add_server("node5").await?;
     // 36 replicas over five stores. So few leaders spread only if a store is busy.
     let minute = Duration::from_secs(60);
     let is_balanced = async || {
@@ -117,7 +117,7 @@ async fn stores_are_added_and_removed_under_load() -> anyhow::Result<()> {
     ensure!(status == 200 && store["state"] == "up", "{store}");
 
     let history = writers.stop().await?;
-    history.verify_no_failures(&cluster.client()).await?;
+    history.verify_no_failures(&client).await?;
     let ranges = admin.wait_settled(3, minute).await?;
     ensure!(
         ranges.iter().all(|range| !range.voters().contains(&1)),

@@ -30,7 +30,7 @@ pub(crate) async fn merge_first(admin: &Admin) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_merge_despite_leader_transfers_and_a_crash() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::default().heavy()).await?;
     let admin = cluster.admin();
     admin.disable_schedulers().await?;
     for key in ["b", "d", "f", "h", "j", "l"] {
@@ -58,13 +58,14 @@ async fn ranges_merge_despite_leader_transfers_and_a_crash() -> anyhow::Result<(
         .store(ranges[1].leader_store.expect("no leader"))?
         .name;
     let merging = tokio::spawn({
-        let admin = admin.clone();
+        let admin = cluster.admin_avoiding(&victim);
         let id = ranges[0].id;
         async move { admin.post(&format!("/v1/ranges/{id}/merge")).await }
     });
     cluster.kill(&victim)?;
     merging.await??;
     cluster.start_member(&victim).await?;
+    admin.wait_settled(3, MINUTE).await?;
     while admin.ranges().await?.len() > 1 {
         merge_first(&admin).await?;
     }
@@ -86,11 +87,7 @@ async fn ranges_merge_despite_leader_transfers_and_a_crash() -> anyhow::Result<(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_idle_ranges_merge_automatically_across_stores() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 4,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(4)).await?;
     let admin = cluster.admin();
     for key in ["b", "d", "f", "h", "j", "l", "n", "p", "r", "t", "v"] {
         admin.split(key).await?;

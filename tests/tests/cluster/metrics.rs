@@ -6,17 +6,13 @@ use std::time::Duration;
 use anyhow::ensure;
 use holdfast_tests::metrics::exposition::Exposition;
 use holdfast_tests::metrics::role_metrics;
-use holdfast_tests::{Cluster, ClusterOptions};
+use holdfast_tests::{Cluster, ClusterOptions, MemberRole};
 
 use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn processes_expose_exactly_the_documented_metrics() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        placements: 3,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::separate(3, 3, 1)).await?;
     check_against_docs(&cluster).await?;
     let client = cluster.client();
     let admin = cluster.admin();
@@ -49,7 +45,7 @@ async fn processes_expose_exactly_the_documented_metrics() -> anyhow::Result<()>
         };
         // Poll, because a process briefly caches its rendered metrics.
         let is_observed = async || {
-            let stores = scrape(&cluster, "store").await?;
+            let stores = scrape(&cluster, MemberRole::Store).await?;
             Ok(stores.iter().flat_map(|text| text.lines()).any(has_samples))
         };
         let description = format!("a write is recorded for stage {stage}");
@@ -62,13 +58,9 @@ async fn processes_expose_exactly_the_documented_metrics() -> anyhow::Result<()>
 }
 
 /// Returns the `/metrics` output of every process with this role.
-async fn scrape(cluster: &Cluster, role: &str) -> anyhow::Result<Vec<String>> {
+async fn scrape(cluster: &Cluster, role: MemberRole) -> anyhow::Result<Vec<String>> {
     let mut texts = Vec::new();
-    for member in cluster
-        .members()?
-        .into_iter()
-        .filter(|member| member.role == role)
-    {
+    for member in cluster.with_role(role) {
         let response = reqwest::get(format!("{}/metrics", member.http)).await?;
         texts.push(response.error_for_status()?.text().await?);
     }
@@ -76,8 +68,9 @@ async fn scrape(cluster: &Cluster, role: &str) -> anyhow::Result<Vec<String>> {
 }
 
 async fn check_against_docs(cluster: &Cluster) -> anyhow::Result<()> {
-    for role in ["router", "store", "placement"] {
+    for role in [MemberRole::Router, MemberRole::Store, MemberRole::Placement] {
         let texts = scrape(cluster, role).await?;
+        let role = role.as_str();
         ensure!(!texts.is_empty(), "no {role}");
         for text in texts {
             let exposition = Exposition::parse(&text);

@@ -6,6 +6,7 @@ use holdfast_tests::{Client, ClusterOptions};
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::shared::shared_cluster;
 use crate::start_cluster;
 
 async fn post(
@@ -44,11 +45,8 @@ async fn put(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()> {
-    let options = ClusterOptions {
-        stores: 4,
-        ..ClusterOptions::default()
-    };
-    let mut cluster = start_cluster(options).await?;
+    let options = ClusterOptions::servers(4);
+    let cluster = start_cluster(options).await?;
     cluster.admin().disable_schedulers().await?;
     let client = cluster.client();
     let mut first = Vec::new();
@@ -123,7 +121,7 @@ async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()>
     }
 
     cluster.kill_all()?;
-    cluster.up()?;
+    cluster.up().await?;
     let client = cluster.client();
     for (key, expected) in ["a", "z"].iter().zip(&first) {
         ensure!(
@@ -158,9 +156,9 @@ async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batch_count_and_range_delete_span_ranges() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = shared_cluster().await?;
     let client = cluster.client();
-    cluster.admin().split("key/0500").await?;
+    cluster.admin().presplit(&["key/0500".into()]).await?;
     let puts: Vec<Value> = (0..1_000)
         .map(|key| json!({"put": {"key": format!("key/{key:04}"), "value": "v"}}))
         .collect();

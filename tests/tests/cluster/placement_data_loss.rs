@@ -1,6 +1,5 @@
 //! Tests a placement driver that loses its data directory, either temporarily or permanently.
 
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -41,8 +40,8 @@ async fn wait_until_healthy(admin: &Admin, ranges: usize) -> anyhow::Result<()> 
 /// ranges and tokens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start(PROGRAM)?;
-    let admin = cluster.admin()?;
+    let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::separate(1, 3, 2)).await?;
+    let admin = cluster.admin();
     admin.wait_settled(3, MINUTE).await?;
     let (_, token) = cluster.create_token("root", "admin").await?;
     let options = ClientOptions {
@@ -59,18 +58,11 @@ async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result
     let old_id = admin.cluster().await?["id"].take();
     let dir = cluster.data_dir(PLACEMENT);
     let backup_dir = cluster.data_dir("aside");
-    let pid = cluster.member(PLACEMENT)?.pid.context("not running")?;
-    let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
     cluster.kill(PLACEMENT)?;
     std::fs::rename(&dir, &backup_dir)?;
 
     // Repeat the first command line, like a script that bootstraps whenever it finds no data.
-    ensure!(command_line.contains("--bootstrap"), "{command_line}");
-    let mut empty_member = Command::new(cluster.program())
-        .args(command_line.split_terminator('\0').skip(1))
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()?;
+    cluster.spawn_with(PLACEMENT, &["--bootstrap"])?;
     let has_noticed = async || {
         let Ok(status) = admin.cluster().await else {
             return Ok(false);
@@ -98,11 +90,10 @@ async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result
         ensure!(read.value == value.as_bytes(), "{n}: {read:?}");
     }
 
-    empty_member.kill()?;
-    empty_member.wait()?;
+    cluster.kill(PLACEMENT)?;
     std::fs::remove_dir_all(&dir)?;
     std::fs::rename(&backup_dir, &dir)?;
-    cluster.restart(PLACEMENT).await?;
+    cluster.start_member(PLACEMENT).await?;
     wait_until_healthy(&admin, 1).await?;
     admin.split("m").await?;
     client.put("z", "after").await?;
@@ -111,7 +102,7 @@ async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_placement_driver_adopts_the_surviving_stores() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 3, 1)).await?;
     let admin = cluster.admin();
     let client = cluster.client();
     admin.split("m").await?;
@@ -128,31 +119,9 @@ async fn new_placement_driver_adopts_the_surviving_stores() -> anyhow::Result<()
     cluster.kill(PLACEMENT)?;
     std::fs::remove_dir_all(&dir)?;
 
-    // The launcher does not bootstrap a cluster that already has stores, so start the member
-    // directly.
-    let rpc = cluster.placement_rpc();
-    let http = member.http.trim_start_matches("http://");
-    let mut adopter = Command::new(cluster.program())
-        .args([
-            "placement",
-            "--name",
-            PLACEMENT,
-            "--http",
-            http,
-            "--rpc",
-            &rpc,
-        ])
-        .args(["--members", &format!("{PLACEMENT}={rpc}")])
-        .args(["--bootstrap", "--adopt", &id, "--die-with-parent"])
-        .arg("--data-dir")
-        .arg(&dir)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()?;
+    cluster.spawn_with(PLACEMENT, &["--bootstrap", "--adopt", &id])?;
     wait_until_healthy(&admin, 2).await?;
-    adopter.kill()?;
-    adopter.wait()?;
+    cluster.kill(PLACEMENT)?;
     cluster.start_member(PLACEMENT).await?;
     wait_until_healthy(&admin, 2).await?;
 

@@ -4,19 +4,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Admin, Cluster, ClusterOptions, Writers};
+use holdfast_tests::{Admin, Cluster, ClusterOptions, MemberRole, Writers};
 use serde_json::{Value, json};
 
 use crate::start_cluster;
 
 const MINUTE: Duration = Duration::from_secs(60);
-
-fn with_placements(placements: u16) -> ClusterOptions {
-    ClusterOptions {
-        placements,
-        ..ClusterOptions::default()
-    }
-}
 
 /// Returns the name, role and ID of each member.
 async fn members(admin: &Admin) -> anyhow::Result<Vec<(String, String, u64)>> {
@@ -55,20 +48,16 @@ pub(crate) async fn wait_for_voters(admin: &Admin, count: usize) -> anyhow::Resu
 
 /// Returns a running member other than `excluded`, with an admin client for it.
 fn other_member(cluster: &Cluster, excluded: &str) -> anyhow::Result<(String, Admin)> {
-    let members = cluster.members()?;
-    let mut placements = members
-        .iter()
-        .filter(|member| member.role == "placement")
-        .zip(1..);
-    let (member, number) = placements
-        .find(|(member, _)| member.name != excluded && member.state == "running")
+    let mut members = cluster.with_role(MemberRole::Placement).into_iter();
+    let member = members
+        .find(|member| member.name != excluded && member.pid.is_some())
         .context("no other member is running")?;
-    Ok((member.name.clone(), cluster.admin_of(number)))
+    Ok((member.name, cluster.admin_avoiding(excluded)))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_members_transfer_leadership_and_survive_two_crashes() -> anyhow::Result<()> {
-    let cluster = start_cluster(with_placements(5)).await?;
+    let cluster = start_cluster(ClusterOptions::separate(5, 3, 1)).await?;
     let admin = cluster.admin();
     wait_for_voters(&admin, 5).await?;
     for _ in 0..3 {
@@ -107,7 +96,7 @@ async fn current_leader(cluster: &Cluster) -> anyhow::Result<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_lost_its_directory_is_replaced() -> anyhow::Result<()> {
-    let cluster = start_cluster(with_placements(3)).await?;
+    let cluster = start_cluster(ClusterOptions::separate(3, 3, 1)).await?;
     wait_for_voters(&cluster.admin(), 3).await?;
     let first = leader(&cluster.admin()).await?;
     let (victim, _) = other_member(&cluster, &first)?;
@@ -156,11 +145,7 @@ async fn member_id(admin: &Admin, name: &str) -> anyhow::Result<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_leader_moves_nothing_before_store_heartbeats() -> anyhow::Result<()> {
     // One more store than the replication factor, so that seemingly lost replicas could be moved.
-    let cluster = start_cluster(ClusterOptions {
-        stores: 4,
-        ..with_placements(3)
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::separate(3, 4, 1).heavy()).await?;
     let admin = cluster.admin();
     for key in ["d", "h", "l", "p", "t"] {
         admin.split(key).await?;
@@ -217,7 +202,7 @@ async fn newest_operator_id(admin: &Admin) -> anyhow::Result<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_succeed_with_all_placement_members_down() -> anyhow::Result<()> {
-    let cluster = start_cluster(with_placements(3)).await?;
+    let cluster = start_cluster(ClusterOptions::separate(3, 3, 1).heavy()).await?;
     let admin = cluster.admin();
     let client = cluster.client();
     for key in ["g", "n", "t"] {
@@ -227,9 +212,8 @@ async fn requests_succeed_with_all_placement_members_down() -> anyhow::Result<()
     let writers = Writers::start(&client, &["a", "h", "p", "w"], 6, 4);
     writers.wait_for_progress(200, MINUTE).await?;
     let members: Vec<String> = cluster
-        .members()?
+        .with_role(MemberRole::Placement)
         .into_iter()
-        .filter(|member| member.role == "placement")
         .map(|member| member.name)
         .collect();
     for name in &members {
@@ -243,7 +227,7 @@ async fn requests_succeed_with_all_placement_members_down() -> anyhow::Result<()
         }
     }
     for name in &members {
-        cluster.start_member(name).await?;
+        cluster.spawn(name)?;
     }
     wait_for_voters(&admin, 3).await?;
     writers.wait_for_progress(200, MINUTE).await?;

@@ -1,4 +1,4 @@
-//! Tests placement rules through the CLI and the admin API, on six stores in three zones.
+//! Tests placement rules through the CLI and the admin API, on six servers in three zones.
 
 use std::process::Command;
 use std::time::Duration;
@@ -70,7 +70,7 @@ async fn rule_is_rejected_or_converges_under_load() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions {
         stores: 6,
         zones: &["a", "b", "c"],
-        ..ClusterOptions::default()
+        ..ClusterOptions::default().heavy()
     })
     .await?;
     let admin = cluster.admin();
@@ -120,7 +120,7 @@ async fn rule_is_rejected_or_converges_under_load() -> anyhow::Result<()> {
     )?;
     let status = admin.cluster().await?;
     ensure!(status["reasons"].to_string().contains(reason), "{status}");
-    cluster.add_store("store-7").await?;
+    cluster.add_server("server-7").await?;
     await_placement(&admin, "aaabb").await?;
     let before = epoch(&admin).await?;
     writers.wait_for_progress(300, MINUTE).await?;

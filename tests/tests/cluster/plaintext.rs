@@ -1,13 +1,14 @@
 //! Tests that plaintext on a non-loopback address is rejected, and is logged prominently when
 //! overridden with `--insecure`.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use holdfast_tests::ClusterOptions;
+use holdfast_tests::launcher::Process;
 
 use crate::startup_checks::run_expecting_failure;
 use crate::{PROGRAM, start_cluster};
@@ -57,31 +58,15 @@ fn plaintext_on_a_public_address_is_rejected() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A child process that is killed on drop.
-pub(crate) struct KillOnDrop(pub(crate) Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        // Ignore errors: the process may have exited already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn insecure_flag_is_reported_in_log_and_metrics() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     let dir = tempfile::tempdir()?;
     let log = dir.path().join("router.log");
-    let file = File::create(&log)?;
     let mut command = Command::new(PROGRAM);
     command.args(["router", "--http", "0.0.0.0:0", "--insecure", "--placement"]);
-    command.arg(cluster.placement_rpc()).stdin(Stdio::null());
-    let _router = KillOnDrop(command.stdout(file.try_clone()?).stderr(file).spawn()?);
+    command.arg(cluster.placement_rpc());
+    let _router = Process::spawn(&mut command, &log)?;
     let port = wait_for_http_port(&log).await?;
     let log_text = fs::read_to_string(&log)?;
     ensure!(

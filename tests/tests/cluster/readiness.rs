@@ -50,13 +50,15 @@ fn status(cluster: &Cluster, member: &str) -> Result<(Option<i32>, Value)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loss_of_two_hosts_is_reported_without_a_placement_leader() -> Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        placements: 3,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::separate(3, 3, 1)).await?;
     let client = cluster.client();
-    for name in ["placement-2", "placement-3", "store-2", "store-3"] {
+    let second = cluster.store(2)?.name;
+    for name in [
+        "placement-2",
+        "placement-3",
+        &second,
+        &cluster.store(3)?.name,
+    ] {
         cluster.kill(name)?;
     }
 
@@ -89,7 +91,7 @@ async fn loss_of_two_hosts_is_reported_without_a_placement_leader() -> Result<()
     );
 
     // The data path recovers without the placement driver.
-    cluster.start_member("store-2").await?;
+    cluster.spawn(&second)?;
     await_readiness(&cluster, 200).await?;
     ensure!(client.put("k", "v").await?.status == 201);
     let (code, report) = status(&cluster, "placement-2")?;
@@ -99,11 +101,7 @@ async fn loss_of_two_hosts_is_reported_without_a_placement_leader() -> Result<()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_cause_no_server_errors() -> Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     let client = cluster.client();
     let name = || json!({"name": "bA=="});
 

@@ -99,10 +99,7 @@ async fn scan(client: &Client) -> Result<Vec<ScanItem>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
-    let options = ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    };
+    let options = ClusterOptions::servers(1);
     let source = start_cluster(options).await?;
     let url = format!("file://{}/backup", source.dir().display());
     source
@@ -157,7 +154,7 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     admin.backup(&restore, 4).await?;
 
     // The state that an interrupted restore of the first backup leaves.
-    let target = source.start_another(options)?;
+    let target = source.start_another(options).await?;
     let anonymous = User(&target, "");
     let record = json!({"source": admin.get("/v1/cluster").await?["id"], "revision": revision});
     anonymous.admin(Method::PUT, "/v1/restore", record).await?;
@@ -218,10 +215,7 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_is_a_full_backup_at_one_revision() -> Result<()> {
-    let options = ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    };
+    let options = ClusterOptions::servers(1);
     let source = start_cluster(options).await?;
     let root = User(&source, "").create_token("root", "admin").await?;
     let admin = User(&source, &root);
@@ -267,7 +261,7 @@ async fn snapshot_is_a_full_backup_at_one_revision() -> Result<()> {
     admin.snapshot().await??.try_collect::<Vec<_>>().await?;
     ensure!(admin.get("/v1/cluster").await?["backup"] == stalled);
 
-    let target = source.start_another(options)?;
+    let target = source.start_another(options).await?;
     let file = source.dir().join("snapshot.db");
     let anonymous = User(&target, "");
     let restore = format!("restore {}", file.display());
@@ -289,7 +283,7 @@ async fn snapshot_is_a_full_backup_at_one_revision() -> Result<()> {
     admin.client()?.advance_revision(10_000_000_000).await?;
     let blobs = admin.snapshot().await??.map_ok(|it| it.blob.to_vec());
     for contents in [blobs.try_concat().await?, older] {
-        let target = source.start_another(options)?;
+        let target = source.start_another(options).await?;
         std::fs::write(&file, contents)?;
         User(&target, "").backup(&restore, 0).await?;
         let restored = User(&target, &app).connect().await?;

@@ -58,11 +58,7 @@ async fn presplit_scatters_and_can_be_repeated() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replication_factor_changes_under_load() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 5,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(5).heavy()).await?;
     let admin = cluster.admin();
     for key in ["g", "n", "t"] {
         admin.split(key).await?;

@@ -12,7 +12,7 @@ use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sequencer_fails_over_without_the_placement_driver() -> Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 3, 1)).await?;
     let admin = cluster.admin();
     let client = Client::new(cluster.client().url())?;
     admin.disable_schedulers().await?;
@@ -40,18 +40,18 @@ async fn sequencer_fails_over_without_the_placement_driver() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_sequencer_quorum_writes_fail_and_gets_work() -> Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 5,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(5)).await?;
     let admin = cluster.admin();
-    let http = cluster.client();
     admin.disable_schedulers().await?;
-    let client = Client::new(http.url())?;
-    let first = client.put("k", "before").await?.revision;
     // Two stores are a quorum of the range's three replicas, but not of the sequencer's five.
     let survivors = admin.range_of("k").await?.voters()[..2].to_vec();
+    let survivor = cluster
+        .store(survivors[0])?
+        .name
+        .replace("server", "router");
+    let http = holdfast_tests::Client::new(cluster.member(&survivor)?.http);
+    let client = Client::new(http.url())?;
+    let first = client.put("k", "before").await?.revision;
     let victims: Vec<_> = (1..=5).filter(|store| !survivors.contains(store)).collect();
     for store in &victims {
         cluster.kill(&cluster.store(*store)?.name)?;
@@ -72,9 +72,7 @@ async fn without_a_sequencer_quorum_writes_fail_and_gets_work() -> Result<()> {
     ensure!(status(Method::PUT, "/v1/kv/k").await? == 503);
     ensure!(http.get("k").await?.body == b"before");
 
-    cluster
-        .start_member(&cluster.store(victims[0])?.name)
-        .await?;
+    cluster.spawn(&cluster.store(victims[0])?.name)?;
     ensure!(client.put("k", "after").await?.revision > first);
     let record = client.get("k").await?.context("key not found")?;
     ensure!(record.version == 2, "the rejected write was applied");

@@ -2,62 +2,56 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use holdfast_tests::launcher::{Load, Member, Process, Site};
 use holdfast_tests::metrics::exposition::Exposition;
 use holdfast_tests::metrics::role_metrics;
-use holdfast_tests::{Admin, Client};
+use holdfast_tests::{Admin, Client, MemberRole};
 use reqwest::Method;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 use crate::PROGRAM;
-use crate::plaintext::KillOnDrop;
 use crate::startup_checks::run_expecting_failure;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Numbered hosts, each with its own loopback address and data directory.
-pub(crate) struct Hosts {
-    root: TempDir,
-    subnet: [u8; 2],
-}
+struct Hosts(Site);
 
 impl Hosts {
-    pub(crate) fn new() -> anyhow::Result<Self> {
-        let root = tempfile::tempdir()?;
-        let subnet = rand::random();
-        Ok(Self { root, subnet })
+    async fn new() -> anyhow::Result<Self> {
+        Ok(Self(Site::reserve(Load::Light).await?))
     }
 
-    pub(crate) fn ip(&self, host: u8) -> String {
-        format!("127.{}.{}.{host}", self.subnet[0], self.subnet[1])
+    fn url(&self, host: usize, role: MemberRole) -> String {
+        format!("http://{}", role.http_address(&self.0.host(host)))
     }
 
-    pub(crate) fn dir(&self, host: u8) -> PathBuf {
-        self.root.path().join(host.to_string())
+    fn dir(&self, host: usize) -> PathBuf {
+        self.0.dir().join(host.to_string())
     }
 
-    pub(crate) fn command(&self, host: u8, name: &str, join: &[u8]) -> Command {
-        let mut command = Command::new(PROGRAM);
-        command.args(["server", "--name", name, "--base-port", "7300"]);
-        command.args(["--listen", &self.ip(host), "--data-dir"]);
-        command.arg(self.dir(host)).stderr(Stdio::null());
-        command.args(
-            join.iter()
-                .map(|it| format!("--join={}:7300", self.ip(*it))),
-        );
-        command
+    fn log(&self, host: usize) -> PathBuf {
+        self.0.dir().join(format!("logs/{host}.log"))
     }
 
-    fn spawn(&self, host: u8, name: &str, join: &[u8]) -> anyhow::Result<KillOnDrop> {
-        Ok(KillOnDrop(self.command(host, name, join).spawn()?))
+    fn command(&self, host: usize, name: &str, join: &[usize]) -> Command {
+        let mut member = Member::new(MemberRole::Server, name, self.0.host(host), self.0.dir());
+        member.data_dir = self.dir(host);
+        member.flag("--die-with-parent");
+        member.join(&Vec::from_iter(join.iter().map(|it| self.0.host(*it))));
+        member.command(PROGRAM)
+    }
+
+    fn spawn(&self, host: usize, name: &str, join: &[usize]) -> anyhow::Result<Process> {
+        Process::spawn(&mut self.command(host, name, join), &self.log(host))
     }
 
     /// Starts a server and waits until it is ready.
-    async fn start(&self, host: u8, name: &str, join: &[u8]) -> anyhow::Result<KillOnDrop> {
+    async fn start(&self, host: usize, name: &str, join: &[usize]) -> anyhow::Result<Process> {
         let process = self.spawn(host, name, join)?;
         let client = self.client(host);
         let is_ready = async || {
@@ -69,26 +63,26 @@ impl Hosts {
         Ok(process)
     }
 
-    fn expect_refusal(&self, host: u8, name: &str, join: &[u8], text: &str) -> anyhow::Result<()> {
+    fn expect_refusal(
+        &self,
+        host: usize,
+        name: &str,
+        join: &[usize],
+        text: &str,
+    ) -> anyhow::Result<()> {
         let stderr = run_expecting_failure(&mut self.command(host, name, join))?;
         ensure!(stderr.contains(text), "{stderr}");
         Ok(())
     }
 
     /// Runs a client command against these hosts, and checks its exit code and output.
-    pub(crate) fn cli(
-        &self,
-        hosts: &[u8],
-        line: &str,
-        code: i32,
-        text: &str,
-    ) -> anyhow::Result<()> {
-        let urls = |port| Vec::from_iter(hosts.iter().map(|it| format!("{}:{port}", self.ip(*it))));
+    fn cli(&self, hosts: &[usize], line: &str, code: i32, text: &str) -> anyhow::Result<()> {
+        let urls = |role| Vec::from_iter(hosts.iter().map(|it| self.url(*it, role)));
         let output = Command::new(PROGRAM)
             .args(line.split(' '))
-            .current_dir(&self.root)
-            .env("HOLDFAST_ROUTER", urls(7300).join(","))
-            .env("HOLDFAST_PLACEMENT", urls(7310).join(","))
+            .current_dir(self.0.dir())
+            .env("HOLDFAST_ROUTER", urls(MemberRole::Router).join(","))
+            .env("HOLDFAST_PLACEMENT", urls(MemberRole::Placement).join(","))
             .output()?;
         let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
         ensure!(
@@ -99,20 +93,16 @@ impl Hosts {
         Ok(())
     }
 
-    pub(crate) fn client(&self, host: u8) -> Client {
-        Client::new(format!("http://{}:7300", self.ip(host)))
+    fn client(&self, host: usize) -> Client {
+        Client::new(self.url(host, MemberRole::Router))
     }
 
-    fn admin(&self, host: u8) -> Admin {
-        Admin::new(format!("http://{}:7310", self.ip(host)))
+    fn admin(&self, host: usize) -> Admin {
+        Admin::new(self.url(host, MemberRole::Placement))
     }
 
     /// Waits until `/v1/cluster` satisfies `check`.
-    pub(crate) async fn wait_for(
-        &self,
-        host: u8,
-        check: impl Fn(&Value) -> bool,
-    ) -> anyhow::Result<()> {
+    async fn wait_for(&self, host: usize, check: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
         let admin = self.admin(host);
         let holds = async || Ok(admin.cluster().await.is_ok_and(|cluster| check(&cluster)));
         let result = admin
@@ -131,7 +121,7 @@ fn member<'a>(cluster: &'a Value, name: &str) -> &'a Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_server_is_ready_only_once_another_may_fail() -> anyhow::Result<()> {
-    let hosts = Hosts::new()?;
+    let hosts = Hosts::new().await?;
     let first = hosts.start(1, "a", &[]).await?;
     ensure!(hosts.client(1).put("k", "v").await?.status == 201);
     let second = hosts.start(2, "b", &[1]).await?;
@@ -157,13 +147,11 @@ async fn replaced_server_is_ready_only_once_another_may_fail() -> anyhow::Result
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_logs_the_name_of_a_dead_server() -> anyhow::Result<()> {
-    let hosts = Hosts::new()?;
-    let log = hosts.root.path().join("a.log");
-    let mut command = hosts.command(1, "a", &[]);
-    let _first = KillOnDrop(command.stderr(fs::File::create(&log)?).spawn()?);
+    let hosts = Hosts::new().await?;
+    let _first = hosts.spawn(1, "a", &[])?;
     drop(hosts.start(2, "b", &[1]).await?);
 
-    let is_logged = async || Ok(fs::read_to_string(&log)?.contains("server b is "));
+    let is_logged = async || Ok(fs::read_to_string(hosts.log(1))?.contains("server b is "));
     let admin = hosts.admin(1);
     admin.wait_until("b is logged", MINUTE, is_logged).await?;
     Ok(())
@@ -171,7 +159,7 @@ async fn leader_logs_the_name_of_a_dead_server() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_of_a_server_keep_its_roles_apart() -> anyhow::Result<()> {
-    let hosts = Hosts::new()?;
+    let hosts = Hosts::new().await?;
     let _server = hosts.start(1, "a", &[]).await?;
     let client = hosts.client(1);
     let response = client.request(Method::GET, "/metrics").send().await?;
@@ -192,9 +180,9 @@ async fn metrics_of_a_server_keep_its_roles_apart() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_server_and_leader_are_removed_by_name() -> anyhow::Result<()> {
-    let hosts = Hosts::new()?;
+    let hosts = Hosts::new().await?;
     let all = &[3, 1, 2];
-    let mut first = hosts.start(1, "a", &[]).await?;
+    let first = hosts.start(1, "a", &[]).await?;
     hosts.cli(
         all,
         "status",
@@ -211,12 +199,10 @@ async fn dead_server_and_leader_are_removed_by_name() -> anyhow::Result<()> {
     fs::remove_file(hosts.dir(3).join("store/raft/version"))?;
     hosts.cli(all, "store verify --data-dir 3", 7, "is corrupt")?;
     hosts.expect_refusal(3, "c", &[], "--rebuild-corrupt")?;
-    let third = KillOnDrop(
-        hosts
-            .command(3, "c", &[])
-            .arg("--rebuild-corrupt")
-            .spawn()?,
-    );
+    let third = Process::spawn(
+        hosts.command(3, "c", &[]).arg("--rebuild-corrupt"),
+        &hosts.log(3),
+    )?;
     hosts
         .wait_for(1, |it| it["health"] == "ok" && it["stores"]["removed"] == 1)
         .await?;
@@ -258,7 +244,7 @@ async fn dead_server_and_leader_are_removed_by_name() -> anyhow::Result<()> {
     hosts.cli(all, "placement transfer-leader --to a", 0, "")?;
     hosts.wait_for(1, |it| it["leader"] == "a").await?;
     hosts.cli(&[1], "server remove a", 0, "a: removed")?;
-    let has_exited = async || Ok(first.0.try_wait()?.is_some_and(|it| it.success()));
+    let has_exited = async || Ok(first.exit_status().is_some_and(|it| it.success()));
     hosts
         .admin(2)
         .wait_until("a has exited", MINUTE, has_exited)
@@ -272,7 +258,7 @@ async fn dead_server_and_leader_are_removed_by_name() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_that_a_range_needs_is_not_replaced() -> anyhow::Result<()> {
-    let hosts = Hosts::new()?;
+    let hosts = Hosts::new().await?;
     let _first = hosts.start(1, "a", &[]).await?;
     let second = hosts.start(2, "b", &[1]).await?;
     drop(second);
@@ -297,7 +283,7 @@ async fn server_that_a_range_needs_is_not_replaced() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_server_rejoins_without_configured_peers() -> anyhow::Result<()> {
-    let hosts = Hosts::new()?;
+    let hosts = Hosts::new().await?;
     let _first = hosts.start(1, "a", &[]).await?;
     let _second = hosts.start(2, "b", &[1]).await?;
     let _third = hosts.start(3, "c", &[1]).await?;
@@ -315,7 +301,7 @@ async fn first_server_rejoins_without_configured_peers() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_without_placement_data_adopts_its_store() -> anyhow::Result<()> {
-    let hosts = Hosts::new()?;
+    let hosts = Hosts::new().await?;
     let server = hosts.start(1, "a", &[]).await?;
     ensure!(hosts.client(1).put("k", "v").await?.status == 201);
     let cluster = hosts.admin(1).cluster().await?;
@@ -324,7 +310,7 @@ async fn server_without_placement_data_adopts_its_store() -> anyhow::Result<()> 
     hosts.expect_refusal(1, "a", &[], "unsafe-recovery.md")?;
 
     let adopt = ["--adopt", cluster["id"].as_str().context("no ID")?];
-    let _server = KillOnDrop(hosts.command(1, "a", &[]).args(adopt).spawn()?);
+    let _server = Process::spawn(hosts.command(1, "a", &[]).args(adopt), &hosts.log(1))?;
     hosts.wait_for(1, |it| it["counts"]["stores"] == 1).await?;
     hosts.cli(&[1], "token require off", 0, "authentication disabled")?;
     hosts
@@ -337,7 +323,7 @@ async fn server_without_placement_data_adopts_its_store() -> anyhow::Result<()> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_placement_voters_are_reported() -> anyhow::Result<()> {
-    let hosts = Hosts::new()?;
+    let hosts = Hosts::new().await?;
     let _first = hosts.start(1, "a", &[]).await?;
     let _second = hosts.start(2, "b", &[1]).await?;
     drop(hosts.start(3, "c", &[1]).await?);

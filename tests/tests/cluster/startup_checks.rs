@@ -52,7 +52,7 @@ fn store_command(cluster: &Cluster, name: &str, dir: &Path) -> Command {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_store_takes_over_a_name_only_once_the_old_store_has_stopped() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 3, 1)).await?;
     let empty = tempfile::tempdir()?;
     let stderr = run_expecting_failure(&mut store_command(&cluster, "store-3", empty.path()))?;
     ensure!(stderr.contains("stop it"), "{stderr}");
@@ -70,16 +70,12 @@ async fn empty_store_takes_over_a_name_only_once_the_old_store_has_stopped() -> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_verify_checks_a_stopped_store() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     for row in 0..20 {
         ensure!(cluster.client().put(&format!("k{row}"), "v").await?.status == 201);
     }
     let dir = cluster
-        .member("store-1")?
+        .member("server-1")?
         .data_dir
         .context("member has no data directory")?;
     let verify = || {
@@ -94,7 +90,7 @@ async fn store_verify_checks_a_stopped_store() -> anyhow::Result<()> {
         running.status.code() == Some(5),
         "verify must reject a running store: {running:?}"
     );
-    cluster.stop_member("store-1").await?;
+    cluster.stop_member("server-1").await?;
     let healthy = verify()?;
     let report: serde_json::Value = serde_json::from_slice(&healthy.stdout)?;
     ensure!(
@@ -121,28 +117,20 @@ async fn store_verify_checks_a_stopped_store() -> anyhow::Result<()> {
 async fn store_of_another_cluster_is_rejected() -> anyhow::Result<()> {
     let foreign = tempfile::tempdir()?;
     {
-        let mut other = start_cluster(ClusterOptions {
-            stores: 1,
-            ..ClusterOptions::default()
-        })
-        .await?;
+        let other = start_cluster(ClusterOptions::servers(1)).await?;
         let dir = other
-            .member("store-1")?
+            .member("server-1")?
             .data_dir
             .context("store has no data directory")?;
-        other.down()?;
+        other.down().await?;
         // Move the directory instead of copying it, because a copy would be rejected for being a
         // copy.
         std::fs::rename(dir, foreign.path().join("store"))?;
     }
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     let stderr = run_expecting_failure(&mut store_command(
         &cluster,
-        "store-1",
+        "server-1",
         &foreign.path().join("store"),
     ))?;
     ensure!(
@@ -150,45 +138,14 @@ async fn store_of_another_cluster_is_rejected() -> anyhow::Result<()> {
         "error does not give the reason: {stderr}"
     );
 
-    let mut command = store_command(&cluster, "new", &foreign.path().join("empty"));
-    let _store = crate::plaintext::KillOnDrop(command.stderr(Stdio::null()).spawn()?);
-    let admin = cluster.admin();
-    let has_joined = async || Ok(admin.store_names().await?.len() == 2);
-    admin
-        .wait_until("an empty store joins", Duration::from_secs(60), has_joined)
-        .await
+    cluster.add_store("new").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn second_bootstrap_is_rejected() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 1, 1)).await?;
     cluster.stop_member("placement-1").await?;
-    let dir = cluster
-        .member("placement-1")?
-        .data_dir
-        .context("member has no data directory")?;
-    let rpc = cluster.placement_rpc();
-    let mut command = Command::new(cluster.program());
-    command.args([
-        "placement",
-        "--name",
-        "placement-1",
-        "--http",
-        "127.0.0.1:0",
-        "--rpc",
-        &rpc,
-        "--bootstrap",
-    ]);
-    command
-        .arg("--members")
-        .arg(format!("placement-1={rpc}"))
-        .arg("--data-dir")
-        .arg(&dir);
-    let stderr = run_expecting_failure(&mut command)?;
+    let stderr = run_expecting_failure(cluster.command("placement-1")?.arg("--bootstrap"))?;
     ensure!(
         stderr.contains("bootstrap"),
         "error does not give the reason: {stderr}"

@@ -37,12 +37,7 @@ async fn await_health(cluster: &Cluster, health: &str, reason: &str) -> anyhow::
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_tracks_routers_and_stopping_stores() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        routers: 2,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 1, 2)).await?;
     let admin = cluster.admin();
     // With these timeouts, only the store's own report can reveal that it has stopped.
     let settings = json!({
@@ -79,7 +74,7 @@ async fn health_tracks_routers_and_stopping_stores() -> anyhow::Result<()> {
 async fn full_disk_makes_status_critical_and_names_the_store() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions {
         stores: 1,
-        environment: &[("HOLDFAST_STORE_DISK_SOFT_LIMIT_BYTES", "4294967296")],
+        environment: &[("HOLDFAST_SERVER_DISK_SOFT_LIMIT_BYTES", "4294967296")],
         ..ClusterOptions::default()
     })
     .await?;
@@ -115,7 +110,7 @@ async fn full_disk_makes_status_critical_and_names_the_store() -> anyhow::Result
         "{full:?}"
     );
     ensure!(
-        text(&full.stdout).contains("rejected because the disk is full on store store-1"),
+        text(&full.stdout).contains("rejected because the disk is full on store server-1"),
         "{full:?}"
     );
     // Alerts rely on this metric.
@@ -125,11 +120,7 @@ async fn full_disk_makes_status_critical_and_names_the_store() -> anyhow::Result
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_token_warns_that_authentication_is_now_required() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     let create = |name, token: &str| {
         let args = ["token", "create", "--role", "admin", "--name", name];
         run_admin(&cluster, &args, token)

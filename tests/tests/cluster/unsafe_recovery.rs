@@ -59,11 +59,7 @@ async fn choose_victims(cluster: &Cluster) -> anyhow::Result<([u64; 2], u64, u64
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn range_is_recovered_from_one_of_three_replicas() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 5,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 5, 1).heavy()).await?;
     let admin = cluster.admin();
     let client = cluster.client();
     for key in ["d", "h", "l", "p", "t"] {
@@ -177,7 +173,7 @@ async fn range_is_recovered_from_one_of_three_replicas() -> anyhow::Result<()> {
     // The lost stores return with two of the three old replicas intact. Those replicas must be
     // destroyed; the stores may get new ones.
     for store in lost {
-        cluster.start_member(&cluster.store(store)?.name).await?;
+        cluster.spawn(&cluster.store(store)?.name)?;
         wait_for_state(&admin, store, "up").await?;
     }
     admin.wait_settled(3, MINUTE).await?;
@@ -238,11 +234,7 @@ fn without_scheme(address: &str) -> &str {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_a_lost_lease_expire() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 1, 1)).await?;
     let admin = cluster.admin();
     let http = cluster.client();
     for (method, path) in [

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use holdfast_tests::coordination::{Coordination, SPLIT_KEYS};
 use holdfast_tests::workload::{ClockMode, KEY_PREFIXES, Workload};
-use holdfast_tests::{Admin, Client, Cluster, ClusterOptions, SseBlock, WatchStream};
+use holdfast_tests::{Admin, Client, Cluster, ClusterOptions, MemberRole, SseBlock, WatchStream};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -60,16 +60,10 @@ async fn evacuate(admin: &Admin, store: u64) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_sees_all_writes_across_range_changes_and_a_crash() -> anyhow::Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: STORES,
-        routers: 2,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(STORES).heavy()).await?;
     let admin = cluster.admin();
     admin.disable_schedulers().await?;
-    let members = cluster.members()?.into_iter();
-    let routers = members.filter(|member| member.role == "router");
+    let routers = cluster.with_role(MemberRole::Router).into_iter();
     let routers: Vec<_> = routers.map(|router| router.http).collect();
     admin.split(SPLIT_KEYS[0]).await?;
     let mut coordination = Coordination::open(&routers, 1, 1).await?;
@@ -144,7 +138,7 @@ async fn first_two_events(command: Command) -> anyhow::Result<[Value; 2]> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_resumes_after_a_cluster_crash_and_without_placement() -> anyhow::Result<()> {
-    let mut cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions::separate(1, 3, 1)).await?;
     let client = cluster.client();
     let admin = cluster.admin();
     admin.disable_schedulers().await?;
@@ -186,16 +180,12 @@ async fn watch_resumes_after_a_cluster_crash_and_without_placement() -> anyhow::
     }
 
     cluster.kill_all()?;
-    cluster.up()?;
+    cluster.up().await?;
     let [put, deleted] = first_two_events(watch_command(&cluster, &first)).await?;
     ensure!(put["event"] == "put" && put["value"] == "1", "{put}");
     ensure!(deleted["event"] == "delete", "{deleted}");
 
-    for member in cluster.members()? {
-        if member.role == "placement" {
-            cluster.kill(&member.name)?;
-        }
-    }
+    cluster.kill("placement-1")?;
     let mut resumed = watch(&client, Some(&first)).await?;
     client.put("k2", "4").await?;
     for expected in live {

@@ -9,7 +9,6 @@ use serde_json::json;
 use crate::{MINUTE, prefixes, presplit, start_cluster};
 
 const RANGES: usize = 40;
-const DECOMMISSIONED: u64 = 1;
 
 /// Returns a range that has no quorum without the killed store, if there is one.
 fn find_without_quorum(ranges: &[Range], killed: u64) -> Option<&Range> {
@@ -24,6 +23,8 @@ fn find_without_quorum(ranges: &[Range], killed: u64) -> Option<&Range> {
 async fn store_is_killed_while_another_is_decommissioned() -> anyhow::Result<()> {
     let cluster = start_cluster(5).await?;
     let admin = cluster.admin();
+    // The clients use the first server, which stays.
+    let leaving = cluster.member("server-2")?.id.context("no store ID")?;
     admin
         .configure(json!({
             "store_suspect_after_ms": 3_000,
@@ -49,22 +50,22 @@ async fn store_is_killed_while_another_is_decommissioned() -> anyhow::Result<()>
         };
         ranges.iter().filter(has_replica).count()
     };
-    let initial = replica_count(&admin.ranges().await?, DECOMMISSIONED);
+    let initial = replica_count(&admin.ranges().await?, leaving);
     let (status, response) = admin
-        .post(&format!("/v1/stores/{DECOMMISSIONED}/decommission"))
+        .post(&format!("/v1/stores/{leaving}/decommission"))
         .await?;
     ensure!(status == 202 || status == 200, "{status}: {response}");
     admin
         .wait_until("some replicas have moved", MINUTE, async || {
-            Ok(replica_count(&admin.ranges().await?, DECOMMISSIONED) < initial)
+            Ok(replica_count(&admin.ranges().await?, leaving) < initial)
         })
         .await?;
-    let remaining = replica_count(&admin.ranges().await?, DECOMMISSIONED);
+    let remaining = replica_count(&admin.ranges().await?, leaving);
     ensure!(remaining > 0, "the decommission finished before the kill");
-    let killed = 3;
+    let killed = cluster.member("server-3")?.id.context("no store ID")?;
     cluster.kill(&cluster.store(killed)?.name)?;
     println!(
-        "killed store {killed} when store {DECOMMISSIONED} had {remaining} of {initial} replicas \
+        "killed store {killed} when store {leaving} had {remaining} of {initial} replicas \
          left"
     );
 
@@ -77,9 +78,9 @@ async fn store_is_killed_while_another_is_decommissioned() -> anyhow::Result<()>
                 if let Some(range) = find_without_quorum(&ranges, killed) {
                     anyhow::bail!("range has no quorum: {range:#?}");
                 }
-                let store = admin.get(&format!("/v1/stores/{DECOMMISSIONED}")).await?;
-                let moved = replica_count(&ranges, DECOMMISSIONED) == 0
-                    && replica_count(&ranges, killed) == 0;
+                let store = admin.get(&format!("/v1/stores/{leaving}")).await?;
+                let moved =
+                    replica_count(&ranges, leaving) == 0 && replica_count(&ranges, killed) == 0;
                 Ok(moved && store["state"] == "removed")
             },
         )

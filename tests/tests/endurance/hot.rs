@@ -38,7 +38,7 @@ async fn imbalance(admin: &Admin) -> anyhow::Result<(f64, usize)> {
 async fn hot_range_is_split_and_spread() -> anyhow::Result<()> {
     // Stores that share a machine gain nothing from spreading, so model separate ones.
     let cluster = start_cluster_with(ClusterOptions {
-        environment: &[("HOLDFAST_STORE_MODELED_CAPACITY", "500")],
+        environment: &[("HOLDFAST_SERVER_MODELED_CAPACITY", "500")],
         ..ClusterOptions::default()
     })
     .await?;

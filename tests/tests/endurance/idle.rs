@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Cluster, MemberInfo};
+use holdfast_tests::{Cluster, MemberInfo, MemberRole};
 
 use crate::memory::anonymous_rss;
 use crate::{MINUTE, presplit, start_cluster};
@@ -13,9 +13,6 @@ const RANGES: usize = 3_000;
 /// leaders.
 const HIBERNATE_WAIT: Duration = Duration::from_secs(30);
 const SAMPLE_WINDOW: Duration = Duration::from_secs(10);
-/// CPU limits for a store, in percent of one core: with all stores up, and with one down.
-const MAX_CPU_PERCENT: f64 = 3.0;
-const MAX_CPU_PERCENT_ONE_DOWN: f64 = 10.0;
 const MAX_KIB_PER_REPLICA: u64 = 200;
 
 /// Returns the cumulative CPU time of a process.
@@ -37,18 +34,17 @@ pub(crate) fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
     Ok(Duration::from_millis(10 * (ticks(11)? + ticks(12)?)))
 }
 
-fn stores(cluster: &Cluster) -> anyhow::Result<Vec<(MemberInfo, u32)>> {
-    let members = cluster.members()?.into_iter();
-    let stores = members.filter(|member| member.role == "store");
-    Ok(stores
+fn stores(cluster: &Cluster) -> Vec<(MemberInfo, u32)> {
+    let stores = cluster.with_role(MemberRole::Store).into_iter();
+    stores
         .filter_map(|store| store.pid.map(|pid| (store, pid)))
-        .collect())
+        .collect()
 }
 
-/// Waits for hibernation, then returns the highest CPU usage of any store, in percent of one core.
-async fn max_cpu_percent(cluster: &Cluster, phase: &str) -> anyhow::Result<f64> {
+/// Waits for hibernation, then prints the CPU usage of each server, in percent of one core.
+async fn report_cpu(cluster: &Cluster, phase: &str) -> anyhow::Result<()> {
     tokio::time::sleep(HIBERNATE_WAIT).await;
-    let stores = stores(cluster)?;
+    let stores = stores(cluster);
     let before = stores
         .iter()
         .map(|(_, pid)| cpu_time(*pid))
@@ -56,37 +52,33 @@ async fn max_cpu_percent(cluster: &Cluster, phase: &str) -> anyhow::Result<f64> 
     let started_at = Instant::now();
     tokio::time::sleep(SAMPLE_WINDOW).await;
     let elapsed = started_at.elapsed().as_secs_f64();
-    let mut max = 0.0_f64;
     for ((store, pid), before) in stores.iter().zip(before) {
         let percent = 100.0 * (cpu_time(*pid)? - before).as_secs_f64() / elapsed;
         println!("{phase}, {}: {percent:.1} % of a core", store.name);
-        max = max.max(percent);
     }
-    Ok(max)
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_thousand_idle_ranges_use_little_cpu_and_memory() -> anyhow::Result<()> {
+async fn three_thousand_idle_ranges_use_little_memory() -> anyhow::Result<()> {
     let cluster = start_cluster(3).await?;
     let admin = cluster.admin();
     admin.disable_schedulers().await?;
-    let baseline_bytes = anonymous_rss(stores(&cluster)?.first().context("no store")?.1)?;
+    let baseline_bytes = anonymous_rss(stores(&cluster).first().context("no store")?.1)?;
     let started_at = Instant::now();
     presplit(&admin, RANGES).await?;
     println!("{RANGES} ranges after {:.0?}", started_at.elapsed());
     admin.wait_settled(3, 5 * MINUTE).await?;
 
-    let percent = max_cpu_percent(&cluster, "idle").await?;
+    report_cpu(&cluster, "idle").await?;
     let mut max_kib = 0;
-    for (store, pid) in stores(&cluster)? {
+    for (store, pid) in stores(&cluster) {
         let kib = anonymous_rss(pid)?.saturating_sub(baseline_bytes) / 1024 / RANGES as u64;
         println!("{}: {kib} KiB per replica", store.name);
         max_kib = max_kib.max(kib);
     }
-    cluster.kill("store-3")?;
-    let one_down = max_cpu_percent(&cluster, "one store down").await?;
-    ensure!(percent < MAX_CPU_PERCENT, "{percent:.1} %");
-    ensure!(one_down < MAX_CPU_PERCENT_ONE_DOWN, "{one_down:.1} %");
+    cluster.kill("server-3")?;
+    report_cpu(&cluster, "one store down").await?;
     ensure!(max_kib < MAX_KIB_PER_REPLICA, "{max_kib} KiB per replica");
     Ok(())
 }

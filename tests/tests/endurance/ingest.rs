@@ -82,10 +82,6 @@ async fn ingest_beyond_compaction_is_throttled_not_rejected() -> anyhow::Result<
         rejected <= done / 1_000,
         "more than 0.1% of the writes were rejected"
     );
-    // Write amplification grows with the data size, so the last seconds are slower than the median.
-    ensure!(
-        4 * throughput.min() >= throughput.median(),
-        "throughput fell below 25% of the median for one second"
-    );
+    throughput.check_progress()?;
     cluster.assert_no_errors()
 }

@@ -1,9 +1,9 @@
 //! Endurance tests: minutes of load and faults on clusters of real processes. Run them with
 //! `just endurance`.
 //!
-//! Each test prints its measurements and fails if a guarantee is violated. They are too slow to run
-//! on every change. `HOLDFAST_SECONDS` overrides the duration of the slowloris, overload, outage,
-//! ingest and fairness tests.
+//! A test fails on wrong data, failed requests, unbounded memory or a lack of progress. Throughput,
+//! latency and CPU time depend on the machine, so it only prints them. `HOLDFAST_SECONDS` overrides
+//! the duration of the slowloris, overload, outage, ingest and fairness tests.
 
 mod catch_up;
 mod decommission;
@@ -28,11 +28,11 @@ mod slow_disk;
 mod slowloris;
 mod steady;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
+use holdfast_tests::launcher::Load;
 use holdfast_tests::{Admin, Cluster, ClusterOptions};
-use serde_json::Value;
 
 /// Returns the `holdfast` binary under test: `$HOLDFAST` if set (use a release build for
 /// measurements), otherwise this workspace's.
@@ -55,51 +55,14 @@ fn test_duration(default: Duration) -> anyhow::Result<Duration> {
 }
 
 /// Starts a cluster and waits until its ranges are fully replicated.
-async fn start_cluster(stores: u16) -> anyhow::Result<Cluster> {
-    start_cluster_with(ClusterOptions {
-        stores,
-        ..ClusterOptions::default()
-    })
-    .await
+async fn start_cluster(servers: u16) -> anyhow::Result<Cluster> {
+    start_cluster_with(ClusterOptions::servers(servers)).await
 }
 
 /// Like [`start_cluster`], with custom options.
 async fn start_cluster_with(options: ClusterOptions) -> anyhow::Result<Cluster> {
-    let stores = options.stores;
-    let cluster = Cluster::start(&program(), options)?;
-    cluster
-        .admin()
-        .wait_settled(usize::from(stores.min(3)), MINUTE)
-        .await?;
-    Ok(cluster)
-}
-
-/// Starts a store and returns the time until it reports ready.
-async fn start_store(cluster: &Cluster, name: &str) -> anyhow::Result<Duration> {
-    start_store_until(cluster, name, &["ready"]).await
-}
-
-/// Starts a store and returns the time until its readiness probe reports one of `states`.
-async fn start_store_until(
-    cluster: &Cluster,
-    name: &str,
-    states: &[&str],
-) -> anyhow::Result<Duration> {
-    let started_at = Instant::now();
-    let starting = cluster.start_member(name);
-    let http = cluster.member(name)?.http;
-    let ready = async {
-        let url = format!("{http}/ready");
-        let probe = async || reqwest::get(&url).await?.json::<Value>().await;
-        let is_reached = |body: Value| states.iter().any(|state| body["status"] == *state);
-        while !probe().await.is_ok_and(is_reached) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        started_at.elapsed()
-    };
-    let (started, ready) = tokio::join!(starting, tokio::time::timeout(MINUTE, ready));
-    started?;
-    ready.context("store is not ready after one minute")
+    let load = Load::Exclusive;
+    Cluster::start(&program(), ClusterOptions { load, ..options }).await
 }
 
 /// Splits the empty key space into `ranges` ranges, at the keys `001`, `002` and so on.

@@ -61,8 +61,11 @@ pub(crate) struct ClusterMemoryMonitor(Vec<(String, MemoryMonitor)>);
 impl ClusterMemoryMonitor {
     /// Starts sampling until dropped.
     pub(crate) fn start(cluster: &Cluster) -> anyhow::Result<Self> {
-        let members = cluster.members()?.into_iter();
-        let monitors = members.map(|member| Ok((member.name, MemoryMonitor::start(member.pid)?)));
+        let members = cluster.members().into_iter();
+        let monitors = members.map(|member| {
+            let pid = cluster.member(&member.name)?.pid;
+            Ok((member.name, MemoryMonitor::start(pid)?))
+        });
         Ok(Self(monitors.collect::<anyhow::Result<_>>()?))
     }
 

@@ -42,6 +42,10 @@ async fn two_hundred_emptied_ranges_merge_into_a_few() -> anyhow::Result<()> {
     admin
         .wait_until("at most five ranges remain", 10 * MINUTE, async || {
             let ranges = admin.ranges().await?;
+            // A new placement leader may not know all ranges yet.
+            if ranges.is_empty() || check_tiling(&ranges).is_err() {
+                return Ok(false);
+            }
             let number = ranges.len();
             polls += 1;
             if polls % 20 == 0 {
@@ -58,11 +62,10 @@ async fn two_hundred_emptied_ranges_merge_into_a_few() -> anyhow::Result<()> {
                 )
                 .await?;
             if polls == 40 {
-                let victim = cluster.store(2)?.name;
-                cluster.kill(&victim)?;
-                cluster.start_member(&victim).await?;
+                cluster.kill("server-2")?;
+                cluster.start_member("server-2").await?;
                 println!(
-                    "{:>5.0?}: killed and restarted store 2, {number} ranges",
+                    "{:>5.0?}: killed and restarted server-2, {number} ranges",
                     started_at.elapsed()
                 );
             }

@@ -1,15 +1,15 @@
 //! Checks that no request fails while every placement member is down for a minute or longer.
 
-use holdfast_tests::Writers;
+use holdfast_tests::{ClusterOptions, Writers};
 
 use crate::probe::ForegroundLoad;
-use crate::{MINUTE, prefixes, presplit, start_cluster, test_duration};
+use crate::{MINUTE, prefixes, presplit, start_cluster_with, test_duration};
 
 const RANGES: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_without_placement() -> anyhow::Result<()> {
-    let cluster = start_cluster(3).await?;
+    let cluster = start_cluster_with(ClusterOptions::separate(1, 3, 1)).await?;
     let admin = cluster.admin();
     presplit(&admin, RANGES).await?;
     admin.wait_settled(3, MINUTE).await?;

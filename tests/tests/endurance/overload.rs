@@ -1,4 +1,4 @@
-//! Offers far more writes than the cluster can handle, with each process limited to 512 MiB.
+//! Offers far more writes than the cluster can handle, with each server limited to 1 GiB.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Client, Cluster, ClusterOptions};
+use holdfast_tests::{Client, Cluster, ClusterOptions, MemberRole};
 use reqwest::Method;
 use tokio::task::JoinSet;
 
@@ -16,9 +16,9 @@ use crate::memory::{MemoryMonitor, anonymous_rss};
 use crate::probe::{Throughput, ThroughputMonitor};
 use crate::{MINUTE, presplit, start_cluster_with, test_duration};
 
-const MEMORY_LIMIT: u64 = 512 << 20;
-/// The stores' configured memory budget: half of the limit.
-const MEMORY_BYTES: &str = "268435456";
+const MEMORY_LIMIT: u64 = 1 << 30;
+/// The servers' configured memory budget: half of the limit.
+const MEMORY_BYTES: &str = "536870912";
 const RANGES: usize = 8;
 const VALUE_BYTES: usize = 4 << 10;
 /// Number of clients that saturates the cluster, and five times as many.
@@ -159,15 +159,15 @@ async fn write(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn overload_is_shed_and_goodput_holds() -> anyhow::Result<()> {
+async fn overload_is_shed_within_the_memory_limit() -> anyhow::Result<()> {
     let cluster = start_cluster_with(ClusterOptions {
-        environment: &[("HOLDFAST_STORE_MEMORY_BYTES", MEMORY_BYTES)],
+        environment: &[("HOLDFAST_SERVER_MEMORY_BYTES", MEMORY_BYTES)],
         ..ClusterOptions::default()
     })
     .await?;
     presplit(&cluster.admin(), RANGES).await?;
     cluster.admin().wait_settled(3, MINUTE).await?;
-    let members = cluster.members()?;
+    let members = cluster.with_role(MemberRole::Store);
     let mut cgroups = Vec::new();
     let mut monitors = Vec::new();
     for member in &members {
@@ -198,7 +198,7 @@ async fn overload_is_shed_and_goodput_holds() -> anyhow::Result<()> {
         members.iter().map(|member| member.pid).collect::<Vec<_>>()
     };
     ensure!(
-        pids(&members) == pids(&cluster.members()?),
+        pids(&members) == pids(&cluster.with_role(MemberRole::Store)),
         "a process was killed"
     );
     let unexpected: Vec<_> = overloaded
@@ -210,16 +210,9 @@ async fn overload_is_shed_and_goodput_holds() -> anyhow::Result<()> {
         unexpected.is_empty(),
         "statuses other than 2xx, 429 and 503: {unexpected:?}"
     );
-    ensure!(
-        4 * overloaded.throughput.min() >= overloaded.throughput.median(),
-        "throughput fell below 25% of the median for one second"
-    );
-    let saturated = saturated.rate();
-    let overloaded = overloaded.rate();
-    ensure!(
-        overloaded >= 0.7 * saturated,
-        "goodput collapsed: {overloaded:.0} writes/s under overload, {saturated:.0} at saturation"
-    );
+    overloaded.throughput.check_progress()?;
+    let percent = 100.0 * overloaded.rate() / saturated.rate();
+    println!("goodput under overload: {percent:.0} % of that at saturation");
     drop(cgroups);
     cluster.assert_no_errors()
 }

@@ -9,6 +9,9 @@ use anyhow::ensure;
 use holdfast_tests::Client;
 use tokio::task::JoinHandle;
 
+/// Time without a completed operation that neither an election nor a slow machine explains.
+const STALL_SECONDS: usize = 10;
+
 /// Foreground clients. Each alternately writes and reads its own key and records the latencies.
 pub(crate) struct ForegroundLoad {
     stop: Arc<AtomicBool>,
@@ -167,14 +170,27 @@ pub(crate) struct Throughput(Vec<ThroughputSample>);
 
 impl Throughput {
     /// Returns the median number of operations per second.
-    pub(crate) fn median(&self) -> usize {
+    fn median(&self) -> usize {
         let mut sorted: Vec<_> = self.0.iter().map(|sample| sample.done).collect();
         sorted.sort_unstable();
         sorted.get(sorted.len() / 2).copied().unwrap_or_default()
     }
 
+    /// Returns the median in percent of the median of `baseline`.
+    pub(crate) fn percent_of(&self, baseline: &Self) -> usize {
+        100 * self.median() / baseline.median().max(1)
+    }
+
+    /// Fails if no operation completed in most seconds, or for several seconds in a row.
+    pub(crate) fn check_progress(&self) -> anyhow::Result<()> {
+        let mut stalls = self.0.split(|sample| sample.done > 0);
+        let has_stalled = stalls.any(|stall| stall.len() >= STALL_SECONDS);
+        ensure!(self.median() > 0 && !has_stalled, "no progress: {self}");
+        Ok(())
+    }
+
     /// Returns the number of operations in the slowest second.
-    pub(crate) fn min(&self) -> usize {
+    fn min(&self) -> usize {
         self.0
             .iter()
             .map(|sample| sample.done)

@@ -1,4 +1,4 @@
-//! Adds two stores to three and checks that the cluster rebalances automatically and then stays
+//! Adds two servers to three and checks that the cluster rebalances automatically and then stays
 //! stable.
 
 use std::collections::BTreeMap;
@@ -51,7 +51,7 @@ async fn taken_decisions(admin: &Admin) -> anyhow::Result<BTreeMap<u64, String>>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cluster_rebalances_after_adding_two_stores() -> anyhow::Result<()> {
+async fn cluster_rebalances_after_adding_two_servers() -> anyhow::Result<()> {
     let cluster = start_cluster(3).await?;
     let admin = cluster.admin();
     presplit(&admin, RANGES).await?;
@@ -59,8 +59,8 @@ async fn cluster_rebalances_after_adding_two_stores() -> anyhow::Result<()> {
     let prefixes = prefixes(RANGES, 1);
     let prefixes: Vec<&str> = prefixes.iter().map(String::as_str).collect();
     let writers = Writers::start(&cluster.client(), &prefixes, 8, 2);
-    cluster.add_store("node4").await?;
-    cluster.add_store("node5").await?;
+    cluster.add_server("node4").await?;
+    cluster.add_server("node5").await?;
 
     let started_at = Instant::now();
     admin

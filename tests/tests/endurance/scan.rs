@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_tests::{Admin, Client, Cluster};
+use holdfast_tests::{Admin, Client, Cluster, MemberRole};
 use reqwest::{Method, header};
 use serde_json::{Value, json};
 
@@ -17,7 +17,8 @@ const KEYS: usize = 5_000_000;
 const BATCH: usize = 1_000;
 /// Initial number of ranges.
 const RANGES: usize = 8;
-const MAX_EXTRA_MIB: u64 = 64;
+/// Memory growth allowed for a server: 64 MiB each for its store and its router.
+const MAX_EXTRA_MIB: u64 = 2 * 64;
 const PENDING_COMPACTION: &str = "holdfast_engine_pending_compaction_bytes";
 const CACHE_MISSES: &str = r#"holdfast_engine_cache_requests_total{cache="blocks",result="miss"}"#;
 
@@ -156,9 +157,8 @@ async fn count(client: &Client) -> anyhow::Result<()> {
 
 /// Returns the value of a metric series on each store.
 async fn store_metric(cluster: &Cluster, series: &str) -> anyhow::Result<Vec<f64>> {
-    let members = cluster.members()?;
     let mut values = Vec::new();
-    for store in members.iter().filter(|member| member.role == "store") {
+    for store in cluster.with_role(MemberRole::Store) {
         let response = reqwest::get(format!("{}/metrics", store.http)).await?;
         let text = response.text().await?;
         let value = text.lines().find_map(|line| line.strip_prefix(series));

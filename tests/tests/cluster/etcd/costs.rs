@@ -33,11 +33,8 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> Result<Self> {
-        let options = ClusterOptions {
-            stores: 1,
-            ..ClusterOptions::default()
-        };
-        let cluster = Cluster::start(PROGRAM, options)?;
+        let options = ClusterOptions::servers(1);
+        let cluster = Cluster::start(PROGRAM, options).await?;
         cluster.admin().disable_schedulers().await?;
         cluster.admin().split("m").await?;
         let channel = channel(&cluster).await?;

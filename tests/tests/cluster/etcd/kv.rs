@@ -100,10 +100,10 @@ async fn kv_service_follows_etcd_across_ranges() -> Result<()> {
     const LIMITS: &str = "max_scans=1,max_body_bytes_in_flight=8388608";
     let options = ClusterOptions {
         stores: 1,
-        environment: &[("HOLDFAST_ROUTER_LIMITS", LIMITS)],
+        environment: &[("HOLDFAST_SERVER_LIMITS", LIMITS)],
         ..ClusterOptions::default()
     };
-    let cluster = Cluster::start(PROGRAM, options)?;
+    let cluster = Cluster::start(PROGRAM, options).await?;
     let kv = &mut KvClient::new(channel(&cluster).await?);
     assert!(revision(kv.range(range("a", "")).await?.get_ref().header) > 0);
     cluster.admin().disable_schedulers().await?;

@@ -23,12 +23,7 @@ use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_locks_and_elections_follow_etcd() -> Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        routers: 2,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::default()).await?;
     let channel = channel(&cluster).await?;
     leases(&channel).await?;
     for id in [10, 11, 12, 13, -14] {
@@ -43,7 +38,7 @@ async fn leases_locks_and_elections_follow_etcd() -> Result<()> {
     // A router that stops removes its waiters.
     let waiter = lock(&channel, 11);
     wait_for_version(&channel, "lock/b", 1).await?;
-    cluster.stop_member("router-1").await?;
+    cluster.stop_member("server-1").await?;
     assert_status(waiter.await?, Code::Unavailable, "server stopped");
     let other = Channel::from_shared(cluster.member("router-2")?.http)?;
     let mut kv = KvClient::new(other.connect().await?);

@@ -31,12 +31,12 @@ pub(super) fn with<T>(name: &'static str, value: &str, message: T) -> Request<T>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<()> {
-    let cluster = TlsCluster::start(PROGRAM)?;
+    let cluster = TlsCluster::start_verbose(PROGRAM, 1).await?;
     let (_, root) = cluster.create_token("root", "admin").await?;
     let (_, token) = cluster
         .create_token_for("app", "read-write", &["a/"])
         .await?;
-    let admin = cluster.admin()?;
+    let admin = cluster.admin();
     let url = cluster.url("router-1")?;
     let endpoint = Channel::from_shared(url.clone())?;
     let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(cluster.ca()?));

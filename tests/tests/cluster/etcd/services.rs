@@ -24,19 +24,13 @@ use crate::start_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_and_cluster_services() -> Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        routers: 2,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
     gateway(&cluster.client()).await?;
     large_messages_and_bursts(&cluster).await?;
     maintenance(&cluster).await?;
     stores_and_reflection(&cluster).await?;
     let line = r#"holdfast_router_grpc_calls_total{method="/etcdserverpb.KV/Put",code="OK"} 2"#;
-    cluster.await_metric("router-1", line).await?;
-    members(&cluster).await
+    cluster.await_metric("router-1", line).await
 }
 
 async fn post(client: &Client, route: &str, body: Value) -> Result<(u16, Value)> {
@@ -177,7 +171,7 @@ async fn stores_and_reflection(cluster: &Cluster) -> Result<()> {
         .into_inner()
         .stores
         .remove(0);
-    assert_eq!((&*store.name, &*store.state), ("store-1", "up"));
+    assert_eq!((&*store.name, &*store.state), ("server-1", "up"));
     let join = JoinClusterRequest {
         peer_address: store.rpc_address,
     };
@@ -191,7 +185,7 @@ async fn stores_and_reflection(cluster: &Cluster) -> Result<()> {
     );
     for (name, code) in [
         ("absent", Code::NotFound),
-        ("store-1", Code::FailedPrecondition),
+        ("server-1", Code::FailedPrecondition),
     ] {
         let leave = LeaveClusterRequest {
             node_id: name.to_owned(),
@@ -211,7 +205,9 @@ async fn stores_and_reflection(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-async fn members(cluster: &Cluster) -> Result<()> {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_are_listed_without_the_placement_driver() -> Result<()> {
+    let cluster = start_cluster(ClusterOptions::separate(1, 1, 2)).await?;
     let urls = BTreeSet::from([
         cluster.member("router-1")?.http,
         cluster.member("router-2")?.http,

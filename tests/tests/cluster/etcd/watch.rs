@@ -142,11 +142,7 @@ async fn delete(channel: &Channel, key: &'static str, end: &'static str) -> Resu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_follow_etcd() -> Result<()> {
-    let cluster = start_cluster(ClusterOptions {
-        stores: 1,
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster = start_cluster(ClusterOptions::servers(1).heavy()).await?;
     cluster.admin().disable_schedulers().await?;
     cluster.admin().split("m").await?;
     let channel = channel(&cluster).await?;
@@ -173,9 +169,14 @@ async fn watches_follow_etcd() -> Result<()> {
         }
     );
 
+    // A separate router outlives the only server.
+    let router = cluster.add_router("router").await?;
+    let channel = Channel::from_shared(router.url().to_owned())?
+        .connect()
+        .await?;
     let mut strict = Watches::open(&channel, true).await?;
     let mut lenient = Watches::open(&channel, false).await?;
-    cluster.kill("store-1")?;
+    cluster.stop_member("server-1").await?;
     lenient.request_progress()?;
     assert_status(
         strict.responses.message().await,
@@ -187,7 +188,6 @@ async fn watches_follow_etcd() -> Result<()> {
         Code::Unavailable,
         "sequencer",
     );
-    cluster.stop_member("router-1").await?;
     assert_status(
         idle.responses.try_collect::<Vec<_>>().await,
         Code::Unavailable,

@@ -11,7 +11,7 @@ use anyhow::Context;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
 use holdfast_common::types::ids::ClusterId;
 use holdfast_common::types::role::Role;
-use holdfast_tests::{Cluster, MemberInfo};
+use holdfast_tests::{Cluster, MemberInfo, MemberRole};
 
 /// Size of the simulated cluster.
 #[derive(Clone, Copy, Debug)]
@@ -47,9 +47,9 @@ struct Endpoints {
 }
 
 impl Endpoints {
-    async fn of(cluster: &Cluster, role: &str) -> anyhow::Result<Self> {
+    async fn of(cluster: &Cluster, role: MemberRole) -> anyhow::Result<Self> {
         let status = cluster.admin().cluster().await?;
-        let members = running(cluster, role)?.into_iter();
+        let members = running(cluster, role).into_iter();
         Ok(Self {
             cluster: ClusterId(status["id"].as_str().context("no cluster ID")?.parse()?),
             addresses: members.filter_map(|(member, _)| member.rpc).collect(),
@@ -68,12 +68,11 @@ impl Endpoints {
 }
 
 /// Returns the running members of a role, with their process IDs.
-fn running(cluster: &Cluster, role: &str) -> anyhow::Result<Vec<(MemberInfo, u32)>> {
-    let members = cluster.members()?.into_iter();
-    Ok(members
-        .filter(|member| member.role == role)
+fn running(cluster: &Cluster, role: MemberRole) -> Vec<(MemberInfo, u32)> {
+    let members = cluster.with_role(role).into_iter();
+    members
         .filter_map(|member| member.pid.map(|pid| (member, pid)))
-        .collect())
+        .collect()
 }
 
 fn percentiles(mut samples: Vec<Duration>) -> String {

@@ -13,7 +13,7 @@ use holdfast_common::proto;
 use holdfast_common::proto::placement::MapEvent;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::role::Role;
-use holdfast_tests::{Cluster, ClusterOptions};
+use holdfast_tests::{Cluster, ClusterOptions, MemberRole};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -43,7 +43,7 @@ struct Usage {
 
 async fn usage(cluster: &Cluster) -> anyhow::Result<Usage> {
     let mut usage = Usage::default();
-    for (member, pid) in running(cluster, "placement")? {
+    for (member, pid) in running(cluster, MemberRole::Placement) {
         let text = reqwest::get(format!("{}/metrics", member.http))
             .await?
             .text()
@@ -82,7 +82,7 @@ fn end_phase(cluster: &Cluster, phase: &Mutex<Phase>) -> anyhow::Result<()> {
         ended.bytes >> 10,
         percentiles(ended.latencies)
     );
-    for (member, pid) in running(cluster, "placement")? {
+    for (member, pid) in running(cluster, MemberRole::Placement) {
         println!("  {}: {} MiB", member.name, anonymous_rss(pid)? >> 20);
     }
     println!("  elections so far: {}", elections(cluster)?);
@@ -169,18 +169,16 @@ async fn read_maps(
 async fn placement_driver_serves_all_stores_and_fails_over() -> anyhow::Result<()> {
     let size = ClusterSize::from_env()?;
     let cluster = start_cluster_with(ClusterOptions {
-        stores: 1,
-        placements: 3,
         environment: if size.ranges > 50_000 {
             &LONG_ELECTION_TIMEOUT
         } else {
             &[]
         },
-        ..ClusterOptions::default()
+        ..ClusterOptions::separate(3, 1, 1)
     })
     .await?;
     let admin = cluster.admin();
-    let placement = Endpoints::of(&cluster, "placement").await?;
+    let placement = Endpoints::of(&cluster, MemberRole::Placement).await?;
     let subscribe = || {
         let client = placement.client(Role::Router, "router");
         PlacementClient::new(placement.addresses.clone(), client).watch_map()

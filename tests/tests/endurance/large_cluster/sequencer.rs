@@ -10,6 +10,7 @@ use holdfast_common::proto;
 use holdfast_common::proto::sequencer::{Request, Response};
 use holdfast_common::rpc::{Lane, Peer};
 use holdfast_common::types::role::Role;
+use holdfast_tests::MemberRole;
 
 use super::{ClusterSize, Endpoints, percentiles};
 use crate::idle::cpu_time;
@@ -63,7 +64,7 @@ async fn sequencer_serves_all_stores_and_routers() -> anyhow::Result<()> {
     let leader = admin.system_range().await?.leader_store;
     let leader = cluster.store(leader.context("no leader")?)?;
     let (address, pid) = leader.rpc.zip(leader.pid).context("the leader is down")?;
-    let endpoints = Endpoints::of(&cluster, "store").await?;
+    let endpoints = Endpoints::of(&cluster, MemberRole::Store).await?;
 
     for divisor in [50, 10, 1] {
         let stores = size.stores.div_ceil(divisor);
