@@ -556,6 +556,10 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         // The test runner shows this only if the test fails.
-        eprint!("{}", self.log_errors());
+        let errors = self.log_errors();
+        eprint!("{errors}");
+
+        // A quorum would otherwise hide a failed assertion in one server.
+        assert!(std::thread::panicking() || !errors.contains("panicked at"));
     }
 }

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::TryStreamExt;
-use holdfast_client::{Client, ClientOptions, Scan, TlsOptions, Token};
+use holdfast_client::{Client, ClientOptions, Scan, Token};
 use holdfast_tests::disk_snapshot::{DiskSnapshot, was_quarantined};
-use holdfast_tests::{Admin, Cluster, ClusterOptions, TlsCluster};
+use holdfast_tests::{Admin, Cluster, ClusterOptions};
 use reqwest::Method;
 use serde_json::json;
 
 use crate::history::next_changes;
-use crate::{PROGRAM, start_cluster};
+use crate::start_cluster;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -114,13 +114,16 @@ async fn placement_member_rejoins_under_a_new_id() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sole_placement_member_relearns_ids_ranges_stores_and_settings() -> anyhow::Result<()> {
+async fn sole_placement_member_relearns_ids_ranges_and_stores() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::separate(1, 3, 1)).await?;
     let admin = cluster.admin();
     let client = cluster.client();
-    let old = snapshot(&cluster, "placement-1").await?;
     admin.disable_schedulers().await?;
     let settings = admin.get("/v1/config").await?;
+    let old = snapshot(&cluster, "placement-1").await?;
+    admin
+        .configure(json!({"history_retention_seconds": 700}))
+        .await?;
     admin.split("m").await?;
     roll_back_third_store(&cluster).await?;
     ensure!(client.put("z", "kept").await?.status == 201);
@@ -144,39 +147,31 @@ async fn sole_placement_member_relearns_ids_ranges_stores_and_settings() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn revoked_token_stays_revoked() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::separate(1, 3, 1)).await?;
+async fn sole_placement_member_keeps_authentication_on() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::separate(1, 1, 1)).await?;
     let admin = cluster.admin();
-    cluster.create_token("root", "admin").await?;
-    let (id, revoked) = cluster.create_token("revoked", "admin").await?;
-    cluster.kill("placement-1")?;
-    let old = DiskSnapshot::take(&cluster.data_dir("placement-1"))?;
-    cluster.start_member("placement-1").await?;
-    admin.wait_settled(3, MINUTE).await?;
-    let (_, created) = cluster.create_token("created", "admin").await?;
-    // The response proves that most stores have both changes.
-    cluster.revoke_token(id).await?;
+    let old = cluster.snapshot_disk("placement-1")?;
 
-    cluster.kill("placement-1")?;
+    // The first token turns authentication on. The store learns that before it is ready again.
+    cluster.stop_member("store-1").await?;
+    let root = json!({"name": "root", "role": "admin"});
+    ensure!(admin.post_json("/v1/tokens", &root).await?.0 == 201);
+    cluster.start_member("store-1").await?;
+
+    // A router that kept running would remember the switch itself.
     cluster.kill("router-1")?;
-    old.restore()?;
-    cluster.start_member("placement-1").await?;
-    cluster.start_member("router-1").await?;
-    let can_write = async |token: &str| {
-        let options = ClientOptions {
-            tls: Some(TlsOptions::from_ca(cluster.ca()?)),
-            token: Some(Token::new(token)?),
-            ..ClientOptions::default()
-        };
-        let client = Client::with_options(&cluster.url("router-1")?, options)?;
-        anyhow::Ok(client.put("a", "1").await.is_ok())
+    roll_back(&cluster, "placement-1", old).await?;
+    let is_detected = async || {
+        Ok(cluster
+            .log("placement-1")?
+            .contains("disk rollback detected"))
     };
     admin
-        .wait_until("the newer token works", MINUTE, async || {
-            can_write(&created).await
-        })
+        .wait_until("the rollback is detected", MINUTE, is_detected)
         .await?;
-    ensure!(!can_write(&revoked).await?);
+    cluster.start_member("router-1").await?;
+    ensure!(cluster.client().get("a").await?.status == 401);
+    ensure!(admin.post_json("/v1/tokens", &root).await?.0 == 401);
     Ok(())
 }
 

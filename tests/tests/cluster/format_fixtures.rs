@@ -25,9 +25,16 @@ const EXPORT: &str = r#"{"holdfast_export":"begin","revision":"41237"}
 "#;
 
 #[tokio::test]
-async fn data_of_0_1_0_is_refused_and_left_unchanged() -> Result<()> {
-    let dir = unpack("0.1.0").await?;
-    let original = unpack("0.1.0").await?;
+async fn data_of_earlier_releases_is_refused_and_left_unchanged() -> Result<()> {
+    for version in ["0.1.0", "0.2.0"] {
+        check_refusal(version).await.context(version)?;
+    }
+    Ok(())
+}
+
+async fn check_refusal(version: &str) -> Result<()> {
+    let dir = unpack(version).await?;
+    let original = unpack(version).await?;
     let listen = "--http 127.0.0.1:0 --rpc 127.0.0.1:0";
     let members = "--members placement-1=127.0.0.1:1 --advertise 127.0.0.1:1";
     for args in [
@@ -69,7 +76,7 @@ async fn each_release_is_upgraded_through_its_backup() -> Result<()> {
     Ok(())
 }
 
-/// Follows "From 0.1 to 0.2" in docs/operations/upgrade.md. The archive has the result of step 1.
+/// Follows "From 0.1 or 0.2" in docs/operations/upgrade.md. The archive has the result of step 1.
 async fn upgrade(version: &str) -> Result<()> {
     let old = unpack(version).await?;
     let expected = std::fs::read(old.path().join("expected.json"))?;
