@@ -211,7 +211,7 @@ class Comparison:
             self.manage(self.rng.choice([user, "root", "root"]))
         elif choice < 0.2:
             # etcd 3.5.30 checks only the first key of a watch without an upper bound.
-            span = self.generator.span(0.3, 0.2)
+            span = self.generator.watched_span(0.3, 0.2)
             if span.get("range_end") != b"\0":
                 self.send(user, "Watch", rpc.WatchRequest(create_request=span))
         elif choice < 0.25:

@@ -78,6 +78,11 @@ class Generator:
         ends = [end for end in KEYS if end >= key][:8]
         return {"key": key, "range_end": self.rng.choice(ends)}
 
+    def watched_span(self, single, wide):
+        """Like `span`. Holdfast cancels the watch of a single key that is too long to exist."""
+        span = self.span(single, wide)
+        return span if span.get("range_end") else {"key": span["key"][:4096]}
+
     def some_revision(self):
         if self.chance(0.15):
             edges = [-1, 0, 1, self.compacted - 1, self.compacted, self.revision, FUTURE]
@@ -169,7 +174,7 @@ class Generator:
     def watch(self):
         starts = [0, self.revision + 1, self.some_revision(), self.some_revision()]
         return rpc.WatchCreateRequest(
-            **self.span(single=0.25, wide=0.35),
+            **self.watched_span(single=0.25, wide=0.35),
             **self.flags(prev_kv=0.5, progress_notify=0.3, fragment=0.3),
             start_revision=self.rng.choice(starts),
             filters=[kind for kind in range(2) if self.chance(0.2)],
