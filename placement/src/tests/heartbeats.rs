@@ -67,13 +67,16 @@ async fn send_empty_heartbeat(
 #[tokio::test(flavor = "multi_thread")]
 async fn store_registers_only_its_own_name() {
     let placement = TestPlacement::started(1).await;
-    let identity = PeerInfo::new(Role::Store, 0, "store-1");
-    let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
-    let client = PlacementClient::new(placement.rpc_addresses(), client);
+    let register = async |number| {
+        let request = mock_cluster::register(number, "a");
+        let sender = (Role::Store, "store-1");
+        send(&placement, sender, method::PLACEMENT_REGISTER, &request).await
+    };
 
-    let error = register(&client, 2, "127.0.0.1:9", None).await.unwrap_err();
+    let error = register(2).await.unwrap_err();
     assert!(error.to_string().contains("its own name"), "{error}");
-    register(&client, 1, "127.0.0.1:9", None).await.unwrap();
+    register(1).await.unwrap();
+    assert_eq!(placement.get(0, "/v1/stores/1").await["name"], "store-1");
 }
 
 /// A certificate proves only the store's name. The ID is self-reported.
