@@ -175,6 +175,31 @@ async fn sole_placement_member_keeps_authentication_on() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sole_placement_member_does_not_resume_a_finished_restore() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::separate(1, 1, 1)).await?;
+    let admin = cluster.admin();
+    let restore = json!({"source": "1", "revision": "1"});
+    let send = async |method| admin.send_json(method, "/v1/restore", &restore).await;
+    ensure!(send(Method::PUT).await?.0 == 200);
+    let old = cluster.snapshot_disk("placement-1")?;
+    ensure!(send(Method::DELETE).await?.0 == 200);
+    ensure!(cluster.client().put("a", "in use").await?.status == 201);
+
+    roll_back(&cluster, "placement-1", old).await?;
+    let has_key = async || Ok(admin.get("/v1/ranges?key=a").await?["items"][0]["keys"] == 1);
+    admin
+        .wait_until("the key is reported", MINUTE, has_key)
+        .await?;
+    let (status, problem) = send(Method::PUT).await?;
+    ensure!(
+        status == 409 && problem.to_string().contains("DELETE"),
+        "{problem}"
+    );
+    ensure!(send(Method::DELETE).await?.0 == 200);
+    Ok(())
+}
+
 /// The lagging store and the rolled-back one would form a quorum that lacks the write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_survives_while_its_only_other_copy_is_down() -> anyhow::Result<()> {

@@ -131,18 +131,16 @@ pub(crate) async fn begin_restore(
 
     // The counts are estimates as of the last heartbeats, so a caller can override them.
     let force = Query::parse(raw_query.as_deref(), &["force"])?.flag("force")?;
-    let is_in_use = ctx.with_view(|view| {
+    let has_keys = ctx.with_view(|view| {
         let mut stats = view
             .state
             .map
             .iter()
             .filter_map(|range| view.reports.leader_stats(range.id));
-        view.state.unfinished_restore.is_none() && stats.any(|stats| stats.keys > 0)
+        stats.any(|stats| stats.keys > 0)
     });
-    if is_in_use && !force {
-        return Err(Problem::conflict(
-            "the cluster is not empty: restore into a new cluster, or force it",
-        ));
+    if has_keys && !force {
+        check_resumable(&ctx).await?;
     }
 
     // The record is written first and removed last, so backups are rejected for as long as the
@@ -156,6 +154,27 @@ pub(crate) async fn begin_restore(
         .await
         .map_err(unfinished)?;
     Ok(Json(body))
+}
+
+/// Checks that the cluster's keys are those of a restore in progress. The record alone does not
+/// prove that, because a disk rollback can bring back the record of a finished restore.
+async fn check_resumable(ctx: &LeaderContext) -> Result<(), Problem> {
+    if ctx.state().unfinished_restore.is_none() {
+        return Err(Problem::conflict(
+            "the cluster is not empty: restore into a new cluster, or force it",
+        ));
+    }
+
+    let deadline = clock::now() + SEQUENCER_TIMEOUT;
+    let bounds = sequencer_client(ctx).current(deadline).await;
+    if !bounds.map_err(unfinished)?.is_restoring {
+        return Err(Problem::conflict(
+            "the stores have ended the restore, and resuming it could bring back deleted keys: if \
+             it had loaded all keys, send `DELETE /v1/restore`; otherwise restore into a new \
+             cluster",
+        ));
+    }
+    Ok(())
 }
 
 /// Discards the snapshots that ingest writes would change, and then allows those writes.
