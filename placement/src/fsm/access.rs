@@ -31,6 +31,9 @@ const MAX_CREDENTIAL_NAME_BYTES: usize = 128;
 /// Number of applied changes whose retries are recognized.
 const REMEMBERED_CHANGES: usize = 1024;
 
+/// IDs skipped after a disk rollback, because the lost users and credentials have used some.
+const SKIPPED_IDS: u64 = 10_000;
+
 type Result<T = ()> = std::result::Result<T, AccessError>;
 
 /// Replicated access control state.
@@ -59,15 +62,16 @@ impl AccessControl {
     }
 
     /// Returns true if a disk rollback has lost the rules of `version`, which a store has seen.
-    /// After an adoption the loss is known, and the versions are not comparable.
+    /// Versions from before an adoption do not count. They are below all of its IDs.
     pub(super) fn has_lost(&self, version: u64) -> bool {
-        version > self.rules.version && !self.is_behind_lost_rules()
+        version > self.rules.version && (!self.is_behind_lost_rules() || version >= self.last_id)
     }
 
     /// Continues from a lost `version` of the rules. A store can thus turn authentication on, but
     /// not off, and it cannot grant access.
     pub(super) fn continue_from(&mut self, version: u64, auth_required: bool) {
         self.rules.version = version.min(MAX_SEEN_ID);
+        self.last_id = self.last_id.saturating_add(SKIPPED_IDS);
         if auth_required {
             self.set_required(true);
         }

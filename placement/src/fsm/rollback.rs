@@ -99,10 +99,14 @@ mod tests {
     }
 
     #[test]
-    fn adoption_is_not_a_rollback() {
+    fn only_versions_after_an_adoption_reveal_a_rollback() {
         let mut state = ClusterState::default();
         state.adopt(crate::fsm::adoption::generation(0));
         assert!(!restore(&mut state, 4, true));
         assert!(!state.was_rolled_back);
+
+        // Turning authentication on after the adoption continues from its first ID.
+        let version = state.next_ids.store + 1;
+        assert!(restore(&mut state, version, true));
     }
 }
