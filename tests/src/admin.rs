@@ -69,7 +69,7 @@ pub struct Admin {
     base: String,
     http: reqwest::Client,
     transport: Transport,
-    /// Time for which reads and operators are retried while there is no placement leader.
+    /// Time for which requests are retried while there is no placement leader.
     election_timeout: Duration,
 }
 
@@ -95,7 +95,7 @@ impl Admin {
         }
     }
 
-    /// Makes reads and operators wait for a placement leader, as after the loss of a server.
+    /// Makes requests wait for a placement leader, as after the loss of a server.
     pub(crate) fn waiting_for_elections(mut self) -> Self {
         self.election_timeout = Duration::from_secs(30);
         self
@@ -303,7 +303,7 @@ impl Admin {
         body: &Value,
     ) -> anyhow::Result<(u16, Value)> {
         let request = self.http.request(method, format!("{}{path}", self.base));
-        let response = self.transport.send(request.json(body)).await?;
+        let response = self.send_to_leader(request.json(body)).await?;
         Ok((
             response.status.as_u16(),
             serde_json::from_slice(&response.body)?,

@@ -118,9 +118,14 @@ async fn deposed_leader_renews_nothing() {
 #[tokio::test]
 async fn ten_thousand_leases_expire_in_batches() {
     let cluster = Cluster::of(0).await;
-    join_all((1..=10_000).map(|id| grant(&cluster, id, 2))).await;
+
+    // More concurrent requests would delay the heartbeats of the stores, which share this thread.
+    for first in (1..=10_000).step_by(250) {
+        join_all((first..first + 250).map(|id| grant(&cluster, id, 2))).await;
+    }
+
     eventually("only the counters remain", || async {
-        let ended = send(&cluster, 0, Op::ClaimEnded(10_000)).await.unwrap();
+        let ended = send(&cluster, 0, Op::ClaimEnded(1_000)).await.unwrap();
         let remove = |lease: &lease::Lease| send(&cluster, lease.id.0, Op::Remove(NONCE));
         join_all(ended.leases.iter().map(remove)).await;
         (stored_rows(&cluster, SEQUENCER_STORE).await == 1).then_some(())

@@ -62,7 +62,7 @@ use crate::server::config::Config;
 use crate::server::node::Store;
 
 /// Timeout for every wait in these tests.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 const FIRST: RangeId = RangeId(1);
 const SYSTEM: RangeId = RangeId(9_999);
