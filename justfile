@@ -61,7 +61,7 @@ nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "
 
 # Run the nightly simulations and fault tests
 nightly-faults: (keep-going "'sim --seeds 200'" "sim-crash-points" "faults" \
-    "'faults --separate-roles'" "'faults --servers 5'")
+    "'faults --separate-roles'" "'faults --servers 5'" "'faults --degraded'")
 
 # Runs each recipe even if an earlier one failed, and lists the failures at the end.
 [private]
@@ -178,7 +178,8 @@ sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 
 # Run the simulation's directed schedules, a seed with history GC and one that erases a server
 sim-directed: (sim "--directed" "--seeds" "3") (sim "--directed" "--leases" "--seeds" "3") \
-    (sim "--seed" "4" "--think-ms" "80") (sim "--seed" "7")
+    (sim "--seed" "4" "--think-ms" "80") (sim "--seed" "7") \
+    (sim "--degraded" "--seeds" "5")
 
 # Three bugs also run a fault test, which needs what `just faults` needs. `--sim-only` skips those.
 [doc("Check that the tests catch each bug in tests/mutants, or some: `just mutants locks-ignored`")]

@@ -10,9 +10,9 @@ use clap_complete::Shell;
 
 use crate::admin::placement::PlacementCommand;
 use crate::admin::router::RouterCommand;
-use crate::admin::server::ServerCommand;
 use crate::admin::store::StoreCommand;
 use crate::exit::{self, CliResult};
+use crate::roles::server_dir;
 use crate::{admin, backup, bench, cert, kv, lease, output, probe, roles, up};
 
 /// A sharded, strongly consistent key-value store. Runs `holdfast up` if no command is given.
@@ -159,12 +159,27 @@ pub(crate) struct RunOrManage<R: Args, C: Subcommand> {
     pub(crate) role: R,
 }
 
+#[derive(Debug, Subcommand)]
+pub(crate) enum ServerCommand {
+    /// Let a single server found a new cluster; run it once, before or after the first start
+    Init(server_dir::InitArgs),
+    /// Continue a cluster from one server after all others are permanently lost; can lose writes
+    Recover(server_dir::RecoverArgs),
+    /// Move all replicas off a running or dead server, and remove it permanently
+    ///
+    /// A running server then exits with code 0. If this command is interrupted, the removal
+    /// continues: run it again to wait, or cancel with `holdfast store resume NAME`.
+    Remove(admin::server::RemoveArgs),
+}
+
 /// Runs a parsed command line.
 pub(crate) fn run(cli: Cli) -> CliResult {
     let default = || Command::Up(up::UpArgs::default());
     match cli.command.unwrap_or_else(default) {
         Command::Server(args) => match args.command {
-            Some(command) => run_client(admin::server::run(command)),
+            Some(ServerCommand::Init(args)) => server_dir::init(args),
+            Some(ServerCommand::Recover(args)) => run_client(server_dir::recover(args)),
+            Some(ServerCommand::Remove(args)) => run_client(admin::server::remove(args)),
             None => roles::server::run(args.role),
         },
         Command::Up(args) => run_client(up::run(args)),

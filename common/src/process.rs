@@ -7,15 +7,23 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::rpc::ClusterIdCell;
 use crate::types::role::Role;
+
+/// Limits the reports that a store sends to other servers' members.
+const MAX_OTHER_MEMBERS: usize = 4;
 
 /// A role's handle to its process. Clones share state.
 #[derive(Clone)]
 pub struct Process {
     render_metrics: Arc<dyn Fn() -> Bytes + Send + Sync>,
     catching_up: Arc<Mutex<HashSet<Role>>>,
+    other_members: Arc<Mutex<Vec<Arc<str>>>>,
     /// Cancelled once the placement member knows its cluster. A server then starts its other roles.
     pub joined: CancellationToken,
+    /// The placement member's cluster. It keeps a server's other roles from following a redirect to
+    /// an address that another cluster has taken.
+    pub cluster: ClusterIdCell,
 }
 
 impl Process {
@@ -24,13 +32,26 @@ impl Process {
         Self {
             render_metrics: Arc::new(render_metrics),
             catching_up: Arc::default(),
+            other_members: Arc::default(),
             joined: CancellationToken::new(),
+            cluster: ClusterIdCell::default(),
         }
     }
 
     /// Returns the metrics of all roles in the Prometheus text format.
     pub fn render_metrics(&self) -> Bytes {
         (self.render_metrics)()
+    }
+
+    /// Returns the RPC addresses of a few placement members on other servers. They can reveal a
+    /// disk rollback to a store that predates all other stores.
+    pub fn other_members(&self) -> Vec<Arc<str>> {
+        self.other_members.lock().clone()
+    }
+
+    /// Sets the result of [`Self::other_members`].
+    pub fn set_other_members(&self, addresses: impl IntoIterator<Item = Arc<str>>) {
+        *self.other_members.lock() = addresses.into_iter().take(MAX_OTHER_MEMBERS).collect();
     }
 
     /// Records whether the Raft replicas of `role` are still behind after its start.

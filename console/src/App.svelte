@@ -12,7 +12,7 @@
   import { route } from './lib/route.svelte';
   import { session } from './lib/session.svelte';
   import { theme } from './lib/theme.svelte';
-  import { assessHealth, DISCONNECTED } from './lib/health';
+  import { assessHealth, disconnected } from './lib/health';
   import Data from './pages/Data.svelte';
   import HeatMapPage from './pages/HeatMapPage.svelte';
   import Leases from './pages/Leases.svelte';
@@ -50,7 +50,7 @@
   const storeStates = $derived(live.stores.map((store) => `${store.id}${store.state}`).join());
   const health = $derived(
     live.connection === 'lost'
-      ? DISCONNECTED
+      ? disconnected(live.unreachable)
       : live.cluster
         ? assessHealth(
             live.cluster,
@@ -218,6 +218,9 @@
               ? 'The placement driver is unreachable. Retrying…'
               : 'Connecting to the placement driver…'}
           </p>
+          {#each live.unreachable as process (process)}
+            <p class="pt-2 text-center text-fg-muted">Cannot reach {process}</p>
+          {/each}
         {/if}
       {:else}
         <p class="pt-24 text-center text-lg text-fg-subtle">

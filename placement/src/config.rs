@@ -60,6 +60,9 @@ pub struct Config {
     pub server: Option<ServerMember>,
 }
 
+/// The file that `holdfast server init` creates next to the directory of a server's member.
+pub const INIT_FILE: &str = "INIT";
+
 /// How the placement member of a server finds its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerMember {
@@ -74,8 +77,10 @@ pub struct ServerMember {
 /// The condition under which a server without data founds a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Founding {
-    /// Unless a cluster that has a server with its name and address invites it.
+    /// Unless it is invited. Only for a server that advertises a loopback address.
     Alone,
+    /// Once [`INIT_FILE`] exists, unless it is invited first.
+    OnRequest,
     /// If it is the first seed, and all others confirm that they have no cluster.
     IfFirst,
     /// It only joins.

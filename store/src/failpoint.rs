@@ -7,7 +7,7 @@ use holdfast_common::rpc::Reply;
 pub(crate) fn send_response(reply: Reply, body: Bytes) {
     #[cfg(feature = "failpoints")]
     if holdfast_common::testing::failpoint::fires("answer-lost") {
-        return reply.drop_silently();
+        return drop(reply);
     }
     reply.send(body);
 }

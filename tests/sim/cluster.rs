@@ -19,6 +19,9 @@ use crate::machine::{Machine, MachineRole, ProcessFuture, never_cancelled, proce
 /// server restarts only that role, but a simulated machine has one runtime for all.
 const MUST_REJOIN: &str = "the placement member must rejoin";
 
+/// The stores' `disk_reserve_bytes` setting. Simulated disks are small.
+pub(crate) const DISK_RESERVE_BYTES: u64 = 64 << 20;
+
 /// All simulated machines and the simulated clock.
 pub(crate) struct SimCluster {
     pub(crate) world: Arc<SimWorld>,
@@ -169,7 +172,9 @@ impl SimCluster {
             if let Some(exit) = exit {
                 let name = machine.name.clone();
                 machine.crash(&self.world, now, CrashKind::Process);
-                if machine.was_rolled_back && exit.as_ref().is_err_and(|it| it == MUST_REJOIN) {
+                let asks_for_restart =
+                    |it: &String| it == MUST_REJOIN || it.contains("was rolled back");
+                if machine.was_rolled_back && exit.as_ref().is_err_and(asks_for_restart) {
                     self.restarts
                         .push((now + 1, (offset + now as usize) % count));
                 } else if machine.role != MachineRole::Clients || exit.is_err() {
@@ -242,8 +247,7 @@ impl SimCluster {
                     // The other leaders need store support, and renew their leases on demand.
                     hibernate_renewed_leases: 1,
                     hibernate_max_active_replicas: self.max_active_replicas,
-                    // Simulated disks are small and never fill up.
-                    disk_reserve_bytes: 0,
+                    disk_reserve_bytes: DISK_RESERVE_BYTES,
                     // Fixed rather than detected, so that a seed behaves the same on every host.
                     memory_bytes: 1 << 30,
                     modeled_capacity: self.modeled_capacity,
@@ -286,7 +290,7 @@ fn router(machine: &Machine, placement: &[String], process: Process) -> ProcessF
 /// After a wipe, the first has no seeds and must rejoin by invitation.
 fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) -> ProcessFuture {
     let (seeds, founding) = match is_wiped && machine.name == "s1" {
-        true => (Vec::new(), Founding::Alone),
+        true => (Vec::new(), Founding::OnRequest),
         false => (store.placement[..3].to_vec(), Founding::IfFirst),
     };
     let member = holdfast_placement::Config {

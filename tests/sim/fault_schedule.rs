@@ -1,6 +1,7 @@
 //! The seeded fault schedule, which drives the safety phase of a simulation run.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -11,7 +12,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
+use crate::cluster::DISK_RESERVE_BYTES;
 use crate::cluster::SimCluster;
+use crate::degraded;
 use crate::layout::Layout;
 use crate::machine::MachineRole;
 use crate::rollback::MachineSnapshot;
@@ -60,6 +63,8 @@ pub(crate) struct FaultOptions {
     pub(crate) directed: bool,
     /// Select the directed schedules for leases and span locks.
     pub(crate) leases: bool,
+    /// Run only the checks on degraded machines.
+    pub(crate) degraded: bool,
     /// Retain history for only 10 seconds, and double the fault phase so that history GC runs.
     pub(crate) collects_history: bool,
     /// Replace process kills with power loss.
@@ -92,6 +97,10 @@ pub(crate) struct FaultSchedule {
     secondary_step: Option<CrashPoint>,
     rng: StdRng,
     snapshot: Option<MachineSnapshot>,
+    /// True if the snapshot is of the first server, from the time when it was alone.
+    is_old_founder: bool,
+    /// The machine with a low disk, a slow disk or a slow link, and the end time of that fault.
+    degraded_machine: Option<(IpAddr, u64)>,
     started_at: u64,
     ends_at: u64,
     next_fault_at: u64,
@@ -109,13 +118,20 @@ pub(crate) struct FaultSchedule {
 
 impl FaultSchedule {
     /// Creates a schedule that starts at `now`.
-    pub(crate) fn new(seed: u64, now: u64, options: FaultOptions) -> Self {
+    pub(crate) fn new(
+        seed: u64,
+        now: u64,
+        options: FaultOptions,
+        old_founder: Option<MachineSnapshot>,
+    ) -> Self {
         Self {
             options,
             crashes_seen: None,
             secondary_step: None,
             rng: StdRng::seed_from_u64(seed ^ 0x0073_6372_6970_7400),
-            snapshot: None,
+            is_old_founder: old_founder.is_some(),
+            snapshot: old_founder,
+            degraded_machine: None,
             started_at: now,
             ends_at: now
                 + FAULT_PHASE_MS * (1 + u64::from(options.collects_history))
@@ -153,6 +169,9 @@ impl FaultSchedule {
                 .set_link_conditions(LinkConditions::default());
             self.degraded_until = 0;
         }
+        if let Some((ip, _)) = self.degraded_machine.take_if(|(_, end)| now >= *end) {
+            degraded::repair(&cluster.world, ip);
+        }
         self.delay_allocations(cluster);
         self.arm_crash_points(cluster);
         if now >= self.next_fault_at {
@@ -186,7 +205,7 @@ impl FaultSchedule {
             return Ok(false);
         };
         let elapsed = cluster.now - self.started_at;
-        if elapsed == 0 {
+        if elapsed == 0 && !self.is_old_founder {
             let machines = cluster.with_role(victim);
             let machine = machines.choose(&mut self.rng).copied().unwrap_or_default();
             self.snapshot = Some(MachineSnapshot::take(cluster, machine)?);
@@ -195,6 +214,13 @@ impl FaultSchedule {
             self.crashes_seen = None;
         } else if let Some(snapshot) = self.snapshot.take_if(|_| elapsed == ROLLBACK_AT_MS) {
             let name = snapshot.restore(cluster)?;
+            if self.is_old_founder {
+                // It returns before the others, and must not serve without them.
+                for other in cluster.with_role(MachineRole::Store) {
+                    cluster.crash(other, CrashKind::Process, 3_000);
+                }
+                self.counts.insert("old founder", 1);
+            }
             self.counts.insert("disk rollback", 1);
             self.log
                 .push(format!("{} ms: disk of {name} rolled back", cluster.now));
@@ -244,12 +270,16 @@ impl FaultSchedule {
         for machine in &mut cluster.machines {
             machine.paused_until = 0;
             machine.clock_skew_ms = 0;
+            degraded::repair(&cluster.world, machine.ip);
         }
         cluster.start_all()
     }
 
     /// Injects a random fault. Returns its kind and a description.
     fn inject_fault(&mut self, cluster: &mut SimCluster) -> (&'static str, String) {
+        if self.degraded_machine.is_none() && self.rng.random_bool(0.12) {
+            return self.degrade_machine(cluster);
+        }
         match self.rng.random_range(0..100) {
             0..22 if self.options.power_loss_only => {
                 ("power loss", self.kill(cluster, CrashKind::PowerLoss))
@@ -415,6 +445,33 @@ impl FaultSchedule {
         };
         cluster.world.network().set_link_conditions(conditions);
         format!("{conditions:?} for {duration_ms} ms")
+    }
+
+    fn degrade_machine(&mut self, cluster: &SimCluster) -> (&'static str, String) {
+        let machine = &cluster.machines[self.random_machine(cluster)];
+        let duration_ms = self.rng.random_range(1_000..6_000);
+        self.degraded_machine = Some((machine.ip, cluster.now + duration_ms));
+
+        let mut disks = cluster.world.disks();
+        let disk = disks.entry(machine.ip).or_default();
+        let kind = match self.rng.random_range(0..3) {
+            0 => {
+                disk.free_bytes = Some(DISK_RESERVE_BYTES - 1);
+                "low disk"
+            }
+            1 => {
+                disk.sync_delay = Duration::from_millis(self.rng.random_range(50..2_000));
+                "slow disk"
+            }
+            _ => {
+                cluster.world.network().limit_bandwidth(machine.ip, Some(2));
+                "slow link"
+            }
+        };
+        (
+            kind,
+            format!("{kind} on {} for {duration_ms} ms", machine.name),
+        )
     }
 
     fn pause(&mut self, cluster: &mut SimCluster) -> String {

@@ -6,6 +6,7 @@
 //! under a light load and repeats one to check determinism; `just sim --seeds N` runs more.
 
 mod cluster;
+mod degraded;
 mod directed;
 mod fault_schedule;
 mod ingest;
@@ -75,6 +76,9 @@ struct Args {
     /// Select the directed schedules for leases and span locks
     #[arg(long, requires = "directed")]
     leases: bool,
+    /// Run only the checks on low disks, slow disks or slow links, which the seed selects
+    #[arg(long, conflicts_with = "directed")]
+    degraded: bool,
     /// Replace process kills with power loss
     #[arg(long)]
     power_loss_only: bool,
@@ -130,12 +134,14 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
     // The directed schedules break the links between single roles.
     let layout = match args.directed {
         true => Layout::SeparateRoles,
+        false if args.degraded => args.layout.unwrap_or(Layout::ThreeServers),
         false => args.layout.unwrap_or(Layout::for_seed(seed)),
     };
     let options = FaultOptions {
         crash_at: args.crash_at,
         directed: args.directed,
         leases: args.leases,
+        degraded: args.degraded,
         collects_history: seed.is_multiple_of(4),
         power_loss_only: args.power_loss_only,
         wipe_store: args.wipe_store || (layout.has_servers() && seed.is_multiple_of(7)),
@@ -320,6 +326,7 @@ fn run_flags(args: &Args) -> Vec<String> {
         .chain(args.power_loss_only.then_some("--power-loss-only"))
         .chain(args.directed.then_some("--directed"))
         .chain(args.leases.then_some("--leases"))
+        .chain(args.degraded.then_some("--degraded"))
         .chain(args.wipe_store.then_some("--wipe-store"))
         .map(str::to_owned)
         .chain(layout.map(|layout| format!("--layout={}", layout.get_name())))

@@ -35,6 +35,22 @@ impl MachineSnapshot {
         Ok(Self { machine, files })
     }
 
+    /// Lets the first server of a new cluster run alone for a while, and takes its snapshot.
+    pub(crate) fn of_founder(cluster: &mut SimCluster) -> anyhow::Result<Self> {
+        while !cluster.machines[0].dir().join("placement/raft").exists() {
+            anyhow::ensure!(cluster.now < 30_000, "no cluster was founded");
+            cluster.tick()?;
+        }
+        let end = cluster.now + 3_000;
+        cluster.machines[1..]
+            .iter_mut()
+            .for_each(|other| other.paused_until = end + 1);
+        while cluster.now < end {
+            cluster.tick()?;
+        }
+        Self::take(cluster, 0)
+    }
+
     /// Kills the machine and restarts it from the snapshot. Returns its name.
     pub(crate) fn restore(self, cluster: &mut SimCluster) -> anyhow::Result<String> {
         cluster.crash(self.machine, CrashKind::Process, 100);

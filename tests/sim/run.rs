@@ -46,6 +46,13 @@ pub(crate) fn run_seed(
     let mut cluster = SimCluster::start(seed, world, root_dir, options.layout, clients)?;
     options.arm_bootstrap_crash(&cluster);
 
+    let has_old_founder = seed % 7 == 4
+        && options.layout.has_servers()
+        && options.rollback.is_some()
+        && options.crash_at.is_none();
+    let mut old_founder = has_old_founder
+        .then(|| rollback::MachineSnapshot::of_founder(&mut cluster))
+        .transpose()?;
     let mut schedule = None;
     while scenario.phase() != SimPhase::Finished {
         // A timeout fails the recovery check. The other checks must still run, because they report
@@ -57,6 +64,7 @@ pub(crate) fn run_seed(
         }
 
         cluster.tick()?;
+        crate::degraded::execute(&mut cluster, &scenario.machine_actions)?;
         for machine in &mut cluster.machines {
             if let Some(skew_ms) = scenario.clock_skews.lock().remove(&machine.ip) {
                 machine.clock_skew_ms = skew_ms;
@@ -64,7 +72,8 @@ pub(crate) fn run_seed(
         }
         if scenario.phase() == SimPhase::Faults {
             let now = cluster.now;
-            let schedule = schedule.get_or_insert_with(|| FaultSchedule::new(seed, now, options));
+            let schedule = schedule
+                .get_or_insert_with(|| FaultSchedule::new(seed, now, options, old_founder.take()));
             if let Some(name) = scenario.sequencer_leader.lock().take() {
                 schedule.sequencer = cluster.find(&name);
             }

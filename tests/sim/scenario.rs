@@ -10,6 +10,7 @@ use anyhow::Context;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_tests::bank::Bank;
 use holdfast_tests::coordination::{Coordination, CoordinationClient, SPLIT_KEYS};
+use holdfast_tests::degraded::{self, DegradedTest};
 use holdfast_tests::nemesis::admin_ops;
 use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
 use holdfast_tests::workload::{ClockMode, Recorder, Workload};
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::watch;
 
+use crate::degraded::{Requests, SimMachines};
 use crate::fault_schedule::FaultOptions;
 use crate::layout::Layout;
 use crate::machine::ProcessFuture;
@@ -57,6 +59,7 @@ pub(crate) struct Scenario {
     /// The name of the store that leads the sequencer, if it was just looked up.
     pub(crate) sequencer_leader: Mutex<Option<String>>,
     pub(crate) clock_skews: directed::ClockSkews,
+    pub(crate) machine_actions: Requests,
     pub(crate) results: Mutex<ClientResults>,
 }
 
@@ -88,6 +91,7 @@ impl Scenario {
             options,
             sequencer_leader: Mutex::default(),
             clock_skews: Mutex::default(),
+            machine_actions: Mutex::default(),
             results: Mutex::default(),
         })
     }
@@ -120,6 +124,15 @@ impl Scenario {
             .wait_settled(3, Duration::from_secs(30))
             .await
             .context("the cluster did not bootstrap")?;
+        if self.options.degraded {
+            liveness::wait_writable(&layout.router_urls()).await?;
+            for key in SPLIT_KEYS {
+                admin.split(key).await?;
+            }
+            self.run_degraded(&admins, seed).await?;
+            return self.record_final_state(admin).await;
+        }
+
         // The default is longer than the time between two faults. A crash point can make this fail.
         let _ = admin.configure(json!({"split_load_after_ms": 1_000})).await;
         if self.options.collects_history {
@@ -166,7 +179,10 @@ impl Scenario {
         if !self.options.directed && self.options.collects_history {
             ingest::end(layout, admin).await?;
         }
-        if !self.options.directed && !self.options.wipe_store {
+        // These checks take turns, because each leaves stores unfit to lead for a while.
+        if !self.options.directed && layout.has_servers() && seed % 11 >= 6 {
+            self.run_degraded(&admins, seed).await?;
+        } else if !self.options.directed && !self.options.wipe_store {
             let result = links::run(layout, &admins, &self.world, seed).await;
             self.results.lock().link_fault = Some(result);
             if seed % 5 == 1 {
@@ -174,6 +190,17 @@ impl Scenario {
             }
         }
         self.record_final_state(admin).await
+    }
+
+    /// Checks that the servers make progress in the scenario that `seed` selects.
+    async fn run_degraded(&self, admins: &[Admin], seed: u64) -> anyhow::Result<()> {
+        let test = DegradedTest {
+            admins,
+            routers: &self.options.layout.router_urls(),
+            machines: SimMachines(&self.world, &self.machine_actions),
+        };
+        let all = degraded::Scenario::ALL;
+        test.run(all[seed as usize % all.len()]).await
     }
 
     /// Runs the bank and admin operations during the faults, then waits for the cluster to recover.

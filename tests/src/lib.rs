@@ -17,6 +17,7 @@ mod client;
 mod cluster;
 pub mod coordination;
 mod dataset;
+pub mod degraded;
 pub mod disk_snapshot;
 pub mod history;
 pub mod launcher;

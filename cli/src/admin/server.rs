@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::Args;
 use holdfast_client::admin::AdminClient;
 use holdfast_client::admin::cluster::{Cluster, MemberRemoved, MemberRole, Outcome};
 use holdfast_client::admin::store::StoreState;
@@ -17,22 +17,16 @@ use crate::exit::{CliError, CliResult, ExitKind};
 /// Time allowed for each step other than moving the replicas.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum ServerCommand {
-    /// Move all replicas off a running or dead server, and remove it permanently
-    ///
-    /// A running server then exits with code 0. If this command is interrupted, the removal
-    /// continues: run it again to wait, or cancel with `holdfast store resume NAME`.
-    Remove {
-        /// Server name
-        name: String,
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+#[derive(Debug, Args)]
+pub(crate) struct RemoveArgs {
+    /// Server name
+    name: String,
+    #[command(flatten)]
+    admin: AdminArgs,
 }
 
-/// Runs a server command.
-pub(crate) async fn run(ServerCommand::Remove { name, admin }: ServerCommand) -> CliResult {
+/// Removes a server.
+pub(crate) async fn remove(RemoveArgs { name, admin }: RemoveArgs) -> CliResult {
     let api = admin.api()?;
     let cluster = api.cluster().await?;
     // Every step is safe to repeat.

@@ -6,6 +6,7 @@ mod process;
 pub(crate) mod router;
 pub(crate) mod server;
 mod server_config;
+pub(crate) mod server_dir;
 mod settings;
 pub(crate) mod store;
 #[cfg(test)]

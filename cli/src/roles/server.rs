@@ -10,6 +10,7 @@ use clap::Args;
 use holdfast_common::process::Process;
 use holdfast_common::types::role::Role;
 use holdfast_placement::Error as PlacementError;
+use holdfast_placement::config::INIT_FILE;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -45,7 +46,7 @@ pub(crate) struct ServerRoleArgs {
     #[arg(long, value_name = "HOST[:P]")]
     advertise: Option<String>,
     /// Hosts and base ports of servers whose cluster to join. Without this or --initial-cluster, an
-    /// empty data directory founds a cluster
+    /// empty data directory founds a cluster on loopback, and elsewhere waits for `server init`
     #[arg(long, value_name = "HOST:P,…", value_delimiter = ',')]
     join: Vec<String>,
     /// Like --join, but the first server in the list founds the cluster if all others confirm that
@@ -119,6 +120,10 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
         exit = roles.next_exit() => match exit {
             // A failed store may still hold leases, so the process must exit at once.
             (Role::Store, Err(error)) => return Err(error),
+            // A duplicate must not finish its requests.
+            (_, Err(error)) if error.downcast_ref().is_some_and(PlacementError::is_fenced) => {
+                return Err(error);
+            }
             (_, result) => result,
         },
     };
@@ -139,11 +144,11 @@ fn check_can_start(configs: &RoleConfigs) -> RoleResult {
 }
 
 /// Rejects a directory with other contents, such as a store's, which would look like an empty one.
-fn check_data_dir(dir: &Path) -> RoleResult {
+pub(super) fn check_data_dir(dir: &Path) -> RoleResult {
     // The placement member creates a missing directory and reports an unreadable one.
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name());
-    let names = Vec::from_iter(names.filter(|name| name != "lost+found"));
+    let names = Vec::from_iter(names.filter(|name| name != "lost+found" && name != INIT_FILE));
     if names.is_empty()
         || names
             .iter()

@@ -191,9 +191,22 @@ impl Config {
         listen: &BaseAddress,
         advertise: &BaseAddress,
     ) -> anyhow::Result<ServerMember> {
+        // A configuration is used again after the loss of a disk. Where other hosts can join, it
+        // founds a cluster only if another server confirms that there is none.
+        let alone = match advertise.is(IpAddr::is_loopback) || advertise.host == "localhost" {
+            true => Founding::Alone,
+            false => Founding::OnRequest,
+        };
         let (setting, list, founding) = match (&self.join[..], &self.initial_cluster[..]) {
-            ([], []) => ("join", &self.join, Founding::Alone),
+            ([], []) => ("", &Vec::new(), alone),
             (_, []) => ("join", &self.join, Founding::Never),
+            ([], [only])
+                if BaseAddress::parse("initial_cluster", only, DEFAULT_BASE_PORT)?.at(0)
+                    == advertise.at(0) =>
+            {
+                ("", &Vec::new(), alone)
+            }
+            ([], [_]) => ("initial_cluster", &self.initial_cluster, Founding::Never),
             ([], _) => ("initial_cluster", &self.initial_cluster, Founding::IfFirst),
             _ => anyhow::bail!("set either join or initial_cluster, not both"),
         };

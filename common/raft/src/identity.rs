@@ -45,7 +45,7 @@ pub enum Error {
     /// The directory contains data but no `IDENTITY` file.
     #[error(
         "{0} contains data but no IDENTITY file: it is not a Holdfast data directory, or it is \
-         corrupt; start with an empty directory to join with a new identity"
+         corrupt; move it aside to join with a new identity"
     )]
     NoIdentity(PathBuf),
     /// The directory has a format version that this build does not support.
@@ -84,7 +84,7 @@ pub enum Error {
     /// The directory is a copy of another.
     #[error(
         "{0} is a copy of a data directory, and two processes must not share an identity: start \
-         with an empty directory, or, if the original is permanently lost, remove the \"inode\" \
+         with another directory, or, if the original is permanently lost, remove the \"inode\" \
          line from IDENTITY"
     )]
     Copied(PathBuf),
@@ -108,7 +108,8 @@ pub trait RoleFields: Serialize + DeserializeOwned {
 #[serde(deny_unknown_fields)]
 pub struct Identity<T> {
     format: u32,
-    name: String,
+    /// The name of the process.
+    pub name: String,
     /// A random nonce. It is written before the process first contacts the cluster, which can thus
     /// distinguish a retried request from a second directory with the same name.
     pub directory: u64,

@@ -28,7 +28,8 @@ use crate::rpc;
 use crate::rpc::{Client, Lane};
 use crate::types::ids::ClusterId;
 
-/// Timeout for one attempt, after which the next member is tried.
+/// Timeout for the first attempt, after which the next member is tried. It doubles each time that
+/// it expires, because the leader may only be slow.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Backoff after the first failure. It doubles up to [`MAX_BACKOFF`], and jitter is added.
@@ -155,9 +156,8 @@ impl PlacementClient {
     /// Sends a request, retrying until the leader responds or `deadline` is reached.
     ///
     /// # Errors
-    /// Returns [`Error::Rejected`] and [`Error::WrongCluster`] immediately, and
-    /// [`Error::DeadlineExceeded`] at the deadline. Members of another incarnation are skipped,
-    /// unless all configured members belong to one.
+    /// Returns [`Error::Rejected`] immediately, [`Error::WrongCluster`] if all configured members
+    /// belong to other clusters, and [`Error::DeadlineExceeded`] at the deadline.
     pub async fn call<Request, Response>(
         &self,
         method: u16,
@@ -169,18 +169,23 @@ impl PlacementClient {
         Response: DeserializeOwned,
     {
         let body = proto::encode(request);
-        let mut other_incarnations = BTreeSet::new();
+        let mut foreign = BTreeSet::new();
         let mut pacer = RetryPacer::default();
+        let mut attempt_timeout = ATTEMPT_TIMEOUT;
         loop {
             // Each attempt has its own timeout, so that a member that hangs cannot use up the
             // deadline.
             let target = self.target();
-            let attempt_deadline = deadline.min(clock::now() + ATTEMPT_TIMEOUT);
+            let attempt_deadline = deadline.min(clock::now() + attempt_timeout);
             let response = self
                 .0
                 .client
                 .call(&target, Lane::Fast, method, body.clone(), attempt_deadline)
                 .await;
+
+            if let Err(rpc::Error::DeadlineExceeded { sent: true }) = response {
+                attempt_timeout *= 2;
+            }
 
             let decoded =
                 response.map(|body| proto::decode::<Result<Response, PlacementError>>(&body));
@@ -188,15 +193,10 @@ impl PlacementClient {
                 Ok(Ok(Ok(response))) => return Ok(response),
                 Ok(Ok(Err(rejection))) => self.on_rejection(&target, rejection),
                 Ok(Err(malformed)) => self.on_failure(&target, format!("{target}: {malformed}")),
-                // A member that remains from an earlier incarnation must not stop this process.
-                Err(error) if error.is_other_incarnation() => {
-                    other_incarnations.insert(target.clone());
-                    match self
-                        .0
-                        .seeds
-                        .iter()
-                        .all(|seed| other_incarnations.contains(seed))
-                    {
+                // One member that belongs to another cluster must not stop this process.
+                Err(error @ rpc::Error::WrongCluster { .. }) => {
+                    foreign.insert(target.clone());
+                    match self.0.seeds.iter().all(|seed| foreign.contains(seed)) {
                         true => self.on_rpc_error(&target, error),
                         false => self.on_failure(&target, format!("{target}: {error}")),
                     }

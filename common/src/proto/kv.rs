@@ -36,6 +36,9 @@ pub enum Consistency {
     Snapshot(Revision),
     /// The read observes whatever the replica has applied. Any replica can serve it.
     Stale,
+    /// Like `Snapshot`, but needs no quorum: any replica serves the read if it has applied all
+    /// changes to the keys up to this revision. Only for scans.
+    Local(Revision),
 }
 
 /// Reads one key.

@@ -8,7 +8,6 @@
 pub mod access;
 pub mod compaction;
 pub mod consistency_check;
-pub mod disk;
 pub mod feed;
 pub mod hibernation;
 pub mod history;
@@ -22,6 +21,7 @@ pub mod relay;
 pub mod rollback;
 pub mod router;
 pub mod sequencer;
+pub mod store_status;
 pub mod timing;
 pub mod txn;
 
@@ -65,6 +65,9 @@ pub mod method {
     /// [`super::feed::PollRequest`] → `Option<PollResponse>`, which is `None` for an unknown
     /// subscriber.
     pub const KV_FEED_POLL: u16 = 0x0112;
+    /// A `TargetRange` and a `Span` → `Result<Revision, kv::Error>`: the highest revision at which
+    /// the replica can serve [`super::kv::Consistency::Local`].
+    pub const KV_LOCAL_REVISION: u16 = 0x0113;
 
     /// Raft AppendEntries. See [`super::raft`] for the messages between replicas.
     pub const RAFT_APPEND: u16 = 0x0201;
@@ -106,8 +109,6 @@ pub mod method {
     pub const PLACEMENT_HEARTBEAT_CHUNK: u16 = 0x030a;
     /// `()` → `Result<Vec<String>, placement::Error>`: the RPC addresses of all placement members.
     pub const PLACEMENT_MEMBERS: u16 = 0x030b;
-    /// [`super::disk::SlowDiskReport`] → `Result<(), placement::Error>`, from a store.
-    pub const PLACEMENT_REPORT_SLOW_DISK: u16 = 0x030c;
     /// [`super::rollback::RestoreStateRequest`] → `Result<(), placement::Error>`, from a store.
     pub const PLACEMENT_RESTORE_STATE: u16 = 0x0310;
     /// `MemberId` → `Result<(), placement::Error>`, from a placement member whose disk was rolled
@@ -171,14 +172,10 @@ pub mod method {
     /// [`super::hibernation::SupportRequest`] → [`super::hibernation::SupportResponse`], between
     /// stores.
     pub const STORE_SUPPORT: u16 = 0x040b;
-    /// `bool` → `()`, between stores. True if the caller's disk is almost full.
-    pub const STORE_DISK_ALMOST_FULL: u16 = 0x040e;
-    /// `bool` → `()`, between stores. True if the caller's disk is slow.
-    pub const STORE_DISK_SLOW: u16 = 0x0410;
-    /// `bool` → `()`, between stores. True if the caller is about to stop.
-    pub const STORE_STOPPING: u16 = 0x0411;
-    /// A range's ID and a follower's applied index (`u64`) → `Option<u64>`, between stores. The
-    /// leader returns an index that covers all acknowledged writes.
+    /// The caller's [`super::store_status::StoreStatus`] → `()`, between stores.
+    pub const STORE_STATUS: u16 = 0x0413;
+    /// A range's ID and a follower's applied index (`u64`) → `Option<u64>`. The leader returns an
+    /// index that covers all acknowledged writes. A router uses this to confirm the leadership.
     pub const STORE_READ_INDEX: u16 = 0x0412;
     /// `StoreId` → `Vec<LockInfo>`, from a router that checks if it can reach the store. The
     /// response lists locks that keep records from expiring.
@@ -224,9 +221,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::STORE_SUPPORT
             | method::STORE_CHECKSUM
             | method::STORE_CHECK_REPORT
-            | method::STORE_DISK_ALMOST_FULL
-            | method::STORE_DISK_SLOW
-            | method::STORE_STOPPING
+            | method::STORE_STATUS
             | method::STORE_READ_INDEX
     );
     let from_routers = matches!(
@@ -272,6 +267,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         (Role::Store, Role::Store, 0x04) => between_stores,
         (Role::Store, Role::Placement, 0x04) => !between_stores,
         (Role::Store, Role::Router, 0x01) => true,
+        (Role::Store, Role::Router, 0x04) => method == method::STORE_READ_INDEX,
         (Role::Store, Role::Store, 0x05) => true,
         (Role::Store, Role::Router, 0x05) if method == method::LEASE => true,
         (Role::Store, Role::Router | Role::Placement, 0x05) => method == method::SEQUENCER,

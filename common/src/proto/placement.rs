@@ -29,7 +29,7 @@ pub enum Error {
     /// The sender's data directory belongs to another cluster.
     #[error(
         "the data directory belongs to cluster {remote}, but this is cluster {local}: connect to \
-         the original cluster, or start with an empty directory"
+         the original cluster, or move the directory aside to join this one"
     )]
     WrongCluster {
         /// The placement driver's cluster.
@@ -50,7 +50,7 @@ pub enum Error {
     },
     /// The store ID is not, or is no longer, a member of the cluster.
     #[error(
-        "this store (ID {0}) is not a member of the cluster: start with an empty data directory to \
+        "this store (ID {0}) is not a member of the cluster: move its data directory aside to \
          join as a new store"
     )]
     UnknownStore(StoreId),
@@ -65,7 +65,7 @@ pub enum Error {
     /// was lost with that directory.
     #[error(
         "placement member {name} is registered with a different data directory: restore that \
-         directory, or run `holdfast placement remove {name}` and restart it with an empty one"
+         directory, or run `holdfast placement remove {name}`, move this one aside and restart"
     )]
     MemberReplaced {
         /// The member's name.
@@ -112,9 +112,9 @@ pub enum Error {
     },
     /// The server with this name and data directory is no longer in the cluster.
     #[error(
-        "server {0} was removed from the cluster or replaced: to join as a new server, empty its \
-         data directory and start it with --join; if its replacement was abandoned, the store may \
-         still be needed, so move aside only the subdirectory `placement`"
+        "server {0} was removed from the cluster or replaced: to join as a new server, move its \
+         data directory aside and start it with --join; if its replacement was abandoned, the \
+         store may still be needed, so move aside only the subdirectory `placement`"
     )]
     ServerRemoved(String),
     /// A server's member was removed, but its store was not. The member must join under a new ID.
@@ -176,9 +176,24 @@ pub struct JoinResponse {
 /// Requests a placement member's identity. Every member responds, whatever its state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeRequest {
-    /// The name of the server that the sender's cluster has at this address, and the sender's RPC
-    /// address. A server of that name without data joins the sender instead of founding a cluster.
-    pub invitation: Option<(String, String)>,
+    /// Set if the sender's cluster has a server at this address.
+    pub invitation: Option<Invitation>,
+}
+
+/// Tells a server that it belongs to the sender's cluster. Without data, it joins that cluster. If
+/// it has founded another, it stops.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    /// The name of the invited server.
+    pub name: String,
+    /// The sender's cluster.
+    pub cluster: ClusterId,
+    /// The sender's RPC address.
+    pub sender: String,
+    /// The sender's member ID.
+    pub member: MemberId,
+    /// True if a leader has recently confirmed the sender.
+    pub has_quorum: bool,
 }
 
 /// The response to a [`ProbeRequest`].
@@ -196,6 +211,8 @@ pub struct MemberStatus {
     pub directory_id: u64,
     /// Its advertised RPC address.
     pub rpc_address: String,
+    /// The members that recoveries of its cluster have given up. They must stop.
+    pub replaces: Vec<(ClusterId, MemberId)>,
 }
 
 /// Sent by a store at every start.
@@ -243,6 +260,8 @@ pub struct StoreHeartbeat {
     pub capacity: Capacity,
     /// Recent use of the CPU and the disk.
     pub utilization: Utilization,
+    /// True if the disk does not keep up with the Raft log.
+    pub is_slow: bool,
     /// Replicas that are new or changed, and leaders whose stats have changed.
     pub replicas: Vec<ReplicaReport>,
     /// Replicas that have been removed from the store.
@@ -429,6 +448,8 @@ pub struct StoreHeartbeatResponse {
     pub ids: IdWatermarks,
     /// The next [`SeenState::auth_required`].
     pub auth_required: Option<bool>,
+    /// True if most other stores reach this one only through a relay.
+    pub is_behind_relays: bool,
 }
 
 /// A change to a range's voters, with the voter set that it was planned for.

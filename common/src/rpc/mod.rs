@@ -36,7 +36,7 @@ pub mod server;
 #[cfg(test)]
 mod tests;
 
-pub use client::{Call, Client, ClientConfig, Lane, OpenStream, Peer, ResponseStream};
+pub use client::{Call, Client, ClientConfig, Lane, OpenStream, Peer, Resolver, ResponseStream};
 pub use conn::KeepAlive;
 pub use error::{CloseReason, Error, ErrorCode};
 pub use frame::{MAX_BODY_BYTES, STREAM_WINDOW};

@@ -31,11 +31,17 @@ const DISK_CRITICAL_FRACTION = 0.9;
 const DISK_WARNING_FRACTION = 0.8;
 
 /** The summary while the console has no connection, when the last known health may be outdated. */
-export const DISCONNECTED: HealthSummary = {
+export const disconnected = (unreachable: string[]): HealthSummary => ({
   severity: 'warn',
   title: 'Health unknown',
   detail: 'The data on this page is out of date.',
   findings: [
+    ...unreachable.map((process) => ({
+      severity: 'warn' as const,
+      title: `Cannot reach ${process}`,
+      detail: 'Start it, or check its network.',
+      href: '/stores',
+    })),
     {
       severity: 'warn',
       title: 'The placement driver is unreachable',
@@ -43,7 +49,7 @@ export const DISCONNECTED: HealthSummary = {
       href: '/settings',
     },
   ],
-};
+});
 
 /** Title and page of the placement driver's health checks. */
 const CHECKS: Record<string, [string, string]> = {

@@ -3,7 +3,7 @@
 import { get, listAll } from './api.ts';
 import { toBytes, compareBytes } from './keys.ts';
 import { whenVisible } from './poll.svelte.ts';
-import type { Settings, Cluster, StatsSample, Operator, Range, Store } from './types.ts';
+import type { Settings, Cluster, StatsSample, Operator, Range, Readiness, Store } from './types.ts';
 
 /** Delay between the end of a poll and the start of the next. */
 const POLL_INTERVAL_MS = 1_000;
@@ -38,6 +38,8 @@ class LiveState {
   updatedAt = $state(Date.now());
   /** Number of polls that have failed. */
   failures = $state(0);
+  /** While the connection is lost: the processes that this member cannot reach. */
+  unreachable = $state.raw<string[]>([]);
   now = $state(Date.now());
   cluster = $state.raw<Cluster | null>(null);
   config = $state.raw<Settings | null>(null);
@@ -153,16 +155,24 @@ class LiveState {
         this.#operatorsDueAt = performance.now() + operators.length * DELAY_PER_OPERATOR_MS;
       }
       this.connection = 'open';
+      this.unreachable = [];
       this.updatedAt = Date.now();
     } catch {
       if (pauses !== this.#pauses) return;
       this.connection = 'lost';
       this.failures++;
+
+      // A member can check the other processes without a leader.
+      const readiness = await get<Readiness>('/v1/readiness', withTimeout()).catch(() => null);
+      if (pauses !== this.#pauses) return;
+      this.unreachable = (readiness?.processes ?? [])
+        .filter((process) => typeof process.ready !== 'boolean')
+        .map((process) => `${process.role} ${process.name}`);
     }
   }
 
   async #load(reloadAll: boolean) {
-    // This request goes first, so that a poll during an outage sends only one.
+    // This request goes first, so that a poll during an outage skips the others.
     const cluster = await get<Cluster>('/v1/cluster', withTimeout());
 
     const isDue = (at: number): boolean => reloadAll || performance.now() >= at;

@@ -14,7 +14,7 @@
   import { ChartData } from '../lib/timeline.svelte';
   import type { StatsSample } from '../lib/types';
   import { route } from '../lib/route.svelte';
-  import { assessHealth, currentStores, DISCONNECTED, hostNoun } from '../lib/health';
+  import { assessHealth, currentStores, disconnected, hostNoun } from '../lib/health';
 
   const cluster = $derived(live.cluster!);
   const hosts = $derived(currentStores(live.stores));
@@ -23,7 +23,7 @@
   const latest = $derived(isLost ? undefined : live.stats.at(-1));
   const health = $derived(
     isLost
-      ? DISCONNECTED
+      ? disconnected(live.unreachable)
       : assessHealth(cluster, live.stores, live.ranges, live.operators, latest, live.heartbeatMs),
   );
   const charts = new ChartData();

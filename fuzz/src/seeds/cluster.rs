@@ -204,6 +204,7 @@ pub(super) fn heartbeat(sequence: u64) -> StoreHeartbeat {
         hot: Some(Box::new(hot)),
     };
     StoreHeartbeat {
+        is_slow: false,
         store: StoreId(1),
         incarnation: 77,
         sequence,
@@ -311,6 +312,7 @@ fn placement_messages() -> Vec<Seed> {
         member: MemberId(1),
     };
     let status = placement::MemberStatus {
+        replaces: Vec::new(),
         name: "p1".to_owned(),
         cluster: Some(ClusterId(8)),
         bootstrapping: false,
@@ -385,6 +387,7 @@ fn steps() -> Vec<Seed> {
     ];
     let step = message("step", "", &steps[2]);
     let response = StoreHeartbeatResponse {
+        is_behind_relays: false,
         auth_required: Some(false),
         needs_full: true,
         interval_ms: 1_000,

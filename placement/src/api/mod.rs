@@ -47,6 +47,7 @@ use self::proxy::upstream::reject_cross_site;
 pub use self::state::AdminState;
 use self::state::LeaderContext;
 pub(crate) use self::v1::backup::backup_config_json;
+pub(crate) use self::v1::unsafe_recovery::recover_ranges_of_survivor;
 
 /// Maximum length of a client-supplied request ID, in bytes.
 const MAX_REQUEST_ID_BYTES: usize = 128;

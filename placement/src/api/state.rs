@@ -10,6 +10,7 @@ use holdfast_common::env::clock;
 use holdfast_common::process::Process;
 use holdfast_common::proto::access::{AccessChange, AccessRules};
 use holdfast_common::proto::placement::Error;
+use holdfast_common::security::acl::hash_token;
 use holdfast_common::security::acl::{AccessTable, Principal};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::password::PasswordHasher;
@@ -92,18 +93,35 @@ impl AdminState {
 
     /// Returns the access table for this member's current rules.
     pub(super) fn access_table(&self) -> Arc<AccessTable> {
+        let require_auth = self.require_auth
+            || self
+                .member
+                .get()
+                .is_some_and(|it| it.is_locked_by_adoption());
         let state = self.member.get().map(|member| member.state());
         let empty = AccessRules::default();
         let rules = state.as_ref().map_or(&empty, |state| &state.access.rules);
         let mut table = self.access_table.lock();
         match &*table {
-            Some(table) if table.rules().version == rules.version => table.clone(),
+            Some(table)
+                if table.rules().version == rules.version
+                    && table.is_required() == (require_auth || rules.auth_required) =>
+            {
+                table.clone()
+            }
             previous => {
-                let fresh =
-                    AccessTable::new(rules, self.require_auth).replacing(previous.as_deref());
+                let fresh = AccessTable::new(rules, require_auth).replacing(previous.as_deref());
                 table.insert(Arc::new(fresh)).clone()
             }
         }
+    }
+
+    /// Returns true if `authorization` has the token that an adoption wrote to the data directory,
+    /// and the access rules have not been replaced since.
+    pub(super) fn is_adoption_token(&self, authorization: &str) -> bool {
+        let hash = hash_token(authorization.trim_start_matches("Bearer "));
+        let state = self.member.get().map(|member| member.state());
+        state.is_some_and(|it| it.access.is_behind_lost_rules() && it.adoption_token == Some(hash))
     }
 
     /// Fails if this member's rules are too old to authorize a request that the leader does not

@@ -460,7 +460,6 @@ fn join_truncated(items: impl Iterator<Item = String>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::disk::SlowDiskReport;
     use holdfast_common::types::ids::{MemberId, RangeId, StoreId};
 
     use super::*;
@@ -669,16 +668,13 @@ mod tests {
     }
 
     #[test]
-    fn slow_disk_is_reported_until_the_report_expires() {
+    fn slow_disk_is_reported_while_it_lasts() {
         let mut cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
-        let report = SlowDiskReport {
-            store: StoreId(2),
-            is_slow: true,
-        };
-        cluster.reports.record_slow_disk(report, cluster.now);
+        cluster.stores.slow = Some(StoreId(2));
+        cluster.heartbeats();
         let reason = "slow Raft log disk on store store-2".to_owned();
         assert_eq!(health_of(&cluster), ("degraded", vec![reason]));
-        cluster.now += 30_000;
+        cluster.stores.slow = None;
         cluster.heartbeats();
         assert_eq!(health_of(&cluster), ("ok", Vec::new()));
     }

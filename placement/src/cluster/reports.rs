@@ -9,7 +9,6 @@
 use std::collections::{BTreeMap, HashMap};
 
 use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
-use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
     Capacity, LeaderStats, ReplicaReport, StoreHeartbeat, StoreStopping, Utilization,
 };
@@ -59,8 +58,6 @@ pub struct StoreReports {
     pub(crate) history: LoadHistory,
     /// Links that processes bypass through relays.
     pub(crate) links: BrokenLinks,
-    /// Stores with slow disks, and when each last reported that.
-    slow_reported_at: BTreeMap<StoreId, Millis>,
     /// Stores that are missing from the replicated state.
     pub(crate) unknown_stores: UnknownStores,
     /// Stores of another incarnation of the cluster that have tried to connect.
@@ -82,6 +79,8 @@ pub struct StoreReport {
     pub capacity: Capacity,
     /// Recent use of the CPU and the disk.
     pub utilization: Utilization,
+    /// True if the disk does not keep up with the Raft log.
+    pub is_slow: bool,
     /// The latest report of each replica.
     pub replicas: BTreeMap<ReplicaId, ReplicaReport>,
 }
@@ -157,6 +156,7 @@ impl StoreReports {
         (store.sequence, store.last_heartbeat, store.capacity) =
             (heartbeat.sequence, now, heartbeat.capacity);
         store.utilization = heartbeat.utilization;
+        store.is_slow = heartbeat.is_slow;
         effects.needs_full = !store.complete;
         for removed in &heartbeat.removed_replicas {
             store.replicas.remove(removed);
@@ -399,7 +399,6 @@ impl StoreReports {
         self.stores.retain(|store, _| is_member(*store));
         self.diverged.retain(|store, _| is_member(*store));
         self.stopping.retain(|store, _| is_member(*store));
-        self.slow_reported_at.retain(|store, _| is_member(*store));
         self.leaders.retain(|_, leader| is_member(leader.store));
     }
 
@@ -414,19 +413,6 @@ impl StoreReports {
             self.store(store)
                 .is_none_or(|report| report.incarnation == *stopped)
         })
-    }
-
-    /// Records a store's report on whether its disk is slow.
-    pub fn record_slow_disk(&mut self, report: SlowDiskReport, now: Millis) {
-        match report.is_slow {
-            true => self.slow_reported_at.insert(report.store, now),
-            false => self.slow_reported_at.remove(&report.store),
-        };
-    }
-
-    /// Returns when a store last reported a slow disk, unless it has reported recovery since.
-    pub fn slow_reported_at(&self, store: StoreId) -> Option<Millis> {
-        self.slow_reported_at.get(&store).copied()
     }
 
     /// Records a store's list of ranges with diverged replicas. Returns true if the list changed.
@@ -515,6 +501,7 @@ mod tests {
         replicas: Vec<ReplicaReport>,
     ) -> StoreHeartbeat {
         StoreHeartbeat {
+            is_slow: false,
             store,
             incarnation,
             sequence,

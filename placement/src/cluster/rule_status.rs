@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use holdfast_api::rule::RuleState;
+use holdfast_common::proto::store_status::Fitness;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
-use super::links::Process;
 use super::sequencer;
 use super::view::{ClusterView, StoreHealth};
 use crate::fsm::rules::{Rule, Rules};
@@ -139,9 +139,7 @@ impl<'a> RuleStatus<'a> {
         let has_better_leader = voters.iter().any(|store| {
             rank(store) < leader_rank
                 && is_usable(store, view)
-                && !view.is_slow(store.id)
-                && !view.is_behind_relays(&Process::Store(store.id))
-                && !view.is_full(store.id)
+                && view.fitness(store.id) == Fitness::Fit
         });
         self.pending +=
             usize::from(has_better_leader && view.state.settings.schedulers.balance_leaders);

@@ -11,6 +11,7 @@ use holdfast_api::range::RangeHealth;
 use holdfast_api::store::StoreState;
 use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
 use holdfast_common::proto::placement::PeerProgress;
+use holdfast_common::proto::store_status::{Fitness, StoreStatus};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica};
 
@@ -26,9 +27,6 @@ pub type Millis = u64;
 
 /// A store should keep `1 / FREE_SPACE_DIVISOR` of its capacity free.
 pub const FREE_SPACE_DIVISOR: u64 = 20;
-
-/// Lifetime of a slow-disk report. A store repeats the report three times within this period.
-const SLOW_DISK_TTL_MS: Millis = 30_000;
 
 /// The reason for rejecting a request until [`ClusterView::has_all_reports`].
 pub(crate) const AWAITING_HEARTBEATS: &str =
@@ -344,23 +342,31 @@ impl<'a> ClusterView<'a> {
         report.is_some_and(|report| report.capacity.total > 0 && report.capacity.available == 0)
     }
 
-    /// Returns true if a store recently reported that its disk cannot keep up with the Raft log.
-    /// Such a store transfers its leaders away.
+    /// Returns true if a store that is not down reports that its disk cannot keep up with its log.
     pub fn is_slow(&self, store: StoreId) -> bool {
-        let reported_at = self.reports.slow_reported_at(store);
-        reported_at
-            .is_some_and(|reported_at| self.now.saturating_sub(reported_at) < SLOW_DISK_TTL_MS)
+        self.reports
+            .store(store)
+            .is_some_and(|report| report.is_slow)
+            && self.store_health(store) != StoreHealth::Down
     }
 
-    /// Returns true if a store may receive leaders for load reasons: it is active and up, its disk
-    /// is neither slow nor full, and it is not behind relays.
+    /// Returns a store's fitness to lead. An unfit store transfers its leaders away by itself.
+    pub(crate) fn fitness(&self, store: StoreId) -> Fitness {
+        let status = StoreStatus {
+            is_behind_relays: self.is_behind_relays(&Process::Store(store)),
+            is_slow: self.is_slow(store),
+            is_low: self.is_full(store),
+            ..StoreStatus::default()
+        };
+        status.fitness()
+    }
+
+    /// Returns true if a store may receive leaders for load reasons: it is active, up and fit.
     pub(crate) fn can_take_load(&self, store: StoreId) -> bool {
         let record = self.state.stores.get(&store);
         record.is_some_and(|record| record.intent == StoreIntent::Active)
             && self.store_health(store) == StoreHealth::Up
-            && !self.is_slow(store)
-            && !self.is_full(store)
-            && !self.is_behind_relays(&Process::Store(store))
+            && self.fitness(store) == Fitness::Fit
     }
 
     /// Returns the store that leads the sequencer.

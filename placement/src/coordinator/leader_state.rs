@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_common::proto::consistency_check::DivergenceReport;
-use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{Error, Step, StoreHeartbeat, StoreHeartbeatResponse};
 use holdfast_common::types::ids::{OperatorId, ReplicaId, StoreId};
 use parking_lot::Mutex;
@@ -18,6 +17,7 @@ use super::pacing::WorkQueue;
 use super::replica_checker;
 use super::replica_checker::ReplicaChecker;
 use crate::cluster::heartbeat_chunks::HeartbeatChunks;
+use crate::cluster::links::Process;
 use crate::cluster::reports::StoreReports;
 use crate::cluster::view::{ClusterView, Millis};
 use crate::execution::step::next_command;
@@ -157,6 +157,7 @@ impl LeaderState {
 
         let settings = &state.settings;
         let response = StoreHeartbeatResponse {
+            is_behind_relays: view.is_behind_relays(&Process::Store(heartbeat.store)),
             needs_full: accepted.needs_full,
             interval_ms: settings.heartbeat_interval_ms,
             steps,
@@ -180,15 +181,6 @@ impl LeaderState {
         member.hub().publish_leaders(accepted.leader_changes);
         self.wake();
         response
-    }
-
-    /// Records a store's report of whether its disk is slow.
-    pub fn handle_disk_status(&self, member: &Member, status: SlowDiskReport) {
-        let state = member.state();
-        if state.present_stores().any(|store| store.id == status.store) {
-            self.reports.lock().record_slow_disk(status, member.now());
-            self.wake();
-        }
     }
 
     /// Records a store's report of the ranges whose replicas have diverged.

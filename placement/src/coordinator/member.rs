@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::Error;
+use holdfast_common::proto::store_status::Fitness;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Call, Client, Lane};
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
@@ -61,8 +61,8 @@ pub struct Member {
     pub restore_lock: tokio::sync::Mutex<()>,
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
-    /// True if a store has reported that authentication was on.
-    has_seen_auth: AtomicBool,
+    /// Whether any store has reported that authentication was on. `None` before the first report.
+    seen_auth: RwLock<Option<bool>>,
     started_at: Instant,
     /// The last time at which a leader confirmed this member.
     confirmed_at: RwLock<Option<Instant>>,
@@ -86,7 +86,7 @@ impl Member {
             client,
             restore_lock: tokio::sync::Mutex::default(),
             state_verified: CancellationToken::new(),
-            has_seen_auth: AtomicBool::new(false),
+            seen_auth: RwLock::default(),
             started_at: clock::now(),
             confirmed_at: RwLock::default(),
             leader_state: RwLock::default(),
@@ -112,7 +112,7 @@ impl Member {
 
     /// Returns true if this member is the only voter. Only the stores can then reveal a rollback of
     /// its disk.
-    fn is_sole_voter(&self) -> bool {
+    pub(crate) fn is_sole_voter(&self) -> bool {
         self.group.raft().voter_ids().eq([replica_id(&self.id)])
     }
 
@@ -132,15 +132,36 @@ impl Member {
             return;
         }
         let stores = view.state.live_stores().count();
-        if stores == 0 || 2 * view.reports.stores().count() > stores {
+        if (stores == 0 && !view.state.is_adopted()) || 2 * view.reports.stores().count() > stores {
             self.state_verified.cancel();
         }
     }
 
-    /// Records a store's report of whether authentication was on.
+    /// Returns the fitness of the store on a member's server, which only the leader knows.
+    pub(crate) fn fitness_of(&self, id: MemberId) -> Fitness {
+        let of_store = |view: &ClusterView<'_>| {
+            let member = view.state.members.get(&id).filter(|it| it.is_server)?;
+            Some(view.fitness(view.state.store_named(&member.name)?.id))
+        };
+        let leader = self.leader_state().ok();
+        leader
+            .and_then(|leader| self.with_view(&leader, of_store))
+            .unwrap_or(Fitness::Fit)
+    }
+
+    /// Records a store's report of whether authentication was on. One "on" outweighs every "off".
     pub(crate) fn record_seen_auth(&self, required: Option<bool>) {
-        self.has_seen_auth
-            .fetch_or(required == Some(true), Ordering::AcqRel);
+        let mut seen = self.seen_auth.write();
+        *seen = required.max(*seen);
+    }
+
+    /// Returns true if this leader must require credentials although its rules do not, because an
+    /// adoption has lost rules that may have. Followers leave the decision to the leader.
+    pub(crate) fn is_locked_by_adoption(&self) -> bool {
+        let has_lost_rules = self.state().access.is_behind_lost_rules();
+        has_lost_rules
+            && *self.seen_auth.read() != Some(false)
+            && self.group.leader() == Some(self.id)
     }
 
     /// Returns true if routers must require credentials, or `None` if that is unknown after an
@@ -151,7 +172,7 @@ impl Member {
         if !state.is_adopted() || !state.access.is_behind_lost_rules() {
             return Some(state.access.rules.auth_required);
         }
-        self.has_seen_auth.load(Ordering::Acquire).then_some(true)
+        self.seen_auth.read().filter(|was_on| *was_on)
     }
 
     /// Returns the member's monotonic clock, used for heartbeat timeouts and delays.

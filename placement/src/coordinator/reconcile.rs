@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use holdfast_common::proto::store_status::Fitness;
 use holdfast_common::types::ids::{MemberId, ReplicaId, StoreId};
 use holdfast_raft::types::Node;
 use openraft::ChangeMembers;
@@ -218,7 +219,7 @@ pub fn reconcile(member: &Arc<Member>, leader: &LeaderState, in_flight: &ConfCha
 
 async fn apply(member: &Member, change: Change) -> Result<(), Box<dyn std::error::Error>> {
     match change {
-        Change::StepDown => transfer_leadership(member).await,
+        Change::StepDown => transfer_leadership(member, None).await,
         Change::Remove(id) => member.remove_member(MemberId(id.0)).await?,
         Change::Raft(change) => {
             let keeps_learners = !matches!(change, ChangeMembers::RemoveVoters(_));
@@ -230,8 +231,8 @@ async fn apply(member: &Member, change: Change) -> Result<(), Box<dyn std::error
 }
 
 /// Transfers leadership, if this member has it, so that the others need not wait for an election
-/// timeout.
-pub async fn transfer_leadership(member: &Member) {
+/// timeout. The successor is on one of the fittest servers, which must be `fitter_than` this value.
+pub async fn transfer_leadership(member: &Member, fitter_than: Option<Fitness>) {
     let raft = member.group.raft();
     let me = replica_id(&member.id);
     let metrics = raft.metrics().borrow_watched().clone();
@@ -246,12 +247,19 @@ pub async fn transfer_leadership(member: &Member) {
         .flatten()
         .filter(|(id, _)| **id != me && voters.contains(*id));
     let mut others: Vec<_> = others
-        .map(|(id, matched)| (matched.as_ref().map(|id| id.index), *id))
+        .map(|(id, matched)| {
+            (
+                member.fitness_of(MemberId(id.0)),
+                matched.as_ref().map(|id| id.index),
+                *id,
+            )
+        })
+        .filter(|(fitness, ..)| Some(*fitness) > fitter_than)
         .collect();
     others.sort_unstable();
 
     let successor = loop {
-        let Some((_, next)) = others.pop() else {
+        let Some((.., next)) = others.pop() else {
             return;
         };
         // A member that was just killed may be as up to date as the others, so probe it first.

@@ -140,6 +140,8 @@ pub enum Command {
     BeginRestore(RestoreRecord),
     /// Records the end of a restore from a backup.
     EndRestore,
+    /// Records the hash of the token that an adoption has written to its data directory.
+    SetAdoptionToken([u8; 32]),
     /// Adds a placement rule, or replaces the one with its name.
     SetRule(Box<Rule>),
     /// Deletes the placement rule with this name.
@@ -295,6 +297,10 @@ impl ClusterState {
                     .get_or_insert_with(|| restore.clone());
                 PlacementResult::Applied(*recorded == *restore)
             }
+            Command::SetAdoptionToken(hash) => {
+                self.adoption_token = Some(*hash);
+                PlacementResult::Done
+            }
             Command::EndRestore => {
                 self.settings_version = self.settings_version.saturating_add(1);
                 self.unfinished_restore = None;
@@ -342,6 +348,7 @@ impl ClusterState {
             is_leaving: false,
         };
         let has_store = self.store_named(&join.name).is_some();
+        let was_removed = join.identity.is_some_and(|(_, id)| self.was_removed(id));
         let existing = self
             .members
             .iter_mut()
@@ -363,6 +370,12 @@ impl ClusterState {
                 *member_id
             }
 
+            // This state may be an old one, so ignorance of a member does not prove its removal.
+            (_, Some((_, id))) if !was_removed => {
+                return Err(Error::Unavailable(format!(
+                    "member {id} is unknown to a leader whose disk may have been rolled back"
+                )));
+            }
             // The name belongs to another directory, or the member was removed.
             (None, Some(_)) if member.is_server && has_store => return Err(Error::MustRejoin),
             (_, Some(_)) if member.is_server => return Err(Error::ServerRemoved(member.name)),
@@ -370,6 +383,7 @@ impl ClusterState {
                 return Err(Error::MemberReplaced { name: member.name });
             }
             (None, None) => {
+                self.check_address_is_free(join)?;
                 let member_id = self.member_id_for(join)?;
                 self.members.insert(member_id, member);
                 member_id
@@ -380,6 +394,33 @@ impl ClusterState {
             cluster,
             member: member_id,
         })
+    }
+
+    /// Returns true if a removal or an adoption has ended the membership of `id`.
+    fn was_removed(&self, id: MemberId) -> bool {
+        self.removed_members.contains(&id) || MemberSlot::generation(id) < self.first_generation()
+    }
+
+    fn first_generation(&self) -> u64 {
+        let ids = self.members.keys().chain(&self.removed_members);
+        ids.map(|id| MemberSlot::generation(*id))
+            .min()
+            .unwrap_or_default()
+    }
+
+    /// Rejects a new member at the address of another, whose messages it would receive.
+    pub(crate) fn check_address_is_free(&self, join: &JoinRequest) -> Result<(), Error> {
+        let Some(owner) = self
+            .members
+            .values()
+            .find(|it| it.rpc_address == join.rpc_address && it.name != join.name)
+        else {
+            return Ok(());
+        };
+        Err(Error::Invalid(format!(
+            "the address {} belongs to {}: correct --advertise, or take that name to replace it",
+            join.rpc_address, owner.name
+        )))
     }
 
     /// Chooses the ID of a new member. A separate member's slot is its position in `join.members`.
@@ -675,14 +716,9 @@ impl ClusterState {
 
     /// Returns the ID for the next member in `slot`.
     pub(crate) fn next_member_id(&self, slot: MemberSlot) -> Option<MemberId> {
-        let ids = self.members.keys().chain(&self.removed_members);
-        let first_generation = ids
-            .map(|member_id| MemberSlot::generation(*member_id))
-            .min();
-        slot.member_ids(first_generation.unwrap_or_default())
-            .find(|member_id| {
-                !self.removed_members.contains(member_id) && !self.members.contains_key(member_id)
-            })
+        slot.member_ids(self.first_generation()).find(|member_id| {
+            !self.removed_members.contains(member_id) && !self.members.contains_key(member_id)
+        })
     }
 
     /// Reserves slots for members that have yet to join. Reserves none if any ID or name has been

@@ -1,10 +1,14 @@
 //! Recovery of the replicated state after a disk rollback, from the state that stores retain.
 //! Performs no I/O. See `docs/internals/disk-rollback.md`.
 
+use std::collections::BTreeSet;
+
 use holdfast_common::proto::rollback::IdWatermarks;
+use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
 
 use super::command::StateChanges;
-use super::state::ClusterState;
+use super::member_slot::MemberSlot;
+use super::state::{ClusterState, MemberRecord, StoreIntent};
 use crate::operator::OperatorStatus;
 
 /// IDs skipped beyond those that a store has seen. Other stores may have seen later ones.
@@ -50,6 +54,60 @@ impl ClusterState {
         }
 
         // Any newer state proves a rollback, so skip IDs even if this store has seen no newer ones.
+        self.skip_lost_state(seen, now_ms);
+        (changes.scheduling, changes.access) = (true, true);
+        true
+    }
+
+    /// Continues as `cluster`, with only the server that has `member` and the store `survivor`.
+    /// Returns the member's new ID, which starts a new Raft group.
+    pub(crate) fn keep_only(
+        &mut self,
+        member: MemberRecord,
+        survivor: StoreId,
+        cluster: ClusterId,
+        now_ms: u64,
+    ) -> Option<MemberId> {
+        let id = self.next_member_id(MemberSlot(1))?;
+        let old_members = std::mem::replace(&mut self.members, [(id, member)].into());
+        let old_cluster = self.cluster.replace(cluster)?;
+        self.recovery
+            .replaces
+            .extend(old_members.keys().map(|id| (old_cluster, *id)));
+        self.removed_members.extend(old_members.into_keys());
+        self.routers.clear();
+        for store in self.stores.values_mut().filter(|store| store.is_alive()) {
+            store.intent = match store.id == survivor {
+                true => StoreIntent::Active,
+                false => StoreIntent::Lost,
+            };
+        }
+
+        // The other members may have committed more than this one received.
+        self.access.continue_from(self.access.rules.version, false);
+        self.skip_lost_state(IdWatermarks::default(), now_ms);
+
+        self.recovery.survivor = survivor;
+        self.recovery.first_new_store = StoreId(self.next_ids.store);
+        Some(id)
+    }
+
+    /// Returns the stores that [`Self::keep_only`] gave up and that still have replicas.
+    pub(crate) fn abandoned_stores(&self) -> BTreeSet<StoreId> {
+        let replicas = self
+            .map
+            .iter_with_system()
+            .flat_map(|range| &range.replicas);
+        replicas
+            .map(|replica| replica.store)
+            .filter(|store| {
+                *store < self.recovery.first_new_store && *store != self.recovery.survivor
+            })
+            .collect()
+    }
+
+    /// Skips the IDs that the lost state may have allocated, and cancels the operators.
+    fn skip_lost_state(&mut self, seen: IdWatermarks, now_ms: u64) {
         let skip =
             |next: &mut u64, seen: u64, count| *next = seen.min(MAX_SEEN_ID).max(*next) + count;
         let next = &mut self.next_ids;
@@ -69,8 +127,6 @@ impl ClusterState {
                 .end(id, OperatorStatus::Cancelled(reason), now_ms);
         }
         self.was_rolled_back = true;
-        (changes.scheduling, changes.access) = (true, true);
-        true
     }
 }
 

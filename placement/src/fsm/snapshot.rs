@@ -47,7 +47,7 @@ pub enum Error {
     },
     /// The file is corrupt.
     #[error(
-        "{path} is corrupt: {reason}; remove the member and restart it with an empty directory",
+        "{path} is corrupt: {reason}; remove the member, move its directory aside and restart it",
         path = path.display(),
     )]
     Corrupt {

@@ -55,6 +55,21 @@ pub struct ClusterState {
     /// The time at which the first store registered, in milliseconds since the Unix epoch. Restores
     /// derive their revisions from it.
     pub created_ms: Option<u64>,
+    /// The recoveries from a single server.
+    pub recovery: RecoveryRecord,
+    /// The hash of the token that opens the admin API after an adoption.
+    pub adoption_token: Option<[u8; 32]>,
+}
+
+/// The result of `holdfast server recover`. The default means that it has never run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryRecord {
+    /// The members that were given up, with the cluster's ID at that time.
+    pub replaces: Vec<(ClusterId, MemberId)>,
+    /// The store that survived.
+    pub survivor: StoreId,
+    /// All other stores below this ID were given up.
+    pub first_new_store: StoreId,
 }
 
 /// The state that a restore loads into the cluster.

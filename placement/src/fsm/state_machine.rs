@@ -105,7 +105,8 @@ impl PlacementStateMachine {
         self.shared.clone()
     }
 
-    fn apply_entry(&self, id: LogId, payload: Payload) -> io::Result<PlacementResult> {
+    /// Applies one log entry.
+    pub(crate) fn apply_entry(&self, id: LogId, payload: Payload) -> io::Result<PlacementResult> {
         let mut applied = self.shared.0.applied.write();
         let mut changes = StateChanges::default();
 

@@ -24,12 +24,12 @@
 //! votes too. It asks the leader to remove it, moves its data aside and joins as a new member.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{self, PlacementClient};
+use holdfast_common::proto::placement::Invitation;
 use holdfast_common::proto::placement::{
     Error as PlacementError, JoinRequest, JoinResponse, MemberKind, MemberStatus, ProbeRequest,
 };
@@ -43,6 +43,7 @@ use serde::de::DeserializeOwned;
 use super::founding::{self, Decision};
 use super::identity;
 use super::identity::{DataDir, JoinPhase};
+use crate::config::INIT_FILE;
 use crate::config::{Config, ConfigError, ConfiguredMembers, Founding, ServerMember};
 use crate::fsm::adoption;
 use crate::fsm::member_slot::MemberSlot;
@@ -54,10 +55,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Time spent looking for the leader before logging a message and trying again.
-const JOIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+const JOIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time within which an existing cluster normally invites a server that has lost its data. It
-/// covers the longest reconnect backoff of the RPC client.
+/// Time for which a server on loopback waits for an invitation. This only saves its user a step:
+/// a later invitation stops the server.
 const INVITATION_TIME: Duration = Duration::from_millis(1_200);
 
 /// Reason why a member cannot bootstrap or join a cluster.
@@ -69,6 +70,13 @@ pub enum Error {
     /// A server may not found or adopt a cluster.
     #[error("not founding a cluster: {0}")]
     NotFounding(String),
+    /// A peer has shown that this server is a duplicate, or that its cluster was replaced.
+    #[error(
+        "this server does not serve because {0}. Its data is unchanged. To join that cluster, move \
+         the data directory aside and start with --join. To use this data instead, retire that \
+         cluster's servers and start once with --accept-rollback, which discards all history"
+    )]
+    Fenced(String),
     /// The cluster rejected this member.
     #[error("{0}")]
     Rejected(PlacementError),
@@ -99,8 +107,8 @@ pub enum Error {
 pub struct SharedStatus {
     /// The response to probes.
     published: RwLock<MemberStatus>,
-    /// RPC address of a member whose cluster has a server with this name and address.
-    invited_by: OnceLock<String>,
+    /// The last invitation from a cluster that this member is not part of.
+    invitation: RwLock<Option<Invitation>>,
 }
 
 impl SharedStatus {
@@ -109,11 +117,19 @@ impl SharedStatus {
         self.published.read().cluster.is_some()
     }
 
+    /// Takes the last invitation.
+    pub(crate) fn take_invitation(&self) -> Option<Invitation> {
+        self.invitation.write().take()
+    }
+
     /// Records the probe's invitation, if any, and returns the response.
     pub fn handle_probe(&self, probe: ProbeRequest) -> MemberStatus {
         let status = self.published.read().clone();
-        if let Some((_, sender)) = probe.invitation.filter(|(name, _)| *name == status.name) {
-            self.invited_by.get_or_init(|| sender);
+        let is_news = |it: &Invitation| {
+            it.name == status.name && Some(it.cluster) != status.member.and(status.cluster)
+        };
+        if let Some(invitation) = probe.invitation.filter(is_news) {
+            *self.invitation.write() = Some(invitation);
         }
         status
     }
@@ -144,6 +160,22 @@ impl Bootstrapper<'_> {
     /// Fails on an I/O error, if `--bootstrap` is given for a directory that already belongs to a
     /// cluster, or if the certificate is for another cluster.
     pub fn prepare(&self, dir: &mut DataDir) -> Result<(), Error> {
+        match dir.fence() {
+            Some(_) if self.config.accept_rollback => dir.set_fence(None)?,
+            Some(reason) => return Err(Error::Fenced(reason.clone())),
+            None => {}
+        }
+
+        // A setting that could stay in place would adopt again if this directory were ever lost.
+        if self.config.server.is_some()
+            && self.config.adopt.is_some()
+            && matches!(dir.phase(), JoinPhase::Admitted { .. })
+        {
+            return Err(Error::NotFounding(
+                "this server has placement data; start it without --adopt".to_owned(),
+            ));
+        }
+
         if let (Some((dir_cluster, _)), Some(cert_cluster)) = (dir.phase().ids(), self.cert_cluster)
             && !dir_cluster.shares_trust_domain(cert_cluster)
         {
@@ -221,6 +253,11 @@ impl Bootstrapper<'_> {
             }
         };
 
+        // The request is used up. Usually there was none.
+        if self.config.server.is_some() {
+            let _ = std::fs::remove_file(self.config.data_dir.with_file_name(INIT_FILE));
+        }
+
         if let Err(other) = self.cluster.set(identity.0) {
             return Err(Error::WrongCluster(format!(
                 "this is cluster {other}, but the data directory belongs to cluster {}",
@@ -241,6 +278,7 @@ impl Bootstrapper<'_> {
             member,
             directory_id: dir.nonce(),
             rpc_address: self.config.rpc_address(),
+            replaces: Vec::new(),
         };
     }
 
@@ -253,17 +291,18 @@ impl Bootstrapper<'_> {
         match server.founding {
             _ if !dir.peers().is_empty() => return Ok(false),
             Founding::IfFirst if server.store_cluster.is_none() => {
-                return self.is_initial_founder(server).await;
+                return self.is_initial_founder(server, dir).await;
             }
             Founding::IfFirst | Founding::Never => return Ok(false),
-            Founding::Alone => clock::sleep(INVITATION_TIME).await,
+            Founding::OnRequest if server.store_cluster.is_none() => self.wait_for_init().await,
+            Founding::Alone | Founding::OnRequest => clock::sleep(INVITATION_TIME).await,
         }
 
         // If a cluster's first server founded another after the loss of its disk, its clients
         // would find all keys missing.
-        match (self.status.invited_by.get(), server.store_cluster) {
-            (Some(peer), _) => {
-                dir.set_phase_and_peers(JoinPhase::New, [peer])?;
+        match (self.status.take_invitation(), server.store_cluster) {
+            (Some(invitation), _) => {
+                dir.set_phase_and_peers(JoinPhase::New, [invitation.sender])?;
                 Ok(false)
             }
             (None, None) => Ok(true),
@@ -274,11 +313,36 @@ impl Bootstrapper<'_> {
         }
     }
 
+    /// Waits for `holdfast server init` or an invitation.
+    async fn wait_for_init(&self) {
+        let request = self.config.data_dir.with_file_name(INIT_FILE);
+        let mut log_at = clock::now();
+        while !request.exists() && self.status.invitation.read().is_none() {
+            if clock::now() >= log_at {
+                log_at = clock::now() + JOIN_ATTEMPT_TIMEOUT;
+                tracing::warn!(
+                    "the data directory is empty: to found a new cluster, run `holdfast server \
+                     init --data-dir DIR` once; to join an existing one, restart with --join"
+                );
+            }
+            clock::sleep(PROBE_RETRY_DELAY).await;
+        }
+    }
+
     /// Probes the servers in `--initial-cluster` until one has a cluster or this one may found it.
-    async fn is_initial_founder(&self, server: &ServerMember) -> Result<bool, Error> {
+    async fn is_initial_founder(
+        &self,
+        server: &ServerMember,
+        dir: &mut DataDir,
+    ) -> Result<bool, Error> {
         let mut log_at = clock::now() + PROBE_TIMEOUT;
         loop {
             let listed = self.probe_seeds(server).await;
+            // The cluster may have grown beyond the listed servers.
+            if let Some(invitation) = self.status.take_invitation().filter(|it| it.has_quorum) {
+                dir.set_phase_and_peers(JoinPhase::New, [invitation.sender])?;
+                return Ok(false);
+            }
             let decision = founding::decide(&self.status.published.read(), &listed);
             match decision {
                 Decision::Join => return Ok(false),
@@ -371,11 +435,14 @@ impl Bootstrapper<'_> {
             None => member,
         };
 
+        let admin_token = adopted.map(|_| dir.create_admin_token()).transpose()?;
+
         // Persist the IDs before Raft starts, so that a restart cannot choose others.
         dir.create_log_and_set_phase(JoinPhase::Founding { cluster, member })?;
         tracing::info!(%cluster, adopted = adopted.is_some(), "bootstrapping cluster");
-        if adopted.is_some() {
+        if let Some(admin_token) = admin_token {
             tracing::warn!(
+                ?admin_token,
                 "adoption does not restore users and tokens: recreate them and run `holdfast token \
                  require on`, or run `holdfast token require off`, so that routers can serve"
             );
@@ -390,12 +457,12 @@ impl Bootstrapper<'_> {
             format!("the member at {address} is named {peer}, expected {expected}: check --members")
         } else if let Some(cluster) = status.cluster {
             format!(
-                "member {peer} already belongs to cluster {cluster}; to join that cluster, empty \
-                 the data directory of {name} and start it without --bootstrap"
+                "member {peer} already belongs to cluster {cluster}; to join that cluster, move \
+                 the data directory of {name} aside and start it without --bootstrap"
             )
         } else if status.bootstrapping {
             format!(
-                "member {peer} is also bootstrapping; empty one of the two data directories and \
+                "member {peer} is also bootstrapping; move one data directory aside and \
                  pass the flag to only one member"
             )
         } else {
@@ -418,7 +485,13 @@ impl Bootstrapper<'_> {
             return Err(ConfigError::Members(reason.to_owned()).into());
         }
         let placement = PlacementClient::new(others, self.client.clone());
-        call_leader(&placement, method::PLACEMENT_RETIRE_MEMBER, &member).await
+        call_leader(
+            self.config,
+            &placement,
+            method::PLACEMENT_RETIRE_MEMBER,
+            &member,
+        )
+        .await
     }
 
     /// Sends join requests until the leader admits or rejects this member.
@@ -445,24 +518,12 @@ pub(crate) async fn probe(client: &Client, address: &str) -> Option<MemberStatus
     send_probe(client, address, ProbeRequest::default()).await
 }
 
-/// Invites the server `name` to join through `sender`, unless a connection shows that it has data.
-pub(crate) async fn invite(client: &Client, name: String, address: String, sender: String) {
-    let has_cluster = || {
-        let peer = client.peer(&address, Lane::Fast).info();
-        peer.is_some_and(|peer| peer.cluster_id.is_some())
-    };
-    let invitation = Some((name, sender));
-    if !has_cluster()
-        && let Some(status) = send_probe(client, &address, ProbeRequest { invitation }).await
-        && status.member.is_some()
-        && !has_cluster()
-    {
-        // It has joined since the handshake. The next one will show that.
-        client.disconnect(&address);
-    }
-}
-
-async fn send_probe(client: &Client, address: &str, probe: ProbeRequest) -> Option<MemberStatus> {
+/// Like [`probe`], for any request.
+pub(crate) async fn send_probe(
+    client: &Client,
+    address: &str,
+    probe: ProbeRequest,
+) -> Option<MemberStatus> {
     let call = client.call(
         address,
         Lane::Fast,
@@ -504,12 +565,14 @@ pub async fn announce(
             None => MemberKind::Separate,
         },
     };
-    let joined: JoinResponse = call_leader(placement, method::PLACEMENT_JOIN, &join).await?;
+    let joined: JoinResponse =
+        call_leader(config, placement, method::PLACEMENT_JOIN, &join).await?;
     Ok((joined.cluster, joined.member))
 }
 
 /// Repeats a call until the leader responds.
 async fn call_leader<T: DeserializeOwned>(
+    config: &Config,
     placement: &PlacementClient,
     method: u16,
     request: &impl Serialize,
@@ -521,6 +584,11 @@ async fn call_leader<T: DeserializeOwned>(
         {
             Ok(response) => return Ok(response),
             Err(placement_client::Error::Rejected(error)) => return Err(Error::Rejected(error)),
+            // The peer may be a duplicate, or have the address of a removed server.
+            Err(placement_client::Error::WrongCluster(error)) if config.server.is_some() => {
+                tracing::warn!(%error, "ignoring a server of another cluster");
+                clock::sleep(PROBE_TIMEOUT).await;
+            }
             Err(placement_client::Error::WrongCluster(error)) => {
                 return Err(Error::WrongCluster(error.to_string()));
             }
@@ -541,13 +609,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_invitation_for_the_own_name_counts() {
+    fn invitation_counts_only_with_the_own_name_and_another_cluster() {
         let status = SharedStatus::default();
-        status.published.write().name = "a".into();
-        for (name, sender) in [("b", "x:1"), ("a", "y:1")] {
-            let invitation = Some((name.into(), sender.into()));
+        *status.published.write() = MemberStatus {
+            name: "a".into(),
+            cluster: Some(ClusterId(1)),
+            member: Some(MemberId(1)),
+            ..MemberStatus::default()
+        };
+        for (name, cluster, counts) in [("b", 2, false), ("a", 1, false), ("a", 2, true)] {
+            let invitation = Some(Invitation {
+                name: name.into(),
+                cluster: ClusterId(cluster),
+                sender: "c:1".into(),
+                member: MemberId(3),
+                has_quorum: true,
+            });
             status.handle_probe(ProbeRequest { invitation });
+            assert_eq!(status.take_invitation().is_some(), counts);
         }
-        assert_eq!(status.invited_by.get().unwrap(), "y:1");
     }
 }

@@ -4,9 +4,12 @@
 //! and the [`JoinPhase`]. A directory whose member list is not a prefix of `--members` is rejected.
 
 use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use holdfast_common::env::{clock, data_dir};
+use holdfast_common::security::acl;
 use holdfast_common::types::ids::{ClusterId, MemberId};
 use holdfast_raft::identity::{self, Identity, QUARANTINE_DIR_PREFIX, RoleFields, io_error};
 use serde::{Deserialize, Serialize};
@@ -16,6 +19,9 @@ const RAFT_DIR: &str = "raft";
 
 /// Subdirectory of the state machine's snapshot.
 pub(crate) const STATE_DIR: &str = "state";
+
+/// File with the token that opens the admin API after an adoption.
+pub(crate) const ADMIN_TOKEN_FILE: &str = "ADMIN_TOKEN";
 
 /// Reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -36,8 +42,8 @@ pub enum Error {
     },
     /// The member has joined a cluster, but its Raft log is missing.
     #[error(
-        "{path} has an IDENTITY file but no Raft log: restore the log, or remove the member and \
-         restart it with an empty directory", path = .0.display()
+        "{path} has an IDENTITY file but no Raft log: restore the log, or remove the member, \
+         move the directory aside and restart", path = .0.display()
     )]
     MissingLog(PathBuf),
 }
@@ -100,6 +106,9 @@ struct MemberFields {
     phase: JoinPhase,
     /// See [`DataDir::peers`].
     peers: Vec<String>,
+    /// See [`DataDir::fence`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fence: Option<String>,
 }
 
 impl RoleFields for MemberFields {
@@ -134,6 +143,7 @@ impl DataDir {
             members: members.to_vec(),
             phase: JoinPhase::New,
             peers: Vec::new(),
+            fence: None,
         };
         let identity = Identity::claim(path, name, initial)?;
 
@@ -159,6 +169,24 @@ impl DataDir {
             identity,
             _lock: lock,
         })
+    }
+
+    /// Locks the existing directory of a stopped member.
+    pub(crate) fn reopen(path: &Path) -> Result<Self, Error> {
+        let identity = Identity::<MemberFields>::read(path)?;
+        let identity = identity.ok_or_else(|| identity::Error::NoIdentity(path.to_owned()))?;
+        Self::claim(path, &identity.name, &identity.fields.members)
+    }
+
+    /// Returns the reason why this directory must not be served, if there is one.
+    pub(crate) fn fence(&self) -> Option<&String> {
+        self.identity.fields.fence.as_ref()
+    }
+
+    /// Durably sets the result of [`Self::fence`].
+    pub(crate) fn set_fence(&mut self, reason: Option<String>) -> Result<(), Error> {
+        self.identity.fields.fence = reason;
+        self.set_phase(self.phase())
     }
 
     /// Returns the path of a subdirectory.
@@ -219,6 +247,23 @@ impl DataDir {
         move_aside().map_err(io_error(&quarantine))?;
         self.identity.directory = clock::random_id();
         self.set_phase(JoinPhase::New)
+    }
+
+    /// Writes a new token to [`ADMIN_TOKEN_FILE`], which only the owner can read.
+    pub(super) fn create_admin_token(&self) -> Result<PathBuf, Error> {
+        let path = self.join(ADMIN_TOKEN_FILE);
+        let write = || {
+            let mut file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&path)?;
+            file.write_all(acl::new_token().as_bytes())?;
+            file.sync_all()
+        };
+        write().map_err(io_error(&path))?;
+        Ok(path)
     }
 
     /// Creates the Raft log directory, then records `phase`. With this order, a member that has an

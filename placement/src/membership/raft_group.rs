@@ -39,7 +39,7 @@ use crate::fsm::state_machine::{PlacementStateMachine, SharedState};
 pub const PLACEMENT_GROUP_ID: RangeId = RangeId(0);
 
 /// Time after which a proposal or read fails as unavailable.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between probes of a member whose configured and recorded addresses differ.
 const ADDRESS_PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -286,22 +286,31 @@ impl MemberResolver {
 /// Scans the Raft log for the addresses of members that are not in the applied state yet.
 ///
 /// This member may need to reach them before it can learn that their entries are committed. Must be
-/// called before Raft starts.
-pub async fn load_addresses_from_log(log: &LogEngine, me: ReplicaId, shared: &SharedState) {
+/// called before Raft starts. Returns true if the log ends with this member as the only voter.
+pub async fn scan_log(log: &LogEngine, me: ReplicaId, shared: &SharedState) -> bool {
     let log = log.clone();
     let shared = shared.clone();
     let read = blocking::run(move || {
-        log.read_entries(PLACEMENT_GROUP_ID, me, |entry| {
+        let applied = shared.membership();
+        let mut is_sole_voter = applied.voter_ids().eq([me]);
+        let scanned = log.read_entries(PLACEMENT_GROUP_ID, me, |entry| {
+            if let Payload::Membership(membership) = &entry.payload
+                && Some(entry.log_id) > *applied.log_id()
+            {
+                is_sole_voter = membership.voter_ids().eq([me]);
+            }
             if let Payload::Normal(Encoded(bytes)) = &entry.payload
                 && let Ok(command) = proto::decode(bytes)
             {
                 shared.addresses().update_from_command(&command);
             }
-        })
+        });
+        if let Err(error) = scanned {
+            tracing::warn!(%error, "failed to scan the Raft log for member addresses");
+        }
+        is_sole_voter
     });
-    if let Ok(Err(error)) = read.await {
-        tracing::warn!(%error, "failed to scan the Raft log for member addresses");
-    }
+    read.await.unwrap_or(true)
 }
 
 impl AddressResolver for MemberResolver {

@@ -84,8 +84,22 @@ pub(crate) async fn retire_member(member: Arc<Member>, id: MemberId) -> Result<(
     member.remove_member(id).await
 }
 
-/// Rejects a member's new address while another process with its ID runs at the old one.
+/// Rejects a member's new address while another process with its ID runs at the old one, or another
+/// member at the new one.
 pub(crate) async fn check_not_a_clone(member: &Member, join: &JoinRequest) -> Result<(), Error> {
+    let is_free = member.state().check_address_is_free(join);
+    match is_free {
+        Err(error) if join.identity.is_none() => return Err(error),
+        // Members may have exchanged their addresses.
+        Err(error) => {
+            let status = probe(&member.client, &join.rpc_address).await;
+            if status.is_none_or(|it| it.name != join.name) {
+                return Err(Error::Unavailable(error.to_string()));
+            }
+        }
+        Ok(()) => {}
+    }
+
     if let Some((_, id)) = join.identity
         && let Some(old) = member
             .group

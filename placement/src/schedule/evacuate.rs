@@ -1,5 +1,5 @@
-//! The `evacuate` scheduler: moves leaders off stores that are draining or that most peers reach
-//! only through relays, and replicas off decommissioning stores.
+//! The `evacuate` scheduler: moves leaders off draining stores, and replicas off decommissioning
+//! stores.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,6 @@ use super::selector::{
     as_f64, can_remove_voter, leader_candidates, projected_leader_counts, propose_move, ranked,
 };
 use super::{Proposal, limit_proposals};
-use crate::cluster::links::Process;
 use crate::cluster::view::ClusterView;
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::OperatorKind;
@@ -24,9 +23,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
             .filter(move |store| store.intent == intent)
             .collect::<Vec<_>>()
     };
-    let mut draining = with_intent(StoreIntent::Active);
-    draining.retain(|store| view.is_behind_relays(&Process::Store(store.id)));
-    draining.extend(with_intent(StoreIntent::Draining));
+    let draining = with_intent(StoreIntent::Draining);
     let decommissioning = with_intent(StoreIntent::Decommissioning);
     if draining.is_empty() && decommissioning.is_empty() {
         return Vec::new();
@@ -93,21 +90,14 @@ fn transfer_leader(
         .filter(|leader| leader.store == store.id)?;
     let leaders = |store| as_f64(counts.get(&store).copied().unwrap_or(0));
 
-    // A leader behind relays still serves requests, so it moves only to a store that does better.
-    let is_draining = store.intent == StoreIntent::Draining;
-    let candidates = leader_candidates(range, view).into_iter().filter(|&to| {
-        is_draining || !(view.is_behind_relays(&Process::Store(to)) || view.is_full(to))
-    });
+    let candidates = leader_candidates(range, view).into_iter();
     let scores = ranked(candidates.map(|to| (to, leaders(to))));
 
     let to = scores.first().map(|best| best.store);
     if let Some(to) = to {
         *counts.entry(to).or_default() += 1;
     }
-    let reason = match is_draining {
-        true => format!("store {} is being drained", store.name),
-        false => format!("most stores cannot reach store {} directly", store.name),
-    };
+    let reason = format!("store {} is being drained", store.name);
     Some(Proposal {
         range: range.id,
         change: to.map(|to| OperatorKind::TransferLeader { to }),

@@ -6,7 +6,6 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::{Proposal, StoreScore};
-use crate::cluster::links::Process;
 use crate::cluster::view::{ClusterView, StoreHealth, count_by_store};
 use crate::fsm::state::StoreIntent;
 use crate::operator::{Operator, OperatorKind, source};
@@ -146,23 +145,26 @@ pub(super) fn is_zone_skewed(
 }
 
 /// Returns the stores that could take over a range's leadership: those that are active and up, and
-/// whose voter is nearly caught up. A store that has a slow disk or is behind relays qualifies only
-/// if the leader's store has the same problem.
+/// whose voter is nearly caught up. None is less fit than the leader's store or another candidate.
 pub(super) fn leader_candidates(range: &Descriptor, view: &ClusterView<'_>) -> Vec<StoreId> {
     let Some(leader) = view.leader(range.id) else {
         return Vec::new();
     };
-    let is_relayed = |store| view.is_behind_relays(&Process::Store(store));
     let is_eligible = |replica: &&Replica| {
         replica.role == Role::Voter
             && replica.id != leader.replica
             && is_schedulable(replica.store, view)
-            && (!view.is_slow(replica.store) || view.is_slow(leader.store))
-            && (!is_relayed(replica.store) || is_relayed(leader.store))
             && view.is_caught_up(range.id, replica.id, MAX_TRANSFER_LAG)
     };
     let eligible = range.replicas.iter().filter(is_eligible);
-    eligible.map(|replica| replica.store).collect()
+    let mut stores = Vec::from_iter(eligible.map(|replica| replica.store));
+
+    let best = stores
+        .iter()
+        .map(|store| view.fitness(*store))
+        .fold(view.fitness(leader.store), Ord::max);
+    stores.retain(|store| view.fitness(*store) == best);
+    stores
 }
 
 /// Returns true if a store takes part in balancing: it is up and is not being evacuated.

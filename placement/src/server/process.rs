@@ -13,7 +13,9 @@ use holdfast_common::process::Process;
 use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::placement::{CatchUpRequest, Error as Rejection};
 use holdfast_common::proto::relay::REPORT_INTERVAL;
+use holdfast_common::proto::store_status::Fitness;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Server, ServerConfig};
+use holdfast_common::security::acl::hash_token;
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
@@ -25,6 +27,7 @@ use holdfast_raft::types::{Node, Raft};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
+use super::fencing;
 use super::service::PlacementService;
 use super::{links, scraper};
 use crate::api::AdminState;
@@ -34,20 +37,18 @@ use crate::coordinator::member::Member;
 use crate::coordinator::observe;
 use crate::coordinator::reconcile::transfer_leadership;
 use crate::fsm::command::Command;
-use crate::fsm::member_slot::MemberSlot;
 use crate::fsm::snapshot::SnapshotStore;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::fsm::{snapshot, state};
 use crate::membership::bootstrap::{Bootstrapper, SharedStatus, announce};
-use crate::membership::identity::{DataDir, JoinPhase, STATE_DIR};
+use crate::membership::identity::{ADMIN_TOKEN_FILE, DataDir, JoinPhase, STATE_DIR};
 use crate::membership::raft_group::{
-    GroupSlot, MemberResolver, PLACEMENT_GROUP_ID, PlacementGroup, load_addresses_from_log,
-    replica_id,
+    GroupSlot, MemberResolver, PLACEMENT_GROUP_ID, PlacementGroup, replica_id, scan_log,
 };
 use crate::membership::{bootstrap, identity};
 use crate::{api, metrics};
 
-/// Minimum time between two leadership transfers by one member because of broken links. The other
+/// Minimum time between two leadership transfers by one member because it is unfit. The other
 /// members may have the same problem.
 const MIN_RESIGNATION_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -62,9 +63,6 @@ const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Interval at which a server checks whether it must announce itself again.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Interval between invitations to the first server while it is not connected.
-const INVITATION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A fatal error of a placement member.
 #[derive(Debug, thiserror::Error)]
@@ -106,12 +104,23 @@ pub enum Error {
     /// Another member has seen a newer state of the data directory.
     #[error("{0}; restart the member, which then rejoins the group as a new member")]
     RolledBack(DiskRollback),
+    /// The parts of the data directory disagree on the cluster.
+    #[error(
+        "the data directory has parts of different clusters: if `holdfast server recover` was \
+         interrupted, run it again"
+    )]
+    MixedClusters,
     /// The Raft group or its log failed at run time.
     #[error("the placement group failed: {0}")]
     Group(String),
 }
 
 impl Error {
+    /// Returns true if the whole server must stop serving at once.
+    pub fn is_fenced(&self) -> bool {
+        matches!(self, Self::Bootstrap(bootstrap::Error::Fenced(_)))
+    }
+
     /// Returns true if the member joins under a new ID when it runs again.
     pub fn can_rejoin(&self) -> bool {
         use bootstrap::Error::Rejected;
@@ -144,8 +153,11 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
     let mut dir = DataDir::claim(&config.data_dir, &config.name, &peers.names())?;
 
     let ids = dir.phase().ids();
-    let cluster = ids.map(|(cluster, _)| cluster).or(config.store_cluster());
-    let cluster = cluster.map_or_else(ClusterIdCell::default, ClusterIdCell::known);
+    let cluster = process.cluster.clone();
+    if let Some(known) = ids.map(|(cluster, _)| cluster).or(config.store_cluster()) {
+        // `bootstrap_or_join` reports a conflict.
+        let _ = cluster.set(known);
+    }
     let identity = PeerInfo::new(
         Role::Placement,
         ids.map_or(0, |(_, member_id)| member_id.0),
@@ -155,6 +167,11 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         tls: tls.clone(),
         ..ClientConfig::default()
     };
+    let prober = Client::new(
+        client_config.clone(),
+        ClusterIdCell::default(),
+        identity.clone(),
+    );
     let client = Client::new(client_config, cluster.clone(), identity.clone());
 
     let staging_dir = dir.join("staging");
@@ -218,6 +235,8 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
     let parts = MemberParts {
         config: &config,
         peers: peers.clone(),
+        prober,
+        status: &status,
         client: client.clone(),
         staging,
         group_slot,
@@ -225,11 +244,14 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         tls,
         process: &process,
     };
-    // A store that has data can serve even while this member has no quorum to join.
-    if config.store_cluster().is_some() {
-        process.joined.cancel();
-    }
     let result = loop {
+        // A store that has data can serve even while this member has no quorum to join.
+        let is_joining = matches!(dir.phase(), JoinPhase::New | JoinPhase::RolledBack { .. });
+        if is_joining && config.store_cluster().is_some() {
+            process.set_other_members(dir.peers().iter().map(|peer| peer.as_str().into()));
+            process.joined.cancel();
+        }
+
         let (cluster, member_id) = tokio::select! {
             joined = bootstrapper.bootstrap_or_join(&mut dir) => joined?,
             () = shutdown.cancelled() => break Ok(()),
@@ -260,6 +282,9 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
 struct MemberParts<'a> {
     config: &'a Config,
     peers: Arc<ConfiguredMembers>,
+    /// A client without a cluster ID.
+    prober: Client,
+    status: &'a SharedStatus,
     client: Client,
     staging: Arc<SnapshotStaging>,
     group_slot: GroupSlot,
@@ -280,11 +305,16 @@ impl MemberParts<'_> {
         let log = open_log(dir.raft_dir()).await?;
         let machine = PlacementStateMachine::open(SnapshotStore::open(&dir.join(STATE_DIR))?)?;
         let shared = machine.shared();
+        let recorded = [shared.state().cluster, self.config.store_cluster()];
+        if recorded.into_iter().flatten().any(|it| it != cluster) {
+            return Err(Error::MixedClusters);
+        }
+
         let me = replica_id(&member_id);
         let timings = self.config.timings();
         let raft_config = timings.config().map_err(group_error)?;
 
-        load_addresses_from_log(&log, me, &shared).await;
+        let is_sole_voter = scan_log(&log, me, &shared).await;
         let added = shared.addresses().addresses_after(self.peers.names().len());
         if !added.is_empty() && self.config.server.is_none() {
             tracing::info!(members = ?added, "found members that were added later and are not \
@@ -298,6 +328,7 @@ impl MemberParts<'_> {
             node: me.0,
             member_address: Some(self.config.rpc_address()),
             extra_peers: Vec::new(),
+            process: Process::default(),
             accept_rollback: self.config.accept_rollback,
         };
         let detector =
@@ -308,15 +339,54 @@ impl MemberParts<'_> {
             cluster,
             member: member_id,
         };
-        if let Err(rollback) = detector.check(peers()).await {
+        let mut seeds = self.config.seeds();
+        seeds.retain(|seed| *seed != self.config.rpc_address());
+
+        let must_ask = is_sole_voter
+            && self.config.server.is_some()
+            && matches!(dir.phase(), JoinPhase::Admitted { .. });
+        let has_removed_peers = !shared.state().removed_members.is_empty();
+        let check = async {
+            if must_ask {
+                fencing::ask_seeds(
+                    &self.prober,
+                    &detector,
+                    seeds.clone(),
+                    (cluster, member_id),
+                    has_removed_peers,
+                )
+                .await?;
+            }
+            detector.check(peers()).await
+        };
+        let Some(checked) = shutdown.run_until_cancelled(check).await else {
+            return Ok(());
+        };
+        if let Err(rollback) = checked {
             log.close().await;
-            dir.set_phase_and_peers(rejoin, detector.all_peers(peers()))?;
+            let known = peers().into_iter().chain(seeds.into_iter().map(Arc::from));
+            dir.set_phase_and_peers(rejoin, detector.all_peers(known.collect()))?;
             return Err(Error::RolledBack(rollback));
+        }
+
+        // From here on, the server's store checks itself against the same members.
+        let peers = || {
+            let peers = peers();
+            self.process.set_other_members(peers.clone());
+            peers
+        };
+        if self.config.store_cluster().is_some() {
+            self.process.set_other_members(resolver.peers_of(member_id));
+            self.process.joined.cancel();
         }
 
         let resolve = Arc::new(resolver.clone());
         let outbound = Outbound::new(self.client.clone(), resolve, self.staging.clone(), timings);
-        let entries = log.group(PLACEMENT_GROUP_ID, me, None);
+        // A survivor starts after a position that no leader wrote.
+        let origin = shared
+            .applied()
+            .filter(|applied| applied.leader_id.term == 0);
+        let entries = log.group(PLACEMENT_GROUP_ID, me, origin);
         if let Some(applied) = shared.applied() {
             entries
                 .reset_if_conflicting(applied)
@@ -325,7 +395,7 @@ impl MemberParts<'_> {
         }
         // Never delay commit notifications: a request on another member may be waiting for any
         // command.
-        let network = outbound.group(PLACEMENT_GROUP_ID, me, |_| false, entries.disk_reads());
+        let network = outbound.group(PLACEMENT_GROUP_ID, me, |_| false, entries.activity());
         let raft = Raft::new(me, Arc::new(raft_config), network, entries, machine)
             .await
             .map_err(group_error)?;
@@ -361,6 +431,7 @@ impl MemberParts<'_> {
             let nonce = dir.nonce();
             let seeds = [&self.config.seeds(), dir.peers()].concat();
             let probes = group.probe_addresses(&self.client, seeds.clone(), || member.is_cut_off());
+            let fence = fencing::run(&member, &self.prober, self.status, self.config);
             let exit = tokio::select! {
                 exit = self.announce_self(&member, nonce, &seeds, peers) => exit,
                 error = wait_for_failure(&log, &raft) => Err(error),
@@ -368,14 +439,18 @@ impl MemberParts<'_> {
                 never = member.track_leader_contact() => match never {},
                 never = update_log_metrics(&log) => match never {},
                 never = links::report(&member, self.config.rpc_address()) => match never {},
-                never = resign_when_behind_relays(&member) => match never {},
-                never = invite_founder(&member, self.config.rpc_address()) => match never {},
+                never = resign_when_unfit(&member) => match never {},
+                reason = fence, if self.config.server.is_some() => {
+                    dir.set_fence(Some(reason.clone()))?;
+                    Err(bootstrap::Error::Fenced(reason).into())
+                }
+                never = api::recover_ranges_of_survivor(&member) => match never {},
                 never = probes => match never {},
                 () = shutdown.cancelled() => Ok(()),
             };
 
             if exit.is_ok() {
-                transfer_leadership(&member).await;
+                transfer_leadership(&member, None).await;
             }
             stop_tasks.cancel();
             // A panic in either task has already been logged.
@@ -432,6 +507,12 @@ impl MemberParts<'_> {
             if let Err(error) = group.propose(&command).await {
                 tracing::debug!(%error, "bootstrap command not committed yet");
                 clock::sleep(clock::jittered(BOOTSTRAP_RETRY_DELAY)).await;
+            }
+        }
+        if let Ok(token) = std::fs::read_to_string(self.config.data_dir.join(ADMIN_TOKEN_FILE)) {
+            let command = Command::SetAdoptionToken(hash_token(&token));
+            while group.propose(&command).await.is_err() {
+                clock::sleep(BOOTSTRAP_RETRY_DELAY).await;
             }
         }
         tracing::info!(%cluster, "cluster bootstrapped");
@@ -497,16 +578,7 @@ impl MemberParts<'_> {
         nonce: u64,
     ) -> Result<(), bootstrap::Error> {
         let local = (member.cluster, member.id);
-        let actual = loop {
-            match announce(self.config, &self.peers, placement, nonce, Some(local)).await {
-                // The address of a removed server may belong to another cluster by now.
-                Err(bootstrap::Error::WrongCluster(error)) if self.config.server.is_some() => {
-                    tracing::warn!(error, "ignoring a server of another cluster");
-                    clock::sleep(ANNOUNCE_INTERVAL).await;
-                }
-                result => break result?,
-            }
-        };
+        let actual = announce(self.config, &self.peers, placement, nonce, Some(local)).await?;
         let mismatch = bootstrap::Error::IdentityMismatch { local, actual };
         (local == actual).then_some(()).ok_or(mismatch)
     }
@@ -516,7 +588,7 @@ fn group_error(error: impl ToString) -> Error {
     Error::Group(error.to_string())
 }
 
-async fn open_log(dir: PathBuf) -> Result<LogEngine, Error> {
+pub(super) async fn open_log(dir: PathBuf) -> Result<LogEngine, Error> {
     let options = LogOptions {
         role: Role::Placement,
         block_cache_bytes: 4 << 20,
@@ -531,21 +603,6 @@ async fn open_log(dir: PathBuf) -> Result<LogEngine, Error> {
         LogEngine::open(&dir, options)
     });
     Ok(opened.await.map_err(group_error)??)
-}
-
-/// Keeps inviting the server in the first slot. It may have founded the cluster, and then has no
-/// other server in its configuration.
-async fn invite_founder(member: &Member, own_address: String) -> Infallible {
-    loop {
-        clock::sleep(INVITATION_INTERVAL).await;
-        let founder = member.state().members.iter().find_map(|(id, it)| {
-            let is_founder = it.is_server && MemberSlot::of(*id) == MemberSlot(1);
-            (is_founder && *id != member.id).then(|| (it.name.clone(), it.rpc_address.clone()))
-        });
-        if let Some((name, address)) = founder {
-            bootstrap::invite(&member.client, name, address, own_address.clone()).await;
-        }
-    }
 }
 
 /// Periodically updates the Raft log's metrics.
@@ -579,17 +636,21 @@ async fn wait_for_failure(log: &LogEngine, raft: &Raft<PlacementStateMachine>) -
     }
 }
 
-/// Transfers leadership if most stores cannot reach this member directly. Its admin API is then
-/// probably unreachable too, and relays do not carry HTTP.
-async fn resign_when_behind_relays(member: &Member) -> Infallible {
+/// Transfers leadership if most stores cannot reach this member directly, because relays do not
+/// carry its admin API, or if another voter is on a fitter server.
+async fn resign_when_unfit(member: &Member) -> Infallible {
     let me = crate::cluster::links::Process::Member(member.id);
     loop {
         clock::sleep(REPORT_INTERVAL).await;
-        if let Ok(leader) = member.leader_state()
-            && member.with_view(&leader, |view| view.is_behind_relays(&me))
-        {
-            transfer_leadership(member).await;
+        let Ok(leader) = member.leader_state() else {
+            continue;
+        };
+        let fitness = member.fitness_of(member.id);
+        if member.with_view(&leader, |view| view.is_behind_relays(&me)) {
+            transfer_leadership(member, None).await;
             clock::sleep(MIN_RESIGNATION_INTERVAL).await;
+        } else if fitness != Fitness::Fit {
+            transfer_leadership(member, Some(fitness)).await;
         }
     }
 }

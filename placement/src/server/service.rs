@@ -10,7 +10,6 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::WatchAccessRequest;
 use holdfast_common::proto::consistency_check::DivergenceReport;
-use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
     CatchUpRequest, Error, JoinRequest, JoinResponse, MapEvent, MapVersion, MemberKind,
     RegisterRequest, RegisterResponse, StoreHeartbeat, StoreStopping, WatchMapRequest,
@@ -95,7 +94,7 @@ impl PlacementService {
     fn dispatch(&self, call: Call) -> Option<()> {
         let member = call.member.clone();
         let sender = call.request.peer.clone();
-        let require_auth = self.require_auth;
+        let require_auth = self.require_auth || member.is_locked_by_adoption();
         match call.request.method {
             // Streams.
             method::PLACEMENT_WATCH_MAP => {
@@ -118,10 +117,7 @@ impl PlacementService {
                 let (report, call) = call.decode_report(|it: &DivergenceReport| it.store)?;
                 call.on_leader(|leader| leader.handle_consistency_report(&member, report));
             }
-            method::PLACEMENT_REPORT_SLOW_DISK => {
-                let (report, call) = call.decode_report(|it: &SlowDiskReport| it.store)?;
-                call.on_leader(|leader| leader.handle_disk_status(&member, report));
-            }
+
             method::PLACEMENT_STORE_STOPPING => {
                 let (report, call) = call.decode_report(|it: &StoreStopping| it.store)?;
                 call.on_leader(|leader| leader.reports.lock().record_stopping(report));
@@ -193,7 +189,11 @@ impl Service for PlacementService {
             (method, _) if is_raft(method) => self.inbound.handle(request, reply),
             (method::PLACEMENT_PROBE, _) => {
                 if let Some((probe, reply)) = decode_request(&request, reply) {
-                    reply.send(proto::encode(&self.status.handle_probe(probe)));
+                    let mut status = self.status.handle_probe(probe);
+                    if let Some(member) = self.member.get() {
+                        status.replaces = member.state().recovery.replaces.clone();
+                    }
+                    reply.send(proto::encode(&status));
                 }
             }
             (_, Some(member)) => {
@@ -464,7 +464,18 @@ async fn register_store(
 
 /// Rejects a store that registers from a new address while it still sends heartbeats from the old
 /// one. It may be a copy of the data directory, and must wait until those heartbeats stop.
+/// So must a store that claims the address of another.
 fn check_not_running(store: &RegisterRequest, view: &ClusterView<'_>) -> Result<(), Error> {
+    let mut others = view.state.live_stores().filter(|it| it.name != store.name);
+    if let Some(owner) = others.find(|it| {
+        it.rpc_address == store.rpc_address && view.store_health(it.id) == StoreHealth::Up
+    }) {
+        return Err(Error::Unavailable(format!(
+            "the address {} belongs to the running store {}: check --advertise",
+            store.rpc_address, owner.name
+        )));
+    }
+
     let existing = store
         .identity
         .and_then(|(_, id)| view.state.stores.get(&id));

@@ -60,6 +60,7 @@ async fn report_replicas(
         replicas,
         removed_replicas: Vec::new(),
         utilization: Default::default(),
+        is_slow: false,
         seen: SeenState {
             auth_required,
             ..SeenState::default()
@@ -230,6 +231,19 @@ async fn adoption_does_not_turn_authentication_off() {
         assert_eq!(response.auth_required, expected);
         assert_eq!(router_auth(&placement).await, expected);
     }
+
+    // Only the token in the data directory opens the admin API.
+    let url = format!("http://{}/v1/tokens", placement.configs[0].http);
+    for request in [
+        placement.http.get(&url),
+        placement.http.get(&url).bearer_auth("guess"),
+    ] {
+        assert_eq!(
+            request.send().await.unwrap().status(),
+            StatusCode::UNAUTHORIZED
+        );
+    }
+    assert!(placement.get(0, "/v1/tokens").await["items"].is_array());
 }
 
 /// Returns the authentication switch that a new router receives, if it receives rules.

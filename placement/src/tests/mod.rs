@@ -214,6 +214,10 @@ impl TestPlacement {
         let mut request = self
             .http
             .request(method, format!("http://{}{path}", self.configs[i].http));
+        // An adoption leaves a token, which is valid until authentication is turned on or off.
+        if let Ok(token) = std::fs::read_to_string(self.configs[i].data_dir.join("ADMIN_TOKEN")) {
+            request = request.bearer_auth(token);
+        }
         if let Some(body) = body {
             request = request.json(&body);
         }

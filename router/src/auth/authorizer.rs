@@ -178,12 +178,6 @@ impl Authorizer {
         self.allows_anonymous.load(Ordering::Acquire) || self.table.read().is_some()
     }
 
-    /// Waits until access rules have been received, at most for `timeout`.
-    pub(crate) async fn wait_until_ready(&self, timeout: Duration) {
-        // After a timeout, `admit` rejects the request with `RulesNotLoaded`.
-        let _ = clock::timeout(timeout, self.wait_for_version(0)).await;
-    }
-
     /// Waits until the rules in force have at least this version.
     pub(crate) async fn wait_for_version(&self, version: u64) {
         // The channel stays open, because `self` has its sender.
@@ -289,18 +283,6 @@ mod tests {
         assert_eq!(admit(Some("Bearer admin")), Ok(()));
         clock::sleep(Duration::from_secs(2)).await;
         assert_eq!(admit(Some("Bearer admin")), Err(AuthError::RulesStale));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn waiting_for_rules_is_bounded_by_the_timeout() {
-        let authorizer = Authorizer::new(false, None);
-        let start = clock::now();
-        let timeout = Duration::from_millis(200);
-        authorizer.wait_until_ready(timeout).await;
-        authorizer.apply_update(rules(false));
-        authorizer.wait_until_ready(timeout).await;
-        let waited = start.elapsed();
-        assert!(waited >= timeout && waited < 2 * timeout, "{waited:?}");
     }
 
     #[tokio::test(start_paused = true)]

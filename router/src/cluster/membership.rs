@@ -124,6 +124,11 @@ impl Membership {
             .or_else(|| probed().map(str::to_owned))
     }
 
+    /// Returns true until the router has received the range map and the access rules.
+    pub(crate) fn is_starting(&self) -> bool {
+        !self.authorizer.is_ready() || !self.routing.is_ready()
+    }
+
     /// Returns the reason why requests fail before the router sends them to a store, if they do.
     pub(crate) fn rejection_reason(&self) -> Option<String> {
         let reason = if self.shutdown.is_cancelled() {

@@ -96,7 +96,7 @@ impl Router {
             tls: tls.clone(),
             ..ClientConfig::default()
         };
-        let cluster = ClusterIdCell::default();
+        let cluster = ClusterIdCell::known(process.cluster.get());
         let client = Client::new(rpc_config, cluster.clone(), identity);
 
         // No connection is opened until these streams are polled.

@@ -93,9 +93,9 @@ async fn router_discovers_cluster_and_map_from_the_leader() {
     let shutdown = CancellationToken::new();
     let serving = tokio::spawn(router.serve(shutdown.clone()));
     let mut client = TestClient::connect(address).await;
-    // The request waits for the map, and the stores accept the router's cluster ID.
-    assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
     super::readiness::await_readiness(&mut client, 200).await;
+    // The stores accept the router's cluster ID.
+    assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
     shutdown.cancel();
     serving.await.expect("task should not panic");
 }

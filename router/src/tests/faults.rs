@@ -41,6 +41,25 @@ async fn new_leader_is_found_through_hint() {
 }
 
 #[tokio::test]
+async fn write_is_not_resent_to_a_slow_leader() {
+    let (cluster, _router, mut client) = start().await;
+    let gate = tokio_util::sync::CancellationToken::new();
+    cluster.state.lock().gate = Some(gate.clone());
+    let open_gate = async {
+        while cluster.state.lock().leader_checks < 3 {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+        gate.cancel();
+        std::future::pending().await
+    };
+    tokio::select! {
+        response = client.put("/v1/kv/a", b"v") => assert_eq!(response.status, 201),
+        () = open_gate => {}
+    }
+    assert_eq!(cluster.state.lock().writes.len(), 1);
+}
+
+#[tokio::test]
 async fn other_replicas_are_tried_without_hint() {
     let (cluster, _router, mut client) = start().await;
     cluster.set_leader(0, Some(3));
@@ -473,23 +492,16 @@ async fn response_that_contradicts_request_is_rejected() {
 }
 
 #[tokio::test]
-async fn cold_router_waits_for_range_map() {
+async fn starting_router_refuses_requests() {
     let cluster = MockCluster::start().await;
     let router = TestRouter::start_cold(Limits::default()).await;
     let mut client = router.client().await;
-    let early = client.put("/v1/kv/a?timeout_ms=30", b"v").await;
-    assert_eq!(
-        (early.status, early.problem_code().as_str()),
-        (503, "unavailable")
-    );
+    let early = client.put("/v1/kv/a", b"v").await;
+    assert_eq!(early.status, 503);
+    assert!(early.text().contains("is starting"), "{}", early.text());
 
-    let put = client.put("/v1/kv/a", b"v");
-    let send_map = async {
-        tokio::task::yield_now().await;
-        router.send_map(cluster.map());
-    };
-    let (response, ()) = tokio::join!(put, send_map);
-    assert_eq!(response.status, 201);
+    router.send_map(cluster.map());
+    assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
 }
 
 #[tokio::test]

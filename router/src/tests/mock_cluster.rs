@@ -67,6 +67,8 @@ pub(super) struct MockState {
     pub writes: Vec<WriteRequest>,
     /// Number of requests received, except those for the sequencer.
     pub requests: usize,
+    /// Number of times that a router has asked if a store still leads.
+    pub leader_checks: usize,
     /// Stores and connections on which requests arrived.
     pub connections: HashSet<(StoreId, ConnId)>,
     /// If set, every readiness probe fails with this error.
@@ -287,6 +289,11 @@ impl Service for MockStoreService {
             let request = proto::decode(&request.body).expect("valid request");
             return reply.send(proto::encode(&state.serve_sequencer(request)));
         }
+        if request.method == method::STORE_READ_INDEX {
+            // A store behind the gate is slow. One with a fault hangs.
+            state.leader_checks += 1;
+            return reply.send(proto::encode(&state.gate.as_ref().map(|_| 1_u64)));
+        }
         if request.method == method::KV_PROBE {
             let RangeProbe { target, span } = proto::decode(&request.body).expect("valid request");
             let result = match state.probe_rejection.clone() {
@@ -301,7 +308,10 @@ impl Service for MockStoreService {
             // The mock has no leases.
             let request: lease::Request = proto::decode(&request.body).expect("valid request");
             return match request.op {
-                lease::Op::ClaimEnded(_) => reply.drop_silently(),
+                lease::Op::ClaimEnded(_) => drop(tokio::spawn(async move {
+                    let _reply = reply;
+                    std::future::pending::<()>().await
+                })),
                 _ => reply.send(proto::encode(&Err::<(), _>(lease::Error::NotFound))),
             };
         }

@@ -110,7 +110,7 @@ impl MockState {
         consistency: Consistency,
     ) -> Result<BTreeMap<Bytes, Record>, kv::Error> {
         let revision = match consistency {
-            Consistency::Snapshot(revision) => revision,
+            Consistency::Snapshot(revision) | Consistency::Local(revision) => revision,
             Consistency::Linearizable | Consistency::Stale => Revision(self.last_revision),
         };
         assert!(revision.0 <= self.last_revision, "unvalidated revision");

@@ -13,6 +13,8 @@ async fn each_worker_uses_its_own_store_connections() {
     for _ in 0..3 {
         clients.push(router.client().await);
     }
+    // The map arrives on another thread.
+    while clients[0].get("/v1/kv/0").await.status == 503 {}
     for round in 0..2 {
         for (number, client) in clients.iter_mut().enumerate() {
             let (path, value) = (format!("/v1/kv/{number}"), format!("{number} {round}"));

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::{PeerProgress, StepError};
+use holdfast_common::proto::store_status::Fitness;
 use holdfast_common::types::ids::ReplicaId;
 use holdfast_raft::types::TypeConfig;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -49,8 +50,8 @@ impl Replica {
         let peer = self.peers().into_iter().find(|peer| peer.replica == to);
         if !is_alive || !peer.is_some_and(|peer| self.can_take_over(&peer)) {
             return Err(busy(format!(
-                "replica {to} cannot take over: it is not live, is lagging, has just restarted, is \
-                 stopping, or has a full or slow disk"
+                "replica {to} cannot take over: it is not live, is lagging, has just restarted, or \
+                 its store is unfit to lead"
             )));
         }
 
@@ -58,7 +59,7 @@ impl Replica {
         // lagging replicas on its store. Skip the wait if the local disk is slow: the core may be
         // blocked on it and miss the responses, and staying leader is no better.
         let timeout = CATCH_UP_HEARTBEATS * self.ctx.hibernation.heartbeat_interval;
-        if !self.ctx.slow_disks.is_local_slow() && !self.wait_until_caught_up(to, timeout).await {
+        if !self.ctx.statuses.local().is_slow && !self.wait_until_caught_up(to, timeout).await {
             return Err(busy(format!("replica {to} is still catching up")));
         }
 
@@ -93,35 +94,35 @@ impl Replica {
             .map(|peer| peer.replica)
     }
 
-    /// Returns the transfer target for when the local disk is [slow](crate::health::slow_disk).
-    /// Returns `None` unless this range has entries that are not yet synced locally and a quorum
-    /// exists without this store, whose vote would be as slow as its other writes.
-    pub(crate) fn slow_disk_successor(&self) -> Option<ReplicaId> {
-        let last = self.raft.metrics().borrow_watched().last_log_index;
-        if !self.is_serving_leader() || self.match_index(self.id) >= last {
-            return None;
+    /// Returns a transfer target whose store is fitter to lead than this one.
+    ///
+    /// Brief disk stalls are common, so a slow disk gives up only a range that has entries waiting
+    /// for it. The range must also have a quorum without slow disks, or it would gain nothing.
+    pub(crate) fn fitter_successor(&self) -> Option<ReplicaId> {
+        let own = self.ctx.statuses.local().fitness();
+        let to = self
+            .best_successor(&[])
+            .filter(|to| self.fitness_of(*to) > own && self.is_serving_leader())?;
+        if own != Fitness::SlowDisk {
+            return Some(to);
         }
-        let (fast, slow): (Vec<_>, Vec<_>) = self
-            .peers()
-            .into_iter()
-            .partition(|peer| self.can_take_over(peer) && !self.has_slow_disk(peer.replica));
+
+        let mut fast = self.peers();
+        fast.retain(|peer| peer.live && self.fitness_of(peer.replica) > own);
         let is_quorum = |voters: &BTreeSet<ReplicaId>| {
-            2 * fast
-                .iter()
-                .filter(|peer| voters.contains(&peer.replica))
-                .count()
-                > voters.len()
+            let fast = fast.iter().filter(|peer| voters.contains(&peer.replica));
+            2 * fast.count() > voters.len()
         };
         let has_fast_quorum = self.membership().get_joint_config().iter().all(is_quorum);
-        let slow: Vec<_> = slow.iter().map(|peer| peer.replica).collect();
-        has_fast_quorum.then(|| self.best_successor(&slow))?
+        let last = self.raft.metrics().borrow_watched().last_log_index;
+        (has_fast_quorum && self.match_index(self.id) < last).then_some(to)
     }
 
     /// Returns true if this replica is the leader, unless it has started a transfer while its disk
     /// is slow. Its core would then not respond until it had persisted the new leader's term.
     pub(crate) fn is_serving_leader(&self) -> bool {
         self.is_leader()
-            && !(self.ctx.slow_disks.is_local_slow()
+            && !(self.ctx.statuses.local().is_slow
                 && self.leader_status().revoked_term >= self.term())
     }
 
@@ -150,7 +151,7 @@ impl Replica {
     /// Tries one target after another until one takes over, because a leader that has started a
     /// transfer can no longer serve.
     async fn drive_transfer(self: Arc<Self>, to: ReplicaId) -> Result<(), Fatal<TypeConfig>> {
-        let timeout = 2 * self.ctx.hibernation.heartbeat_interval;
+        let mut timeout = 2 * self.ctx.hibernation.heartbeat_interval;
         let mut candidate = to;
         self.start_transfer(to).await?;
         while !self.wait_leadership_lost(timeout).await {
@@ -163,6 +164,8 @@ impl Replica {
             tracing::info!(range = %self.range, %candidate, %next, "leadership transfer target did \
                 not take over, trying another");
             candidate = next;
+            // The targets may only be slow to persist their votes.
+            timeout = (2 * timeout).min(8 * self.ctx.lease_config.duration);
             self.start_transfer(next).await?;
         }
         Ok(())
@@ -198,22 +201,30 @@ impl Replica {
 
     fn can_take_over(&self, peer: &PeerProgress) -> bool {
         let is_healthy = peer.live && peer.lag_entries.is_some_and(|lag| lag <= MAX_LAG);
-        let is_slower = self.has_slow_disk(peer.replica) && !self.ctx.slow_disks.is_local_slow();
+
         is_healthy
-            && !is_slower
+            && self.fitness_of(peer.replica) >= self.best_fitness()
             && !self.is_recently_restarted(peer.replica)
             && !self.is_replication_paused(peer.replica)
-            && !self.is_stopping(peer.replica)
     }
 
-    fn is_stopping(&self, other: ReplicaId) -> bool {
-        let stopping = self.ctx.stopping_stores.affected_stores(clock::now());
-        self.store_of(other)
-            .is_some_and(|store| stopping.contains(&store))
+    /// Returns the best fitness among this replica and the live voters that stay in the range.
+    fn best_fitness(&self) -> Fitness {
+        let stored = self.stored_membership();
+        let configs = stored.membership().get_joint_config();
+        let live = self.peers().into_iter().filter(|peer| peer.live);
+        live.map(|peer| peer.replica)
+            .chain([self.id])
+            .filter(|id| configs.iter().all(|voters| voters.contains(id)))
+            .map(|id| self.fitness_of(id))
+            .fold(Fitness::LowDisk, Ord::max)
     }
 
-    fn has_slow_disk(&self, other: ReplicaId) -> bool {
-        self.store_of(other)
-            .is_some_and(|store| self.ctx.slow_disks.is_peer_slow(store, clock::now()))
+    fn fitness_of(&self, replica: ReplicaId) -> Fitness {
+        let status = match self.store_of(replica) {
+            Some(store) if replica != self.id => self.ctx.statuses.of(store),
+            _ => self.ctx.statuses.local(),
+        };
+        status.fitness()
     }
 }

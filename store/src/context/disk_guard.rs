@@ -4,7 +4,7 @@
 //! Past the soft limit a store still serves deletes and reads, moves replicas away and compacts; a
 //! full disk would stop all of these. Once part of the free-space reserve is used as well, the
 //! store is *almost full* (TiKV's `AlmostFull`). It notifies the other stores, which then send it
-//! as little as they can (see [peer disk status](crate::health::disk_status)).
+//! as little as they can (see [peer disk status](crate::health)).
 //!
 //! A preallocated reserve file holds space that nothing else can take. If the file system nearly
 //! fills up anyway, because of another process, the guard deletes the file so that compaction and
@@ -72,8 +72,14 @@ impl DiskLimits {
 
     /// Returns true if puts must be rejected.
     fn should_reject(&self, capacity: Capacity, rejecting: bool) -> bool {
+        self.shortfall(capacity, rejecting) > 0
+    }
+
+    /// Returns the bytes that must be freed before puts are accepted.
+    fn shortfall(&self, capacity: Capacity, rejecting: bool) -> u64 {
         let (min_available, max_used) = self.thresholds(rejecting);
-        capacity.available < min_available || capacity.used > max_used
+        let missing = min_available.saturating_sub(capacity.available);
+        missing.max(capacity.used.saturating_sub(max_used))
     }
 
     /// Returns true if other stores should avoid sending data to this one. The state starts when a
@@ -106,7 +112,7 @@ impl DiskLimits {
 pub(crate) struct DiskGuard {
     dir: PathBuf,
     limits: DiskLimits,
-    rejecting: AtomicBool,
+    shortfall: AtomicU64,
     almost_full: AtomicBool,
     free_bytes: AtomicU64,
     /// Free bytes set aside for an upcoming large compaction.
@@ -123,7 +129,7 @@ impl DiskGuard {
         let guard = Self {
             dir: dir.to_owned(),
             limits,
-            rejecting: AtomicBool::new(false),
+            shortfall: AtomicU64::new(0),
             almost_full: AtomicBool::new(false),
             free_bytes: AtomicU64::new(0),
             compaction_reserve: AtomicU64::new(0),
@@ -135,7 +141,12 @@ impl DiskGuard {
 
     /// Returns true if writes that consume space are currently rejected.
     pub(crate) fn rejects_puts(&self) -> bool {
-        self.rejecting.load(Ordering::Relaxed)
+        self.shortfall() > 0
+    }
+
+    /// Returns the bytes that must be freed before puts are accepted.
+    pub(crate) fn shortfall(&self) -> u64 {
+        self.shortfall.load(Ordering::Relaxed)
     }
 
     /// Returns true if the disk is almost full, so that other stores should avoid sending data
@@ -205,7 +216,8 @@ impl DiskGuard {
         let usable = self.limits.usable_capacity(capacity, rejecting);
         METRICS.set_capacity(usable);
         *self.capacity.lock() = usable;
-        self.rejecting.store(rejecting, Ordering::Relaxed);
+        let shortfall = self.limits.shortfall(capacity, rejecting);
+        self.shortfall.store(shortfall, Ordering::Relaxed);
 
         match (was_rejecting, rejecting) {
             (false, true) => tracing::error!(?capacity, "disk space is low: rejecting puts"),
@@ -281,7 +293,9 @@ fn measure(dir: &Path) -> io::Result<Capacity> {
         return Ok(Capacity {
             total: 64 * RESERVE_BYTES,
             used: 0,
-            available: 8 * RESERVE_BYTES,
+            available: holdfast_common::testing::simulation::disk()
+                .free_bytes
+                .unwrap_or(8 * RESERVE_BYTES),
         });
     }
     let stat = rustix::fs::statvfs(dir)?;

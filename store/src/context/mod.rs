@@ -10,8 +10,8 @@ pub(crate) mod disk_guard;
 pub(crate) mod flow;
 pub(crate) mod hibernation;
 pub(crate) mod lease_config;
-pub(crate) mod peer_status;
 pub(crate) mod range_index;
+pub(crate) mod store_status;
 pub(crate) mod write_limits;
 
 use std::sync::atomic::AtomicU64;
@@ -35,8 +35,8 @@ use self::disk_guard::DiskGuard;
 use self::flow::FlowControl;
 use self::hibernation::HibernateContext;
 use self::lease_config::LeaseConfig;
-use self::peer_status::{PeerStatus, SlowDisks};
 use self::range_index::RangeIndex;
+use self::store_status::StoreStatuses;
 use self::write_limits::{MemoryQuota, QueueLimits};
 use crate::fsm::change_feed::Subscriptions;
 use crate::storage::engine::Engine;
@@ -77,12 +77,8 @@ pub(crate) struct StoreContext {
     pub staging: Arc<SnapshotStaging>,
     /// Rejects puts when the disk is nearly full.
     pub disk: Arc<DiskGuard>,
-    /// Peer stores whose disks are almost full.
-    pub almost_full_stores: PeerStatus,
-    /// Peer stores that are shutting down.
-    pub stopping_stores: PeerStatus,
-    /// Slow-disk status of this store and its peers.
-    pub slow_disks: SlowDisks,
+    /// The problems of this store and its peers.
+    pub statuses: StoreStatuses,
     /// Ranges to report to the placement driver early.
     pub dirty_ranges: DirtySet,
     /// Limits on the pending requests of one replica.
@@ -123,9 +119,9 @@ pub(crate) struct StoreContext {
 }
 
 impl StoreContext {
-    /// Returns the fast-lane connection to `store`, or `None` if its address is unknown.
+    /// Returns the control-lane connection to `store`, or `None` if its address is unknown.
     pub(crate) fn peer(&self, store: StoreId) -> Option<Peer> {
-        Some(self.client.peer(&self.addresses.get(store)?, Lane::Fast))
+        Some(self.client.peer(&self.addresses.get(store)?, Lane::Control))
     }
 
     /// Returns the lease duration that local leaders may rely on: the shortest that this store or

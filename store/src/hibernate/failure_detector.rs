@@ -163,6 +163,12 @@ fn ping(host: &Arc<Host>, store: StoreId, now: Instant) {
     let Some(peer) = host.ctx.peer(store) else {
         return;
     };
+
+    // A store that cannot receive entries must count as unreachable.
+    if host.ctx.client.is_stalled(peer.addr()) {
+        return;
+    }
+
     let host = host.clone();
     // Late responses count too, so several pings may be in flight, each for at most the suspicion
     // timeout.

@@ -64,7 +64,7 @@ pub(crate) struct Host {
     pub db: Databases,
     pub rollback_detector: Arc<RollbackDetector>,
     created: CreatedReplicas,
-    outbound: Outbound,
+    pub outbound: Outbound,
     replicas: ReplicaMap,
     /// Notified whenever a replica is registered.
     replica_added: Arc<Notify>,
@@ -327,7 +327,7 @@ impl Host {
         let is_write: CanDelayCommit = |command| command::is_writes(&command.0);
         let network = self
             .outbound
-            .group(range, replica, is_write, log.disk_reads());
+            .group(range, replica, is_write, log.activity());
         let heartbeat_gate = network.heartbeat_gate();
         let paused = network.paused();
         let purge_watermark = network.purge_watermark();

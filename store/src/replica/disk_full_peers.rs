@@ -1,4 +1,4 @@
-//! Leader-side handling of followers whose [disks are almost full](crate::health::disk_status).
+//! Leader-side handling of followers whose [disks are almost full](crate::health).
 //!
 //! If there is a quorum without them, replication to them is paused. They get neither entries nor
 //! snapshots, so their disk usage stops growing, and they catch up normally once they have space.

@@ -3,24 +3,24 @@
 //! During the drain, the store must keep responding to clients of the ranges it still leads, to the
 //! new leaders (which is how it learns that a transfer succeeded), and to liveness probes
 //! (otherwise all its ranges would hold elections at the same time). It
-//! [broadcasts](crate::context::peer_status) that it is stopping so that other stores do not
+//! [broadcasts](crate::context::store_status) that it is stopping so that other stores do not
 //! transfer leaders to it. Without that, stores that stop together would pass leaders back and
 //! forth.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
-use holdfast_common::proto::method;
 
-use crate::context::peer_status;
-use crate::health::broadcast;
+use crate::context::store_status;
+use crate::health;
 use crate::host::Host;
 use crate::replica::Replica;
 
 /// Maximum duration of the drain. Other stores treat this store as stopping for the same duration.
-const DRAIN_TIMEOUT: Duration = peer_status::STATUS_TTL;
+const DRAIN_TIMEOUT: Duration = store_status::STATUS_TTL;
 
 /// The drain is abandoned if no transfer attempt completes within this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ const MAX_CONCURRENT_TRANSFERS: usize = 32;
 /// Announces the shutdown to other stores and transfers as many leaders as possible within
 /// [`DRAIN_TIMEOUT`].
 pub(crate) async fn begin(host: &Host) {
-    broadcast::send_and_wait(host, method::STORE_STOPPING, true).await;
+    announce(host, true).await;
     // The second pass covers ranges that were busy or became led by this store in the meantime.
     let drain = async { transfer_all_leaders(host).await && transfer_all_leaders(host).await };
     if clock::timeout(DRAIN_TIMEOUT, drain).await.ok() != Some(true) {
@@ -42,7 +42,15 @@ pub(crate) async fn begin(host: &Host) {
 /// Clears the stopping status once this store no longer serves requests, so that the status does
 /// not apply to the restarted process.
 pub(crate) async fn end(host: &Host) {
-    broadcast::send_and_wait(host, method::STORE_STOPPING, false).await;
+    announce(host, false).await;
+}
+
+async fn announce(host: &Host, is_stopping: bool) {
+    host.ctx
+        .statuses
+        .update_local(|status| status.is_stopping = is_stopping);
+    let responses = join_all(health::broadcast(host));
+    let _ = clock::timeout(host.ctx.hibernation.heartbeat_interval, responses).await;
 }
 
 /// Attempts one transfer per leader. Returns false if the attempts stall.

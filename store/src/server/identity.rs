@@ -144,6 +144,17 @@ impl DataDir {
         })
     }
 
+    /// Fails if a [reopened](Self::reopen) directory is quarantined.
+    pub fn check_not_quarantined(&self) -> Result<(), Error> {
+        match quarantine::read_marker(&self.path).map_err(io_error(&self.path))? {
+            Some(marker) => Err(Error::Quarantined {
+                path: self.path.clone(),
+                mark: Box::new(marker),
+            }),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
@@ -206,6 +217,16 @@ impl DataDir {
             quarantine::move_to_quarantine(path, marker, &[LOCK_FILE, "lost+found"])
                 .map_err(io_error(path))?,
         )
+    }
+
+    /// Durably moves the store to the `cluster` that is being recovered from it.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn change_cluster(mut self, cluster: ClusterId) -> Result<(), Error> {
+        self.identity.fields.cluster = Some(cluster);
+        self.identity.write(&self.path)?;
+        Ok(())
     }
 
     /// Durably records the IDs that the placement driver assigned at registration.

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
+use holdfast_common::process::Process;
 use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::sequencer::{Request, skip_revisions};
 use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Server, ServerConfig};
@@ -40,7 +41,6 @@ use crate::context::hibernation::overload::ActiveReplicas;
 use crate::context::hibernation::store_support::StoreSupport;
 use crate::context::hibernation::suspend::SuspendDetector;
 use crate::context::lease_config::LeaseConfig;
-use crate::context::peer_status::{PeerStatus, SlowDisks};
 use crate::context::range_index::RangeIndex;
 use crate::context::write_limits::{MemoryQuota, QueueLimits};
 use crate::context::{
@@ -148,6 +148,7 @@ impl Store {
         store: StoreId,
         cluster: ClusterIdCell,
         (client, tls): (Client, Option<Tls>),
+        process: Process,
     ) -> Result<Self, Error> {
         let timings = config.timings();
         let MemoryBudget {
@@ -167,6 +168,7 @@ impl Store {
             member_address: None,
             // These reveal a rollback even while all stores that saw the newer state are down.
             extra_peers: config.placement.clone(),
+            process,
             accept_rollback: config.accept_rollback,
         };
         let detector = RollbackDetector::open(log.clone(), client.clone(), detector_config).await?;
@@ -202,9 +204,7 @@ impl Store {
             ranges: RangeIndex::default(),
             staging: staging.clone(),
             disk,
-            almost_full_stores: PeerStatus::default(),
-            stopping_stores: PeerStatus::default(),
-            slow_disks: SlowDisks::default(),
+            statuses: Default::default(),
             dirty_ranges: DirtySet::default(),
             queue_limits: QueueLimits::PER_RANGE,
             write_budget: MemoryQuota::new(pending_writes),
@@ -244,11 +244,15 @@ impl Store {
             listen_on_relays: Some((host.ctx.client.clone(), config.rpc_address())),
             ..ServerConfig::new(peer_info, cluster)
         };
-        let server = Server::bind(&config.rpc, server, service)
-            .await
-            .map_err(io_error(&config.rpc))?;
-        let rpc = server.local_addr().map_err(io_error(&config.rpc))?;
+
+        // Listen last. Until then, peers are refused at once and turn to other stores.
         host.start_all(replicas).await?;
+        let server = Server::bind(&config.rpc, server, service).await;
+        if server.is_err() {
+            host.stop_all().await;
+        }
+        let server = server.map_err(io_error(&config.rpc))?;
+        let rpc = server.local_addr().map_err(io_error(&config.rpc))?;
 
         let started = Self {
             host,

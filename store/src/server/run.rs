@@ -82,7 +82,8 @@ async fn run_store(
     http_state: &HttpState,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let cluster = ClusterIdCell::default();
+    let known = dir.ids().map(|(cluster, _)| cluster);
+    let cluster = ClusterIdCell::known(known.unwrap_or(http_state.process.cluster.get()));
     let node = dir.ids().map_or(0, |(_, store)| store.0);
     let peer_info = PeerInfo::new(Role::Store, node, config.name.clone());
     let client_config = ClientConfig {
@@ -109,7 +110,7 @@ async fn run_store(
     let Some((cluster_id, store_id)) = dir.ids() else {
         return Ok(());
     };
-    // Setting a new cell cannot fail.
+    // The cell is empty or has this ID, because handshakes with other clusters fail.
     let _ = cluster.set(cluster_id);
     tracing::info!(
         cluster = %cluster_id,
@@ -119,8 +120,15 @@ async fn run_store(
     );
 
     let store_client = client.with_node_id(store_id.0);
-    let start_result =
-        Store::start(config, dir.path(), store_id, cluster, (store_client, tls)).await;
+    let start_result = Store::start(
+        config,
+        dir.path(),
+        store_id,
+        cluster,
+        (store_client, tls),
+        http_state.process.clone(),
+    )
+    .await;
     let store = match start_result {
         Ok(store) => store,
         Err(node::Error::RolledBack(rollback)) => {

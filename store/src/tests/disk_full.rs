@@ -8,6 +8,7 @@ use holdfast_common::proto::placement::Step;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{Cluster, DISK_BYTES, FIRST, Timers, eventually, key, replica};
+use crate::worker::history_gc::quorum_needs_space;
 
 impl Cluster {
     fn ballast(&self, store: usize) -> PathBuf {
@@ -140,6 +141,11 @@ async fn full_store_reclaims_space_of_deleted_keys() {
     }
     cluster.write("small", "1").await;
     cluster.fill_disk(1);
+    let disk = &cluster.store(1).host.ctx.disk;
+    eventually("puts to be rejected", || async {
+        disk.rejects_puts().then_some(())
+    })
+    .await;
     eventually("all data to be flushed", || async {
         (cluster.sst_bytes(1) > 8 << 20).then_some(())
     })
@@ -149,8 +155,57 @@ async fn full_store_reclaims_space_of_deleted_keys() {
     }
     // The change at the compact revision is kept.
     cluster.delete_key("small").await;
+
+    // The history goes only once it accounts for the missing space.
+    let ballast = File::options()
+        .write(true)
+        .open(cluster.ballast(1))
+        .unwrap();
+    let used = holdfast_common::env::data_dir::size(cluster.members[0].dir.path()).unwrap();
+    let excess = used - DISK_BYTES / 16 * 15;
+    ballast
+        .set_len(2 * DISK_BYTES - excess + (20 << 20))
+        .unwrap();
     eventually("space to be reclaimed", || async {
         (cluster.sst_bytes(1) < 1 << 20).then_some(())
+    })
+    .await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn leader_leaves_a_full_store_and_is_not_sent_back() {
+    let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
+    cluster.write("a", "1").await;
+    cluster.fill_disk(1);
+    let successor = eventually("another leader", || async {
+        cluster.leader(FIRST).filter(|store| *store != 1)
+    })
+    .await;
+    cluster.write("a", "2").await;
+
+    let to = replica(FIRST, 1);
+    assert!(
+        cluster
+            .try_step(successor, Step::TransferLeader { range: FIRST, to })
+            .await
+            .is_err()
+    );
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn one_full_store_of_three_does_not_justify_shorter_history() {
+    let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
+    let host = &cluster.store(2).host;
+    eventually("store 2 to know all voters", || async {
+        (host.replica(FIRST)?.descriptor()?.voters().count() == 3).then_some(())
+    })
+    .await;
+    assert!(!quorum_needs_space(host));
+    cluster.fill_disk(3);
+    eventually("the quorum to need store 2", || async {
+        quorum_needs_space(host).then_some(())
     })
     .await;
     cluster.stop_all().await;

@@ -374,3 +374,41 @@ async fn feed_reports_locks_and_orders_secondary_writes_by_revision() {
     assert_eq!(Vec::from_iter(changed), ["Z", "c", "d", "a"].map(key));
     cluster.stop_all().await;
 }
+
+#[tokio::test]
+async fn local_read_precedes_an_unfinished_transaction() {
+    let cluster = Cluster::with_first_range(1).await;
+    cluster.write("a", "old").await;
+    let (_, target) = cluster.target(&key("a")).unwrap();
+    let replica = cluster.store(1).host.replica(FIRST).unwrap();
+    let span = Span::new("a", "c").unwrap();
+    let values_at = async |revision| {
+        let request = ScanRequest {
+            reverse: false,
+            target,
+            consistency: Consistency::Local(revision),
+            span: span.clone(),
+            keys_only: false,
+            limit: 10,
+            max_bytes: 1_000,
+            count_rest: false,
+        };
+        let page = crate::replica::read::scan::scan(&replica, &request, 0)
+            .await
+            .ok()?;
+        Some(Vec::from_iter(
+            page.rows.into_iter().map(|row| row.record.value),
+        ))
+    };
+    let local = || replica.local_revision(target, &span).unwrap();
+
+    let commit = cluster.lock(target, &[], &["a", "b"]).await;
+    cluster.finish(target, "a", commit).await;
+    assert!(local() < commit);
+    assert_eq!(values_at(local()).await.unwrap(), ["old"]);
+    assert_eq!(values_at(commit).await, None);
+
+    cluster.finish(target, "b", commit).await;
+    assert_eq!(values_at(local()).await.unwrap(), ["new", "new"]);
+    cluster.stop_all().await;
+}

@@ -291,6 +291,7 @@ impl Cluster {
             member.id,
             self.cluster.clone(),
             (client, None),
+            Default::default(),
         );
         member.store = Some(started.await.unwrap());
         self.connect_all().await;

@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{self, PlacementClient};
-use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::kv::{
     self, Condition, Mutation, TargetRange, WriteOutcome, WriteRequest,
 };
@@ -56,7 +55,6 @@ struct MockPlacement {
     has_lost_state: AtomicBool,
     registrations: Mutex<Vec<RegisterRequest>>,
     heartbeats: Mutex<Vec<StoreHeartbeat>>,
-    disk_reports: Mutex<Vec<SlowDiskReport>>,
     /// Steps to return in the next heartbeat response.
     steps: Mutex<Vec<Step>>,
     watchers: Mutex<Vec<StreamReply>>,
@@ -100,6 +98,7 @@ impl Service for MockPlacement {
                     .push(proto::decode(&request.body).unwrap());
                 let steps = std::mem::take(&mut *self.steps.lock());
                 let response = StoreHeartbeatResponse {
+                    is_behind_relays: false,
                     auth_required: Some(false),
                     needs_full: false,
                     interval_ms: 50,
@@ -112,12 +111,7 @@ impl Service for MockPlacement {
                 };
                 reply.send(proto::encode(&self.rejection().map_or(Ok(response), Err)));
             }
-            method::PLACEMENT_REPORT_SLOW_DISK => {
-                self.disk_reports
-                    .lock()
-                    .push(proto::decode(&request.body).unwrap());
-                reply.send(proto::encode(&Ok::<_, PlacementError>(())));
-            }
+
             method::PLACEMENT_HAS_CAUGHT_UP => {
                 reply.send(proto::encode(&Ok::<_, PlacementError>(true)));
             }
@@ -537,7 +531,15 @@ async fn store_with_heartbeater(
         http_address: config.http.clone(),
         labels: config.labels.clone(),
     };
-    let started = Store::start(&config, dir, StoreId(1), cluster, (client, None)).await;
+    let started = Store::start(
+        &config,
+        dir,
+        StoreId(1),
+        cluster,
+        (client, None),
+        Default::default(),
+    )
+    .await;
     let store = started.unwrap();
     let heartbeater = Heartbeater::new(
         store.host.clone(),
@@ -574,12 +576,10 @@ async fn slow_disk_and_its_recovery_are_reported() {
     let placement_server = MockPlacementServer::start().await;
     let (store, mut heartbeater) = store_with_heartbeater(dir.path(), &placement_server).await;
     let log = store.log.stall_monitor();
-    let disk_reports = &placement_server.mock.disk_reports;
-    heartbeater.heartbeat().await;
-    assert_eq!(*disk_reports.lock(), []);
-    for is_slow in [true, false] {
+    let heartbeats = &placement_server.mock.heartbeats;
+    for is_slow in [false, true, false] {
         let reported = async {
-            while disk_reports
+            while heartbeats
                 .lock()
                 .last()
                 .map(|report| (report.store, report.is_slow))

@@ -3,6 +3,7 @@
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{Consistency, Error, RangeProbe};
 use holdfast_common::proto::placement::{Step, StepError};
+use holdfast_common::proto::store_status::StoreStatus;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::key::Span;
 
@@ -17,11 +18,9 @@ impl Cluster {
 
     /// Waits until `observer` knows that the disk of `store` is slow.
     async fn await_slow_disk_status(&self, observer: usize, store: u64) {
-        let disks = &self.store(observer).host.ctx.slow_disks;
+        let statuses = &self.store(observer).host.ctx.statuses;
         eventually("a slow disk status", || async {
-            disks
-                .is_peer_slow(StoreId(store), clock::now())
-                .then_some(())
+            statuses.of(StoreId(store)).is_slow.then_some(())
         })
         .await;
     }
@@ -76,7 +75,7 @@ async fn no_eviction_without_quorum_of_fast_disks() {
     cluster.await_same_applied(&[1, 2, 3]).await;
     // The followers can commit an entry before the leader's own fsync has returned.
     eventually("the leader to sync its log", || async {
-        leader.slow_disk_successor().is_none().then_some(())
+        leader.fitter_successor().is_none().then_some(())
     })
     .await;
 
@@ -86,7 +85,7 @@ async fn no_eviction_without_quorum_of_fast_disks() {
     let check = async {
         cluster.await_slow_disk_status(1, 2).await;
         cluster.await_slow_disk_status(3, 1).await;
-        assert_eq!(leader.slow_disk_successor(), None);
+        assert_eq!(leader.fitter_successor(), None);
         drop(stall);
     };
     // The write may have timed out by then.
@@ -98,20 +97,24 @@ async fn no_eviction_without_quorum_of_fast_disks() {
 #[tokio::test]
 async fn transfer_to_slow_disk_is_rejected() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
-    let peer_status = &cluster.store(1).host.ctx.slow_disks.peers;
+    let peer_status = &cluster.store(1).host.ctx.statuses;
     let leader = cluster.store(1).host.replica(FIRST).unwrap();
     let (slow, other) = (replica(FIRST, 2), replica(FIRST, 3));
     let eligible = || async { leader.best_successor(&[other]) };
     assert_eq!(eventually("an eligible successor", eligible).await, slow);
 
-    peer_status.record(StoreId(2), true, clock::now() + TIMEOUT);
+    let status = StoreStatus {
+        is_slow: true,
+        ..StoreStatus::default()
+    };
+    peer_status.record(StoreId(2), status, clock::now() + TIMEOUT);
     let step = Step::TransferLeader {
         range: FIRST,
         to: slow,
     };
     let rejected = cluster.try_step(1, step.clone()).await;
     assert!(matches!(rejected, Err(StepError::Busy(_))), "{rejected:?}");
-    peer_status.record(StoreId(2), false, clock::now());
+    peer_status.record(StoreId(2), StoreStatus::default(), clock::now());
     cluster.step(1, step).await;
     cluster.stop_all().await;
 }

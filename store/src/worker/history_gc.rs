@@ -1,5 +1,5 @@
 //! History GC: follows the cluster's retained revision, measures the history that remains, and asks
-//! the sequencer to compact when that exceeds `history_retention_bytes` or the disk runs low.
+//! the sequencer to compact when that exceeds `history_retention_bytes` or a quorum needs space.
 //!
 //! The worker deletes only old value rows, and wakes no range. Compactions drop the other rows
 //! below the GC revision, and a [full compaction](super::full_compaction) starts when they take
@@ -14,6 +14,7 @@ use holdfast_common::proto::sequencer::{Request, RevisionBounds};
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
+use crate::context::hibernation::liveness::LivenessStatus::Suspected;
 use crate::host::Host;
 use crate::metrics::METRICS;
 use crate::storage::engine::Error;
@@ -28,6 +29,9 @@ const MEASUREMENT_PAUSE_FACTOR: u32 = 50;
 
 /// Bytes of history below which a store does not shorten the retention of the whole cluster.
 const MIN_EARLY_COMPACTION_BYTES: u64 = 1 << 20;
+
+/// Time after which a silent store no longer counts toward a quorum. It outlasts a restart.
+const DOWN_AFTER: Duration = Duration::from_secs(300);
 
 /// Runs until `shutdown`, or until the engine fails.
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
@@ -73,8 +77,14 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
             }
 
             let available = host.ctx.disk.capacity().available;
-            if state == measured
-                && let Some(target) = early_compaction(bounds, size.total(), available)
+            let is_excess = is_excess(size.total(), available, host.ctx.disk.shortfall());
+            host.ctx
+                .statuses
+                .update_local(|status| status.has_excess_history = is_excess);
+            if is_excess
+                && quorum_needs_space(host)
+                && state == measured
+                && let Some(target) = early_compaction(bounds, available)
                 && sequencer
                     .call(Request::Compact(target), clock::now() + INTERVAL)
                     .await
@@ -120,22 +130,48 @@ fn expiry_target(bounds: RevisionBounds, size: &HistorySize, budget: u64) -> Opt
     (target > bounds.retained).then_some(target)
 }
 
-/// Returns the revision to compact to, if the history exceeds the bytes that are `available` until
-/// puts are rejected. A compaction could then no longer copy it. Each step drops a quarter of the
-/// revisions, or all of them if the store already rejects puts.
-fn early_compaction(
-    bounds: RevisionBounds,
-    history_bytes: u64,
-    available: u64,
-) -> Option<Revision> {
-    let retained = bounds.current.0.saturating_sub(bounds.retained.0);
-    let step = if available == 0 {
-        retained
-    } else {
-        retained.div_ceil(4)
+/// Returns true if a store is short of space because of its history.
+///
+/// The history must exceed the bytes that are `available` until puts are rejected, because a
+/// compaction could then no longer copy it. If they are rejected already, it must also account for
+/// the `shortfall`. It takes up to four times its size while it is in the WALs and in an SST.
+fn is_excess(history_bytes: u64, available: u64, shortfall: u64) -> bool {
+    history_bytes > available.max(shortfall / 4).max(MIN_EARLY_COMPACTION_BYTES)
+}
+
+/// Returns true if a local range has no quorum without this store and the others that are short of
+/// space or down.
+pub(crate) fn quorum_needs_space(host: &Host) -> bool {
+    let ctx = &host.ctx;
+    let liveness = &ctx.hibernation.liveness;
+    let now = clock::now();
+    let is_impaired = |store| {
+        let status = ctx.statuses.of(store);
+        liveness.watch(store, now);
+        status.has_excess_history
+            || status.is_low
+            || matches!(liveness.status(store, now), Suspected(time) if time > DOWN_AFTER)
     };
-    (step > 0 && history_bytes > available.max(MIN_EARLY_COMPACTION_BYTES))
-        .then_some(Revision(bounds.retained.0 + step))
+
+    let replicas = host.replicas();
+    let ranges = replicas.iter().filter_map(|replica| replica.descriptor());
+    ranges.filter(|range| !range.span.is_system()).any(|range| {
+        let impaired = range
+            .voters()
+            .filter(|voter| voter.store == ctx.store || is_impaired(voter.store));
+        2 * impaired.count() >= range.voters().count()
+    })
+}
+
+/// Returns the revision to compact to. Each step drops a quarter of the revisions, or all of them
+/// if no bytes are `available` for puts.
+fn early_compaction(bounds: RevisionBounds, available: u64) -> Option<Revision> {
+    let retained = bounds.current.0.saturating_sub(bounds.retained.0);
+    let step = match available {
+        0 => retained,
+        _ => retained.div_ceil(4),
+    };
+    (step > 0).then_some(Revision(bounds.retained.0 + step))
 }
 
 #[cfg(test)]
@@ -167,11 +203,12 @@ mod tests {
 
     #[test]
     fn retention_is_shortened_only_if_history_takes_the_missing_space() {
-        for (history_mib, available_mib, target) in [
-            (50, 50, None),
-            (51, 50, Some(200)),
-            (2, 0, Some(500)),
-            (1, 0, None),
+        for (history_mib, available_mib, shortfall_mib, target) in [
+            (50, 50, 0, None),
+            (51, 50, 0, Some(200)),
+            (2, 0, 1, Some(500)),
+            (1, 0, 1, None),
+            (20, 0, 200, None),
         ] {
             let bounds = RevisionBounds {
                 current: Revision(500),
@@ -179,8 +216,9 @@ mod tests {
                 retained: Revision(100),
                 ..RevisionBounds::default()
             };
+            let is_excess = is_excess(history_mib << 20, available_mib << 20, shortfall_mib << 20);
             assert_eq!(
-                early_compaction(bounds, history_mib << 20, available_mib << 20),
+                early_compaction(bounds, available_mib << 20).filter(|_| is_excess),
                 target.map(Revision)
             );
         }

@@ -12,7 +12,7 @@ use holdfast_common::types::ids::StoreId;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::hibernation::liveness::LivenessStatus;
-use crate::health::{disk_status, slow_disk};
+use crate::health::HealthMonitor;
 use crate::host::Host;
 use crate::metrics::{GroupState, HibernationRole, METRICS};
 use crate::replica::Replica;
@@ -41,8 +41,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let mut ticks = clock::every(TICK_INTERVAL);
     let mut tick = 0u32;
     let mut _peer_gauges;
-    let mut disk_usage = disk_status::DiskStatusState::default();
-    let mut slow_disk_detector = slow_disk::SlowDiskDetector::default();
+    let mut health = HealthMonitor::default();
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
         let now = clock::now();
         update_flow_control(&host, now);
@@ -50,10 +49,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         // A hibernated, idle replica has no pending requests and no log to truncate.
         let full_scan = tick.is_multiple_of(FULL_SCAN_TICKS);
         let active = tick_replicas(&host, full_scan, now);
-        slow_disk::tick(&host, &mut slow_disk_detector, &active, now);
-        if full_scan {
-            disk_status::tick(&host, &mut disk_usage, now);
-        }
+        health.tick(&host, full_scan, now);
         if full_scan || active.len() <= MAX_LOG_GC_CHECKS_PER_TICK {
             gc_raft_logs(&active, now).await;
         }

@@ -2,6 +2,7 @@
 //! a shared bridge, so packets between any two members can be dropped in either direction. Requires
 //! root; see [`network::enter_namespaces`].
 
+mod degraded;
 mod disk_faults;
 pub mod network;
 mod process;
@@ -11,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+pub use degraded::DegradedMembers;
 pub use disk_faults::{DiskFiller, SyncFaultInjector};
 use network::BridgeNetwork;
 use process::MemberProcess;

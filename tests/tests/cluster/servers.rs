@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use holdfast_tests::disk_snapshot::DiskSnapshot;
 use holdfast_tests::launcher::{Load, Member, Process, Site};
 use holdfast_tests::metrics::exposition::Exposition;
 use holdfast_tests::metrics::role_metrics;
@@ -93,6 +94,11 @@ impl Hosts {
         Ok(())
     }
 
+    async fn wait_for_log(&self, host: usize, text: &str) -> anyhow::Result<()> {
+        let is_logged = async || Ok(fs::read_to_string(self.log(host))?.contains(text));
+        self.admin(host).wait_until(text, MINUTE, is_logged).await
+    }
+
     fn client(&self, host: usize) -> Client {
         Client::new(self.url(host, MemberRole::Router))
     }
@@ -140,7 +146,7 @@ async fn replaced_server_is_ready_only_once_another_may_fail() -> anyhow::Result
     ensure!(hosts.client(1).get("k").await?.body == b"v");
 
     // The old disk turns up again.
-    hosts.expect_refusal(4, "a", &[], "empty")?;
+    hosts.expect_refusal(4, "a", &[], "aside")?;
     fs::remove_dir_all(hosts.dir(4))?;
     hosts.start(4, "d", &[1]).await.map(drop)
 }
@@ -151,10 +157,7 @@ async fn leader_logs_the_name_of_a_dead_server() -> anyhow::Result<()> {
     let _first = hosts.spawn(1, "a", &[])?;
     drop(hosts.start(2, "b", &[1]).await?);
 
-    let is_logged = async || Ok(fs::read_to_string(hosts.log(1))?.contains("server b is "));
-    let admin = hosts.admin(1);
-    admin.wait_until("b is logged", MINUTE, is_logged).await?;
-    Ok(())
+    hosts.wait_for_log(1, "server b is ").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -334,4 +337,125 @@ async fn two_placement_voters_are_reported() -> anyhow::Result<()> {
     hosts
         .wait_for(1, |cluster| cluster.to_string().contains("only 2 members"))
         .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wiped_founder_stops_and_old_founder_waits_for_its_peers() -> anyhow::Result<()> {
+    let hosts = Hosts::new().await?;
+    let first = hosts.start(1, "a", &[]).await?;
+    ensure!(hosts.client(1).put("k", "old").await?.status == 201);
+    drop(first);
+    let snapshot = DiskSnapshot::take(&hosts.dir(1))?;
+    let first = hosts.start(1, "a", &[]).await?;
+    let others = [
+        hosts.start(2, "b", &[1]).await?,
+        hosts.start(3, "c", &[1]).await?,
+    ];
+    hosts.wait_for(1, |it| it["health"] == "ok").await?;
+    ensure!(hosts.client(1).put("k", "new").await?.status == 204);
+
+    // The first server returns before the others, from the time when it was alone.
+    drop((first, others));
+    snapshot.restore()?;
+    let first = hosts.spawn(1, "a", &[1, 2, 3])?;
+    hosts
+        .wait_for_log(1, "waiting for the configured peers")
+        .await?;
+    ensure!(hosts.client(1).get("k").await.is_err());
+    let others = [hosts.spawn(2, "b", &[1])?, hosts.spawn(3, "c", &[1])?];
+    hosts.wait_for(2, |it| member(it, "a")["id"] == 101).await?;
+
+    // Next it returns empty, which on loopback founds a cluster.
+    drop((first, others));
+    fs::remove_dir_all(hosts.dir(1))?;
+    let first = hosts.start(1, "a", &[]).await?;
+    let _others = [hosts.spawn(2, "b", &[1])?, hosts.start(3, "c", &[1]).await?];
+    hosts.wait_for_log(1, "does not serve").await?;
+    ensure!(!first.wait()?.success());
+    ensure!(hosts.client(3).get("k").await?.body == b"new");
+    hosts.expect_refusal(1, "a", &[], "Its data is unchanged")?;
+
+    // Only a server with its name may take its address.
+    fs::remove_dir_all(hosts.dir(1))?;
+    hosts.expect_refusal(1, "d", &[2], "belongs to a")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_beyond_loopback_founds_a_cluster_only_on_request() -> anyhow::Result<()> {
+    let hosts = Hosts::new().await?;
+    // The C library resolves this form of the address, but it does not count as loopback.
+    let number = u32::from(hosts.0.host(1).parse::<std::net::Ipv4Addr>()?);
+    let flags = ["--insecure", "--advertise", &number.to_string()];
+    let _server = Process::spawn(hosts.command(1, "a", &[]).args(flags), &hosts.log(1))?;
+    hosts.wait_for_log(1, "holdfast server init").await?;
+    hosts.cli(&[1], "server init --data-dir 1", 0, "founds a cluster")?;
+    hosts.wait_for(1, |it| it["stores"]["up"] == 1).await?;
+    ensure!(!hosts.dir(1).join("INIT").exists());
+    hosts.cli(&[1], "server init --data-dir 1", 4, "already belongs")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survivor_serves_stale_reads_and_is_recovered() -> anyhow::Result<()> {
+    let hosts = Hosts::new().await?;
+    let lost = [
+        hosts.start(1, "a", &[]).await?,
+        hosts.start(2, "b", &[1]).await?,
+    ];
+    drop(hosts.start(3, "c", &[1, 2]).await?);
+    hosts.cli(&[3], "server recover --data-dir 3", 4, "may have a quorum")?;
+    for line in [
+        "kv put k1 v",
+        "kv put k2 v",
+        "range split --key m",
+        "role add kept",
+    ] {
+        hosts.cli(&[1], line, 0, "")?;
+    }
+    let survivor = hosts.start(3, "c", &[1, 2]).await?;
+    hosts
+        .wait_for(3, |it| it["health"] == "ok" && it["counts"]["ranges"] == 2)
+        .await?;
+    drop(lost);
+
+    // The keys from "k" to "l".
+    let read = json!({"key": "aw==", "range_end": "bA==", "limit": 1, "serializable": true});
+    let client = hosts.client(3);
+    let response = client
+        .send(client.request(Method::POST, "/v3/kv/range").json(&read))
+        .await?;
+    let page: Value = serde_json::from_slice(&response.body)?;
+    ensure!(
+        page["count"] == "2" && page["more"] == true && page["kvs"][0]["value"] == "dg==",
+        "{page}"
+    );
+
+    hosts.cli(&[3], "server recover --data-dir 3", 4, "in use")?;
+    drop(survivor);
+    hosts.cli(
+        &[3],
+        "server recover --data-dir 3 --dry-run",
+        0,
+        "gives up: b",
+    )?;
+    for _ in 0..2 {
+        hosts.cli(
+            &[3],
+            "server recover --data-dir 3",
+            0,
+            "recovered as cluster",
+        )?;
+    }
+    let _survivor = hosts.start(3, "c", &[1, 2]).await?;
+    holdfast_tests::liveness::wait_writable(&[client.url().to_owned()]).await?;
+    ensure!(client.get("k2").await?.body == b"v");
+    hosts.cli(&[3], "role ls", 0, "kept")?;
+
+    // The old disks turn up again, and are then replaced.
+    let mut replacements = Vec::new();
+    for (host, name) in [(1, "a"), (2, "b")] {
+        hosts.expect_refusal(host, name, &[], "recovered without it")?;
+        fs::remove_dir_all(hosts.dir(host))?;
+        replacements.push(hosts.start(host, name, &[3]).await?);
+    }
+    hosts.wait_for(1, |it| it["health"] == "ok").await
 }

@@ -11,9 +11,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Parser;
+use holdfast_tests::coordination::SPLIT_KEYS;
+use holdfast_tests::degraded::{DegradedTest, Scenario};
 use holdfast_tests::link_faults::{End, LinkFault};
 use holdfast_tests::nemesis::{Fault, Partition, ScheduledFault, Victim, schedule};
-use holdfast_tests::netns_cluster::{NetnsCluster, NetnsOptions, network};
+use holdfast_tests::netns_cluster::{DegradedMembers, NetnsCluster, NetnsOptions, network};
 use holdfast_tests::workload::ClockMode;
 use round::{FaultReport, Round};
 
@@ -50,6 +52,9 @@ struct Args {
     /// Run the short CI test instead: a fixed list of faults
     #[arg(long)]
     smoke: bool,
+    /// Run each check on low disks, slow disks and slow links once instead
+    #[arg(long, conflicts_with_all = ["smoke", "separate_roles"])]
+    degraded: bool,
     /// Run one round of this scenario instead
     #[arg(long, value_enum, conflicts_with = "smoke")]
     directed: Option<directed::Scenario>,
@@ -99,6 +104,9 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
     println!("seed {seed}");
     if let Some(scenario) = args.directed {
         return directed::run(scenario, args, seed).await;
+    }
+    if args.degraded {
+        return run_degraded(args, seed).await;
     }
     if args.smoke {
         return run_smoke_test(args, seed).await;
@@ -221,6 +229,33 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
     };
     let report = round.run(&mut cluster).await;
     finish_run(cluster, &report, args.keep, started.elapsed())
+}
+
+/// Runs each scenario with degraded machines on a new cluster.
+async fn run_degraded(args: &Args, seed: u64) -> anyhow::Result<bool> {
+    let mut passed = true;
+    for (number, scenario) in Scenario::ALL.into_iter().enumerate() {
+        println!("{scenario:?}");
+        let dir = create_run_dir(&format!("{seed}-degraded-{number}"))?;
+        let mut cluster = NetnsCluster::start(&args.program, &dir, args.cluster_options()).await?;
+        for key in SPLIT_KEYS {
+            cluster.admin().split(key).await?;
+        }
+
+        let started = Instant::now();
+        let test = DegradedTest {
+            admins: &cluster.admins(),
+            routers: &cluster.router_urls(),
+            machines: DegradedMembers::new(&mut cluster),
+        };
+        let mut report = FaultReport::default();
+        if let Err(error) = test.run(scenario).await {
+            report.failures.push(format!("progress: {error:#}"));
+        }
+        report.failures.extend(cluster.log_errors());
+        passed &= finish_run(cluster, &report, args.keep, started.elapsed())?;
+    }
+    Ok(passed)
 }
 
 /// Creates an empty directory for a run.

@@ -114,7 +114,9 @@ impl LogCommitter {
             self.mark_batch_start(&writes);
             let result = match self.commit(&mut writes, &mut rows) {
                 Ok(batch) => {
-                    clock::sleep(clock::jittered(SIMULATED_SYNC_LATENCY)).await;
+                    let delay = holdfast_common::testing::simulation::disk().sync_delay;
+                    let delay = delay * u32::from(batch.needs_sync);
+                    clock::sleep(delay + clock::jittered(SIMULATED_SYNC_LATENCY)).await;
                     self.persist(&batch)
                 }
                 Err(error) => Err(error),

@@ -12,8 +12,8 @@ use openraft::storage::{IOFlushed, LeaderBoundedStreamError, LogState, RaftLogSt
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio_util::task::TaskTracker;
 
+use super::activity::LogActivity;
 use super::compaction_filter::PurgeFilterUpdate;
 use super::error::Error;
 use super::keys::GroupId;
@@ -42,7 +42,7 @@ pub(super) struct GroupInner {
     pub(super) shared: Arc<LogShared>,
     pub(super) state: Mutex<GroupLogState>,
     pub(super) fortification: Arc<Fortification>,
-    pub(super) disk_reads: TaskTracker,
+    pub(super) activity: LogActivity,
     /// The error that prevented the group from loading, if any.
     pub(super) load_error: Option<Error>,
 }
@@ -81,10 +81,9 @@ impl GroupLog {
         Arc::clone(&self.group.fortification)
     }
 
-    /// Tracks replication reads that are waiting for the disk. Flow control uses it to distinguish
-    /// a stream that is reading entries from one that has nothing to send.
-    pub fn disk_reads(&self) -> TaskTracker {
-        self.group.disk_reads.clone()
+    /// Returns the handle that the replica's network needs.
+    pub fn activity(&self) -> LogActivity {
+        self.group.activity.clone()
     }
 
     /// Discards the log and restarts it after `applied` if its tail conflicts with the applied
@@ -256,7 +255,18 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         self.group.fortification.wait_until_free_to_vote(vote).await;
+        let started = clock::now();
         self.group.shared.queue.admit().await?;
+
+        // openraft saves a vote again once its candidate has won. That promises nothing new, and
+        // waiting for it would keep the new leader from sending heartbeats.
+        let durable = self.group.state.lock().vote;
+        if durable.is_some_and(|durable| durable.leader_id == vote.leader_id) {
+            return Ok(self.group.write(|state| {
+                state.vote = Some(*vote);
+                Ok(Some(self.detached_write(state.save_vote(vote))))
+            })?);
+        }
 
         let (waiter, receiver) = oneshot::channel();
         self.group.write(|state| {
@@ -269,7 +279,9 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         })?;
 
         // A replica that forgot its vote in a crash could vote twice in one term.
-        Ok(receiver.await.map_err(|_| Error::Closed)??)
+        receiver.await.map_err(|_| Error::Closed)??;
+        self.group.activity.record_vote(started.elapsed());
+        Ok(())
     }
 
     /// The entries are readable as soon as this returns. `callback` fires once they are durable.

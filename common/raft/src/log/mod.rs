@@ -19,6 +19,7 @@
 //! The on-disk layout is defined in `keys` and `records`. The design is described in
 //! `docs/internals/raft-log.md`.
 
+mod activity;
 mod cache;
 mod committer;
 mod compaction_filter;
@@ -53,6 +54,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, oneshot, watch};
 
+pub use self::activity::LogActivity;
 use self::cache::CacheBudget;
 use self::committer::CommitterThread;
 use self::compaction_filter::PurgeFilterUpdate;
@@ -474,7 +476,7 @@ impl LogShared {
             shared: Arc::clone(self),
             state: Mutex::new(state),
             fortification: Arc::default(),
-            disk_reads: Default::default(),
+            activity: LogActivity::default(),
             load_error,
         });
         groups.insert(id, CachedGroup::InUse(Arc::downgrade(&group)));

@@ -57,7 +57,7 @@ impl GroupInner {
         self: Arc<Self>,
         range: Range<u64>,
     ) -> Result<Vec<Entry>, Error> {
-        let _in_progress = self.disk_reads.token();
+        let _in_progress = self.activity.disk_reads.token();
         let permit = Arc::clone(&self.shared.read_permits).acquire_owned().await;
         let read = blocking::run(move || {
             let read = self.read(range, MAX_READ_BYTES);

@@ -17,16 +17,12 @@ pub struct RaftTimings {
     /// Maximum election timeout. Also the leader lease duration, because openraft uses one value
     /// for both.
     pub election_max: Duration,
-    /// Time to wait for an append's response before resending. It is longer than openraft's own
-    /// value, the heartbeat interval, because the response waits for the follower's disk and
-    /// resending makes a slow disk slower. A dead peer is detected through its connection instead.
-    pub append_timeout: Duration,
+    /// Time to wait for the response to a vote, an append or a part of a snapshot. It is only a
+    /// last resort: a connection loses nothing, and closes if the peer is dead. Sending a message
+    /// again would make a slow disk or link slower.
+    pub response_timeout: Duration,
     /// Maximum time for which a heartbeat waits to be batched with those of other groups.
     pub heartbeat_batch_delay: Duration,
-    /// Time to wait for a snapshot chunk's acknowledgement before retrying the transfer.
-    pub chunk_timeout: Duration,
-    /// Time allowed for the receiver to verify and install a complete snapshot.
-    pub install_timeout: Duration,
 }
 
 impl Default for RaftTimings {
@@ -36,10 +32,8 @@ impl Default for RaftTimings {
             heartbeat: ms(200),
             election_min: ms(700),
             election_max: ms(1200),
-            append_timeout: ms(2_000),
+            response_timeout: ms(300_000),
             heartbeat_batch_delay: ms(10),
-            chunk_timeout: ms(10_000),
-            install_timeout: ms(300_000),
         }
     }
 }
@@ -93,7 +87,7 @@ impl RaftTimings {
             purge_batch_size: 256,
             // Time limit for a whole snapshot, as passed to the network. The default of 200 ms is
             // too short for any file.
-            install_snapshot_timeout: millis(self.install_timeout),
+            install_snapshot_timeout: millis(self.response_timeout),
             // Backoff for an unreachable peer. The transport rate-limits its own dialing, so short
             // delays are cheap.
             backoff: Some("50ms 100ms 200ms ...1s".to_owned()),

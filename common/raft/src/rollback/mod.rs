@@ -19,6 +19,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use holdfast_common::env::clock;
+use holdfast_common::process::Process;
 use holdfast_common::proto::raft::{RaftRejection, WalPosition, WalPositionReport};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, Lane, PeerInfo};
@@ -64,6 +65,8 @@ pub struct DetectorConfig {
     pub member_address: Option<String>,
     /// RPC addresses to report to in addition to the Raft peers.
     pub extra_peers: Vec<String>,
+    /// The process, whose [other members](Process::other_members) get reports too.
+    pub process: Process,
     /// If true, a rollback is only logged.
     pub accept_rollback: bool,
 }
@@ -181,6 +184,11 @@ impl RollbackDetector {
         }
     }
 
+    /// Returns true once `peer` has confirmed that it has seen no newer state of this process.
+    pub fn is_verified_by(&self, peer: &str) -> bool {
+        self.verified.lock().contains_key(peer)
+    }
+
     /// Returns the detected rollback, if any.
     pub fn rollback(&self) -> Option<DiskRollback> {
         self.detected.borrow().clone()
@@ -238,6 +246,7 @@ impl RollbackDetector {
                 .map(|peer| peer.as_str().into()),
         );
         peers.extend(raft_peers);
+        peers.extend(self.config.process.other_members());
         peers
     }
 

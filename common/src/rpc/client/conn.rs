@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -29,6 +30,10 @@ use crate::security::tls::socket::SocketReader;
 /// closed.
 const CONTROL_FRAME_HEADROOM: usize = 1 << 20;
 
+/// Time for which a ping must be overdue before its connection counts as stalled. It outlasts two
+/// TCP retransmissions.
+const STALL_TIME: Duration = Duration::from_secs(1);
+
 /// The client side of one connection.
 #[derive(Debug)]
 pub(super) struct ClientConn {
@@ -41,6 +46,8 @@ pub(super) struct ClientConn {
     timer_changed: Notify,
     /// See [`Self::progress`].
     progress: AtomicU64,
+    /// The progress and the time at which a ping last became overdue.
+    pub(super) overdue_ping: Mutex<Option<(u64, Instant)>>,
 }
 
 /// The connection's phase and its pending calls.
@@ -106,6 +113,7 @@ impl ClientConn {
             }),
             timer_changed: Notify::new(),
             progress: AtomicU64::new(0),
+            overdue_ping: Mutex::default(),
         }
     }
 
@@ -179,6 +187,12 @@ impl ClientConn {
     /// Returns a counter that advances while the connection works in both directions.
     pub(super) fn progress(&self) -> u64 {
         self.progress.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a ping is long overdue, and nothing has arrived since.
+    pub(super) fn is_stalled(&self) -> bool {
+        let overdue = *self.overdue_ping.lock();
+        overdue.is_some_and(|(seen, at)| seen == self.progress() && at.elapsed() > STALL_TIME)
     }
 
     /// Waits until a call is waiting for its response. Only one task may wait.

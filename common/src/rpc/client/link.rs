@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use super::backoff::ReconnectBackoff;
 use super::conn::{ClientConn, SubmitError};
 use super::dial::{DialedConn, dial, unreachable};
-use super::path::{ReturnBackoff, SEARCH_INTERVAL};
+use super::path::{ReturnBackoff, search_interval};
 use super::pending::NewCall;
 use super::resolver::Resolver;
 use super::{ClientShared, Lane, relay};
@@ -47,6 +47,8 @@ struct PeerLinkState {
     standby: Option<Box<DialedConn>>,
     /// True while a search for a relay is running.
     is_searching: bool,
+    /// Number of searches since the last connection that stayed up.
+    searches: u32,
 }
 
 impl PeerLinkState {
@@ -71,6 +73,18 @@ impl PeerLink {
 
     pub(super) fn peer_info(&self) -> Option<Arc<PeerInfo>> {
         self.state.lock().current.as_ref()?.peer_info()
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.peer_info().is_none() && self.state.lock().last_error.is_some()
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.state
+            .lock()
+            .current
+            .as_ref()
+            .is_some_and(|conn| conn.is_stalled())
     }
 
     /// Sends a call and returns its connection and request ID. On failure, completes the call with
@@ -155,8 +169,12 @@ impl PeerLink {
                 link.set_standby(dialed);
                 link.use_standby();
             }
-            clock::sleep(SEARCH_INTERVAL).await;
-            link.state.lock().is_searching = false;
+
+            let searches = link.state.lock().searches;
+            clock::sleep(search_interval(searches)).await;
+            let mut state = link.state.lock();
+            state.searches = state.searches.saturating_add(1);
+            state.is_searching = false;
         });
     }
 
@@ -198,6 +216,7 @@ impl PeerLink {
         // A connection that stayed up for a while can be redialed immediately.
         if opened_at.is_some_and(|opened_at| now - opened_at >= config.backoff_max) {
             state.backoff.reset();
+            state.searches = 0;
             return;
         }
         let delay = state

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use self::link::PeerLink;
 use self::pending::{CallWaiter, NewCall, RpcResult};
 use self::relay::Topology;
+pub use self::resolver::Resolver;
 pub use self::stream::{OpenStream, ResponseStream};
 use super::conn::KeepAlive;
 use super::error::{CloseReason, Error};
@@ -39,14 +40,17 @@ use crate::types::role::Role;
 /// one lane cannot delay a heartbeat on the other (head-of-line blocking).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// Small, latency-sensitive messages.
+    /// Latency-sensitive data: small requests and Raft appends.
     Fast,
     /// Large transfers: snapshots, large values and long scans.
     Bulk,
+    /// Heartbeats, votes and other messages that show who is alive. They never wait behind data,
+    /// so a slow link is not taken for a failure.
+    Control,
 }
 
 impl Lane {
-    const ALL: [Self; 2] = [Self::Fast, Self::Bulk];
+    const ALL: [Self; 3] = [Self::Fast, Self::Bulk, Self::Control];
 }
 
 /// Timeouts and limits of an RPC client.
@@ -108,7 +112,7 @@ pub struct Client {
 #[derive(Debug)]
 struct ConnPool {
     shared: Arc<ClientShared>,
-    links: RwLock<HashMap<Arc<str>, [Arc<PeerLink>; 2]>>,
+    links: RwLock<HashMap<Arc<str>, [Arc<PeerLink>; 3]>>,
 }
 
 impl Drop for ConnPool {
@@ -233,6 +237,12 @@ impl Client {
         }
     }
 
+    /// Returns true if the fast lane to `addr` has stopped carrying data, for example because large
+    /// packets are lost. The control lane may still work, and must then not claim that all is well.
+    pub fn is_stalled(&self, addr: &str) -> bool {
+        self.link(addr, Lane::Fast).is_stalled()
+    }
+
     /// Closes the connections to `addr` and removes them from the pool. In-flight calls fail with
     /// [`Error::ConnectionLost`]. An existing [`Peer`] reconnects on its next use.
     pub fn disconnect(&self, addr: &str) {
@@ -274,6 +284,11 @@ impl Peer {
     /// Returns the peer's address.
     pub fn addr(&self) -> &str {
         &self.link.addr
+    }
+
+    /// Returns true if a connection attempt has failed, and there is no open connection.
+    pub fn has_failed(&self) -> bool {
+        self.link.has_failed()
     }
 
     /// Returns the identity from the peer's handshake, or `None` if there is no open connection.

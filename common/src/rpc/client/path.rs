@@ -34,7 +34,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const BULK_PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Minimum time between two searches for a relay.
-pub(super) const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
+const SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time between two probes of the direct link while a relay is in use.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,6 +49,11 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Bounds of the time between two lookups of a connection's host name. It doubles with each lookup.
 const MIN_LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Returns the pause after a search for a relay, which doubles with each `earlier` one up to 4 s.
+pub(super) fn search_interval(earlier: u32) -> Duration {
+    SEARCH_INTERVAL * (1 << earlier.min(4))
+}
 
 /// Delays the return to a direct link that passes its probes and then fails again. Performs no I/O.
 #[derive(Debug, Default)]
@@ -93,7 +98,7 @@ impl Path {
 
     async fn relay_when_stalled(&self, conn: &ClientConn, link: &PeerLink) -> DialedConn {
         let ping_timeout = match conn.lane {
-            Lane::Fast => CHECK_INTERVAL,
+            Lane::Fast | Lane::Control => CHECK_INTERVAL,
             Lane::Bulk => BULK_PING_TIMEOUT,
         };
         loop {
@@ -109,11 +114,12 @@ impl Path {
             clock::sleep(ping_timeout + self.round_trip.min(CHECK_INTERVAL)).await;
 
             let is_stalled = || conn.progress() == seen;
-            while is_stalled() {
+            *conn.overdue_ping.lock() = Some((seen, clock::now()));
+            for earlier in (0..u32::MAX).take_while(|_| is_stalled()) {
                 if let Some(dialed) = relay::dial(&link.addr, &conn.shared, &is_stalled).await {
                     return dialed;
                 }
-                clock::sleep(SEARCH_INTERVAL).await;
+                clock::sleep(search_interval(earlier)).await;
             }
         }
     }

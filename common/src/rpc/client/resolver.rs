@@ -1,24 +1,32 @@
-//! DNS resolution that outlives connection attempts.
+//! DNS resolution that survives an outage of the DNS servers.
 //!
-//! If the first DNS server is down, a lookup takes five seconds, far longer than the connect
-//! timeout. The lookup therefore continues after the dial times out, and the next dial uses its
-//! result. Otherwise no connection could be made while that server is down. Each link runs at most
-//! one lookup at a time, however often it dials, because each lookup occupies a thread.
+//! The process remembers the last addresses of each host, and uses them if a lookup fails or is
+//! slow. A slow lookup continues, and later dials use its result. Each resolver runs at most one
+//! lookup at a time, however often it dials, because each lookup occupies a thread.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tokio::net::lookup_host;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::env::clock;
-use crate::env::clock::Instant;
 use crate::env::tcp::TcpStream;
 
-/// Maximum age of an unclaimed lookup result. Longer than the reconnect backoff.
-const MAX_RESULT_AGE: Duration = Duration::from_secs(5);
+/// Time after which a lookup gives way to the last known addresses. It leaves most of the connect
+/// timeout for the connection.
+const LOOKUP_WAIT: Duration = Duration::from_millis(250);
+
+/// Maximum size of [`LAST_KNOWN`].
+const MAX_HOSTS: usize = 16_384;
+
+/// The last addresses of each host. All roles, ports and lanes share them, because a failover opens
+/// connections that did not exist before.
+static LAST_KNOWN: RwLock<BTreeMap<String, Vec<SocketAddr>>> = RwLock::new(BTreeMap::new());
 
 /// Connect timeout for each address but the last. Without it, an unroutable first address (such as
 /// IPv6 without a route) would use up the whole connect timeout.
@@ -26,14 +34,14 @@ const PER_ADDRESS_TIMEOUT: Duration = Duration::from_millis(250);
 
 type ResolveResult = io::Result<Vec<SocketAddr>>;
 
-/// Holds the running lookup, or the last one if its result has not been claimed.
+/// Connects to one address, and holds its running lookup.
 #[derive(Debug, Default)]
-pub(super) struct Resolver(Mutex<Option<JoinHandle<(ResolveResult, Instant)>>>);
+pub struct Resolver(Mutex<Option<JoinHandle<ResolveResult>>>);
 
 impl Resolver {
     /// Connects to `addr`, which is an IP address or a host name with a port. Tries the resolved
     /// addresses in order.
-    pub(super) async fn connect(&self, addr: &str) -> io::Result<TcpStream> {
+    pub async fn connect(&self, addr: &str) -> io::Result<TcpStream> {
         if let Ok(address) = addr.parse::<SocketAddr>() {
             return TcpStream::connect(address).await;
         }
@@ -42,27 +50,44 @@ impl Resolver {
 
     /// Returns the addresses of a host name with a port.
     pub(super) async fn addresses(&self, addr: &str) -> ResolveResult {
-        self.resolve(|| look_up(addr.to_owned())).await
+        self.resolve(addr, look_up(addr.to_owned())).await
     }
 
-    async fn resolve<F>(&self, look_up: impl Fn() -> F) -> ResolveResult
-    where
-        F: Future<Output = ResolveResult> + Send + 'static,
-    {
-        let mut in_flight = self.0.lock().await;
-        loop {
-            let task = in_flight.get_or_insert_with(|| {
-                let lookup = look_up();
-                tokio::spawn(async move { (lookup.await, clock::now()) })
-            });
-            let joined = task.await;
-            *in_flight = None;
-            let (result, resolved_at) = joined.map_err(io::Error::other)?;
-            if clock::now().saturating_duration_since(resolved_at) < MAX_RESULT_AGE {
-                return result;
-            }
+    async fn resolve(
+        &self,
+        addr: &str,
+        lookup: impl Future<Output = ResolveResult> + Send + 'static,
+    ) -> ResolveResult {
+        let (host, port) = addr.rsplit_once(':').unwrap_or_default();
+        let port: u16 = port.parse().map_err(io::Error::other)?;
+        let fresh = async {
+            let mut running = self.0.lock().await;
+            running.take_if(|task| task.is_finished());
+            let task =
+                running.get_or_insert_with(|| tokio::spawn(remember(host.to_owned(), lookup)));
+            task.await.map_err(io::Error::other)?
+        };
+
+        let Some(mut known) = LAST_KNOWN.read().get(host).cloned() else {
+            return fresh.await;
+        };
+        if let Ok(Ok(addresses)) = clock::timeout(LOOKUP_WAIT, fresh).await {
+            return Ok(addresses);
         }
+        known.iter_mut().for_each(|address| address.set_port(port));
+        Ok(known)
     }
+}
+
+/// Runs a lookup, and records its result if it succeeds.
+async fn remember(host: String, lookup: impl Future<Output = ResolveResult>) -> ResolveResult {
+    let addresses = lookup.await?;
+    let mut known = LAST_KNOWN.write();
+    if known.len() >= MAX_HOSTS {
+        known.pop_first();
+    }
+    known.insert(host, addresses.clone());
+    Ok(addresses)
 }
 
 /// Tries the addresses in order and returns the first successful connection.
@@ -88,38 +113,35 @@ async fn look_up(name: String) -> ResolveResult {
 mod tests {
     use super::*;
 
-    /// Simulates a lookup that takes `delay`.
-    async fn slow_lookup(delay: Duration, port: u16) -> ResolveResult {
-        clock::sleep(delay).await;
-        Ok(vec![SocketAddr::from(([127, 0, 0, 1], port))])
-    }
-
-    async fn resolve_port(resolver: &Resolver, delay: Duration, next: u16) -> u16 {
-        let result = resolver.resolve(|| slow_lookup(delay, next)).await;
-        result.expect("resolve the name")[0].port()
+    /// Resolves `addr` with a lookup that takes `seconds` and returns `answer`, or fails if that is
+    /// not an address.
+    async fn resolve(addr: &str, seconds: u64, answer: &'static str) -> Option<String> {
+        let lookup = async move {
+            clock::sleep(Duration::from_secs(seconds)).await;
+            Ok(vec![answer.parse().map_err(io::Error::other)?])
+        };
+        let resolver = Resolver::default();
+        let dial = clock::timeout(Duration::from_secs(1), resolver.resolve(addr, lookup));
+        Some(dial.await.ok()?.ok()?[0].to_string())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn late_result_is_used_by_the_next_dial() {
-        let resolver = Resolver::default();
-        let second = Duration::from_secs(1);
-        let delay = Duration::from_millis(4_500);
-        for attempt in 1..=4 {
-            let result = clock::timeout(second, resolve_port(&resolver, delay, attempt)).await;
-            assert!(result.is_err(), "attempt {attempt} must time out");
+    async fn last_known_address_replaces_a_failed_or_slow_lookup() {
+        assert_eq!(resolve("a.test:1", 0, "").await, None);
+        assert_eq!(resolve("a.test:1", 5, "10.0.0.1:1").await, None);
+        clock::sleep(Duration::from_secs(5)).await;
+
+        for (seconds, answer, expected) in [
+            (0, "", "10.0.0.1:2"),
+            (5, "", "10.0.0.1:2"),
+            (0, "10.0.0.2:2", "10.0.0.2:2"),
+            (0, "", "10.0.0.2:2"),
+        ] {
+            assert_eq!(
+                resolve("a.test:2", seconds, answer).await.unwrap(),
+                expected
+            );
         }
-        // The lookup completes while no dial is waiting.
-        clock::sleep(second).await;
-        assert_eq!(
-            resolve_port(&resolver, delay, 5).await,
-            1,
-            "result of the first lookup"
-        );
-        assert_eq!(
-            resolve_port(&resolver, delay, 6).await,
-            6,
-            "each result is used once"
-        );
     }
 
     #[tokio::test]
@@ -141,15 +163,5 @@ mod tests {
             .await
             .expect("connect to the second address");
         assert_eq!(socket.peer_addr().expect("get the address"), responsive);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn stale_result_is_discarded() {
-        let resolver = Resolver::default();
-        let delay = Duration::from_secs(2);
-        let result = clock::timeout(delay / 2, resolve_port(&resolver, delay, 1)).await;
-        assert!(result.is_err());
-        clock::sleep(delay + MAX_RESULT_AGE).await;
-        assert_eq!(resolve_port(&resolver, delay, 2).await, 2);
     }
 }

@@ -87,13 +87,6 @@ impl Reply {
         }
     }
 
-    /// Discards the response as if the network had lost it. The client waits until its deadline.
-    #[cfg(feature = "failpoints")]
-    pub fn drop_silently(mut self) {
-        self.responded = true;
-        self.conn.request_done(self.request_bytes);
-    }
-
     /// Starts a streaming response. Call this before acting on the request: if too many streams are
     /// open, the request is rejected and the returned stream is already closed.
     pub fn into_stream(mut self) -> StreamReply {

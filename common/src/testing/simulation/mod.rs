@@ -39,10 +39,20 @@ pub struct SimWorld {
     #[cfg(feature = "failpoints")]
     crash_injector: Mutex<crash_points::CrashInjector>,
     allocation_permits: Mutex<BTreeMap<IpAddr, usize>>,
+    disks: Mutex<BTreeMap<IpAddr, DiskCondition>>,
     /// See [`has_small_tables`].
     small_tables: bool,
     /// Random number generator for everything that has none of its own.
     random: Mutex<StdRng>,
+}
+
+/// The condition of a machine's disk. The default is a healthy one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskCondition {
+    /// Additional duration of each sync of a Raft log.
+    pub sync_delay: std::time::Duration,
+    /// Free space in bytes, if another program has used most of it.
+    pub free_bytes: Option<u64>,
 }
 
 /// The simulated machine that is currently running.
@@ -62,6 +72,7 @@ impl SimWorld {
             #[cfg(feature = "failpoints")]
             crash_injector: Mutex::default(),
             allocation_permits: Mutex::default(),
+            disks: Mutex::default(),
             small_tables: seed % 4 == 3,
             random: Mutex::new(StdRng::seed_from_u64(seed ^ 0x7261_6e64)),
         })
@@ -87,6 +98,11 @@ impl SimWorld {
     /// process. Further responses wait until the machine gets more permits or leaves the map.
     pub fn allocation_permits(&self) -> parking_lot::MutexGuard<'_, BTreeMap<IpAddr, usize>> {
         self.allocation_permits.lock()
+    }
+
+    /// Returns the degraded disks by machine.
+    pub fn disks(&self) -> parking_lot::MutexGuard<'_, BTreeMap<IpAddr, DiskCondition>> {
+        self.disks.lock()
     }
 
     /// Returns the shared random number generator.
@@ -140,6 +156,12 @@ pub async fn delay_allocation() {
         }
         tokio::time::sleep(std::time::Duration::from_millis(1)).await;
     }
+}
+
+/// Returns the condition of the current machine's disk.
+pub fn disk() -> DiskCondition {
+    let condition = current_machine().and_then(|it| it.world.disks().get(&it.machine).copied());
+    condition.unwrap_or_default()
 }
 
 /// Returns true in every fourth seed, in which bounded tables are small enough to overflow.

@@ -45,6 +45,20 @@ impl Default for LinkConditions {
     }
 }
 
+/// Bytes that a connection sends over a [`SlowLink`] before the next one has its turn.
+const TURN_BYTES: usize = 4096;
+
+/// A machine's outgoing link, if its bandwidth is limited.
+#[derive(Default)]
+struct SlowLink {
+    megabits: u64,
+    /// Time at which the link becomes free, in microseconds.
+    free_at_us: u64,
+    /// Bytes of each pipe that have crossed the link and are not delivered yet.
+    crossed: BTreeMap<u64, usize>,
+    sent_bytes: u64,
+}
+
 /// All listeners and connections in a simulation.
 pub struct SimNetwork {
     now: u64,
@@ -65,6 +79,7 @@ pub struct SimNetwork {
     dials: BTreeMap<u64, PendingDial>,
     next_id: u64,
     next_port: u16,
+    slow_links: BTreeMap<IpAddr, SlowLink>,
     /// Number of packets delivered.
     delivered: u64,
 }
@@ -149,6 +164,7 @@ impl SimNetwork {
             dials: BTreeMap::new(),
             next_id: 1,
             next_port: FIRST_EPHEMERAL_PORT,
+            slow_links: BTreeMap::new(),
             delivered: 0,
         }
     }
@@ -259,6 +275,41 @@ impl SimNetwork {
         }
     }
 
+    /// Limits the rate at which `machine` sends to others, or ends the limit.
+    pub fn limit_bandwidth(&mut self, machine: IpAddr, megabits: Option<u64>) {
+        match megabits {
+            Some(megabits) => self.slow_links.entry(machine).or_default().megabits = megabits,
+            None => drop(self.slow_links.remove(&machine)),
+        }
+    }
+
+    /// Returns the bytes that `machine` has sent since its bandwidth was limited.
+    pub fn sent_bytes(&self, machine: IpAddr) -> u64 {
+        self.slow_links
+            .get(&machine)
+            .map_or(0, |link| link.sent_bytes)
+    }
+
+    /// Returns the time until which the next packet of `pipe` waits for a slow link, if it must.
+    fn wait_for_turn(&mut self, pipe: &Pipe) -> Option<u64> {
+        let link = self
+            .slow_links
+            .get_mut(&pipe.from)
+            .filter(|_| pipe.from != pipe.to)?;
+        let length = pipe.in_flight.front()?.1.as_ref()?.len();
+        let crossed = link.crossed.entry(pipe.id).or_default();
+        if *crossed >= length {
+            *crossed -= length;
+            return None;
+        }
+
+        let bytes = TURN_BYTES.min(pipe.in_flight_bytes - *crossed);
+        *crossed += bytes;
+        link.sent_bytes += bytes as u64;
+        link.free_at_us = link.free_at_us.max(self.now * 1_000) + 8 * bytes as u64 / link.megabits;
+        Some(link.free_at_us / 1_000)
+    }
+
     fn is_partitioned(&self, from: IpAddr, to: IpAddr) -> bool {
         self.partitions.contains(&(from, to))
     }
@@ -296,6 +347,11 @@ impl SimNetwork {
                     *due = (*due).max(retry_at);
                 }
                 self.due.insert((retry_at, pipe.id));
+                return;
+            }
+
+            if let Some(turn) = self.wait_for_turn(&pipe) {
+                self.due.insert((turn, pipe.id));
                 return;
             }
 
@@ -466,13 +522,19 @@ impl SimNetwork {
     }
 
     /// Sends a packet on a pipe. `None` ends the stream.
-    pub(crate) fn send(&mut self, pipe: &mut Pipe, packet: Option<Bytes>) {
+    pub(crate) fn send(&mut self, pipe: &mut Pipe, mut packet: Option<Bytes>) {
         let previous_due = pipe.in_flight.back().map_or(0, |(due, _)| *due);
         let due = (self.now + self.latency()).max(previous_due);
         if pipe.in_flight.is_empty() {
             self.due.insert((due, pipe.id));
         }
         pipe.in_flight_bytes += packet.as_ref().map_or(0, Bytes::len);
+        while let Some(bytes) = packet.as_mut().filter(|it| it.len() > TURN_BYTES)
+            && self.slow_links.contains_key(&pipe.from)
+        {
+            pipe.in_flight
+                .push_back((due, Some(bytes.split_to(TURN_BYTES))));
+        }
         pipe.in_flight.push_back((due, packet));
     }
 

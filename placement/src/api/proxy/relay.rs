@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version, header};
 use axum::response::Response;
 use holdfast_common::env::clock;
-use holdfast_common::env::tcp::TcpStream;
+use holdfast_common::rpc::Resolver;
 use holdfast_common::security::tls::socket;
 use holdfast_common::security::tls::{IdentityKind, Tls};
 use holdfast_common::types::role::Role;
@@ -49,7 +49,8 @@ impl ProxyConnection {
     ) -> Result<Self, String> {
         let unreachable =
             |error: &dyn std::fmt::Display| format!("{address} is unreachable: {error}");
-        let connecting = clock::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+        let resolver = Resolver::default();
+        let connecting = clock::timeout(CONNECT_TIMEOUT, resolver.connect(address)).await;
         let stream = connecting
             .map_err(|error| unreachable(&error))?
             .map_err(|error| unreachable(&error))?;

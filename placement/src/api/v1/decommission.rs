@@ -133,7 +133,8 @@ async fn wait_until_done(
     };
     tokio::select! {
         finished = clock::timeout(MAX_WAIT, poll) => finished.unwrap_or(Ok(false)),
-        () = ctx.leader_state.ended.cancelled() => Ok(false),
+        // The removal of this leader's own server ends its leadership.
+        () = ctx.leader_state.ended.cancelled() => ctx.with_view(|view| is_done(id, intent, view)),
     }
 }
 

@@ -14,7 +14,7 @@ mod settings;
 mod stats;
 mod stores;
 pub(super) mod tokens;
-mod unsafe_recovery;
+pub(super) mod unsafe_recovery;
 pub(super) mod users;
 
 use axum::Router;

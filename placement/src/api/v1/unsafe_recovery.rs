@@ -2,6 +2,8 @@
 //! `docs/operations/unsafe-recovery.md`.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -23,6 +25,7 @@ use crate::api::render;
 use crate::api::response::ok_or_accepted;
 use crate::api::state::LeaderContext;
 use crate::cluster::view::StoreHealth;
+use crate::coordinator::member::Member;
 use crate::operator::{OperatorIntent, OperatorKind, RecoverySpec, SYSTEM_RANGE, source};
 use crate::recovery::unsafe_recovery::{
     RangeAssessment, RecoveryDecision, SurvivorReports, affected_ranges, assess, check_lost_stores,
@@ -32,6 +35,9 @@ use crate::schedule::{Proposal, StoreScore, decision};
 
 /// Timeout for a store's report of its surviving replicas.
 const STORE_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Pause between two attempts to recover the ranges of a survivor.
+const SURVIVOR_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Scheduler name under which recoveries appear in the decision log.
 const DECISION_SOURCE: &str = "recovery";
@@ -65,6 +71,37 @@ pub(crate) async fn recover_all(
     JsonBody(request): JsonBody<RecoveryRequest>,
 ) -> Result<Response, Problem> {
     recover(&ctx, None, mode, request).await
+}
+
+/// Recovers the ranges that `holdfast server recover` has left without a quorum. It keeps looking,
+/// because the survivor's logs may hold splits that the range map lacks.
+pub(crate) async fn recover_ranges_of_survivor(member: &Arc<Member>) -> Infallible {
+    loop {
+        clock::sleep(SURVIVOR_INTERVAL).await;
+        if !member.state().recovery.survivor.is_some() {
+            continue;
+        }
+
+        let lost = member.state().abandoned_stores();
+        let Some(leader_state) = member.leader_state().ok().filter(|_| !lost.is_empty()) else {
+            continue;
+        };
+        let ctx = LeaderContext {
+            member: member.clone(),
+            leader_state,
+        };
+        let mode = RunMode {
+            wait: false,
+            dry_run: false,
+        };
+        let request = RecoveryRequest {
+            lost_stores: lost.iter().map(|store| store.0).collect(),
+            create_empty: false,
+        };
+        if let Err(problem) = recover(&ctx, None, mode, request).await {
+            tracing::warn!(error = problem.detail(), "cannot recover the ranges yet");
+        }
+    }
 }
 
 async fn recover(

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashSet};
 
 use holdfast_api::store::EvacuationPlan;
-use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Role};
@@ -502,10 +501,8 @@ fn leaders_follow_leader_preference_and_converge() {
 fn slow_store_gets_leaders_only_after_recovering() {
     let mut cluster = build_cluster(&["a", "b", "c"], 12, &[]);
     for (is_slow, share) in [(true, 0..=0), (false, 3..=4)] {
-        let store = StoreId(3);
-        cluster
-            .reports
-            .record_slow_disk(SlowDiskReport { store, is_slow }, cluster.now);
+        cluster.stores.slow = is_slow.then_some(StoreId(3));
+        cluster.heartbeats();
         run_until_converged(&mut cluster, balance_leaders::propose);
         assert!(
             share.contains(&leader_counts(&cluster)[2]),

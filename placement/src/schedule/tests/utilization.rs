@@ -1,6 +1,5 @@
 //! Tests of when leaders gather and when load spreads, with all schedulers on a mock cluster.
 
-use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::types::ids::{RangeId, StoreId};
 
 use super::convergence::{leader_counts, replica_counts};
@@ -212,11 +211,8 @@ fn unsuitable_store_gathers_nothing() {
     let obstacles: [fn(&mut MockCluster); 3] = [
         |cluster| cluster.state.settings.leader_preference = vec!["zone=b".into()],
         |cluster| {
-            let report = SlowDiskReport {
-                store: StoreId(1),
-                is_slow: true,
-            };
-            cluster.reports.record_slow_disk(report, cluster.now);
+            cluster.stores.slow = Some(StoreId(1));
+            cluster.heartbeats();
         },
         |cluster| {
             for client in [2, 3] {

@@ -20,6 +20,8 @@ const DISK_BYTES: u64 = 1000 << 30;
 /// All stores of a mock cluster.
 #[derive(Default)]
 pub(crate) struct MockStores {
+    /// The store that reports a slow disk.
+    pub(crate) slow: Option<StoreId>,
     /// The actual state of each range.
     pub(crate) ranges: BTreeMap<RangeId, MockRange>,
     /// The replicas of each running store. A store without an entry sends no heartbeats.
@@ -70,6 +72,7 @@ impl MockStores {
             .collect();
         replicas.extend(stale_reports);
         StoreHeartbeat {
+            is_slow: self.slow == Some(store),
             store,
             incarnation,
             sequence,

@@ -34,7 +34,7 @@ pub(super) async fn auth_status(
     call: &Call,
     _: pb::AuthStatusRequest,
 ) -> CallResult<pb::AuthStatusResponse> {
-    let table = table(call).await?;
+    let table = table(call)?;
     let rules = table.rules();
     let header = header(call).await;
     // etcd starts at 1, and does not count `AuthEnable`.
@@ -83,7 +83,7 @@ pub(super) async fn user_get(
     if call.principal.name() != Some(&request.name) {
         call.authorize_admin()?;
     }
-    let table = table(call).await?;
+    let table = table(call)?;
     let user = table.rules().users.get(&request.name);
     let user = user.ok_or_else(|| status::access_error(AccessError::UserNotFound(request.name)))?;
     let roles = user.roles.iter().cloned().collect();
@@ -96,7 +96,7 @@ pub(super) async fn user_list(
     _: pb::AuthUserListRequest,
 ) -> CallResult<pb::AuthUserListResponse> {
     call.authorize_admin()?;
-    let users = table(call).await?.rules().users.keys().cloned().collect();
+    let users = table(call)?.rules().users.keys().cloned().collect();
     let header = header(call).await;
     Ok(pb::AuthUserListResponse { header, users })
 }
@@ -138,7 +138,7 @@ pub(super) async fn role_get(
     request: pb::AuthRoleGetRequest,
 ) -> CallResult<pb::AuthRoleGetResponse> {
     let name = request.role;
-    let table = table(call).await?;
+    let table = table(call)?;
     let caller = call
         .principal
         .name()
@@ -165,7 +165,7 @@ pub(super) async fn role_list(
     _: pb::AuthRoleListRequest,
 ) -> CallResult<pb::AuthRoleListResponse> {
     call.authorize_admin()?;
-    let roles = table(call).await?.rules().roles.keys().cloned().collect();
+    let roles = table(call)?.rules().roles.keys().cloned().collect();
     let header = header(call).await;
     Ok(pb::AuthRoleListResponse { header, roles })
 }
@@ -194,12 +194,9 @@ pub(super) async fn role_revoke_permission(
     commit(call, Change::RevokePermission(request.role, keys)).await
 }
 
-async fn table(call: &Call) -> Result<Arc<AccessTable>, Status> {
-    let authorizer = &call.service.authorizer;
-    authorizer
-        .wait_until_ready(call.deadline().saturating_duration_since(clock::now()))
-        .await;
-    authorizer
+fn table(call: &Call) -> Result<Arc<AccessTable>, Status> {
+    call.service
+        .authorizer
         .fresh_table()
         .map_err(|error| status::not_admitted(error.into()))
 }
@@ -212,7 +209,7 @@ async fn header(call: &Call) -> Option<pb::ResponseHeader> {
 
 /// Returns the token for a user name and a password.
 async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Status> {
-    let table = table(call).await?;
+    let table = table(call)?;
     if table.is_open_to(call.certificate.as_ref()) {
         return Err(status::auth_not_enabled());
     }

@@ -183,8 +183,10 @@ async fn serve(
         .map(|value| wire::timeout(value.as_bytes()))
         .transpose()?;
     ctx.timeout = timeout.unwrap_or(DEFAULT_DEADLINE);
-    let admitted = admit(ctx, conn_state, protocol, method).await;
-    admitted
+    if method.kind != Kind::Public && service.membership.is_starting() {
+        return Err(status::starting());
+    }
+    admit(ctx, conn_state, protocol, method)
         .inspect_err(|problem| service.record_rejection(problem))
         .map_err(status::not_admitted)?;
     let _in_flight = ctx.reserve_in_flight(&service.operations, 1)?;
@@ -257,7 +259,7 @@ async fn serve(
     }
 }
 
-async fn admit(
+fn admit(
     ctx: &mut RequestContext<'_>,
     conn_state: &ConnState,
     protocol: Protocol,
@@ -270,7 +272,7 @@ async fn admit(
             table.is_ok_and(|it| it.is_open_to(conn_state.identity.as_ref()))
         };
         normalize_token(&mut ctx.head.headers, is_open);
-        ctx.admit(conn_state, DEFAULT_DEADLINE).await?;
+        ctx.admit(conn_state)?;
     }
     // The host check protects plaintext listeners from browsers, which use HTTP/2 only with TLS.
     // gRPC is exempt, because its clients often send another endpoint's name or a placeholder as

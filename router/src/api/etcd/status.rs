@@ -135,6 +135,12 @@ fn with_detail(mut status: Status, detail: &str) -> Status {
     status
 }
 
+/// Returns the error of a router that is starting. Only after this message does etcd's Go client
+/// repeat a write on another endpoint.
+pub(super) fn starting() -> Status {
+    Status::unavailable("there is no connection available")
+}
+
 /// Converts a failed access check. Missing or stale access rules are not reported as "no leader",
 /// after which Go clients would not resume their watches.
 pub(super) fn not_admitted(problem: Problem) -> Status {

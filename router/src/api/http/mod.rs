@@ -12,7 +12,6 @@ mod openapi;
 pub(crate) mod resource;
 pub(crate) mod v1;
 
-use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use http::header::{IF_MATCH, IF_NONE_MATCH};
 use http::{Method, Response};
 
@@ -36,8 +35,7 @@ pub(crate) async fn handle(
     ctx.check_origin()?;
     if !resource.is_public() {
         ctx.timeout = codec::query::requested_timeout(ctx.head.uri.query());
-        ctx.admit(conn_state, ctx.timeout.min(DEFAULT_DEADLINE))
-            .await?;
+        ctx.admit(conn_state)?;
     }
     ctx.check_host()?;
 

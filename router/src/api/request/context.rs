@@ -119,15 +119,13 @@ impl<'a> RequestContext<'a> {
         }
     }
 
-    /// Authenticates the request and applies its quotas. A router that has just started waits for
-    /// the access rules, as for the range map, for up to `timeout`.
-    pub(crate) async fn admit(
-        &mut self,
-        conn_state: &ConnState,
-        timeout: Duration,
-    ) -> Result<(), Problem> {
-        if !self.service.authorizer.is_ready() {
-            self.service.authorizer.wait_until_ready(timeout).await;
+    /// Authenticates the request and applies its quotas. A router that is starting rejects it at
+    /// once, so that the client tries another.
+    pub(crate) fn admit(&mut self, conn_state: &ConnState) -> Result<(), Problem> {
+        if self.service.membership.is_starting() {
+            let detail =
+                "this router is starting, or cannot reach the placement driver: try another";
+            return Err(Problem::new(ProblemCode::Unavailable, detail));
         }
 
         let header = self.head.headers.get(AUTHORIZATION);

@@ -79,12 +79,6 @@ pub(crate) trait Operation {
         Default::default()
     }
 
-    /// Returns the number of earlier equivalent requests that timed out. Each one doubles the
-    /// initial attempt timeout.
-    fn prior_timeouts(&self) -> u32 {
-        0
-    }
-
     /// Returns true if a caller still waits for the result. Otherwise the operation ends at the
     /// next failure.
     fn is_awaited(&self) -> bool {
@@ -182,8 +176,8 @@ pub(crate) struct RequestSender {
 }
 
 impl RequestSender {
-    /// Creates the sender of the first worker. The first attempt of a request times out after
-    /// `attempt_timeout`, which doubles after each timeout.
+    /// Creates the sender of the first worker. An attempt ends if its store has neither responded
+    /// nor confirmed its leadership for `attempt_timeout`, which doubles each time that happens.
     pub(crate) fn new(
         routing: Arc<RoutingTable>,
         metrics: Arc<RouterMetrics>,
@@ -228,7 +222,7 @@ impl RequestSender {
     pub(crate) fn selector_for(&self, consistency: kv::Consistency) -> ReplicaSelector {
         match consistency {
             kv::Consistency::Linearizable | kv::Consistency::Snapshot(_) => ReplicaSelector::Leader,
-            kv::Consistency::Stale => {
+            kv::Consistency::Stale | kv::Consistency::Local(_) => {
                 ReplicaSelector::Any(self.next_replica.fetch_add(1, Ordering::Relaxed))
             }
         }
@@ -240,10 +234,7 @@ impl RequestSender {
         operation: &mut O,
         deadline: Instant,
     ) -> Result<O::Response, RequestError> {
-        let mut retry_state = RetryState {
-            timeouts: operation.prior_timeouts(),
-            ..RetryState::default()
-        };
+        let mut retry_state = RetryState::default();
         loop {
             // Each attempt is routed again, because failures and the map stream update the cache.
             let key = operation.route_key();
@@ -302,21 +293,22 @@ impl RequestSender {
         retry_state: &mut RetryState,
         deadline: Instant,
     ) -> Result<O::Response, AttemptFailure> {
-        // The attempt has its own timeout, so that a hung store leaves time to try another.
         let request = operation.encode_request(&destination.route);
         let now = clock::now();
         retry_state.sent_at = Some(now);
-        let deadline = deadline.min(now + self.attempt_timeout(retry_state));
+        let timeout = self.attempt_timeout * (1 << retry_state.timeouts.min(8));
 
         let (RouteKey::At(key) | RouteKey::Before(key)) = operation.route_key();
         let target = (destination.route.descriptor.id, destination.store);
         let mut timer = CallTimer::start(operation.method(), Some(target), key, now);
         timer.route = Some(&destination.route);
-        let result = destination
-            .connections
-            .peer(self.worker, operation.lane())
-            .call_at(now, operation.method(), request, deadline)
-            .await;
+        let peer = self.peer(&destination.connections, operation.lane());
+        let mut call = peer.call_at(now, operation.method(), request, deadline);
+        let result = match clock::timeout_at(now + timeout / 2, &mut call).await {
+            Ok(result) => result,
+            // Boxed to keep the future of a request small.
+            Err(_) => Box::pin(self.wait_while_leading(call, destination, timeout / 2)).await,
+        };
 
         let result = result
             .map_err(|error| transport_failure(destination, &error))
@@ -325,6 +317,32 @@ impl RequestSender {
             });
         timer.finish(result.as_ref().err());
         result
+    }
+
+    /// Waits for a slow call while its store confirms in every `interval` that it leads the range.
+    ///
+    /// No other store could serve the request then, and a second copy would add to the load of a
+    /// slow disk or link. A store that hangs or has lost its quorum leaves time to try another.
+    async fn wait_while_leading(
+        &self,
+        mut call: rpc::Call,
+        destination: &Destination,
+        interval: Duration,
+    ) -> Result<Bytes, rpc::Error> {
+        let peer = self.peer(&destination.connections, Lane::Control);
+        let request = proto::encode(&(destination.route.descriptor.id, u64::MAX));
+        loop {
+            let end = clock::now() + interval;
+            let check = peer.call(method::STORE_READ_INDEX, request.clone(), end);
+            if let Ok(result) = clock::timeout_at(end, &mut call).await {
+                return result;
+            }
+
+            let index = check.await.map(|body| proto::decode::<Option<u64>>(&body));
+            if !matches!(index, Ok(Ok(Some(_)))) {
+                return Err(rpc::Error::DeadlineExceeded { sent: true });
+            }
+        }
     }
 
     fn decode_response<O: Operation>(
@@ -350,11 +368,6 @@ impl RequestSender {
                 Err(AttemptFailure::InvalidResponse)
             }
         }
-    }
-
-    /// Returns the timeout of the current attempt.
-    fn attempt_timeout(&self, retry_state: &RetryState) -> Duration {
-        self.attempt_timeout * (1 << retry_state.timeouts.min(8))
     }
 
     /// Handles a store's rejection: logs it, updates the routing table and records any lock
@@ -411,12 +424,7 @@ impl RequestSender {
             .sent_at
             .take()
             .map_or(Duration::ZERO, |at| at.elapsed());
-        // A request loses its place in a lock queue when its attempt ends. If it waited for over
-        // half of its timeout, the next attempt gets a longer one, so that it can reach the front.
-        if failure == AttemptFailure::Locked && attempt_time > self.attempt_timeout(retry_state) / 2
-        {
-            retry_state.timeouts += 1;
-        }
+
         if failure == AttemptFailure::NotReady {
             retry_state.not_ready_time = retry_state.not_ready_time.max(attempt_time);
         }
@@ -547,7 +555,7 @@ struct RetryState {
     attempts: u32,
     /// Number of attempts since the last backoff.
     attempts_since_backoff: u32,
-    /// Number of attempts that timed out waiting for a response or in a lock queue.
+    /// Number of attempts that timed out waiting for a response.
     timeouts: u32,
     /// Number of attempts rejected because of overload.
     busy_attempts: u32,

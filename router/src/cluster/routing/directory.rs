@@ -84,6 +84,7 @@ pub(crate) struct StoreConnections {
 struct WorkerConnections {
     fast: Peer,
     bulk: Peer,
+    control: Peer,
 }
 
 impl StoreConnections {
@@ -98,6 +99,7 @@ impl StoreConnections {
         match lane {
             Lane::Fast => &lanes.fast,
             Lane::Bulk => &lanes.bulk,
+            Lane::Control => &lanes.control,
         }
     }
 }
@@ -271,12 +273,21 @@ impl RoutingTable {
         let route = state.route(route_key).ok_or(RouteError::NoRoute)?;
         let connections_to =
             |store: StoreId| state.stores.get(&store).filter(|_| !tried.contains(&store));
-        candidates(route, selector)
-            .find_map(|store| Some((store, connections_to(store)?.clone())))
+        let mut stores =
+            candidates(route, selector).filter_map(|store| Some((store, connections_to(store)?)));
+
+        // If any replica will do, skip those that would first have to time out.
+        let chosen = match selector {
+            ReplicaSelector::Leader => stores.next(),
+            ReplicaSelector::Any(_) => {
+                stores.min_by_key(|(_, it)| it.peer(0, Lane::Fast).has_failed())
+            }
+        };
+        chosen
             .map(|(store, connections)| Destination {
                 route: route.clone(),
                 store,
-                connections,
+                connections: connections.clone(),
             })
             .ok_or(RouteError::NoAddress)
     }
@@ -400,6 +411,7 @@ impl RoutingTable {
         let lanes = |client: &Client| WorkerConnections {
             fast: client.peer(address, Lane::Fast),
             bulk: client.peer(address, Lane::Bulk),
+            control: client.peer(address, Lane::Control),
         };
         let connections = StoreConnections {
             address: address.to_owned(),

@@ -50,7 +50,7 @@ impl ReadConsistency {
     pub(crate) fn revision(self) -> Option<Revision> {
         match self.consistency {
             Consistency::Snapshot(revision) => Some(revision),
-            Consistency::Linearizable | Consistency::Stale => None,
+            Consistency::Linearizable | Consistency::Stale | Consistency::Local(_) => None,
         }
     }
 

@@ -35,8 +35,8 @@ pub(super) struct TxnAttempt<'a> {
     ctx: &'a TxnContext,
     /// Transaction ID of this attempt.
     pub(super) id: TxnId,
-    /// Number of lock requests that timed out in earlier attempts.
-    timeouts: u32,
+    /// Additional time for which other requests wait for the locks before they abort the attempt.
+    grace: Duration,
     /// See [`Self::new`].
     fail_fast: bool,
     /// Locking strategy for the remaining ranges.
@@ -55,13 +55,12 @@ pub(super) struct TxnAttempt<'a> {
 }
 
 impl<'a> TxnAttempt<'a> {
-    /// Creates an attempt with a new ID. `timeouts` is the number of lock requests that timed out
-    /// in earlier attempts. With `fail_fast`, the attempt ends if a lock is not granted quickly,
-    /// which leaves time for the caller to try something else.
+    /// Creates an attempt with a new ID. With `fail_fast`, the attempt ends if a lock is not
+    /// granted quickly, which leaves time for the caller to try something else.
     pub(super) fn new(
         sender: &'a TxnSender,
         ctx: &'a TxnContext,
-        timeouts: u32,
+        grace: Duration,
         fail_fast: bool,
         order: LockStrategy,
         reserve_reads: &'a mut ReserveReadBytes,
@@ -70,7 +69,7 @@ impl<'a> TxnAttempt<'a> {
             sender,
             ctx,
             id: sender.manager.next_id(),
-            timeouts,
+            grace,
             fail_fast,
             order,
             unlocked_len: ctx.keys.len(),
@@ -146,9 +145,9 @@ impl<'a> TxnAttempt<'a> {
         }
 
         let id = self.id;
-        let timeouts = self.timeouts;
+        let grace = self.grace;
         let lock = |part: &Range<usize>| {
-            let mut lock = LockOp::new(ctx, id, &ctx.keys[part.clone()], timeouts);
+            let mut lock = LockOp::new(ctx, id, &ctx.keys[part.clone()], grace);
             lock.wait_on_conflict = false;
             lock
         };
@@ -186,7 +185,7 @@ impl<'a> TxnAttempt<'a> {
     /// Locks the largest unlocked key, together with the other keys in its range.
     async fn lock_next_range(&mut self) -> Result<(), RequestError> {
         let ctx = self.ctx;
-        let mut lock = LockOp::new(ctx, self.id, &ctx.keys[..self.unlocked_len], self.timeouts);
+        let mut lock = LockOp::new(ctx, self.id, &ctx.keys[..self.unlocked_len], self.grace);
         let result = lock.send(self.sender, self.lock_deadline()).await;
         // If the outcome is unknown, the keys may be locked and must be released later.
         if lock_order::may_be_locked(&result) {

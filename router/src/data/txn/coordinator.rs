@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
+use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{Condition, Txn};
 use holdfast_common::proto::txn::{TxnId, TxnStep};
 use holdfast_common::types::key::Key;
@@ -13,6 +15,7 @@ use super::attempt::TxnAttempt;
 use super::context::{ReserveReadBytes, TxnContext, TxnOutcome};
 use super::driver::{self, AttemptResult, Driver, NextStep, Protocol};
 use super::lock_order::LockStrategy;
+use super::lock_resolver::extend_grace;
 use super::requests::{self, AnchorOp, send_despite_overload};
 use super::sender::TxnSender;
 use super::snapshot;
@@ -71,7 +74,7 @@ pub(super) async fn execute(
     let protocol = KeyLocks {
         ctx: ctx.clone(),
         order: LockStrategy::Parallel,
-        timeouts: 0,
+        grace: Duration::ZERO,
         reserve_reads,
         reservation: Box::new(reservation),
     };
@@ -94,8 +97,8 @@ fn swapped_keys(txn: &Txn) -> BTreeSet<Key> {
 struct KeyLocks {
     ctx: Arc<TxnContext>,
     order: LockStrategy,
-    /// Number of attempts that timed out waiting for a response.
-    timeouts: u32,
+    /// See [`extend_grace`].
+    grace: Duration,
     reserve_reads: ReserveReadBytes,
     reservation: Box<dyn Send>,
 }
@@ -116,8 +119,9 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
         // knows the outcome of the original.
         let fail_fast = has_idempotency_key && driver.failures == 0;
         let reserve = &mut self.reserve_reads;
-        let attempt = TxnAttempt::new(sender, ctx, self.timeouts, fail_fast, self.order, reserve);
+        let attempt = TxnAttempt::new(sender, ctx, self.grace, fail_fast, self.order, reserve);
         let id = attempt.id;
+        let started = clock::now();
         let (next, error) = match attempt.run(driver).await {
             Ok(outcome) => return Ok(ControlFlow::Break(outcome)),
             Err(failure) => failure,
@@ -126,9 +130,9 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
         // Later attempts lock sequentially and wait for conflicting locks, so that no transaction
         // starves. They must start after the abort floor, or the anchor range rejects them too.
         self.order = LockStrategy::Sequential;
-        self.timeouts += u32::from(error.failure == AttemptFailure::ResponseTimeout);
         if let AttemptFailure::TxnAborted { floor } = error.failure {
             sender.manager.advance_clock(floor);
+            extend_grace(&mut self.grace, started);
         }
         if ctx.client_disconnected.is_cancelled() {
             return Err(error);

@@ -41,6 +41,15 @@ const MAX_BACKOFF_DOUBLINGS: u32 = 3;
 /// Maximum number of conflicting keys recorded per transaction.
 const MAX_KEYS_PER_TXN: usize = 16;
 
+/// Maximum grace period of a lock, and thus the longest additional wait after a router failure.
+const MAX_GRACE: Duration = Duration::from_secs(30);
+
+/// Extends a transaction's grace period after an attempt that began at `started` was aborted.
+/// Waiting requests would otherwise abort every attempt of a slow transaction.
+pub(super) fn extend_grace(grace: &mut Duration, started: Instant) {
+    *grace = (*grace).max(2 * started.elapsed()).min(MAX_GRACE);
+}
+
 /// Returns a handler that records lock conflicts, and starts resolving a holder once it has been
 /// blocking other requests for about `lock_timeout`.
 pub(crate) fn conflict_handler(lock_timeout: Duration) -> LockConflictHandler {
@@ -64,8 +73,14 @@ pub(crate) fn conflict_handler(lock_timeout: Duration) -> LockConflictHandler {
         let conflicts = conflicts.clone();
         let locked = Vec::from_iter(keys.iter().map(Span::single));
         tokio::spawn(async move {
-            // Same timeout as a first attempt. If that is too short, a later conflict retries.
-            let is_resolved = resolve_txn(&sender, txn, &anchor, &locked, 2 * lock_timeout).await;
+            // A later conflict retries with more time, in case the anchor range is only slow.
+            let failures = conflicts
+                .lock()
+                .entries
+                .get(&txn)
+                .map_or(0, |it| it.failures);
+            let timeout = lock_timeout * (2 << failures.min(MAX_BACKOFF_DOUBLINGS));
+            let is_resolved = resolve_txn(&sender, txn, &anchor, &locked, timeout).await;
             let mut conflicts = conflicts.lock();
             conflicts.finish_resolving(txn, is_resolved, clock::now(), lock_timeout);
         });

@@ -2,6 +2,7 @@
 //! anchor range.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
@@ -83,19 +84,13 @@ pub(super) struct LockOp<'a> {
     /// Keys that the last request reads, in the order of [`LockKeysResponse::reads`].
     pub reads: Vec<Key>,
     lane: Lane,
-    /// See [`Operation::prior_timeouts`].
-    prior_timeouts: u32,
+    /// See [`LockKeys::grace_ms`].
+    grace: Duration,
 }
 
 impl<'a> LockOp<'a> {
-    /// Creates a request that locks the last of `keys` for transaction `id`. `prior_timeouts` is
-    /// the number of earlier lock requests that timed out.
-    pub(super) fn new(
-        ctx: &'a TxnContext,
-        id: TxnId,
-        keys: &'a [Key],
-        prior_timeouts: u32,
-    ) -> Self {
+    /// Creates a request that locks the last of `keys` for transaction `id`.
+    pub(super) fn new(ctx: &'a TxnContext, id: TxnId, keys: &'a [Key], grace: Duration) -> Self {
         Self {
             ctx,
             id,
@@ -106,7 +101,7 @@ impl<'a> LockOp<'a> {
             first_requested: keys.len(),
             reads: Vec::new(),
             lane: Lane::Fast,
-            prior_timeouts,
+            grace,
         }
     }
 
@@ -144,16 +139,13 @@ impl Operation for LockOp<'_> {
             false => 0,
         };
         let keys = &self.keys[self.first_requested..];
-        let lock = lock_keys(self.ctx, self.id, keys, self.wait_on_conflict);
+        let mut lock = lock_keys(self.ctx, self.id, keys, self.wait_on_conflict);
+        lock.grace_ms = self.grace.as_millis() as u32;
         self.reads = lock.reads.clone();
         let request = sessionless_request(route, self.last, TxnStep::Lock(Box::new(lock)));
         let request = proto::encode(&request);
         self.lane = lane_for_size(request.len());
         request
-    }
-
-    fn prior_timeouts(&self) -> u32 {
-        self.prior_timeouts
     }
 
     fn is_awaited(&self) -> bool {
@@ -296,7 +288,7 @@ mod tests {
 
     /// Returns the lock request that a range starting at `start` receives, and its routing key.
     fn lock_request(ctx: &TxnContext, start: &'static str) -> (LockKeys, Key) {
-        encoded_lock(LockOp::new(ctx, ID, &ctx.keys, 0), start)
+        encoded_lock(LockOp::new(ctx, ID, &ctx.keys, Duration::ZERO), start)
     }
 
     fn encoded_lock(mut lock: LockOp<'_>, start: &'static str) -> (LockKeys, Key) {
@@ -340,7 +332,7 @@ mod tests {
         let part = &ctx.keys[2..];
         assert_eq!(part, [key("n"), key("p"), key("z")]);
         for start in ["m", "x", ""] {
-            let mut op = LockOp::new(&ctx, ID, part, 0);
+            let mut op = LockOp::new(&ctx, ID, part, Duration::ZERO);
             op.wait_on_conflict = false;
             let (lock, routing_key) = encoded_lock(op, start);
             assert!(!lock.wait);

@@ -28,6 +28,7 @@ use super::driver::{
     after_lock_failure,
 };
 use super::lock_order::may_be_locked;
+use super::lock_resolver::extend_grace;
 use super::requests::sessionless_request;
 use super::sender::TxnSender;
 use crate::cluster::dispatch::retry::AttemptFailure;
@@ -35,9 +36,6 @@ use crate::cluster::dispatch::sender::{INVALID_RESPONSE, Operation, RequestError
 use crate::cluster::routing::directory::RouteKey;
 use crate::cluster::routing::range_cache::CachedRoute;
 use crate::data::kv::point::WriteOp;
-
-/// Maximum grace period of a lock, and thus the longest additional wait after a router failure.
-const MAX_GRACE: Duration = Duration::from_secs(30);
 
 /// The spans that a transaction has locked, in key order, with the revisions of their locks.
 #[derive(Clone, Debug, Default)]
@@ -148,9 +146,7 @@ where
 
         if let AttemptFailure::TxnAborted { floor } = error.failure {
             driver.sender.manager.advance_clock(floor);
-            // Extend the grace period, or waiting requests would abort every attempt of a slow
-            // transaction.
-            self.grace = self.grace.max(2 * started.elapsed()).min(MAX_GRACE);
+            extend_grace(&mut self.grace, started);
         }
         Ok(ControlFlow::Continue((next, error)))
     }
@@ -300,10 +296,6 @@ impl Operation for LockSpansOp<'_> {
         }));
         let key = key.as_ref().unwrap_or(&self.attempt.driver.anchor);
         proto::encode(&sessionless_request(route, key, step))
-    }
-
-    fn prior_timeouts(&self) -> u32 {
-        self.attempt.driver.failures
     }
 
     fn is_awaited(&self) -> bool {

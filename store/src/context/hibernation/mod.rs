@@ -23,7 +23,7 @@ use self::suspend::SuspendDetector;
 
 /// Maximum time the Raft log may stall before this store counts as failed. Stalls of a few seconds
 /// are common, and cost less than thousands of elections. Ranges with writes [move away
-/// sooner](crate::health::slow_disk).
+/// sooner](crate::health).
 const MAX_LOG_STALL: Duration = Duration::from_secs(10);
 
 /// Store-wide hibernation and failure detection state.

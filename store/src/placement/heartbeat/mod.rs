@@ -23,7 +23,6 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::placement_client::{Error as CallError, PlacementClient};
 use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
-use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::method;
 use holdfast_common::proto::placement::{
     Error as PlacementError, RegisterRequest, RegisterResponse, Step, StepError,
@@ -51,17 +50,13 @@ const INITIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Heartbeat interval of a store that was removed from the cluster.
 const REMOVED_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Minimum time between heartbeats while the placement driver does not recognize this store. Each
-/// of them is a full heartbeat.
-const UNKNOWN_STORE_MIN_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum pause after failed heartbeats. Each of them is followed by a full heartbeat.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Timeout of one call to the placement driver.
+/// Timeout of one call to the placement driver. Failed heartbeats double it, at most twice.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Timeout of a slow-disk report. It is short because it delays the next heartbeat.
-const SLOW_DISK_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Interval at which divergence and slow-disk reports are repeated.
+/// Interval at which divergence reports are repeated.
 const RESEND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Bounds on the heartbeat interval that the placement driver can set, in milliseconds.
@@ -86,10 +81,10 @@ pub(crate) struct Heartbeater {
     sample_above: u64,
     /// True if the placement driver has lost its state and does not recognize this store.
     is_unknown_store: bool,
+    /// Number of consecutive failed heartbeats.
+    failures: u32,
     /// The diverged ranges last reported to the placement driver, and the time of that report.
     last_divergence_report: (Vec<CheckReport>, Instant),
-    /// Time of the last slow-disk report, or `None` if the disk was last reported as healthy.
-    last_slow_disk_report: Option<Instant>,
 }
 
 impl Heartbeater {
@@ -113,8 +108,8 @@ impl Heartbeater {
             interval: INITIAL_INTERVAL,
             sample_above: u64::MAX,
             is_unknown_store: false,
+            failures: 0,
             last_divergence_report: (Vec::new(), clock::now()),
-            last_slow_disk_report: None,
         }
     }
 
@@ -123,11 +118,7 @@ impl Heartbeater {
         let host = self.host.clone();
         loop {
             self.heartbeat().await;
-            let min_interval = if self.is_unknown_store {
-                UNKNOWN_STORE_MIN_INTERVAL
-            } else {
-                MIN_INTERVAL
-            };
+            let min_interval = MAX_BACKOFF.min(MIN_INTERVAL * (1 << self.failures.min(8)));
             let earliest = clock::now() + min_interval;
             tokio::select! {
                 () = host.ctx.dirty_ranges.changed() => {}
@@ -151,10 +142,14 @@ impl Heartbeater {
 
         self.utilization.update(&self.host, now);
         let messages = self.collect_reports(is_periodic);
-        match self.send(messages).await {
+        let result = self.send(messages).await;
+        self.failures = match result {
+            Ok(()) => 0,
+            Err(_) => self.failures.saturating_add(1),
+        };
+        match result {
             Ok(()) => {
                 self.report_divergence().await;
-                self.report_slow_disk().await;
             }
             Err(CallError::Rejected(PlacementError::StateOutdated)) => {
                 self.restore_placement_state().await
@@ -201,6 +196,7 @@ impl Heartbeater {
                 }
                 HeartbeatMessage::Last(mut heartbeat) => {
                     heartbeat.utilization = self.utilization.get();
+                    heartbeat.is_slow = self.host.ctx.statuses.local().is_slow;
                     heartbeat.seen = self.retained.summary(&heartbeat.replicas);
                     let response = self.call(method::PLACEMENT_HEARTBEAT, &heartbeat).await?;
                     self.handle_response(response);
@@ -215,7 +211,7 @@ impl Heartbeater {
         method: u16,
         request: &impl Serialize,
     ) -> Result<R, CallError> {
-        let deadline = clock::now() + CALL_TIMEOUT;
+        let deadline = clock::now() + CALL_TIMEOUT * (1 << self.failures.min(2));
         self.placement.call(method, request, deadline).await
     }
 
@@ -231,6 +227,10 @@ impl Heartbeater {
         self.retained.record_auth(response.auth_required);
         self.retained.update_ids(response.ids);
         self.sample_above = response.sample_threshold;
+        self.host
+            .ctx
+            .statuses
+            .update_local(|status| status.is_behind_relays = response.is_behind_relays);
         self.host
             .ctx
             .staging
@@ -266,34 +266,6 @@ impl Heartbeater {
             Err(error) => {
                 tracing::warn!(%error, "failed to report diverged ranges to the placement driver")
             }
-        }
-    }
-
-    /// Reports whenever the disk becomes slow or recovers, and repeats the report periodically
-    /// while it is slow. A lost report is corrected by the next one, or when the previous one
-    /// expires at the placement driver.
-    async fn report_slow_disk(&mut self) {
-        let now = clock::now();
-        let is_slow = self.host.ctx.slow_disks.is_local_slow();
-        if is_slow == self.last_slow_disk_report.is_some()
-            && self
-                .last_slow_disk_report
-                .is_none_or(|sent_at| now < sent_at + RESEND_INTERVAL)
-        {
-            return;
-        }
-        self.last_slow_disk_report = is_slow.then_some(now);
-        let report = SlowDiskReport {
-            store: self.host.ctx.store,
-            is_slow,
-        };
-        let call = self.placement.call::<_, ()>(
-            method::PLACEMENT_REPORT_SLOW_DISK,
-            &report,
-            now + SLOW_DISK_REPORT_TIMEOUT,
-        );
-        if let Err(error) = call.await {
-            tracing::debug!(%error, "failed to report slow-disk status to the placement driver");
         }
     }
 

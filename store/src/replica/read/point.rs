@@ -131,6 +131,7 @@ async fn get(
         Consistency::Linearizable => get_unexpired(replica, request, reply).await,
         Consistency::Snapshot(revision) => get_on_leader(replica, request, revision, reply).await,
         Consistency::Stale => get_stale(replica, request, reply).await,
+        Consistency::Local(_) => Err(Error::Invalid("a local read must be a scan".to_owned())),
     }
 }
 

@@ -137,6 +137,13 @@ pub(crate) async fn scan(
             }
             page
         }
+        Consistency::Local(revision) => {
+            // The router then tries another replica.
+            if replica.local_revision(request.target, span)? < revision {
+                return Err(replica.not_leader());
+            }
+            read_page(replica, request, span, revision).await?
+        }
         Consistency::Linearizable => {
             return Err(Error::Invalid(
                 "a scan must be stale or name a revision".to_owned(),
@@ -207,9 +214,14 @@ async fn read_page(
         // Check after opening the view, to catch any earlier change of bounds. A follower may also
         // be installing a Raft snapshot whose bounds it has not published yet.
         replica.admit_span(request.target, &request.span)?;
-        if request.consistency != Consistency::Stale && !replica.is_leader() {
-            return Err(replica.not_leader());
-        }
+        let last_write =
+            || range_row(replica, &view, |owned| owned.covers(span)).map(|row| row.last_revision);
+        let revision = match request.consistency {
+            Consistency::Snapshot(_) if !replica.is_leader() => return Err(replica.not_leader()),
+            // The last revision of an idle range may be compacted, but it needs no history.
+            Consistency::Local(_) if last_write()? <= revision => Revision::MAX,
+            _ => revision,
+        };
 
         let deleted = deleted_keys(replica, &view, span, revision)?;
         let failed = |error| read_failed(replica, error);

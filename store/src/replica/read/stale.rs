@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::kv::{Error, TargetRange};
 use holdfast_common::proto::{self, method};
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -60,6 +63,34 @@ impl Replica {
         let up_to_date_at = self.freshness.0.lock().up_to_date_at;
         let age = up_to_date_at.and_then(|at| hibernation.suspend.elapsed(at));
         age.map_or(UNKNOWN_STALENESS_MS, millis)
+    }
+
+    /// Returns the highest revision up to which this replica has every change to `span`.
+    ///
+    /// Later entries have higher revisions than the applied ones. The exception is the write of a
+    /// transaction that holds a lock, and its revision exceeds that of the lock.
+    pub(crate) fn local_revision(
+        &self,
+        target: TargetRange,
+        span: &Span,
+    ) -> Result<Revision, Error> {
+        let state = self.shared.get();
+        self.admit_span(target, span)?;
+        if state
+            .descriptor
+            .is_none_or(|range| range.epoch.bounds != target.bounds)
+        {
+            return Err(Error::NotReady(
+                "the range's bounds changed during the read".to_owned(),
+            ));
+        }
+
+        let locks = state
+            .locks
+            .blocking_reads(span)
+            .map(|(_, lock)| lock.revision);
+        // The history of a cluster begins with the empty revision 1.
+        Ok(locks.fold(state.last_revision, Ord::min).max(Revision(1)))
     }
 
     /// Starts a refresh if one is due. Returns its task if the read should wait for it.

@@ -1,6 +1,8 @@
 //! Sealed batches: the entries of a leader that may have revisions but are not applied yet. Reads
 //! wait for them (`docs/internals/mvcc.md`). Performs no I/O.
 
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,6 +15,7 @@ pub(crate) struct BatchId(u64);
 struct SealedBatch {
     id: BatchId,
     term: u64,
+    sealed_at: Instant,
     /// `None` until the sequencer has responded.
     first_revision: Option<Revision>,
     /// A collision only makes a read wait needlessly.
@@ -52,6 +55,7 @@ impl SealedBatches {
         self.batches.push(SealedBatch {
             id: self.last,
             term,
+            sealed_at: clock::now(),
             first_revision: None,
             key_hashes: keys.map(|key| xxh3_64(key.as_ref())).collect(),
         });
@@ -74,6 +78,11 @@ impl SealedBatches {
                 self.uncertain_term = self.uncertain_term.max(Some(batch.term));
             }
         }
+    }
+
+    /// Returns the time at which the oldest batch was sealed.
+    pub(crate) fn oldest(&self) -> Option<Instant> {
+        Some(self.batches.first()?.sealed_at)
     }
 
     /// Returns the ID of the most recently sealed batch.

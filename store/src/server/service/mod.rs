@@ -23,13 +23,13 @@ use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResp
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ConnId, ErrorCode, Reply, Request, Service};
 use holdfast_common::types::ids::{IdHash, RangeId, StoreId};
+use holdfast_common::types::key::Span;
 use holdfast_raft::network::{Inbound, is_raft};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 
 use self::reads::{PendingGet, serve_gets};
-use crate::context::peer_status::PeerStatus;
 use crate::feed;
 use crate::fsm::command::Write;
 use crate::fsm::state_machine::RangeStateMachine;
@@ -269,6 +269,14 @@ impl StoreService {
             method::KV_SCAN => self.scan(request, reply),
             method::KV_COUNT => self.count(request, reply),
             method::KV_KEYS => self.keys(request, reply),
+            method::KV_LOCAL_REVISION => respond(
+                request,
+                reply,
+                |(target, span): (TargetRange, Span)| match self.host.replica(target.range) {
+                    Some(replica) => replica.local_revision(target, &span),
+                    None => Err(self.host.range_not_found(target, span.start())),
+                },
+            ),
             method::KV_HISTORY => self.history(request, reply),
             method::KV_PROBE => self.spawn(decode(request, reply), probe_range),
             method::LEASE => {
@@ -309,21 +317,17 @@ impl StoreService {
             method::STORE_CHECK_REPORT => respond(request, reply, |report| {
                 self.host.record_check_report(&report)
             }),
-            method::STORE_DISK_ALMOST_FULL => {
-                update_peer_status(&self.host.ctx.almost_full_stores, request, reply)
-            }
+
             method::STORE_PROBE => {
                 if let Some(((), reply)) = self.decode_addressed(request, reply) {
                     let locks = std::mem::take(&mut *self.host.ctx.locks_blocking_expiry.lock());
                     reply.send(proto::encode(&locks));
                 }
             }
-            method::STORE_DISK_SLOW => {
-                update_peer_status(&self.host.ctx.slow_disks.peers, request, reply)
-            }
-            method::STORE_STOPPING => {
-                update_peer_status(&self.host.ctx.stopping_stores, request, reply)
-            }
+            method::STORE_STATUS => respond(request, reply, |status| {
+                let sender = StoreId(request.peer.node_id);
+                self.host.ctx.statuses.record(sender, status, clock::now())
+            }),
             _ => reply.fail(ErrorCode::UnknownMethod, "unknown store method"),
         }
     }
@@ -338,13 +342,6 @@ async fn probe_range(host: Arc<Host>, probe: RangeProbe) -> Result<(), Error> {
 
 async fn read_index(host: Arc<Host>, (range, applied): (RangeId, u64)) -> Option<u64> {
     host.replica(range)?.read_index_for_follower(applied).await
-}
-
-/// Records a status flag that another store set or cleared.
-fn update_peer_status(statuses: &PeerStatus, request: &Request, reply: Reply) {
-    respond(request, reply, |is_set| {
-        statuses.record(StoreId(request.peer.node_id), is_set, clock::now())
-    });
 }
 
 /// Decodes a request and responds with the result of `handler`.

@@ -27,7 +27,7 @@ pub(super) fn decode_batch(body: &[u8]) -> Result<HeartbeatBatch, DecodeError> {
     Ok(message)
 }
 
-/// Delivers the heartbeats and responds when all groups have, or after half of the sender's
+/// Delivers the heartbeats and responds when all groups have, or after a tenth of the sender's
 /// timeout. One slow group must not cost the others their leases.
 pub(super) async fn handle_batch<SM: StateMachine>(
     heartbeats: Vec<(GroupHeartbeat, ReplicaLookup<SM>)>,
@@ -36,7 +36,9 @@ pub(super) async fn handle_batch<SM: StateMachine>(
     reply: Reply,
 ) {
     let now = clock::now();
-    let timeout = deadline.map_or(RaftTimings::default().heartbeat, |deadline| deadline - now) / 2;
+    let timeout = deadline.map_or(RaftTimings::default().election_max, |deadline| {
+        deadline - now
+    }) / 10;
     let mut responses = vec![Err(RaftRejection::TimedOut); heartbeats.len()];
     let mut pending: FuturesUnordered<_> = heartbeats
         .into_iter()

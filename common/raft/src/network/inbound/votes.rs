@@ -6,6 +6,7 @@
 //! then. So the request waits for its replica, like TiKV's `pending_votes`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
@@ -19,6 +20,9 @@ use crate::types::StateMachine;
 
 /// Maximum number of vote requests waiting for their replica.
 const MAX_PENDING_VOTES: usize = 1024;
+
+/// Maximum time for which a vote request waits for its replica.
+const MAX_PENDING_TIME: Duration = Duration::from_secs(1);
 
 /// Holds vote requests for replicas that have not been created yet.
 pub(super) struct PendingVotes<SM> {
@@ -42,7 +46,7 @@ impl<SM: StateMachine> PendingVotes<SM> {
     ) -> Option<impl Future<Output = VoterAdmission<SM>> + Send + use<SM>> {
         let route = request.route;
         let transfer_term = transfer_term(request);
-        let deadline = deadline?;
+        let deadline = deadline?.min(clock::now() + MAX_PENDING_TIME);
         let created = self.groups.creation_notifier(route.range, route.to)?;
         let permit = self.permits.clone().try_acquire_owned().ok()?;
         // Hold only a weak reference, so that a waiting request does not block shutdown.

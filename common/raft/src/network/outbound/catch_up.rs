@@ -2,9 +2,10 @@
 //!
 //! Each stream bounds its own bytes in flight, but a store that was down, or has a slow disk, lags
 //! in hundreds of groups. If all of those streams read and sent as much as they may, the leader
-//! would do nothing else, and most appends would time out and be sent again. So streams to lagging
-//! followers share one [`Window`] per store, and read no entries until they hold a permit from it.
-//! Followers that keep up bypass the window. See `docs/adr/0019-follower-catch-up-limit.md`.
+//! would do nothing else, and other appends would wait behind them for seconds. So streams to
+//! lagging followers share one [`Window`] per store, and read no entries until they hold a permit
+//! from it. Followers that keep up bypass the window. See
+//! `docs/adr/0019-follower-catch-up-limit.md`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ const SMALL_LAG: usize = 16 * MIN_ENTRY_WEIGHT;
 
 /// Polling interval for a stream that waits for a permit or holds an unused one. Nothing else wakes
 /// it when the purge watermark passes its follower or when another stream's read ends.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The bytes that may be in flight to one store's lagging followers, granted in FIFO order.
 pub(super) type Window = Arc<Semaphore>;

@@ -41,6 +41,10 @@ pub(super) enum SendFailure {
     ReplicationPaused,
     #[error("the follower has lost entries that it acknowledged")]
     LogReverted,
+    #[error("the previous election may still be waiting for a slow disk")]
+    ElectionRunning,
+    #[error("the connection that carries the log is stalled")]
+    Stalled,
     #[error("the sender has stopped")]
     Stopped,
 }

@@ -151,7 +151,13 @@ impl HeartbeatBatcher {
         let Some(address) = shared.resolver.address(self.store) else {
             return fail_all(pending, &SendFailure::NoAddress(self.store));
         };
-        let peer = shared.client.peer(&address, Lane::Fast);
+
+        // A leader that cannot send entries must not keep its followers from electing another.
+        if shared.client.is_stalled(&address) {
+            return fail_all(pending, &SendFailure::Stalled);
+        }
+
+        let peer = shared.client.peer(&address, Lane::Control);
         while !pending.is_empty() {
             let rest = pending.split_off(pending.len().min(MAX_HEARTBEATS_PER_BATCH));
             let message = HeartbeatBatch {
@@ -162,11 +168,11 @@ impl HeartbeatBatcher {
             let batcher = self.clone();
             let metrics = shared.metrics;
             let info = peer.info();
-            // openraft abandons a heartbeat that gets no response within one interval.
+            // A response is of use for as long as the lease that it would renew.
             peer.call_with(
                 method::RAFT_HEARTBEATS,
                 proto::encode(&message),
-                sent_at + shared.timings.heartbeat,
+                sent_at + shared.timings.election_max,
                 move |result| {
                     *batcher.last_rtt.lock() = info.filter(|_| result.is_ok()).map(|info| {
                         let rtt = sent_at.elapsed();

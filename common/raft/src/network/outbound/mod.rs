@@ -17,10 +17,10 @@ mod purge_watermark;
 mod snapshot;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::network::RaftNetworkFactory;
 use tokio::sync::Semaphore;
-use tokio_util::task::TaskTracker;
 
 pub use self::commit_delay::CanDelayCommit;
 use self::failure::SendFailure;
@@ -29,6 +29,7 @@ pub use self::paused::PausedFollowers;
 pub use self::peer::PeerReplica;
 use self::per_store::PerStore;
 pub use self::purge_watermark::PurgeWatermark;
+use crate::log::LogActivity;
 use holdfast_common::proto::raft::Route;
 use holdfast_common::rpc;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
@@ -58,6 +59,8 @@ struct OutboundShared {
     heartbeat_batchers: heartbeats::HeartbeatBatchers,
     /// Flow control windows for [lagging followers](catch_up), one per store.
     catch_up_windows: PerStore<Semaphore>,
+    /// See [`Outbound::set_campaigns_last`].
+    campaigns_last: AtomicBool,
 }
 
 impl OutboundShared {
@@ -83,27 +86,31 @@ impl Outbound {
             timings,
             heartbeat_batchers: PerStore::new(),
             catch_up_windows: PerStore::new(),
+            campaigns_last: AtomicBool::new(false),
         }))
+    }
+
+    /// Sets whether the replicas of this process delay their campaigns, so that others are elected.
+    pub fn set_campaigns_last(&self, is_last: bool) {
+        self.0.campaigns_last.store(is_last, Ordering::Relaxed);
     }
 
     /// Creates the network for one local replica.
     ///
-    /// `can_delay_commit` selects the commands whose commit followers may learn late. `disk_reads`
-    /// comes from the replica's log: see
-    /// [`GroupLog::disk_reads`](crate::log::GroupLog::disk_reads).
+    /// `can_delay_commit` selects the commands whose commit followers may learn late.
     pub fn group(
         &self,
         range: RangeId,
         replica: ReplicaId,
         can_delay_commit: CanDelayCommit,
-        disk_reads: TaskTracker,
+        log: LogActivity,
     ) -> GroupNetwork {
         GroupNetwork {
             shared: self.0.clone(),
             range,
             replica,
             can_delay_commit,
-            disk_reads,
+            log,
             heartbeat_gate: HeartbeatGate::default(),
             paused: PausedFollowers::default(),
             purge_watermark: PurgeWatermark::default(),
@@ -118,7 +125,7 @@ pub struct GroupNetwork {
     range: RangeId,
     replica: ReplicaId,
     can_delay_commit: CanDelayCommit,
-    disk_reads: TaskTracker,
+    log: LogActivity,
     heartbeat_gate: HeartbeatGate,
     paused: PausedFollowers,
     purge_watermark: PurgeWatermark,

@@ -1,6 +1,7 @@
 //! The openraft network client from one replica to another.
 
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Call, Lane, Peer};
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use openraft::base::{BoxFuture, BoxStream, OptionalSend};
+use openraft::errors::Unreachable;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
@@ -99,7 +101,7 @@ impl PeerReplica {
             return Err(SendFailure::ReplicationPaused);
         }
         let body = convert::append(self.route, rpc)?.encode();
-        let deadline = clock::now() + self.group.shared.timings.append_timeout;
+        let deadline = clock::now() + self.group.shared.timings.response_timeout;
         let len = body.len();
         self.group.shared.metrics.sent[MessageType::Append].increment(1);
         let call = self.peer()?.call(method::RAFT_APPEND, body, deadline);
@@ -118,7 +120,7 @@ impl PeerReplica {
         let body = proto::encode(&HeartbeatBatch {
             heartbeats: Vec::new(),
         });
-        let deadline = clock::now() + self.group.shared.timings.append_timeout;
+        let deadline = clock::now() + self.group.shared.timings.response_timeout;
         self.peer()?
             .call(method::RAFT_HEARTBEATS, body, deadline)
             .await?;
@@ -146,7 +148,11 @@ impl PeerReplica {
         let exchange = async {
             let body = proto::encode(&request?);
             self.group.shared.metrics.sent[kind].increment(1);
-            let response = self.peer()?.call(method, body, clock::now() + ttl).await?;
+            let shared = &self.group.shared;
+            let peer = shared
+                .client
+                .peer(&shared.address(self.store)?, Lane::Control);
+            let response = peer.call(method, body, clock::now() + ttl).await?;
             decode_response(&response)
         };
         exchange.await.map_err(|failure: SendFailure| {
@@ -159,7 +165,7 @@ impl PeerReplica {
         &mut self,
         rpc: &VoteRequest<TypeConfig>,
         pre_vote: bool,
-        option: &RPCOption,
+        ttl: Duration,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let kind = if pre_vote {
             MessageType::PreVote
@@ -168,7 +174,7 @@ impl PeerReplica {
         };
         let request = convert::vote_request(self.route, rpc, pre_vote);
         let method = (method::RAFT_VOTE, RPCTypes::Vote);
-        let response: VoteReply = self.call(method, kind, request, option.soft_ttl()).await?;
+        let response: VoteReply = self.call(method, kind, request, ttl).await?;
         Ok(convert::from_vote_reply(&response))
     }
 }
@@ -183,7 +189,7 @@ impl Transport for PeerReplica {
 
     fn record_failure(&self, failure: SendFailure) -> RPCError<TypeConfig> {
         failure.record(self.group.shared.metrics);
-        let timeout = self.group.shared.timings.append_timeout;
+        let timeout = self.group.shared.timings.response_timeout;
         failure.into_rpc_error(RPCTypes::AppendEntries, self.route, timeout)
     }
 
@@ -243,7 +249,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
             let window = shared
                 .catch_up_windows
                 .get_or_create(self.store, || Semaphore::new(WINDOW_BYTES));
-            let catch_up = CatchUp::new(window, self.group.disk_reads.clone());
+            let catch_up = CatchUp::new(window, self.group.log.disk_reads.clone());
             let purge_watermark = self.group.purge_watermark.clone();
             Ok(Box::pin(Pipeline::new(
                 self,
@@ -258,9 +264,11 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.request_vote(&rpc, false, &option).await
+        // The response waits for the voter's disk, and counts for as long as the election runs.
+        let ttl = self.group.shared.timings.response_timeout;
+        self.request_vote(&rpc, false, ttl).await
     }
 
     async fn pre_vote(
@@ -268,7 +276,16 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.request_vote(&rpc, true, &option).await
+        // Let the other voters go first. This one must campaign in the end, because its log may be
+        // the only one that can win.
+        let shared = &self.group.shared;
+        if shared.campaigns_last.load(Ordering::Relaxed) {
+            clock::sleep(2 * shared.timings.election_max).await;
+        }
+        if self.group.log.election_may_be_running() {
+            return Err(Unreachable::new(&SendFailure::ElectionRunning).into());
+        }
+        self.request_vote(&rpc, true, option.soft_ttl()).await
     }
 
     async fn full_snapshot(

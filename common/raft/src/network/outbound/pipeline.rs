@@ -16,7 +16,7 @@
 //! input: no entries, commit 13                       commit 13
 //! input: entry 14, commit 13      [14]
 //! input: entry 15                 [14] [15]
-//! timeout for 14                                                 the error, then the end
+//! failure for 14                                                 the error, then the end
 //! ```
 //!
 //! Entry 14 carries the commit index, so the delayed append is never sent. After the error,
@@ -35,7 +35,7 @@ use openraft::LogIdOptionExt;
 use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 
-use super::catch_up::{CatchUp, Lag, Permit, SentAppend};
+use super::catch_up::{CatchUp, Lag, Permit, RECHECK_INTERVAL, SentAppend};
 use super::commit_delay::CommitDelay;
 use super::failure::SendFailure;
 use super::purge_watermark::PurgeWatermark;
@@ -64,6 +64,8 @@ pub(super) struct Pipeline<'s, T: Transport, S> {
     /// Fires at or before that deadline. Entries usually replace the delayed append, so letting the
     /// timer fire early is cheaper than resetting it for each commit.
     timer: Pin<Box<clock::Sleep>>,
+    /// Wakes a stream whose follower does not respond, which may come to block a purge.
+    recheck: Pin<Box<clock::Sleep>>,
     in_flight: VecDeque<InFlight<T::Call>>,
     bytes_in_flight: usize,
     failed: bool,
@@ -123,6 +125,7 @@ where
             purge_watermark,
             delayed: None,
             timer: Box::pin(clock::sleep_until(clock::now())),
+            recheck: Box::pin(clock::sleep(RECHECK_INTERVAL)),
             in_flight: VecDeque::new(),
             bytes_in_flight: 0,
             failed: false,
@@ -296,6 +299,9 @@ where
         } else if this.blocks_purge() {
             Poll::Ready(Some(Err(this.fail(SendFailure::BehindPurgeWatermark))))
         } else {
+            while !this.in_flight.is_empty() && this.recheck.poll_unpin(context).is_ready() {
+                this.recheck.as_mut().reset(clock::now() + RECHECK_INTERVAL);
+            }
             Poll::Pending
         }
     }

@@ -241,7 +241,7 @@ impl OutgoingTransfer<'_> {
         let route = self.header.route;
         let transfer_id = self.header.transfer_id;
         let install = proto::encode(&SnapshotMessage::Install { route, transfer_id });
-        let deadline = clock::now() + self.shared.timings.install_timeout;
+        let deadline = clock::now() + self.shared.timings.response_timeout;
         match self
             .await_response(peer.call(method::RAFT_SNAPSHOT, install, deadline))
             .await?
@@ -325,7 +325,7 @@ impl OutgoingTransfer<'_> {
         peer.call(
             method::RAFT_SNAPSHOT,
             proto::encode(message),
-            clock::now() + self.shared.timings.chunk_timeout,
+            clock::now() + self.shared.timings.response_timeout,
         )
     }
 

@@ -28,7 +28,6 @@ use parking_lot::{Mutex, RwLock};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
 
 use super::memory::{MemoryLog, MemoryStateMachine};
 use crate::network::{
@@ -274,7 +273,7 @@ impl Process {
         self.machines.insert(range, machine.clone());
         let network = self
             .outbound
-            .group(range, replica, |_| true, TaskTracker::new());
+            .group(range, replica, |_| true, Default::default());
         self.purge_watermarks
             .insert(range, network.purge_watermark());
         let log = MemoryLog::default();
@@ -346,7 +345,7 @@ impl Process {
             store: StoreId(store),
         };
         self.outbound
-            .group(RangeId(range), from, |_| false, TaskTracker::new())
+            .group(RangeId(range), from, |_| false, Default::default())
             .new_client(to, &node)
             .await
     }

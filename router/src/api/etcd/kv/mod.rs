@@ -12,6 +12,7 @@ mod execute;
 mod reader;
 mod request;
 mod selection;
+mod serializable;
 pub(super) mod stream;
 
 use holdfast_common::proto::kv::{Condition, Mutation, Operand, Record, Relation, WriteOutcome};
@@ -63,7 +64,13 @@ pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<RangeRes
     let range = Range::new(request)?;
     call.authorize_range(AccessAction::Read, &range.options.key, range.span.as_ref())?;
 
-    let response = read_range(call, &range).await;
+    let is_in_one_range = |span| call.sender().routing.split_by_range(span, false, 2).len() == 1;
+    let response = match &range.span {
+        Some(span) if range.options.serializable && is_in_one_range(span) => {
+            Box::pin(serializable::read(call, &range, span)).await
+        }
+        _ => read_range(call, &range).await,
+    };
     call.end_read();
     response
 }

@@ -45,6 +45,8 @@ pub(super) struct Reader {
     pub locked_until: Option<Instant>,
     /// True if the client depends on the revision of the running read.
     pub is_historical: bool,
+    /// True if any replica that has reached the revision may serve the reads.
+    is_local: bool,
     scanned_bytes: usize,
     /// Memory of the results of the earlier reads.
     kept_bytes: usize,
@@ -104,8 +106,17 @@ impl Reader {
             known: BTreeMap::new(),
             locked_until: None,
             is_historical: false,
+            is_local: false,
             scanned_bytes: 0,
             kept_bytes: 0,
+        }
+    }
+
+    /// Creates a reader whose [`range`](Self::range) needs no quorum.
+    pub(super) fn without_quorum(call: &Call) -> Self {
+        Self {
+            is_local: true,
+            ..Self::new(call)
         }
     }
 
@@ -122,6 +133,10 @@ impl Reader {
             parts.reverse();
         }
         for (span, revision) in parts {
+            if self.is_local {
+                count += Box::pin(self.select_local(&mut selection, span, revision)).await?;
+                continue;
+            }
             let Some(key) = single_key(&span) else {
                 // Boxed to keep the future of a point read small.
                 count += Box::pin(self.select(&mut selection, span, revision)).await?;
@@ -180,6 +195,33 @@ impl Reader {
                 count,
             };
             self.call.service.remaining_counts.insert(remaining);
+        }
+        Ok(total)
+    }
+
+    /// Like [`select`](Self::select), without a quorum. Only leaders count, so it scans all keys.
+    async fn select_local(
+        &mut self,
+        selection: &mut Selection,
+        span: Span,
+        revision: Revision,
+    ) -> Result<u64, Status> {
+        let mut remaining = Some(span);
+        let mut total = 0;
+        while let Some(span) = remaining {
+            let wanted = selection.rows_wanted();
+            let mut options =
+                scan_options((span, revision), wanted == 0 || !selection.needs_values());
+            options.reverse = selection.is_reverse();
+            options.read_consistency.consistency = Consistency::Local(revision);
+            let mut scanner = Scanner::new(options);
+            let rows = self.scan_page(&mut scanner).await?;
+            remaining = scanner.cursor().map(|cursor| cursor.remaining);
+
+            total += rows.len() as u64;
+            let rows = rows.into_iter().take(wanted);
+            selection.offer(rows.map(|row| key_value(row.key, row.record)));
+            self.cover(selection.size())?;
         }
         Ok(total)
     }

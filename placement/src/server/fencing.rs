@@ -1,0 +1,158 @@
+//! Keeps a server from serving as a second copy of its cluster (`docs/adr/0044-servers.md`).
+//!
+//! Raft protects a server that needs the votes of others. Three kinds of server do not:
+//!
+//! * One that has lost its disk and founded a new cluster. The old cluster's invitation stops it.
+//! * One whose disk is from the time when it was alone. It asks its configured peers first.
+//! * The former majority of a cluster that was recovered from a survivor. The survivor's response
+//!   to their invitation stops them.
+//!
+//! The probes use a client without a cluster ID, so that any cluster accepts the handshake. With
+//! TLS, both sides still need a certificate from the same CA.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use holdfast_common::env::clock;
+use holdfast_common::proto::placement::{Invitation, ProbeRequest};
+use holdfast_common::rpc::{Client, Lane};
+use holdfast_common::types::ids::{ClusterId, MemberId};
+use holdfast_raft::rollback::{DiskRollback, RollbackDetector};
+
+use crate::config::{Config, Founding};
+use crate::coordinator::member::Member;
+use crate::membership::bootstrap::{SharedStatus, probe, send_probe};
+
+/// Pause between two rounds of probes. The RPC client backs off from peers that are down.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval between warnings about peers that do not respond.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Waits until each of `seeds` has shown that it knows no newer state of this sole voter. One
+/// response is not enough, because that peer may have lost its disk too. If the member
+/// `has_removed_peers`, its configuration may still list them, so it skips the seeds that do not
+/// respond.
+///
+/// # Errors
+/// Fails if a seed has seen a newer state.
+pub(super) async fn ask_seeds(
+    prober: &Client,
+    detector: &RollbackDetector,
+    mut seeds: Vec<String>,
+    (cluster, me): (ClusterId, MemberId),
+    has_removed_peers: bool,
+) -> Result<(), DiskRollback> {
+    let mut warn_at = clock::now() + WARNING_INTERVAL;
+    while let Some(seed) = seeds.last() {
+        let is_settled = match probe(prober, seed).await {
+            Some(peer)
+                if peer.cluster == Some(cluster) && peer.member.is_some_and(|id| id != me) =>
+            {
+                detector.check(vec![seed.as_str().into()]).await?;
+                detector.is_verified_by(seed)
+            }
+            Some(_) => true,
+            None => has_removed_peers,
+        };
+        if is_settled {
+            seeds.pop();
+            continue;
+        }
+
+        if clock::now() >= warn_at {
+            warn_at = clock::now() + WARNING_INTERVAL;
+            tracing::warn!(
+                ?seeds,
+                "waiting for the configured peers, which may have newer data: start them, or take \
+                 those that are permanently gone out of the configuration"
+            );
+        }
+        seeds.rotate_left(1);
+        clock::sleep(PROBE_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Keeps inviting the members that are not connected, and checks the invitations of others. Returns
+/// the reason once this server must stop.
+pub(super) async fn run(
+    member: &Member,
+    prober: &Client,
+    status: &SharedStatus,
+    config: &Config,
+) -> String {
+    let founds_by_itself = config
+        .server
+        .as_ref()
+        .is_some_and(|it| it.founding == Founding::Alone);
+    loop {
+        // The sender may be left over from an earlier cluster. It stops no server that has a quorum
+        // with others, and needs a quorum itself to stop a cluster that an operator has founded.
+        if let Some(invitation) = status.take_invitation()
+            && let Invitation {
+                cluster, sender, ..
+            } = &invitation
+            && *cluster != member.cluster
+            && !member
+                .state()
+                .recovery
+                .replaces
+                .contains(&(*cluster, invitation.member))
+            && member.is_sole_voter()
+            && (invitation.has_quorum || founds_by_itself)
+        {
+            return format!("{sender} has a server with its name and address in cluster {cluster}");
+        }
+
+        let mut others = member.group.shared().addresses().names();
+        others.retain(|(id, _)| *id != member.id && !member.state().removed_members.contains(id));
+        let invitations = others.into_iter().map(|(id, name)| {
+            let invitation = Invitation {
+                name,
+                cluster: member.cluster,
+                sender: config.rpc_address(),
+                member: member.id,
+                has_quorum: !member.is_cut_off(),
+            };
+            invite(member, prober, id, invitation)
+        });
+        if let Some(reason) = join_all(invitations).await.into_iter().flatten().next() {
+            return reason;
+        }
+        clock::sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Invites a member, unless a connection shows that it is in the cluster. Returns a reason to stop
+/// if it has replaced the cluster.
+async fn invite(
+    member: &Member,
+    prober: &Client,
+    id: MemberId,
+    invitation: Invitation,
+) -> Option<String> {
+    let address = member.group.address(id)?;
+    let connection = || member.client.peer(&address, Lane::Fast).info();
+    if connection().is_some_and(|peer| peer.cluster_id.is_some()) {
+        return None;
+    }
+
+    let invitation = Some(invitation);
+    let status = send_probe(prober, &address, ProbeRequest { invitation }).await?;
+    if status.cluster == Some(member.cluster) {
+        // Only a new handshake shows that it has joined.
+        if connection().is_some_and(|peer| !peer.cluster_id.is_some()) {
+            member.client.disconnect(&address);
+        }
+        probe(&member.client, &address).await;
+    }
+
+    let is_replaced = status.replaces.contains(&(member.cluster, member.id));
+    is_replaced.then(|| {
+        format!(
+            "server {} is in a cluster that was recovered without it",
+            status.name
+        )
+    })
+}

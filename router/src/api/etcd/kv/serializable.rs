@@ -1,0 +1,98 @@
+//! `serializable` reads, which are linearizable while that is possible. Without a quorum, a replica
+//! serves them at the last revision that it has in full. That works only within one range: the last
+//! revision that two ranges have in common can be arbitrarily old.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_common::env::clock;
+use holdfast_common::proto;
+use holdfast_common::proto::kv::Consistency;
+use holdfast_common::proto::method;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
+use holdfast_grpc::etcdserverpb::RangeResponse;
+use tonic::Status;
+
+use super::reader::Reader;
+use super::request::Range;
+use crate::api::etcd::call::Call;
+use crate::cluster::dispatch::sender::Operation;
+use crate::cluster::routing::directory::{ReplicaSelector, RouteKey};
+use crate::cluster::routing::range_cache::CachedRoute;
+use crate::data::kv::point::GetOp;
+
+/// Time after which a read stops waiting for the sequencer or a leader.
+const QUORUM_WAIT: Duration = Duration::from_secs(1);
+
+/// Serves `range`, whose keys are `span` and lie in one range.
+pub(super) async fn read(call: &Call, range: &Range, span: &Span) -> Result<RangeResponse, Status> {
+    if !call.service.membership.data_path.borrow().is_failing() {
+        tokio::select! {
+            biased;
+            result = super::read_range(call, range) => return result,
+            () = quorum_lost(call, span) => {}
+        }
+    }
+
+    loop {
+        let local = call
+            .sender()
+            .send(&mut LocalRevisionOp(span), call.read_deadline())
+            .await;
+        let revision = match local {
+            Ok(local) if range.revision().is_none_or(|wanted| wanted <= local) => local,
+            _ => return super::read_range(call, range).await,
+        };
+
+        let header = call.header(revision);
+        let parts = vec![(span.clone(), range.revision().unwrap_or(revision))];
+        match Reader::without_quorum(call).range(range, parts).await {
+            Ok(response) => return Ok(RangeResponse { header, ..response }),
+            Err(error) => call.wait_for_memory(error, call.memory_deadline()).await?,
+        }
+    }
+}
+
+/// Returns once the sequencer or the leader of `span` does not respond. A read that is merely long
+/// must stay linearizable, because the last revision of an idle range may have been compacted.
+async fn quorum_lost(call: &Call, span: &Span) {
+    let wait = QUORUM_WAIT.min(call.read_deadline().saturating_duration_since(clock::now()) / 2);
+    let sender = call.sender();
+    let probe = async |deadline| {
+        let current = sender.revision_bounds(deadline).await.ok()?.current;
+        let get = GetOp::new(sender, span.first_key()?, Consistency::Snapshot(current));
+        sender
+            .send(&mut get.with_keys_only(true), deadline)
+            .await
+            .ok()
+    };
+    loop {
+        clock::sleep(wait / 4).await;
+        if probe(clock::now() + wait).await.is_none() {
+            return;
+        }
+    }
+}
+
+/// Asks any replica for the revision at which it can read a span.
+struct LocalRevisionOp<'a>(&'a Span);
+
+impl Operation for LocalRevisionOp<'_> {
+    type Response = Revision;
+    const METHOD: u16 = method::KV_LOCAL_REVISION;
+
+    fn route_key(&self) -> RouteKey<'_> {
+        RouteKey::At(self.0.start())
+    }
+
+    fn selector(&self) -> ReplicaSelector {
+        ReplicaSelector::Any(0)
+    }
+
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
+        // After a split, the read waits until the other part has reached the revision too.
+        let span = self.0.intersection(&route.span);
+        proto::encode(&(route.target(), span.as_ref().unwrap_or(self.0)))
+    }
+}
