@@ -310,6 +310,31 @@ impl RestorePoint {
         Ok(documents.pop().unwrap_or_default())
     }
 
+    /// Returns the last configuration that was saved up to the point. Users change without a new
+    /// revision, so of several configurations at a requested revision, only the first counts.
+    pub(crate) async fn earliest_config(&self, catalog: &Catalog, target: Target) -> Result<Value> {
+        let saved = self
+            .manifests()
+            .filter(|it| it.end.revision <= self.revision);
+        let last = saved.last().unwrap_or(&self.last);
+        let mut file = last.metadata.config;
+        if target == Target::Revision(last.end.revision) {
+            let earlier = catalog
+                .present
+                .iter()
+                .rev()
+                .copied()
+                .filter(|it| *it < last.sequence);
+            let mut earlier = catalog.manifests(earlier);
+            while let Some(manifest) = if_intact(earlier.try_next().await)?.flatten()
+                && manifest.end.revision == self.revision
+            {
+                file = manifest.metadata.config;
+            }
+        }
+        Ok(self.documents(file).await?.pop().unwrap_or_default())
+    }
+
     /// Returns the newest intact configuration in the location, and the number of its manifest.
     pub async fn newest_config(&self, catalog: &Catalog) -> Result<(Value, u64)> {
         let mut manifests = catalog.manifests(catalog.present.iter().rev().copied());

@@ -91,6 +91,17 @@ impl AuthArgs {
         }
     }
 
+    /// Adds the TLS settings from the environment.
+    pub(crate) fn with_tls_from_environment(self) -> Self {
+        let path = |name| std::env::var_os(name).map(PathBuf::from);
+        Self {
+            ca: path("HOLDFAST_CA"),
+            cert: path("HOLDFAST_CERT"),
+            key: path("HOLDFAST_CERT_KEY"),
+            ..self
+        }
+    }
+
     /// Authenticates with a client certificate. All three files are PEM.
     pub(crate) fn from_certificate(ca: PathBuf, cert: PathBuf, key: PathBuf) -> Self {
         Self {

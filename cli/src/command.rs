@@ -206,7 +206,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::User(command) => run_client(admin::user::run(command)),
         Command::Role(command) => run_client(admin::role::run(command)),
         Command::Token(command) => run_client(admin::token::run(command)),
-        Command::Cert(command) => cert::run(command),
+        Command::Cert(command) => run_client(cert::run(command)),
         Command::Debug(command) => run_client(admin::debug::run(command)),
         Command::Probe(args) => run_client(probe::run(args)),
         Command::Bench(args) => bench::run(args),

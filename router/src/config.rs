@@ -50,6 +50,9 @@ pub struct Config {
     /// and never a node or an admin certificate. Defaults to [`Config::tls_ca`].
     #[serde(default)]
     pub client_ca: Option<PathBuf>,
+    /// Accept a password or a token without a certificate, although [`Config::client_ca`] is set.
+    #[serde(default)]
+    pub client_cert_optional: bool,
     /// Certificate chain (PEM) that clients receive. Defaults to [`Config::tls_cert`].
     #[serde(default)]
     pub client_tls_cert: Option<PathBuf>,

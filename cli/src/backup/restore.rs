@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use clap::Args;
 use holdfast_backup::catalog::{Catalog, Target};
-use holdfast_backup::restore::{Restore, RestoreSummary};
+use holdfast_backup::restore::{AccessSource, OnConflict, Restore, RestoreSummary};
 
 use super::{ClusterArgs, parse_rate, parse_time};
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -28,6 +28,14 @@ pub(crate) struct RestoreArgs {
     /// Replace existing keys that differ from the backup
     #[arg(long, requires = "prefix")]
     overwrite: bool,
+    /// Restore only the keys that are missing
+    #[arg(long, requires = "prefix", conflicts_with = "overwrite")]
+    if_absent: bool,
+    /// Users, roles and tokens to restore: those at the chosen point, those in the newest backup,
+    /// or only what was valid in both
+    #[arg(long, default_value = "both", value_parser = ["both", "point", "newest"])]
+    #[arg(conflicts_with = "prefix")]
+    access: String,
     /// Maximum size of the keys and values restored per second, or 0 for no limit
     #[arg(long, value_name = "SIZE", default_value = "0", value_parser = parse_rate)]
     rate_limit: u64,
@@ -46,13 +54,24 @@ pub(super) async fn run(args: RestoreArgs) -> CliResult {
         target: revision.or(args.to_time.map(Target::Time)),
         rate_limit: args.rate_limit,
     };
+    let access = match &*args.access {
+        "point" => AccessSource::Point,
+        "newest" => AccessSource::Newest,
+        _ => AccessSource::Both,
+    };
+    let on_conflict = match (args.overwrite, args.if_absent) {
+        (true, _) => OnConflict::Overwrite,
+        (_, true) => OnConflict::Keep,
+        _ => OnConflict::Fail,
+    };
+
     let summary = match &args.prefix {
-        Some(prefix) => restore.prefix(prefix.as_bytes(), args.overwrite).await?,
-        None => restore.whole().await?,
+        Some(prefix) => restore.prefix(prefix.as_bytes(), on_conflict).await?,
+        None => restore.whole(access).await?,
     };
 
     output::summary(args.output, &summary, describe(&summary))?;
-    if summary.keys.conflicts > 0 {
+    if summary.keys.conflicts > 0 && !args.if_absent {
         let message = "the restore has finished, except for keys that a client wrote meanwhile: \
                        to replace them, restore them with --prefix and --overwrite";
         return Err(CliError::new(ExitKind::PreconditionFailed, message));

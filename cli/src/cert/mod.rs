@@ -39,8 +39,7 @@ pub(crate) enum CertCommand {
     CreateNode(NodeArgs),
     /// Issue a certificate for a client of the HTTP APIs
     CreateClient(ClientArgs),
-    /// Revoke certificates: adds them to crl.pem, which every process reads from the directory of
-    /// its --tls-ca file
+    /// Revoke certificates permanently, on all processes of the cluster
     Revoke(revoke::RevokeArgs),
     /// Show the contents of a certificate
     Show {
@@ -155,7 +154,7 @@ impl From<NodeRole> for IdentityKind {
 }
 
 /// Runs a cert command.
-pub(crate) fn run(command: CertCommand) -> CliResult {
+pub(crate) async fn run(command: CertCommand) -> CliResult {
     match command {
         CertCommand::CreateCa(args) => create_ca(&args),
         CertCommand::CreateNode(args) => args.name.iter().try_for_each(|name| {
@@ -171,7 +170,7 @@ pub(crate) fn run(command: CertCommand) -> CliResult {
             };
             create(kind, &args.name, Vec::new(), &args.signing, &args.validity)
         }
-        CertCommand::Revoke(args) => revoke::run(args),
+        CertCommand::Revoke(args) => revoke::run(args).await,
         CertCommand::Show { file, output } => show::run(&file, output),
     }
 }

@@ -1,23 +1,26 @@
-//! `holdfast cert revoke`: adds certificates to the CA's certificate revocation list (CRL).
+//! `holdfast cert revoke`: adds certificates to the CA's certificate revocation list (CRL), and
+//! sends the list to the cluster.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use holdfast_common::security::tls;
+use holdfast_client::admin::auth::Revocation;
+use holdfast_common::security::tls::{self, parse_serial};
 use x509_parser::num_bigint::BigUint;
 use x509_parser::parse_x509_certificate;
 
 use super::authority::{self, CertAuthority};
 use super::files;
+use crate::auth::AuthArgs;
 use crate::exit::{CliError, CliResult};
 use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct RevokeArgs {
     /// Certificates to revoke (PEM)
-    #[arg(value_name = "FILE", required_unless_present = "serials")]
+    #[arg(value_name = "FILE", required_unless_present_any = ["serials", "crl"])]
     files: Vec<PathBuf>,
     /// Serial number to revoke, as printed by `holdfast cert show` (repeatable)
     #[arg(long = "serial", value_name = "HEX", value_parser = parse_serial)]
@@ -25,16 +28,59 @@ pub(crate) struct RevokeArgs {
     /// Directory that contains ca.pem and ca-key.pem; crl.pem is created or updated there
     #[arg(long, value_name = "DIR", default_value = ".")]
     ca: PathBuf,
+    /// Send this revocation list (PEM) of any CA to the cluster instead
+    #[arg(long, value_name = "FILE", requires = "placement")]
+    #[arg(conflicts_with_all = ["files", "serials"])]
+    crl: Option<PathBuf>,
+    /// Admin API of the cluster. Credentials come from HOLDFAST_CA, and from HOLDFAST_TOKEN or
+    /// HOLDFAST_CERT and HOLDFAST_CERT_KEY
+    #[arg(long, value_name = "URL", env = "HOLDFAST_PLACEMENT")]
+    placement: Option<String>,
 }
 
-fn parse_serial(text: &str) -> Result<BigUint, &'static str> {
-    BigUint::parse_bytes(text.replace(':', "").as_bytes(), 16)
-        .filter(|serial| serial.bits() <= 160)
-        .ok_or("expected up to 40 hexadecimal digits")
+/// Revokes certificates in the CA's list and in the cluster.
+pub(super) async fn run(args: RevokeArgs) -> CliResult {
+    // Connect first, because the client would reject a server whose certificate is in the new list.
+    let auth = AuthArgs::from_environment().with_tls_from_environment();
+    let admin = args
+        .placement
+        .as_ref()
+        .map(|url| auth.admin_client(url))
+        .transpose()?;
+    let path = match args.crl.clone() {
+        Some(path) => path,
+        None => update_list(args)?,
+    };
+    let file = path.display();
+    let Some(admin) = admin else {
+        return output::line(format_args!(
+            "updated {file}, but no cluster knows of it yet: repeat with --placement"
+        ));
+    };
+
+    let mut lists = Vec::new();
+    let read = tls::read_crls(&path, |crl| {
+        let entries = crl.iter_revoked_certificates();
+        lists.push(Revocation {
+            issuer: crl.issuer().to_string(),
+            serials: entries.map(|it| it.serial().to_str_radix(16)).collect(),
+            clients_only: false,
+        });
+    });
+    read.map_err(CliError::usage)?;
+    if lists.is_empty() {
+        return Err(CliError::usage(format!("{file} does not exist")));
+    }
+    for list in &lists {
+        admin.revoke_certificates(list).await?;
+    }
+    output::line(format_args!(
+        "the cluster now rejects all certificates in {file}"
+    ))
 }
 
-/// Rewrites the CRL with its current entries and the given certificates.
-pub(super) fn run(args: RevokeArgs) -> CliResult {
+/// Rewrites the CRL with its current entries and the given certificates. Returns its path.
+fn update_list(args: RevokeArgs) -> CliResult<PathBuf> {
     let authority = CertAuthority::read(&args.ca)?;
     let mut serials = args.serials;
     for file in &args.files {
@@ -67,11 +113,7 @@ pub(super) fn run(args: RevokeArgs) -> CliResult {
         revoked.entry(serial).or_insert(now);
     }
     files::write_atomic(&path, &authority.sign_crl(&revoked)?, 0o644)?;
-    output::line(format_args!(
-        "updated {} ({} revoked): copy it next to the --tls-ca file of every process and client",
-        path.display(),
-        revoked.len()
-    ))
+    Ok(path)
 }
 
 /// Returns the serial number of the first certificate in `file`. Fails if listing it in this CA's
@@ -108,7 +150,9 @@ mod tests {
         let pair = CertAuthority::create(ClusterId(7), 1).unwrap();
         files::write(dir.path(), "ca", &pair, false).unwrap();
         let revoke = |serial, files| {
-            run(RevokeArgs {
+            update_list(RevokeArgs {
+                crl: None,
+                placement: None,
                 files,
                 serials: vec![parse_serial(serial).unwrap()],
                 ca: dir.path().to_owned(),
@@ -137,7 +181,9 @@ mod tests {
             .unwrap();
         files::write(&other, "s", &pair, false).unwrap();
         let revoke_with = |ca: &Path| {
-            run(RevokeArgs {
+            update_list(RevokeArgs {
+                crl: None,
+                placement: None,
                 files: vec![other.join("s.pem")],
                 serials: Vec::new(),
                 ca: ca.to_owned(),

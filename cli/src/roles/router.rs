@@ -39,6 +39,9 @@ pub(super) struct ClientFlags {
     /// --tls-ca. Revoked certificates are read from crl.pem in the same directory
     #[arg(long, value_name = "FILE")]
     client_ca: Option<PathBuf>,
+    /// Accept a password or a token without a certificate, although --client-ca is set
+    #[arg(long)]
+    client_cert_optional: bool,
     /// Certificate chain (PEM) that clients receive; defaults to --tls-cert
     #[arg(long, value_name = "FILE")]
     client_tls_cert: Option<PathBuf>,

@@ -2,7 +2,8 @@
 
 use holdfast_api::auth::{
     AddUserRequest, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credential,
-    KeyRange, LoginToken, PasswordLogin, Permission, Role, RoleName, SetPasswordRequest, User,
+    KeyRange, LoginToken, PasswordLogin, Permission, Revocation, Role, RoleName,
+    SetPasswordRequest, User,
 };
 use holdfast_api::backup::{BackupStatus, Restore, RestoreStatus, SavedUser, UserRestored};
 use holdfast_api::cluster::{
@@ -254,6 +255,19 @@ impl AdminClient {
         self.call(Method::POST, "/v1/login", login).await
     }
 
+    /// Revokes certificates on all processes, permanently. A long list takes several requests.
+    pub async fn revoke_certificates(&self, all: &Revocation) -> Result<()> {
+        for serials in all.serials.chunks(400) {
+            let part = Revocation {
+                issuer: all.issuer.clone(),
+                serials: serials.to_vec(),
+                ..*all
+            };
+            let _: Revocation = self.call(Method::POST, "/v1/revocations", &part).await?;
+        }
+        Ok(())
+    }
+
     /// Lists the users.
     pub async fn users(&self) -> Result<Vec<User>> {
         self.list("/v1/users").await
@@ -357,10 +371,20 @@ impl AdminClient {
 
     /// Records that a restore has started.
     ///
-    /// Without `force`, fails if the approximate key count of any range is above zero.
-    pub async fn start_restore(&self, restore: &Restore, force: bool) -> Result<RestoreStatus> {
-        self.call(Method::PUT, &format!("/v1/restore?force={force}"), restore)
-            .await
+    /// Without `force`, fails if the approximate key count of any range is above zero. Also fails
+    /// if [`RestoreStatus::finished`] is no longer `finished`.
+    pub async fn start_restore(
+        &self,
+        restore: &Restore,
+        finished: u64,
+        force: bool,
+    ) -> Result<RestoreStatus> {
+        self.call(
+            Method::PUT,
+            &format!("/v1/restore?force={force}&finished={finished}"),
+            restore,
+        )
+        .await
     }
 
     /// Adds a user from a backup. A repeated call adds only further credentials.

@@ -31,6 +31,9 @@ const IDEMPOTENCY_WINDOW: Duration = Duration::from_secs(100);
 /// this way, without processing it.
 const NOT_HTTP_ERROR: &str = "invalid HTTP version parsed";
 
+const CERTIFICATE_ADVICE: &str =
+    "check that the client certificate is from a CA that it trusts, and not expired or revoked";
+
 /// A successful response with its complete body.
 #[derive(Debug)]
 pub(crate) struct BufferedResponse {
@@ -433,8 +436,19 @@ fn revision(headers: &HeaderMap) -> Option<u64> {
 pub(crate) fn describe_error(address: &str, error: &reqwest::Error) -> String {
     match root_cause(error).as_str() {
         NOT_HTTP_ERROR => format!("{address} does not accept plain HTTP: try https"),
+        cause if cause.contains("invalid peer certificate") => {
+            format!("{address} is not trusted ({cause}): check the CA and the host name")
+        }
+        cause if cause.contains("fatal alert") => {
+            format!("{address} refused the connection ({cause}): {CERTIFICATE_ADVICE}")
+        }
         cause if error.is_connect() => {
             format!("cannot connect to {address}: {cause}: is the cluster running?")
+        }
+        // In TLS 1.3, a server rejects a certificate after the handshake, and hyper may lose the
+        // alert.
+        cause if address.starts_with("https:") && error.is_request() && !error.is_timeout() => {
+            format!("{address} closed the connection ({cause}): {CERTIFICATE_ADVICE}")
         }
         cause => format!("no response from {address}: {cause}"),
     }

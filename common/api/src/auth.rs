@@ -229,6 +229,20 @@ pub struct Credentials {
     pub required: bool,
 }
 
+/// Revoked certificates of one issuer, and the body of `POST /v1/revocations`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Revocation {
+    /// The distinguished name of the CA, as `holdfast cert show` prints it.
+    pub issuer: String,
+    /// The serial numbers, in hexadecimal.
+    pub serials: Vec<String>,
+    /// True if node and admin certificates are exempt, as for the list of a client CA.
+    #[serde(default)]
+    pub clients_only: bool,
+}
+
 /// The response of `GET /v1/auth`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::auth::{Limits, Role};
+use crate::auth::{Limits, Revocation, Role};
 use crate::rule::RuleSpec;
 use crate::settings::Settings;
 
@@ -31,6 +31,8 @@ pub struct BackupConfig {
     pub users: Vec<SavedUser>,
     /// The roles.
     pub roles: Vec<Role>,
+    /// The revoked certificates.
+    pub revocations: Vec<Revocation>,
     /// True if requests need a credential.
     pub auth_required: bool,
     /// The time at which the first store registered, in milliseconds since the Unix epoch.
@@ -114,6 +116,8 @@ pub struct Restore {
 pub struct RestoreStatus {
     /// The unfinished restore, if any.
     pub restore: Option<Restore>,
+    /// The number of restores that this cluster has finished.
+    pub finished: u64,
     /// True if enabling authentication would lock out the client. Absent except for `GET`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub anonymous: Option<bool>,

@@ -6,26 +6,30 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
 use axum::Router;
+use axum::body::{Body, HttpBody};
 use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Request};
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
 use axum::serve::IncomingStream;
+use http_body_util::BodyExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::conn_limiter::LimitedSocket;
+use super::limited_socket::LimitedSocket;
 use super::listener::{AcceptedConn, Listener};
-use crate::rpc::conn_limiter::{ConnLimiter, ConnSlot};
-use crate::rpc::server::back_off_after;
-use crate::security::tls::CertIdentity;
+use crate::security::conn_limiter::ConnSlot;
 use crate::security::tls::socket::Socket;
+use crate::security::tls::{CertIdentity, PeerTrust};
 use crate::types::principal::PrincipalId;
 
 /// Maximum number of established connections waiting to be served. No new connection is accepted
 /// while one is waiting.
 const MAX_READY_CONNS: usize = 16;
 
-/// Maximum number of concurrent HTTP connections.
-const MAX_CONNECTIONS: usize = 512;
+/// Maximum size of a request body that a handler may buffer, in bytes.
+pub const MAX_BODY_BYTES: usize = 64 * 1024;
 
 /// The client of an HTTP connection. Handlers extract it as `ConnectInfo<RemotePeer>`.
 #[derive(Clone, Debug, Default)]
@@ -34,6 +38,8 @@ pub struct RemotePeer {
     pub addr: Option<SocketAddr>,
     /// The client's identity, if it presented a certificate.
     pub identity: Option<CertIdentity>,
+    /// The status of that certificate.
+    pub trust: PeerTrust,
     slot: Weak<ConnSlot>,
 }
 
@@ -53,6 +59,7 @@ impl RemotePeer {
 /// caller that awaits it.
 pub fn serve(listener: Listener, routes: Router, shutdown: CancellationToken) -> JoinHandle<()> {
     tokio::spawn(async move {
+        let routes = routes.layer(from_fn(charge_request));
         let routes = routes.into_make_service_with_connect_info::<RemotePeer>();
         let server = axum::serve(HttpAcceptor::new(listener), routes)
             .with_graceful_shutdown(shutdown.cancelled_owned());
@@ -62,10 +69,35 @@ pub fn serve(listener: Listener, routes: Router, shutdown: CancellationToken) ->
     })
 }
 
+/// Middleware that charges a request to its connection until the response has been sent.
+async fn charge_request(
+    ConnectInfo(peer): ConnectInfo<RemotePeer>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (head, body) = request.into_parts();
+    let body_bytes = if body.is_end_stream() {
+        0
+    } else {
+        MAX_BODY_BYTES
+    };
+    let charge = peer
+        .slot
+        .upgrade()
+        .and_then(|slot| slot.begin_request(&head, body_bytes));
+
+    let response = next.run(Request::from_parts(head, body)).await;
+    // Unlike the other adapters, `map_err` keeps the length of the body.
+    let keep_charge = move |error| {
+        let _ = &charge;
+        error
+    };
+    response.map(|body| Body::new(body.map_err(keep_charge)))
+}
+
 /// An axum listener that yields established connections. Each handshake runs on its own task.
 struct HttpAcceptor {
     listener: Listener,
-    limiter: ConnLimiter,
     ready: mpsc::Receiver<AcceptedConn>,
     sender: mpsc::Sender<AcceptedConn>,
 }
@@ -75,7 +107,6 @@ impl HttpAcceptor {
         let (sender, ready) = mpsc::channel(MAX_READY_CONNS);
         Self {
             listener,
-            limiter: ConnLimiter::new(MAX_CONNECTIONS),
             ready,
             sender,
         }
@@ -90,26 +121,25 @@ impl axum::serve::Listener for HttpAcceptor {
         loop {
             let incoming = tokio::select! {
                 biased;
-                Some(AcceptedConn { socket, addr, identity }) = self.ready.recv() => {
-                    let socket = LimitedSocket::new(socket, self.limiter.acquire());
-                    let addr = Some(addr);
-                    let slot = Arc::downgrade(&socket.slot);
-                    return (socket, RemotePeer { addr, identity, slot });
+                Some(AcceptedConn { socket, addr, identity, slot }) = self.ready.recv() => {
+                    let peer = RemotePeer {
+                        addr: Some(addr),
+                        identity,
+                        trust: PeerTrust::of(&socket),
+                        slot: Arc::downgrade(&slot),
+                    };
+                    return (LimitedSocket::new(socket, slot), peer);
                 }
                 incoming = self.listener.accept() => incoming,
             };
-            match incoming {
-                Ok(incoming) => {
-                    let sender = self.sender.clone();
-                    tokio::spawn(async move {
-                        if let Some(accepted) = incoming.handshake().await {
-                            // The send fails only during shutdown.
-                            let _ = sender.send(accepted).await;
-                        }
-                    });
+
+            let sender = self.sender.clone();
+            tokio::spawn(async move {
+                if let Some(accepted) = incoming.handshake().await {
+                    // The send fails only during shutdown.
+                    let _ = sender.send(accepted).await;
                 }
-                Err(error) => back_off_after(&error).await,
-            }
+            });
         }
     }
 

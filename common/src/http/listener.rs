@@ -1,35 +1,26 @@
 //! Accepts HTTP connections, with or without TLS.
 //!
 //! A client can drag out its TLS handshake for up to [`HANDSHAKE_TIMEOUT`], so the handshake runs
-//! on the connection's own task instead of the accept loop. At most [`MAX_HANDSHAKES`] run
-//! concurrently. At that limit, new connections wait in the backlog and handshakes older than
-//! [`BUSY_HANDSHAKE_TIMEOUT`] are aborted. Otherwise stalled clients could lock out all others.
+//! on the connection's own task instead of the accept loop.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
 use crate::env::clock;
 use crate::env::tcp;
 use crate::env::tcp::{TcpListener, TcpStream};
+use crate::rpc::server::back_off_after;
+use crate::security::conn_limiter::{ConnLimiter, ConnSlot, UNAUTHENTICATED_LOG};
 use crate::security::tls::socket::{self, Error, ListenerKind, Socket};
 use crate::security::tls::{CertIdentity, Tls};
-use crate::telemetry::LogLimit;
 
 /// Timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for a TLS handshake while all slots are in use. It is ample for a well-behaved client.
-const BUSY_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Maximum number of concurrent TLS handshakes.
-const MAX_HANDSHAKES: usize = 256;
-
-/// Limits the log lines about rejected handshakes.
-static REJECTION_LOG: LogLimit = LogLimit::new(10);
+/// Maximum number of connections, except on a router, which has a setting for that.
+const MAX_CONNECTIONS: usize = 512;
 
 /// An established client connection.
 #[derive(Debug)]
@@ -40,6 +31,8 @@ pub struct AcceptedConn {
     pub addr: SocketAddr,
     /// The client's identity, if it presented a certificate.
     pub identity: Option<CertIdentity>,
+    /// Its entry in the port's limiter.
+    pub slot: Arc<ConnSlot>,
 }
 
 /// An accepted TCP connection whose TLS handshake, if any, has not run yet.
@@ -47,8 +40,9 @@ pub struct AcceptedConn {
 pub struct IncomingConn {
     socket: TcpStream,
     addr: SocketAddr,
-    /// The certificates and this connection's handshake slot.
-    tls: Option<(Tls, OwnedSemaphorePermit)>,
+    tls: Option<Tls>,
+    /// Its entry in the port's limiter.
+    pub slot: Arc<ConnSlot>,
     kind: ListenerKind,
 }
 
@@ -57,7 +51,7 @@ pub struct IncomingConn {
 pub struct Listener {
     tcp: TcpListener,
     tls: Option<Tls>,
-    handshake_slots: Arc<Semaphore>,
+    limiter: Arc<ConnLimiter>,
     kind: ListenerKind,
 }
 
@@ -67,7 +61,7 @@ impl Listener {
         Self {
             tcp,
             tls,
-            handshake_slots: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
+            limiter: ConnLimiter::new(MAX_CONNECTIONS),
             kind: ListenerKind::Http,
         }
     }
@@ -76,6 +70,7 @@ impl Listener {
     pub fn public(tcp: TcpListener, tls: Option<Tls>) -> Self {
         Self {
             kind: ListenerKind::Public,
+            limiter: ConnLimiter::new(usize::MAX),
             ..Self::new(tcp, tls)
         }
     }
@@ -89,24 +84,20 @@ impl Listener {
     }
 
     /// Accepts the next connection. Cancel safe: dropping the future loses no connection.
-    ///
-    /// # Errors
-    /// Fails if the operating system's `accept` fails.
-    pub async fn accept(&self) -> io::Result<IncomingConn> {
-        let tls = match &self.tls {
-            Some(tls) => {
-                let permit = self.handshake_slots.clone().acquire_owned().await;
-                Some((tls.clone(), permit.map_err(io::Error::other)?))
+    pub async fn accept(&self) -> IncomingConn {
+        let (socket, addr) = loop {
+            match self.tcp.accept().await {
+                Ok(accepted) => break accepted,
+                Err(error) => back_off_after(&error).await,
             }
-            None => None,
         };
-        let (socket, addr) = self.tcp.accept().await?;
-        Ok(IncomingConn {
+        IncomingConn {
             socket,
             addr,
-            tls,
+            tls: self.tls.clone(),
+            slot: self.limiter.acquire(addr.ip()),
             kind: self.kind,
-        })
+        }
     }
 }
 
@@ -115,28 +106,29 @@ impl IncomingConn {
     /// rejected or times out.
     pub async fn handshake(self) -> Option<AcceptedConn> {
         let addr = self.addr;
-        let result = match &self.tls {
-            None => socket::accept(self.socket, None, self.kind).await,
-            Some((tls, permit)) => tokio::select! {
-                biased;
-                result = socket::accept(self.socket, Some(tls), self.kind) => result,
-                () = handshake_timeout(permit.semaphore()) => {
-                    tracing::debug!(%addr, "TLS handshake with an HTTP client timed out");
-                    return None;
-                }
-            },
+        let slot = self.slot;
+        let accepting = async {
+            if self.tls.is_some() {
+                self.socket.peek(&mut [0]).await?;
+                slot.begin_handshake().await;
+            }
+            // Boxed to keep the future of a silent connection small.
+            Box::pin(socket::accept(self.socket, self.tls.as_ref(), self.kind)).await
         };
+        let accepting = clock::timeout(HANDSHAKE_TIMEOUT, accepting);
+        let result = slot.evicted().run_until_cancelled(accepting).await?.ok()?;
 
         match result {
             Ok((socket, identity)) => Some(AcceptedConn {
                 socket,
                 addr,
                 identity,
+                slot,
             }),
             // A load balancer's TCP check closes the connection without a handshake.
             Err(Error::Handshake(error)) if error.kind() == io::ErrorKind::UnexpectedEof => None,
             Err(error) => {
-                if REJECTION_LOG.allows() {
+                if UNAUTHENTICATED_LOG.allows() {
                     tracing::info!(%addr, %error, "rejected an HTTP client");
                 }
                 None
@@ -162,41 +154,5 @@ impl IncomingConn {
             // Best effort: if this fails, the client just sees the connection close.
             let _ = self.socket.try_write(response);
         }
-    }
-}
-
-/// Completes when a handshake that starts now has timed out.
-async fn handshake_timeout(handshake_slots: &Semaphore) {
-    let deadline = clock::now() + HANDSHAKE_TIMEOUT;
-    while clock::now() < deadline {
-        clock::sleep(BUSY_HANDSHAKE_TIMEOUT).await;
-        if handshake_slots.available_permits() == 0 {
-            return;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn handshake_timeout_shrinks_when_slots_are_full() {
-        let handshake_slots = Semaphore::new(2);
-        let time_to_timeout = async || {
-            let started = clock::now();
-            handshake_timeout(&handshake_slots).await;
-            clock::now() - started
-        };
-        let _first = handshake_slots.acquire().await.expect("acquire a permit");
-        assert!(
-            time_to_timeout().await >= HANDSHAKE_TIMEOUT,
-            "a slot is still free"
-        );
-        let _last = handshake_slots.acquire().await.expect("acquire a permit");
-        assert!(
-            time_to_timeout().await < 2 * BUSY_HANDSHAKE_TIMEOUT,
-            "all slots are in use"
-        );
     }
 }

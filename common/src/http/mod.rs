@@ -8,7 +8,7 @@
 #[cfg(feature = "axum")]
 pub mod acceptor;
 #[cfg(feature = "axum")]
-mod conn_limiter;
+mod limited_socket;
 pub mod listener;
 pub mod percent;
 pub mod problem;

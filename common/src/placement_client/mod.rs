@@ -8,6 +8,7 @@
 //! While it watches the range map, the client also discovers members that were added later, because
 //! all of the initially configured members may eventually be replaced.
 
+pub mod revocations;
 mod watch;
 
 use std::collections::BTreeSet;

@@ -9,6 +9,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::revocation::RevokedCerts;
 use crate::types::key::Span;
 
 /// The name of the role with all rights, and of the user that etcd's `AuthEnable` requires.
@@ -50,6 +51,8 @@ pub struct AccessRules {
     pub roles: BTreeMap<String, AccessRole>,
     /// All credentials, sorted by ID.
     pub credentials: Vec<Credential>,
+    /// The certificates that no process accepts.
+    pub revoked: RevokedCerts,
 }
 
 impl AccessRules {
@@ -232,6 +235,8 @@ pub enum AccessChange {
     RevokeCredential(u64),
     /// Adds a user from a backup, unless it was restored before, and some of its credentials.
     RestoreUser(String, User, Vec<Credential>),
+    /// Adds revoked certificates.
+    RevokeCertificates(RevokedCerts),
 }
 
 /// A change that a client requested through a router.

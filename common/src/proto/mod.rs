@@ -18,6 +18,7 @@ pub mod placement;
 pub mod raft;
 pub mod recovery;
 pub mod relay;
+pub mod revocation;
 pub mod rollback;
 pub mod router;
 pub mod sequencer;
@@ -143,6 +144,8 @@ pub mod method {
     pub const PLACEMENT_REPORT_BACKUP: u16 = 0x0332;
     /// Asks whether a store or member has caught up since its start: `CatchUpRequest` → `bool`.
     pub const PLACEMENT_HAS_CAUGHT_UP: u16 = 0x0333;
+    /// [`super::revocation::SyncRequest`] → `Result<SyncResponse, placement::Error>`.
+    pub const PLACEMENT_SYNC_REVOCATIONS: u16 = 0x0334;
 
     /// `StoreId` and [`super::placement::Step`] → `Result<(), StepError>`, from the placement
     /// driver to a store.
@@ -209,7 +212,7 @@ pub mod method {
 /// | admin tool | nothing | nothing |
 ///
 /// All three roles may also call the sequencer, but only stores may allocate revisions.
-/// Every process may use a relay and report its broken links.
+/// Every process may use a relay, fetch revocations and report its broken links.
 pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
     use method::{PLACEMENT_JOIN, PLACEMENT_PROBE, PLACEMENT_RETIRE_MEMBER, PLACEMENT_WATCH_MAP};
     let between_stores = matches!(
@@ -244,6 +247,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         (_, Role::Admin, _) => false,
         _ if method == method::RELAY_LISTEN => caller != Role::Router,
         _ if method == method::RELAY_OPEN || method == method::PLACEMENT_REPORT_LINKS => true,
+        _ if method == method::PLACEMENT_SYNC_REVOCATIONS => callee == Role::Placement,
         _ if from_routers => caller == Role::Router,
         _ if method == method::PLACEMENT_IS_MEMBER => caller == Role::Placement,
         _ if method == method::PLACEMENT_HAS_CAUGHT_UP => caller != Role::Router,

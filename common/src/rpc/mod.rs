@@ -25,7 +25,6 @@
 
 pub mod client;
 mod conn;
-pub(crate) mod conn_limiter;
 mod error;
 pub mod frame;
 mod handshake;

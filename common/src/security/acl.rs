@@ -36,6 +36,9 @@ pub const TOKEN_PREFIX: &str = "hf_";
 /// Number of random bytes in a token.
 pub const TOKEN_BYTES: usize = 32;
 
+/// Marks a request that the console's proxy forwards for a client without a certificate.
+pub const NO_CERTIFICATE_HEADER: &str = "x-holdfast-no-certificate";
+
 /// Maximum length of a bearer token, in bytes.
 const MAX_TOKEN_LEN: usize = 256;
 
@@ -68,6 +71,12 @@ pub enum AccessDenied {
          certificate"
     )]
     Missing,
+    /// The router has a client CA, and the client has presented no certificate.
+    #[error("a client certificate is required: present one, or set --client-cert-optional")]
+    NoCertificate,
+    /// The connection's certificate has lost its validity since the handshake.
+    #[error("the client certificate was revoked or has expired: get a new one")]
+    RevokedCertificate,
     /// The `Authorization` header is not a bearer token.
     #[error("malformed Authorization header: expected `Bearer TOKEN`")]
     Malformed,
@@ -110,9 +119,9 @@ pub fn decision_name(result: Result<(), AccessDenied>) -> &'static str {
 fn decision(result: Result<(), AccessDenied>) -> AccessDecision {
     match result {
         Ok(()) => AccessDecision::Allowed,
-        Err(AccessDenied::Missing) => AccessDecision::Missing,
+        Err(AccessDenied::Missing | AccessDenied::NoCertificate) => AccessDecision::Missing,
         Err(AccessDenied::Malformed) => AccessDecision::Malformed,
-        Err(AccessDenied::Unknown) => AccessDecision::Unknown,
+        Err(AccessDenied::Unknown | AccessDenied::RevokedCertificate) => AccessDecision::Unknown,
         Err(AccessDenied::Expired) => AccessDecision::Expired,
         Err(AccessDenied::NoGrant) => AccessDecision::NoGrant,
         Err(AccessDenied::Forbidden | AccessDenied::RightsReduced) => AccessDecision::Forbidden,

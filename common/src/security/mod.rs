@@ -3,6 +3,7 @@
 
 pub mod acl;
 pub mod budget;
+pub mod conn_limiter;
 pub mod csrf;
 pub mod fair_share;
 pub mod login;

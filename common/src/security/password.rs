@@ -1,20 +1,25 @@
-//! Hashes and checks passwords, off the request threads and with a rate limit on failures.
+//! Hashes and checks passwords, off the request threads and at a limited rate.
+//!
+//! No number of failures makes it refuse a login, because the attacker may share the user's
+//! address. Wrong passwords take longer instead.
 //!
 //! The Argon2id output is the seed of an Ed25519 key, and the cluster stores only the public half.
 //! Checking a password thus yields the key that signs the [login](super::login). The stored form
 //! can verify logins but not create them, so the cluster needs no signing secret.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
 use parking_lot::Mutex;
 use ring::signature::{Ed25519KeyPair, KeyPair};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::oneshot;
 
+use super::conn_limiter::host_of;
 use crate::env::blocking;
 use crate::env::clock::{self, Instant};
 use crate::proto::access::Password;
@@ -28,17 +33,18 @@ const PASSES: u32 = 2;
 
 /// Maximum numbers of hashes that are running, and that are waiting to run.
 const MAX_RUNNING: usize = 2;
-const MAX_WAITING: usize = 4096;
+const MAX_WAITING: usize = 1024;
 
-/// Number of queues over which user names are spread.
-const QUEUES: usize = 1024;
+/// Minimum time for which a wrong password counts as running. A port thus tries at most 25 per
+/// second.
+const MIN_GUESS_TIME: Duration = Duration::from_millis(80);
 
-/// The failures that one address may cause for one user name, and for all names: a burst, and then
-/// one per interval.
-const NAME_LIMIT: (u32, Duration) = (10, Duration::from_secs(1));
-const ADDRESS_LIMIT: (u32, Duration) = (100, Duration::from_millis(200));
+/// Once a burst of wrong passwords is used up, their responses are delayed by this long. A client
+/// that keeps guessing then leaves time for others. The burst recovers by one per delay.
+const FAILURE_DELAY: Duration = Duration::from_secs(1);
+const FAILURE_BURST: u32 = 10;
 
-/// Maximum number of entries in each table of [`Failures`].
+/// Maximum number of entries in each table of [`HashQueue`].
 const MAX_TRACKED: usize = 16_384;
 
 /// Reason why a password was not hashed or not accepted.
@@ -50,32 +56,16 @@ pub enum PasswordError {
     /// A new password exceeds [`MAX_PASSWORD_BYTES`].
     #[error("a password can have at most {MAX_PASSWORD_BYTES} bytes")]
     TooLong,
-    /// The client's address has exceeded a limit on failures.
-    #[error("too many failed logins from this address; retry in a second")]
-    TooManyFailures,
     /// The queue is full, or the process is stopping.
     #[error("too many logins are in progress; retry later")]
     Busy,
 }
 
-/// Runs the password hashes of one process.
+/// Runs the password hashes of one port.
+#[derive(Default)]
 pub struct PasswordHasher {
-    running: Arc<Semaphore>,
-    waiting: Semaphore,
-    /// Only the head of each queue waits for `running`. The first queue is for new passwords.
-    queues: Vec<Arc<Semaphore>>,
-    failures: Arc<Mutex<Failures>>,
-}
-
-impl Default for PasswordHasher {
-    fn default() -> Self {
-        Self {
-            running: Arc::new(Semaphore::new(MAX_RUNNING)),
-            waiting: Semaphore::new(MAX_WAITING),
-            queues: (0..=QUEUES).map(|_| Arc::new(Semaphore::new(1))).collect(),
-            failures: Arc::default(),
-        }
-    }
+    queue: Arc<Mutex<HashQueue>>,
+    keys: RandomState,
 }
 
 impl PasswordHasher {
@@ -87,7 +77,7 @@ impl PasswordHasher {
         if text.len() > MAX_PASSWORD_BYTES {
             return Err(PasswordError::TooLong);
         }
-        let slot = self.slot(0).await?;
+        let slot = self.slot(Source::default()).await?;
         let salt = clock::random_secret();
         let hashing = blocking::run(move || {
             let _slot = slot;
@@ -113,41 +103,42 @@ impl PasswordHasher {
         stored: Option<Password>,
     ) -> Result<Ed25519KeyPair, PasswordError> {
         let salt = stored.unwrap_or_default().salt;
-        let source = self.failures.lock().source(from, name, (&text, salt));
+        let host = host_of(from);
+        let guess = self.keys.hash_one((host, name, &text, salt));
+        if self.queue.lock().wrong.contains(&guess) {
+            return Err(PasswordError::Wrong);
+        }
+        // Invented names must not get a turn each.
+        let name = stored.map(|_| name);
+        let source = [self.keys.hash_one(host), self.keys.hash_one((host, name))];
+        let slot = self.slot(source).await?;
 
-        // The second check counts the failures of the attempts that were ahead in the queue.
-        self.failures.lock().check(source, clock::now())?;
-        let name_hash = self.failures.lock().hasher.hash_one(name);
-        let slot = self.slot(1 + name_hash as usize % QUEUES).await?;
-        self.failures.lock().check(source, clock::now())?;
-
-        // The task keeps the slot and records the result even if the client disconnects.
-        let failures = self.failures.clone();
-        let now = clock::now();
-        let checking = blocking::run(move || {
-            let _slot = slot;
-            let key = derive_key(&text, &salt)
+        // The task keeps the slot even if the client disconnects.
+        let checking = tokio::spawn(async move {
+            let started = clock::now();
+            let key = blocking::run(move || derive_key(&text, &salt))
+                .await
+                .ok()
+                .flatten();
+            let key = key
                 .filter(|key| stored.is_some_and(|it| key.public_key().as_ref() == it.public_key));
-            failures.lock().record(source, key.is_some(), now);
+            if key.is_none() {
+                clock::sleep_until(started + MIN_GUESS_TIME).await;
+                let delay = slot.0.lock().record_failure(guess, clock::now());
+                drop(slot);
+                clock::sleep(delay).await;
+            }
             key.ok_or(PasswordError::Wrong)
         });
         checking.await.unwrap_or(Err(PasswordError::Busy))
     }
 
-    /// Waits until a hash may run. The queues take turns, and each leaves as many places free as it
-    /// uses, so that one user's logins cannot keep the others out.
-    async fn slot(&self, queue: usize) -> Result<OwnedSemaphorePermit, PasswordError> {
-        let queue = self.queues[queue].clone();
-        if Arc::strong_count(&queue) > self.waiting.available_permits() {
-            return Err(PasswordError::Busy);
-        }
-        let _waiting = self.waiting.try_acquire().or(Err(PasswordError::Busy))?;
-        let _head = queue.acquire().await.or(Err(PasswordError::Busy))?;
-        self.running
-            .clone()
-            .acquire_owned()
-            .await
-            .or(Err(PasswordError::Busy))
+    /// Waits until a hash may run.
+    async fn slot(&self, source: Source) -> Result<Slot, PasswordError> {
+        let (sender, receiver) = oneshot::channel();
+        self.queue.lock().push(source, sender);
+        start_next(&self.queue);
+        receiver.await.or(Err(PasswordError::Busy))
     }
 }
 
@@ -161,78 +152,92 @@ fn derive_key(text: &str, salt: &[u8; 16]) -> Option<Ed25519KeyPair> {
     Ed25519KeyPair::from_seed_unchecked(&seed).ok()
 }
 
-/// The hashes of a client's address, of that with a user name, and of both with a password.
-#[derive(Clone, Copy)]
-struct Source {
-    address: u64,
-    name: u64,
-    guess: u64,
+/// The hashes of a client's address, and of that together with a user name.
+type Source = [u64; 2];
+
+/// The right to run one hash. Dropping it starts the next.
+struct Slot(Arc<Mutex<HashQueue>>);
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.0.lock().running -= 1;
+        start_next(&self.0);
+    }
 }
 
-/// The rate limits on failed logins. Both include the address, so that an attacker cannot lock a
-/// user out elsewhere.
+fn start_next(queue: &Arc<Mutex<HashQueue>>) {
+    let next = queue.lock().pop();
+    if let Some(waiter) = next {
+        // If the client has just left, this drops the slot.
+        let _ = waiter.send(Slot(queue.clone()));
+    }
+}
+
+/// The order of the hashes. Addresses take turns, and so do the user names at one address. Among
+/// equals the newest goes first, because under overload the oldest are about to give up.
 #[derive(Default)]
-struct Failures {
-    hasher: RandomState,
-    /// The time at which each limit has its whole burst again.
-    recovers_at: HashMap<u64, Instant>,
-    /// Users who have logged in from an address. The failures of other names do not limit them.
-    succeeded: HashSet<u64>,
-    /// Wrong guesses, whose repeats are not counted. A client that keeps retrying an old password
-    /// would otherwise lock out those at its address that have the new one.
+struct HashQueue {
+    running: usize,
+    /// In order of arrival.
+    waiting: Vec<(Source, oneshot::Sender<Slot>)>,
+    turn: u64,
+    /// The last turn of each part of a [`Source`].
+    turns: HashMap<u64, u64>,
+    /// The time at which [`FAILURE_BURST`] is whole again.
+    recovers_at: Option<Instant>,
+    /// Wrong guesses. Clients that keep retrying an old password need no hash.
     wrong: HashSet<u64>,
 }
 
-impl Failures {
-    fn source(&self, from: IpAddr, name: &str, salted: (&str, [u8; 16])) -> Source {
-        // One IPv6 host can use a whole /64.
-        let address = match from.to_canonical() {
-            IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64).into(),
-            ip => ip,
-        };
-        Source {
-            address: self.hasher.hash_one(address),
-            name: self.hasher.hash_one((address, name)),
-            guess: self.hasher.hash_one((address, name, salted)),
+impl HashQueue {
+    /// Returns the rank of the waiter at `index`. The lowest runs first.
+    fn rank(&self, index: usize) -> impl Ord + use<> {
+        let last_turns = self.waiting[index]
+            .0
+            .map(|key| self.turns.get(&key).copied());
+        (last_turns, Reverse(index))
+    }
+
+    fn push(&mut self, source: Source, waiter: oneshot::Sender<Slot>) {
+        self.waiting.retain(|(_, waiter)| !waiter.is_closed());
+        self.waiting.push((source, waiter));
+        if self.waiting.len() > MAX_WAITING
+            && let Some(last) = (0..self.waiting.len()).max_by_key(|index| self.rank(*index))
+        {
+            self.waiting.remove(last);
         }
     }
 
-    fn check(&self, source: Source, now: Instant) -> Result<(), PasswordError> {
-        let Source { address, name, .. } = source;
-        let exceeds = |key, (burst, interval): (u32, Duration)| {
-            self.recovers_at.get(&key) > Some(&(now + interval * (burst - 1)))
-        };
-        let is_limited = exceeds(name, NAME_LIMIT)
-            || (exceeds(address, ADDRESS_LIMIT) && !self.succeeded.contains(&name));
-        match is_limited {
-            true => Err(PasswordError::TooManyFailures),
-            false if self.wrong.contains(&source.guess) => Err(PasswordError::Wrong),
-            false => Ok(()),
+    fn pop(&mut self) -> Option<oneshot::Sender<Slot>> {
+        if self.running == MAX_RUNNING {
+            return None;
         }
+        self.waiting.retain(|(_, waiter)| !waiter.is_closed());
+        let first = (0..self.waiting.len()).min_by_key(|index| self.rank(*index))?;
+        let (source, waiter) = self.waiting.remove(first);
+
+        if self.turns.len() >= MAX_TRACKED {
+            self.turns.clear();
+        }
+        self.turn += 1;
+        self.turns.extend(source.map(|key| (key, self.turn)));
+        self.running += 1;
+        Some(waiter)
     }
 
-    fn record(&mut self, source: Source, is_success: bool, now: Instant) {
-        let Source { address, name, .. } = source;
-        if is_success {
-            if self.succeeded.len() >= MAX_TRACKED {
-                self.succeeded.clear();
-            }
-            self.succeeded.insert(name);
-            return;
-        }
-
+    /// Returns the delay before the response to a wrong `guess`.
+    fn record_failure(&mut self, guess: u64, now: Instant) -> Duration {
         if self.wrong.len() >= MAX_TRACKED {
             self.wrong.clear();
         }
-        self.wrong.insert(source.guess);
+        self.wrong.insert(guess);
 
-        // Each entry costs a hash and lasts seconds, so the table stays far below its limit.
-        self.recovers_at.retain(|_, at| *at > now);
-        for (key, (_, interval)) in [(name, NAME_LIMIT), (address, ADDRESS_LIMIT)] {
-            if self.recovers_at.len() < MAX_TRACKED {
-                *self.recovers_at.entry(key).or_insert(now) += interval;
-            }
+        let recovers_at = self.recovers_at.unwrap_or(now).max(now) + FAILURE_DELAY;
+        if recovers_at > now + FAILURE_DELAY * FAILURE_BURST {
+            return FAILURE_DELAY;
         }
+        self.recovers_at = Some(recovers_at);
+        Duration::ZERO
     }
 }
 
@@ -243,49 +248,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_user_cannot_keep_another_waiting() {
+    fn addresses_and_users_take_turns_and_the_newest_goes_first() {
         let hasher = PasswordHasher::default();
-        let running = hasher.running.try_acquire_many(MAX_RUNNING as u32).unwrap();
-        let mut flood = Vec::from_iter((0..MAX_WAITING).map(|_| Box::pin(hasher.slot(1))));
-        flood.retain_mut(|it| it.as_mut().now_or_never().is_none());
+        let mut running =
+            Vec::from_iter((0..MAX_RUNNING).map(|_| hasher.slot([1, 10]).now_or_never()));
+        let mut waiting = [[2, 20], [1, 11], [1, 10], [1, 10]].map(|it| Box::pin(hasher.slot(it)));
+        assert!(waiting.iter_mut().all(|it| it.now_or_never().is_none()));
 
-        let mut other = Box::pin(hasher.slot(2));
-        assert!(other.as_mut().now_or_never().is_none());
-        drop(running);
-        assert!(matches!(other.now_or_never(), Some(Ok(_))));
-    }
-
-    #[test]
-    fn failures_limit_only_their_own_address() {
-        let mut failures = Failures::default();
-        let start = clock::now();
-        let mut attempt = |host: u8, name: &str, is_right, seconds| {
-            let source =
-                failures.source([10, 0, 0, host].into(), name, ("", clock::random_secret()));
-            let now = start + Duration::from_secs(seconds);
-            let checked = failures.check(source, now);
-            checked
-                .map(|()| failures.record(source, is_right, now))
-                .is_ok()
-        };
-        assert_eq!(
-            (0..500).filter(|_| attempt(1, "root", false, 0)).count(),
-            10
-        );
-        assert!(attempt(2, "root", true, 0) && attempt(1, "app", true, 0));
-
-        let names = (0..500).filter(|it| attempt(1, &it.to_string(), false, 0));
-        assert_eq!(names.count(), 90);
-        assert!(attempt(1, "app", true, 0) && attempt(1, "root", true, 1));
+        running.pop();
+        for next in [0, 1, 3, 2] {
+            assert!(
+                matches!(waiting[next].as_mut().now_or_never(), Some(Ok(_))),
+                "{next}"
+            );
+        }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn concurrent_attempts_do_not_exceed_the_limit() {
+    async fn guessing_is_slow_and_does_not_exclude_the_right_password() {
         let hasher = PasswordHasher::default();
-        let attempt = |n: u8| hasher.check(([10, 0, 0, 1].into(), "root"), n.to_string(), None);
-        let mut results = futures::future::join_all((0..30).map(attempt)).await;
-        results.retain(|it| matches!(it, Err(PasswordError::Wrong)));
-        assert!((10..10 + MAX_RUNNING).contains(&results.len()));
+        let stored = hasher.hash("99".into()).await.ok();
+        let attempt = |n: u8| hasher.check(([10, 0, 0, 1].into(), "root"), n.to_string(), stored);
+        let started = clock::now();
+        let results = futures::future::join_all((0..30).map(attempt)).await;
+        assert!(
+            results
+                .iter()
+                .all(|it| matches!(it, Err(PasswordError::Wrong)))
+        );
+        assert!(clock::now() - started >= 15 * MIN_GUESS_TIME + FAILURE_DELAY);
+        assert!(attempt(99).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -26,6 +26,7 @@ export interface components {
     BackupConfig: {
       auth_required: boolean;
       created_ms: number | null;
+      revocations: components['schemas']['Revocation'][];
       roles: components['schemas']['Role'][];
       rules: components['schemas']['SavedRule'][];
       settings: components['schemas']['Settings'];
@@ -453,7 +454,13 @@ export interface components {
     RestoreStatus: {
       anonymous?: boolean;
       current_revision?: string;
+      finished: number;
       restore: null | components['schemas']['Restore'];
+    };
+    Revocation: {
+      clients_only?: boolean;
+      issuer: string;
+      serials: string[];
     };
     Role: {
       name: string;
@@ -830,6 +837,7 @@ export type ReplicaRole = components['schemas']['ReplicaRole'];
 export type RequestLatency = components['schemas']['RequestLatency'];
 export type Restore = components['schemas']['Restore'];
 export type RestoreStatus = components['schemas']['RestoreStatus'];
+export type Revocation = components['schemas']['Revocation'];
 export type Role = components['schemas']['Role'];
 export type RoleName = components['schemas']['RoleName'];
 export type Router = components['schemas']['Router'];

@@ -7,15 +7,13 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+pub(super) use holdfast_common::http::acceptor::MAX_BODY_BYTES;
 use holdfast_common::http::query::Query;
 use holdfast_common::types::key::Key;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::problem::Problem;
-
-/// Maximum request body size, in bytes.
-pub(super) const MAX_BODY_BYTES: usize = 64 * 1024;
 
 /// Name of the header with the request ID.
 pub(super) const REQUEST_ID: &str = "x-request-id";

@@ -66,7 +66,7 @@ impl From<PasswordError> for Problem {
         let code = match error {
             PasswordError::Wrong => ProblemCode::Unauthenticated,
             PasswordError::TooLong => ProblemCode::InvalidArgument,
-            PasswordError::TooManyFailures | PasswordError::Busy => ProblemCode::TooManyLogins,
+            PasswordError::Busy => ProblemCode::TooManyLogins,
         };
         Self::new(code, error.to_string())
     }

@@ -7,14 +7,17 @@ use std::sync::{Arc, OnceLock};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use holdfast_common::env::clock;
+use holdfast_common::http::acceptor::RemotePeer;
 use holdfast_common::process::Process;
 use holdfast_common::proto::access::{AccessChange, AccessRules};
 use holdfast_common::proto::placement::Error;
+use holdfast_common::security::acl::AccessDenied;
 use holdfast_common::security::acl::hash_token;
 use holdfast_common::security::acl::{AccessTable, Principal};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::password::PasswordHasher;
 use holdfast_common::security::tls::Tls;
+use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -110,6 +113,9 @@ impl AdminState {
                 table.clone()
             }
             previous => {
+                if let Some(tls) = &self.tls {
+                    tls.revoke(&rules.revoked);
+                }
                 let fresh = AccessTable::new(rules, require_auth).replacing(previous.as_deref());
                 table.insert(Arc::new(fresh)).clone()
             }
@@ -122,6 +128,31 @@ impl AdminState {
         let hash = hash_token(authorization.trim_start_matches("Bearer "));
         let state = self.member.get().map(|member| member.state());
         state.is_some_and(|it| it.access.is_behind_lost_rules() && it.adoption_token == Some(hash))
+    }
+
+    /// Fails unless the client's certificate, if it has one, is known not to be revoked. The leader
+    /// cannot check that for a forwarded request.
+    pub(super) async fn check_certificate(&self, client: &RemotePeer) -> Result<(), Problem> {
+        let (Some(_), Some(tls)) = (&client.identity, &self.tls) else {
+            return Ok(());
+        };
+        self.check_rules_are_fresh(None).await?;
+        if !self.is_leader()
+            && clock::timeout(DEFAULT_DEADLINE, tls.synced().cancelled())
+                .await
+                .is_err()
+        {
+            return Err(Problem::unavailable(
+                "this member is starting: ask another member",
+            ));
+        }
+
+        // Building the table applies its revocations.
+        self.access_table();
+        match client.trust.has_ended() {
+            true => Err(Problem::denied(AccessDenied::RevokedCertificate)),
+            false => Ok(()),
+        }
     }
 
     /// Fails if this member's rules are too old to authorize a request that the leader does not

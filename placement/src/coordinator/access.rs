@@ -1,10 +1,13 @@
 //! Commits changes to the access rules, for the admin API and for routers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::{AccessChange, AccessError};
 use holdfast_common::proto::placement::Error;
+use holdfast_common::proto::revocation::{SyncRequest, SyncResponse};
+use holdfast_common::types::role::Role;
 
 use super::member::Member;
 use crate::cluster::view::ClusterView;
@@ -37,4 +40,27 @@ pub(crate) async fn commit(
         clock::sleep(POLL_INTERVAL).await;
     }
     Ok(result)
+}
+
+/// Adds the revoked certificates that a process has, and returns those of the cluster.
+pub(crate) async fn sync_revocations(
+    member: Arc<Member>,
+    request: SyncRequest,
+    sender: Role,
+) -> Result<SyncResponse, Error> {
+    member.leader_state()?;
+    let new = request
+        .missing
+        .without(&member.state().access.rules.revoked);
+    if new.count() > 0 && sender != Role::Store {
+        member.wait_for_rollback_check().await;
+        let change = AccessChange::RevokeCertificates(new);
+        if let Err(error) = commit(&member, &change, clock::random_id()).await? {
+            tracing::error!(%error, "cannot replicate revoked certificates");
+        }
+    }
+
+    let rules = &member.state().access.rules;
+    let is_news = request.version != Some(rules.version);
+    Ok(is_news.then(|| (rules.version, rules.revoked.clone())))
 }

@@ -102,7 +102,7 @@ impl AccessControl {
         let before = proto::encoded_len(&self.rules);
         check(
             size <= MAX_RULES_BYTES.max(before),
-            "users, roles and tokens exceed 8 MiB: delete some",
+            "users, roles, tokens and revocations exceed 8 MiB: delete some users or tokens",
         )?;
 
         // Routers may have rules from before a loss of this state. A higher version replaces them,
@@ -207,6 +207,7 @@ impl AccessControl {
                 return self.add_credential_with_user(credential, permissions, now);
             }
             AccessChange::RevokeCredential(id) => self.revoke_credential(id)?,
+            AccessChange::RevokeCertificates(revoked) => self.rules.revoked.merge(&revoked),
             AccessChange::RestoreUser(name, user, credentials) => {
                 return self.restore_user(name, user, credentials, now);
             }

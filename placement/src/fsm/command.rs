@@ -303,7 +303,7 @@ impl ClusterState {
             }
             Command::EndRestore => {
                 self.settings_version = self.settings_version.saturating_add(1);
-                self.unfinished_restore = None;
+                self.finished_restores += u64::from(self.unfinished_restore.take().is_some());
                 PlacementResult::Done
             }
             Command::MarkStoreLost {

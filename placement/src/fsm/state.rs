@@ -52,6 +52,8 @@ pub struct ClusterState {
     pub backup: Option<BackupStatus>,
     /// The restore from a backup that has started and not finished.
     pub unfinished_restore: Option<RestoreRecord>,
+    /// The number of restores that have ended.
+    pub finished_restores: u64,
     /// The time at which the first store registered, in milliseconds since the Unix epoch. Restores
     /// derive their revisions from it.
     pub created_ms: Option<u64>,

@@ -471,7 +471,7 @@ impl Bootstrapper<'_> {
         Err(Error::NotBootstrapping(reason))
     }
 
-    fn other_addresses(&self, dir: &DataDir) -> Vec<String> {
+    pub(crate) fn other_addresses(&self, dir: &DataDir) -> Vec<String> {
         let mut addresses = [&self.config.seeds(), dir.peers()].concat();
         addresses.retain(|address| *address != self.config.rpc_address());
         addresses
@@ -591,6 +591,16 @@ async fn call_leader<T: DeserializeOwned>(
             }
             Err(placement_client::Error::WrongCluster(error)) => {
                 return Err(Error::WrongCluster(error.to_string()));
+            }
+            Err(placement_client::Error::DeadlineExceeded { last_error })
+                if ["TLS", "certificate", "fatal alert"]
+                    .iter()
+                    .any(|it| last_error.contains(it)) =>
+            {
+                tracing::warn!(
+                    last_error,
+                    "cannot join: use the cluster's --tls-ca, and a valid certificate from it"
+                )
             }
             Err(placement_client::Error::DeadlineExceeded { last_error: last }) => {
                 tracing::warn!(

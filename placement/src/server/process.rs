@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::placement_client::PlacementClient;
+use holdfast_common::placement_client::revocations::RevocationSync;
 use holdfast_common::process::Process;
 use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::placement::{CatchUpRequest, Error as Rejection};
@@ -152,6 +153,7 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
     let tls = Tls::load_for_process(config.tls_files()?, Role::Placement, Some(&config.name))?;
     let mut dir = DataDir::claim(&config.data_dir, &config.name, &peers.names())?;
 
+    let mut revocations = RevocationSync::open(tls.clone(), Some(&config.data_dir));
     let ids = dir.phase().ids();
     let cluster = process.cluster.clone();
     if let Some(known) = ids.map(|(cluster, _)| cluster).or(config.store_cluster()) {
@@ -243,6 +245,7 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         member: &member,
         tls,
         process: &process,
+        revocations: revocations.clone(),
     };
     let result = loop {
         // A store that has data can serve even while this member has no quorum to join.
@@ -256,6 +259,15 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
             joined = bootstrapper.bootstrap_or_join(&mut dir) => joined?,
             () = shutdown.cancelled() => break Ok(()),
         };
+        if is_joining
+            && config.tls_ca.is_some()
+            && matches!(dir.phase(), JoinPhase::Admitted { .. })
+        {
+            let others = bootstrapper.other_addresses(&dir);
+            revocations
+                .exchange(&PlacementClient::new(others, bootstrapper.client.clone()))
+                .await;
+        }
         let result = parts
             .run_member(&mut dir, cluster, member_id, shutdown.clone())
             .await;
@@ -291,6 +303,7 @@ struct MemberParts<'a> {
     member: &'a OnceLock<Arc<Member>>,
     tls: Option<Tls>,
     process: &'a Process,
+    revocations: RevocationSync,
 }
 
 impl MemberParts<'_> {
@@ -446,6 +459,7 @@ impl MemberParts<'_> {
                 }
                 never = api::recover_ranges_of_survivor(&member) => match never {},
                 never = probes => match never {},
+                never = self.sync_revocations() => match never {},
                 () = shutdown.cancelled() => Ok(()),
             };
 
@@ -469,6 +483,15 @@ impl MemberParts<'_> {
             dir.set_phase_and_peers(rejoin, detector.all_peers(peers()))?;
         }
         result
+    }
+
+    /// Exchanges revoked certificates with the leader, to which this member redirects the requests.
+    async fn sync_revocations(&self) -> Infallible {
+        if self.tls.is_none() {
+            return std::future::pending().await;
+        }
+        let placement = PlacementClient::new(vec![self.config.rpc_address()], self.client.clone());
+        self.revocations.clone().run(&placement).await
     }
 
     /// Initializes a single-member Raft group and commits the cluster's first command. Steps

@@ -29,6 +29,7 @@ use super::{access_watch, links, routers};
 use crate::api::backup_config_json;
 use crate::cluster::catch_up;
 use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::coordinator::access::sync_revocations;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 use crate::coordinator::reconcile;
@@ -166,6 +167,9 @@ impl PlacementService {
             }
 
             // All roles.
+            method::PLACEMENT_SYNC_REVOCATIONS => {
+                call.handle(|member, request| sync_revocations(member, request, sender.role))
+            }
             method::PLACEMENT_HAS_CAUGHT_UP => call.handle(has_caught_up),
             method::PLACEMENT_REPORT_LINKS => {
                 let (report, call) = call.decode()?;

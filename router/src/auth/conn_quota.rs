@@ -1,18 +1,14 @@
 //! Per-principal connection limits, so that no client can use up all connections. Performs no I/O.
 //!
 //! The principal of a connection is known only from its first request and may change with the next
-//! one. A connection is therefore charged to the principal of its latest authenticated request. A
-//! router at its connection limit can evict connections that have no principal yet.
+//! one. A connection is therefore charged to the principal of its latest authenticated request.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::principal::PrincipalId;
 use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
 
 use super::quota::QuotaExceeded;
 
@@ -21,9 +17,6 @@ use super::quota::QuotaExceeded;
 pub(crate) struct ConnQuota {
     max_per_principal: usize,
     authenticated: Budget,
-    /// Cancellation handles of the connections without a principal, in arrival order.
-    unauthenticated: Mutex<BTreeMap<u64, CancellationToken>>,
-    next_id: AtomicU64,
 }
 
 impl ConnQuota {
@@ -32,33 +25,21 @@ impl ConnQuota {
         Arc::new(Self {
             max_per_principal,
             authenticated: Budget::new(max),
-            unauthenticated: Mutex::default(),
-            next_id: AtomicU64::new(0),
         })
     }
 
-    /// Registers a new connection, which must close when `evicted` is cancelled.
-    pub(crate) fn register(self: &Arc<Self>, evicted: CancellationToken) -> ConnOwner {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        self.unauthenticated.lock().insert(id, evicted);
+    /// Registers a new connection.
+    pub(crate) fn register(self: &Arc<Self>) -> ConnOwner {
         ConnOwner {
-            id,
             quota: self.clone(),
             charged: Mutex::default(),
         }
-    }
-
-    /// Closes the oldest connection without a principal. Returns false if there is none.
-    pub(crate) fn evict_unauthenticated(&self) -> bool {
-        let oldest = self.unauthenticated.lock().pop_first();
-        oldest.inspect(|(_, evicted)| evicted.cancel()).is_some()
     }
 }
 
 /// The principal to which a connection is charged, if any.
 #[derive(Debug)]
 pub(crate) struct ConnOwner {
-    id: u64,
     quota: Arc<ConnQuota>,
     charged: Mutex<Option<(PrincipalId, Reservation)>>,
 }
@@ -86,15 +67,8 @@ impl ConnOwner {
                     retry_after: Duration::from_secs(1),
                 })?;
             *charged = Some((principal, reservation));
-            self.quota.unauthenticated.lock().remove(&self.id);
         }
         Ok(())
-    }
-}
-
-impl Drop for ConnOwner {
-    fn drop(&mut self) {
-        self.quota.unauthenticated.lock().remove(&self.id);
     }
 }
 
@@ -105,7 +79,7 @@ mod tests {
     #[test]
     fn connection_is_charged_to_its_latest_principal_until_closed() {
         let quota = ConnQuota::new(100, 2);
-        let owners = [(); 4].map(|()| quota.register(CancellationToken::new()));
+        let owners = [(); 4].map(|()| quota.register());
         let assign = |conn: usize, id| owners[conn].assign(PrincipalId::Tenant(id)).is_ok();
         assert!(assign(0, 1) && assign(0, 1) && assign(1, 1));
         assert!(!assign(2, 1), "the limit of two is reached");
@@ -114,6 +88,5 @@ mod tests {
         assert!(assign(2, 1), "a permit was released");
         drop(owners);
         assert!(quota.authenticated.has_capacity_for(100));
-        assert!(!quota.evict_unauthenticated());
     }
 }

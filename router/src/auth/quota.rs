@@ -1,8 +1,9 @@
 //! Per-principal rate limits on this router: requests per second, bytes per second and concurrent
 //! requests. Performs no I/O.
 //!
-//! Each rate is a token bucket with a burst of one second. Byte counts are known only after the
-//! transfer, so the byte bucket can go negative; later requests are rejected until it has refilled.
+//! Each rate is a token bucket with a burst of one second. Bytes and operations are known only
+//! after admission, so a bucket can go negative. Until it has refilled, streams wait and requests
+//! are rejected.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,6 +13,9 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::access::{AccessRules, Credential, RateLimits};
 use parking_lot::Mutex;
+
+/// Minimum size into which a limited stream is divided, in bytes.
+const MIN_CHUNK_BYTES: usize = 256;
 
 /// A principal has exceeded one of its limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,6 +52,20 @@ impl TokenBucket {
         (self.per_second > 0.0).then_some(self.level)
     }
 
+    fn take_request(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
+        if self.refill(now).is_some_and(|level| level < 1.0) {
+            return Err(self.exceeded("requests per second"));
+        }
+        self.level -= 1.0;
+        Ok(())
+    }
+
+    /// Returns `None` if there is no need to wait.
+    fn time_until_half_full(&mut self, now: Instant) -> Option<Duration> {
+        let seconds = 0.5 - self.refill(now)? / self.per_second;
+        (seconds > 0.0).then(|| Duration::from_secs_f64(seconds.clamp(0.001, 1.0)))
+    }
+
     /// Returns the error for `limit`, with the time until the bucket holds a token.
     fn exceeded(&self, limit: &'static str) -> QuotaExceeded {
         let seconds = (1.0 - self.level) / self.per_second;
@@ -61,6 +79,8 @@ struct QuotaUsage {
     limits: RateLimits,
     requests: TokenBucket,
     bytes: TokenBucket,
+    /// Separate, so that the debt of a large request does not make leases expire.
+    keep_alives: TokenBucket,
     in_flight: u32,
 }
 
@@ -70,6 +90,7 @@ impl QuotaUsage {
             limits,
             requests: TokenBucket::full(limits.requests_per_second.into(), now),
             bytes: TokenBucket::full(limits.bytes_per_second as f64, now),
+            keep_alives: TokenBucket::full(limits.requests_per_second.into(), now),
             in_flight: 0,
         }
     }
@@ -91,11 +112,7 @@ impl QuotaUsage {
         if self.bytes.refill(now).is_some_and(|level| level <= 0.0) {
             return Err(self.bytes.exceeded("bytes per second"));
         }
-        if self.requests.refill(now).is_some_and(|level| level < 1.0) {
-            return Err(self.requests.exceeded("requests per second"));
-        }
-        self.requests.level -= 1.0;
-        Ok(())
+        self.requests.take_request(now)
     }
 }
 
@@ -151,6 +168,34 @@ impl QuotaGuard {
     /// The request or byte rate is exceeded.
     pub(crate) fn charge_request(&self) -> Result<(), QuotaExceeded> {
         self.0.lock().charge_request(clock::now())
+    }
+
+    /// Like [`Self::charge_request`], for a message of a keep-alive stream.
+    pub(crate) fn charge_keep_alive(&self) -> Result<(), QuotaExceeded> {
+        self.0.lock().keep_alives.take_request(clock::now())
+    }
+
+    /// Counts each of the request's `operations` as a request. Admission has counted the first.
+    pub(crate) fn charge_operations(&self, operations: usize) {
+        self.0.lock().requests.level -= operations.saturating_sub(1) as f64;
+    }
+
+    /// Returns the most bytes that a stream should send at once, to keep its pauses short.
+    pub(crate) fn max_chunk_bytes(&self) -> usize {
+        match self.0.lock().limits.bytes_per_second {
+            0 => usize::MAX,
+            rate => (rate as usize / 4).max(MIN_CHUNK_BYTES),
+        }
+    }
+
+    /// Waits until a stream may send more. It leaves half of the bucket for other requests.
+    pub(crate) async fn wait_for_bytes(&self) {
+        loop {
+            let Some(delay) = self.0.lock().bytes.time_until_half_full(clock::now()) else {
+                return;
+            };
+            clock::sleep(delay).await;
+        }
     }
 
     /// Charges bytes received or sent.

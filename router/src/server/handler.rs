@@ -8,6 +8,7 @@ use http::request::Parts;
 
 use crate::api::etcd;
 use crate::api::http::resource::Resource;
+use crate::api::memory::SMALL_BYTES;
 use crate::api::request::{RequestContext, Service};
 use crate::api::transport::body::Body;
 use crate::api::transport::incoming_body::IncomingBody;
@@ -25,7 +26,9 @@ pub(super) fn serve<'a>(
     conn_state: &'a Arc<ConnState>,
     started: Instant,
 ) -> impl Future<Output = Response<Body>> + use<'a> {
-    let response_guard = conn_state.begin_request();
+    let body_bytes = if body.is_some() { SMALL_BYTES } else { 0 };
+    let charge = conn_state.slot.begin_request(&head, body_bytes);
+    let response_guard = (conn_state.begin_request(), charge);
     let mut ctx = RequestContext::new(service, head, body, conn_state, started);
     progress::scope(started, async move {
         let timeline = ctx.recording.as_ref().map(|it| it.timeline.clone());

@@ -3,7 +3,6 @@
 //! byte (prior knowledge).
 
 use std::convert::Infallible;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use futures::FutureExt;
 use holdfast_common::env::clock;
 use holdfast_common::http::listener::{IncomingConn, Listener};
 use holdfast_common::security::tls::socket::set_tcp_options;
+use holdfast_common::types::principal::PrincipalId;
 use http::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -27,7 +27,6 @@ use crate::api::request::Service;
 use crate::api::transport::incoming_body::IncomingBody;
 use crate::api::transport::timeout_io::{ConnState, ConnTimeouts, TimeoutSocket};
 use crate::api::transport::{ConnError, MAX_HEAD_BYTES};
-use crate::auth::conn_quota::ConnOwner;
 use crate::config::Limits;
 use crate::metrics::RejectionReason;
 
@@ -69,10 +68,7 @@ pub(crate) async fn serve(
             () = shutdown.cancelled() => break,
             incoming = listener.accept() => incoming,
         };
-        match incoming {
-            Ok(incoming) => dispatch_connection(incoming, &workers, limits.max_connections),
-            Err(error) => back_off_after_accept_error(&error).await,
-        }
+        dispatch_connection(incoming, &workers, limits.max_connections);
     }
 
     // Close the port first, so that new clients fail at once and can try another router.
@@ -116,27 +112,25 @@ fn dispatch_connection(incoming: IncomingConn, workers: &[HttpWorker], max_conne
         return;
     };
     let service = worker.service.clone();
-    if open_connections(workers) >= max_connections
-        && (service.authorizer.allows_anonymous() || !service.conn_quota.evict_unauthenticated())
-    {
+    let is_open = service.authorizer.allows_anonymous() && !service.requires_certificate;
+    if open_connections(workers) >= max_connections && (is_open || !incoming.slot.evict_others()) {
         service.metrics.rejections[RejectionReason::Connections].increment(1);
         return incoming.reject(TOO_MANY_CONNECTIONS);
     }
+    if is_open {
+        incoming.slot.assign(PrincipalId::Anonymous);
+    }
+
     // A connection polls its tokens on every wake-up, which takes their locks. Per-connection
     // child tokens avoid contention between workers.
     let abort = worker.abort.child_token();
-    let owner = service.conn_quota.register(abort.clone());
-    let serving = serve_connection(incoming, owner, service, worker.timeouts);
-    let serving = abort.run_until_cancelled_owned(serving);
+    let evicted = incoming.slot.evicted().clone();
+    let serving = serve_connection(incoming, service, worker.timeouts);
+    let serving = abort.run_until_cancelled_owned(evicted.run_until_cancelled_owned(serving));
     worker.connections.spawn_on(serving, &worker.runtime);
 }
 
-async fn serve_connection(
-    incoming: IncomingConn,
-    owner: ConnOwner,
-    service: Arc<Service>,
-    timeouts: ConnTimeouts,
-) {
+async fn serve_connection(incoming: IncomingConn, service: Arc<Service>, timeouts: ConnTimeouts) {
     let _connection_gauge = service.metrics.track_connection();
     let shutdown = service.shutdown.child_token();
     let incoming = match incoming.adopt() {
@@ -146,16 +140,17 @@ async fn serve_connection(
     let Some(Some(accepted)) = shutdown.run_until_cancelled(incoming.handshake()).await else {
         return;
     };
-    let socket = accepted.socket;
-    let addr = accepted.addr;
-    let identity = accepted.identity;
-    if let Err(error) = set_tcp_options(&socket) {
+    if let Err(error) = set_tcp_options(&accepted.socket) {
         return tracing::debug!(%error, "client disconnected before it was served");
     }
 
-    let conn_state = ConnState::new(addr, identity, owner, shutdown.child_token());
+    let conn_state = ConnState::new(
+        &accepted,
+        service.conn_quota.register(),
+        shutdown.child_token(),
+    );
     let conn_state = Arc::new(conn_state);
-    let mut socket = TimeoutSocket::new(socket, conn_state.clone(), timeouts);
+    let mut socket = TimeoutSocket::new(accepted.socket, conn_state.clone(), timeouts);
     // A client that has sent nothing awaits no response, so shutdown does not wait for it.
     let Some(is_http2) = shutdown.run_until_cancelled(socket.detect_http2()).await else {
         return;
@@ -168,10 +163,10 @@ async fn serve_connection(
                 conn_state: &conn_state,
                 write_timeout: timeouts.idle,
             };
-            // Boxed to keep the future of HTTP/1 connections small.
+            // Boxed to keep the future of a silent connection small.
             Box::pin(connection.serve(socket)).await
         }
-        Ok(false) => serve_http1(socket, &conn_state, &service, &shutdown)
+        Ok(false) => Box::pin(serve_http1(socket, &conn_state, &service, &shutdown))
             .await
             .map_err(ConnError::from),
         Err(error) => return tracing::debug!(%error, "client sent no request"),
@@ -215,17 +210,5 @@ async fn serve_http1(
             connection.as_mut().graceful_shutdown();
             connection.await
         }
-    }
-}
-
-/// Logs an `accept` error and backs off unless it concerns only the one connection. Running out of
-/// file descriptors persists, so retrying immediately would spin.
-async fn back_off_after_accept_error(error: &io::Error) {
-    tracing::warn!(%error, "cannot accept connection");
-    if !matches!(
-        error.kind(),
-        io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
-    ) {
-        clock::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -17,6 +17,7 @@ use holdfast_common::env::clock;
 use holdfast_common::env::tcp::TcpListener;
 use holdfast_common::http::listener::Listener;
 use holdfast_common::placement_client::PlacementClient;
+use holdfast_common::placement_client::revocations::RevocationSync;
 use holdfast_common::process::Process;
 use holdfast_common::proto::access::AccessUpdate;
 use holdfast_common::proto::placement::MapEvent;
@@ -70,6 +71,7 @@ pub struct Router {
     address: SocketAddr,
     limits: Limits,
     workers: Workers,
+    revocations: RevocationSync,
     client: Client,
     /// The service from which those of the workers are derived.
     service: Service,
@@ -160,15 +162,28 @@ impl Router {
         let attempt_timeout = Duration::from_millis(limits.attempt_timeout_ms);
         let on_lock_conflict = txn::conflict_handler(attempt_timeout / 2);
         let sender = RequestSender::new(routing, metrics, attempt_timeout, on_lock_conflict);
+        let service = Service {
+            requires_certificate: config.client_ca.is_some() && !config.client_cert_optional,
+            ..Service::new(TxnSender::new(sender), process, limits, membership.into())
+        };
+
+        // No request is admitted before the first rules, and so before their revocations apply.
+        let verifier = tls.clone();
+        let access = access.inspect(move |update| {
+            if let (AccessUpdate::Rules(rules), Some(tls)) = (update, &verifier) {
+                tls.revoke(&rules.revoked);
+            }
+        });
         Ok(Self {
-            service: Service::new(TxnSender::new(sender), process, limits, membership.into()),
+            service,
+            revocations: RevocationSync::open(tls.clone(), None),
             listener: Listener::public(listener, tls),
             address,
             limits: config.limits,
             workers,
             client,
             events,
-            access,
+            access: access.boxed(),
             sends_own_requests: true,
         })
     }
@@ -195,6 +210,13 @@ impl Router {
         let mut until_shutdown = JoinSet::new();
         tasks.spawn(authorizer.follow_updates(self.access));
         tasks.spawn(map_feed::apply_events(self.events, sender.routing.clone()));
+        let placement = membership.placement.clone();
+        let authorizer = service.authorizer.clone();
+        tasks.spawn(async move {
+            // The cluster ID is known by then.
+            authorizer.wait_for_version(0).await;
+            match self.revocations.run(&placement).await {}
+        });
         if self.sends_own_requests {
             let detector = sender.clone();
             let prober = sender.clone();

@@ -6,12 +6,14 @@ use holdfast_common::proto::access::{
 };
 use holdfast_common::security::acl::hash_token;
 use http::Request;
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use serde_json::json;
 
 use super::http_client::TestResponse;
 use super::mock_cluster::Fault;
 use super::*;
+use crate::api::transport::body::Body;
+use crate::auth::quota::Quotas;
 
 const TOKENS: [(&str, Access, &[&str]); 7] = [
     ("admin", Access::ReadWrite, &[""]),
@@ -468,23 +470,48 @@ const STREAMED: [&str; 2] = [
 ];
 
 #[tokio::test]
-async fn streamed_bytes_count_against_the_quota() {
-    let (cluster, router, mut client) = start_with_auth().await;
-    cluster.put(b"k", &[b'v'; 10_000]);
+async fn batch_counts_as_its_operations() {
+    let (_cluster, router, mut client) = start_with_auth().await;
     let limits = RateLimits {
-        bytes_per_second: 100,
+        requests_per_second: 5,
         ..RateLimits::default()
     };
     limit_admin(&router, &mut client, limits).await;
-    assert_eq!(
-        client.send("GET", "/v1/kv", &STREAMED, b"").await.status,
-        200
+    let batch = json!({"ops": vec![json!({"get": {"key": "k"}}); 1_000]}).to_string();
+    for status in [200, 429] {
+        assert_eq!(
+            send_as(&mut client, "admin", "POST", "/v1/batch", batch.as_bytes())
+                .await
+                .status,
+            status
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_slowed_down_to_the_byte_limit() {
+    let mut credential = rules(1).credentials.remove(0);
+    credential.limits.bytes_per_second = 1_000;
+    let started = tokio::time::Instant::now();
+    let quota = Quotas::default()
+        .begin(&credential, started)
+        .unwrap()
+        .unwrap();
+    let body = Body::stream(futures::stream::iter([Bytes::from(vec![0; 10_000])]));
+    let sent = body.with_quota(quota).collect().await.unwrap().to_bytes();
+    assert_eq!((sent.len(), started.elapsed().as_secs()), (10_000, 9));
+}
+
+#[tokio::test]
+async fn denial_names_the_key_and_the_permission() {
+    let (_cluster, _router, mut client) = start_with_auth().await;
+    let denied = send_as(&mut client, "reader", "PUT", "/v1/kv/a/1", b"").await;
+    assert!(
+        denied
+            .text()
+            .contains(r#"write permission for the key \"a/1\""#),
+        "{denied:?}"
     );
-    assert_eq!(
-        client.send("HEAD", "/v1/kv", &STREAMED, b"").await.status,
-        429
-    );
-    router.stop().await;
 }
 
 #[tokio::test]

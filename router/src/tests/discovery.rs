@@ -78,6 +78,7 @@ async fn router_discovers_cluster_and_map_from_the_leader() {
         tls_cert: None,
         tls_key: None,
         client_ca: None,
+        client_cert_optional: false,
         client_tls_cert: None,
         client_tls_key: None,
         slow_request_ms: 500,

@@ -94,6 +94,7 @@ impl TestRouter {
             tls_cert: None,
             tls_key: None,
             client_ca: None,
+            client_cert_optional: false,
             client_tls_cert: None,
             client_tls_key: None,
             slow_request_ms: 500,

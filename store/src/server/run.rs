@@ -3,6 +3,7 @@
 
 use futures::future::BoxFuture;
 use holdfast_common::placement_client::PlacementClient;
+use holdfast_common::placement_client::revocations::RevocationSync;
 use holdfast_common::process::Process;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
 use holdfast_common::security::tls::Tls;
@@ -119,6 +120,11 @@ async fn run_store(
         "store identity established"
     );
 
+    let mut revocations = RevocationSync::open(tls.clone(), Some(dir.path()));
+    if is_new {
+        revocations.exchange(&placement).await;
+    }
+
     let store_client = client.with_node_id(store_id.0);
     let start_result = Store::start(
         config,
@@ -153,6 +159,7 @@ async fn run_store(
     let registration = config.register_request(dir.ids(), dir.nonce());
     let exit = tokio::select! {
         reason = store.fatal_error() => return Err(handle_fatal_error(&dir, &store, reason)),
+        never = revocations.run(&placement) => match never {},
         never = track_catch_up(&store.host, &placement, &http_state.process) => match never {},
         exit = placement::client::run(
             &store.host,

@@ -47,6 +47,7 @@ mod placement_scale_out;
 mod plaintext;
 mod readiness;
 mod restore;
+mod rights;
 mod scheduling;
 mod sequencer;
 mod servers;

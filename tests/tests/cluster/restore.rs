@@ -157,7 +157,9 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     let target = source.start_another(options).await?;
     let anonymous = User(&target, "");
     let record = json!({"source": admin.get("/v1/cluster").await?["id"], "revision": revision});
-    anonymous.admin(Method::PUT, "/v1/restore", record).await?;
+    anonymous
+        .admin(Method::PUT, "/v1/restore", record.clone())
+        .await?;
     let early = anonymous.client()?;
     early.discard_history(later).await?;
     ensure!(early.ingest(&rows[2..3], &[]).await? == 0);
@@ -178,7 +180,9 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
         .backup(&format!("{restore} --prefix big"), 4)
         .await?;
 
-    let summary = anonymous.backup(&restore, 0).await?;
+    let summary = anonymous
+        .backup(&format!("{restore} --access newest"), 0)
+        .await?;
     ensure!(
         summary["restored"] == 3 && summary["existing"] == 1,
         "{summary}"
@@ -190,6 +194,14 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
         late.is_err_and(|error| error.is_precondition_failed()),
         "ingest after the restore"
     );
+    ensure!(
+        operator
+            .admin(Method::PUT, "/v1/restore?force=true", record)
+            .await?["status"]
+            == 409,
+        "late start"
+    );
+
     let mut config = operator.get("/v1/backup/config").await?;
     config["users"].as_array_mut().context("no users")?.pop();
     let mut original = admin.get("/v1/backup/config").await?;
@@ -305,9 +317,14 @@ async fn check_prefix_restore(user: User<'_>, restore: &str) -> Result<()> {
     user.backup(&restore, 4).await?;
     ensure!(scan(&client).await? == before);
 
+    let summary = user.backup(&format!("{restore} --if-absent"), 0).await?;
+    ensure!(
+        summary["restored"] == 2 && summary["conflicts"] == 1,
+        "{summary}"
+    );
     let summary = user.backup(&format!("{restore} --overwrite"), 0).await?;
     ensure!(
-        summary["restored"] == 3 && summary["lease_ended"] == 1,
+        summary["restored"] == 1 && summary["lease_ended"] == 1,
         "{summary}"
     );
     let after = scan(&client).await?;

@@ -8,6 +8,7 @@ use holdfast_client::admin::backup::{SavedCredential, SavedUser};
 use holdfast_client::admin::{AdminClient, key};
 use holdfast_common::proto::access::{KeyRange, ROOT, TOKEN_NAME_PREFIX};
 use holdfast_common::security::acl::key_tag;
+use holdfast_common::types::key::Span;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -37,54 +38,48 @@ struct LegacyCredential {
 }
 
 impl SavedAccess {
-    /// Returns these users and tokens in their state in the `newest` backup, so that restoring an
-    /// earlier point undoes no revocation or password change.
-    pub(super) fn updated_to(self, newest: Self, note: impl Fn(String)) -> Result<Self> {
-        let earlier = self.upgraded()?;
-        let mut newest = newest.upgraded()?;
-        let mut current = BTreeMap::from_iter(
-            newest
-                .users
-                .drain(..)
-                .map(|it| ((it.id, it.created_ms), it)),
-        );
+    /// Keeps only the access that `other` also grants. Returns descriptions of what only one had.
+    pub(super) fn intersect(&mut self, other: &Self) -> Vec<String> {
+        let mut omitted = Vec::new();
+        let mut users =
+            BTreeMap::from_iter(other.users.iter().map(|it| ((it.id, it.created_ms), it)));
+        self.users.retain_mut(|user| {
+            let other = users.remove(&(user.id, user.created_ms));
+            match other {
+                Some(other) => omitted.extend(intersect_user(user, other)),
+                None => omitted.push(format!("user {:?}", user.name)),
+            }
+            other.is_some()
+        });
+        omitted.extend(users.values().map(|it| format!("user {:?}", it.name)));
 
-        for saved in earlier.users {
-            let name = saved.name;
-            let credentials = saved.credentials;
-            let mut user = current.remove(&(saved.id, saved.created_ms));
-            for token in &credentials {
-                if !user
-                    .as_ref()
-                    .is_some_and(|it| it.credentials.contains(token))
-                {
-                    note(format!(
-                        "skipping token {:?}, which was revoked later",
-                        token.name
-                    ));
+        let mut roles = BTreeMap::from_iter(other.roles.iter().map(|it| (&it.name, it)));
+        self.roles.retain_mut(|role| {
+            let other = roles.remove(&role.name);
+            match other {
+                Some(other) if other == role => {}
+                Some(other) => {
+                    omitted.push(format!("a part of role {:?}", role.name));
+                    role.permissions = common_permissions(role, other);
                 }
+                None => omitted.push(format!("role {:?}", role.name)),
             }
-            match &mut user {
-                Some(user) => user.credentials.retain(|it| credentials.contains(it)),
-                None => note(format!("skipping user {name:?}, which was deleted later")),
-            }
-            newest.users.extend(user);
-        }
+            other.is_some()
+        });
+        omitted.extend(roles.keys().map(|name| format!("role {name:?}")));
 
-        // Users and roles that exist only for skipped tokens are of no use.
+        // Users and roles that exist only for omitted tokens are of no use.
         let is_for_token = |name: &str| name.starts_with(TOKEN_NAME_PREFIX);
-        newest
-            .users
+        self.users
             .retain(|it| !is_for_token(&it.name) || !it.credentials.is_empty());
-        let granted = BTreeSet::from_iter(newest.users.iter().flat_map(|it| &it.roles));
-        newest
-            .roles
+        let granted = BTreeSet::from_iter(self.users.iter().flat_map(|it| &it.roles));
+        self.roles
             .retain(|it| !is_for_token(&it.name) || granted.contains(&it.name));
-        Ok(newest)
+        omitted
     }
 
     /// Gives each credential of version 0.1 the user and the role that `token create` creates.
-    fn upgraded(mut self) -> Result<Self> {
+    pub(super) fn upgraded(mut self) -> Result<Self> {
         for LegacyCredential {
             role,
             prefixes_base64: mut prefixes,
@@ -189,6 +184,79 @@ impl SavedAccess {
     }
 }
 
+/// Like [`SavedAccess::intersect`], for two states of one user.
+fn intersect_user(user: &mut SavedUser, other: &SavedUser) -> Vec<String> {
+    let name = &other.name;
+    let mut omitted = Vec::new();
+    if user.password_hash != other.password_hash {
+        user.password_hash = None;
+        omitted.push(format!("the password of user {name:?}"));
+    }
+    for role in keep_common(&mut user.roles, &other.roles) {
+        omitted.push(format!("role {role:?} of user {name:?}"));
+    }
+    for token in keep_common(&mut user.credentials, &other.credentials) {
+        omitted.push(format!("token {:?}", token.name));
+    }
+    omitted
+}
+
+/// Keeps the `items` that `other` also has, and returns the remaining ones of both.
+fn keep_common<T: Clone + PartialEq>(items: &mut Vec<T>, other: &[T]) -> Vec<T> {
+    let mut rest = Vec::from_iter(items.extract_if(.., |it| !other.contains(it)));
+    rest.extend(other.iter().filter(|it| !items.contains(it)).cloned());
+    rest
+}
+
+/// Returns permissions for exactly the operations that both roles allow.
+fn common_permissions(a: &Role, b: &Role) -> Vec<Permission> {
+    let decode =
+        |role: &Role| Vec::from_iter(role.permissions.iter().filter_map(decode_permission));
+    let others = decode(b);
+    let mut common = BTreeMap::new();
+    for (access, keys, span) in decode(a) {
+        for (other_access, other_keys, other_span) in &others {
+            let access = match (access, *other_access) {
+                (Access::ReadWrite, only) | (only, Access::ReadWrite) => only,
+                (a, b) if a == b => a,
+                _ => continue,
+            };
+
+            // A permission is revoked by its exact bounds, so keep those where possible.
+            let bounds = match span.intersection(other_span) {
+                None => continue,
+                Some(both) if both == span => (keys.key.clone(), keys.range_end.clone()),
+                Some(both) if both == *other_span => {
+                    (other_keys.key.clone(), other_keys.range_end.clone())
+                }
+                Some(both) => (both.start().clone(), both.end().clone()),
+            };
+            let merged = common.entry(bounds).or_insert(access);
+            if *merged != access {
+                *merged = Access::ReadWrite;
+            }
+        }
+    }
+    Vec::from_iter(
+        common
+            .iter()
+            .map(|((key, end), access)| Permission::new(*access, key, end)),
+    )
+}
+
+fn decode_permission(Permission { access, keys }: &Permission) -> Option<(Access, KeyRange, Span)> {
+    let keys = KeyRange {
+        key: key::decode(&keys.key, keys.key_base64.as_deref())
+            .ok()?
+            .into(),
+        range_end: key::decode(&keys.range_end, keys.range_end_base64.as_deref())
+            .ok()?
+            .into(),
+    };
+    let span = keys.span()?;
+    Some((*access, keys, span))
+}
+
 /// Returns a name for `saved` under which no user gains rights. `is_granted` is true if a user of
 /// the new cluster has a role with the saved name.
 fn restored_name(saved: &Role, existing: &[Role], is_granted: bool) -> String {
@@ -210,30 +278,52 @@ mod tests {
 
     use super::*;
 
-    fn updated_to(earlier: Value, newest: Value) -> SavedAccess {
-        let parse = |saved| serde_json::from_value::<SavedAccess>(saved).unwrap();
-        parse(earlier).updated_to(parse(newest), drop).unwrap()
+    fn intersect(earlier: Value, newest: Value) -> SavedAccess {
+        let parse = |saved| {
+            serde_json::from_value::<SavedAccess>(saved)
+                .unwrap()
+                .upgraded()
+                .unwrap()
+        };
+        let mut access = parse(earlier);
+        access.intersect(&parse(newest));
+        access
     }
 
     #[test]
-    fn earlier_point_has_no_old_password_role_or_deleted_user() {
+    fn neither_side_keeps_a_password_role_or_user_that_the_other_lacks() {
         let user = |id: u64, name: &str, state: &str| {
             json!({"id": id, "name": name, "created_ms": 1, "password_hash": state,
-                "no_password": false, "roles": [state], "credentials": []})
+                "no_password": false, "roles": ["kept", state], "credentials": []})
         };
         let earlier = json!({"users": [user(1, "a", "old"), user(2, "b", "old")]});
         let newest = json!({"users": [user(1, "a", "new"), user(3, "b", "new")]});
-        assert_eq!(
-            json!(updated_to(earlier, newest).users),
-            json!([user(1, "a", "new")])
-        );
+        let users = intersect(earlier, newest).users;
+        assert_eq!((users.len(), &users[0].password_hash), (1, &None));
+        assert_eq!(users[0].roles, ["kept"]);
+    }
+
+    #[test]
+    fn role_keeps_the_keys_and_operations_of_both_sides() {
+        use Access::{Read, ReadWrite, Write};
+        let role = |permissions: &[(Access, &str, &str)]| Role {
+            name: "app".into(),
+            permissions: Vec::from_iter(permissions.iter().map(|(access, key, end)| {
+                Permission::new(*access, key.as_bytes(), end.as_bytes())
+            })),
+        };
+        let a = role(&[(ReadWrite, "a", "d"), (Read, "k", ""), (Write, "x", "")]);
+        let b = role(&[(Read, "c", "\0")]);
+        let expected = role(&[(Read, "c", "d"), (Read, "k", "")]).permissions;
+        assert_eq!(common_permissions(&a, &b), expected);
+        assert_eq!(common_permissions(&b, &a), expected);
     }
 
     #[test]
     fn token_of_version_0_1_keeps_exactly_its_rights() {
         let saved = json!({"tokens": [{"id": 1, "name": "root", "role": "read-only",
             "prefixes_base64": ["YS8="], "token_hash": "h", "created_ms": 1, "limits": {}}]});
-        let access = updated_to(saved.clone(), saved);
+        let access = intersect(saved.clone(), saved);
         assert_eq!(access.users[0].roles, ["token:root"]);
         assert_eq!(
             access.roles[0].permissions,

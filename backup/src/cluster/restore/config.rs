@@ -1,11 +1,12 @@
 //! The admin API requests of a whole restore: settings, placement rules, users and roles.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use anyhow::Context;
 use holdfast_client::Token;
 use holdfast_client::admin::AdminClient;
-use holdfast_client::admin::auth::{CreateTokenRequest, TokenRole};
+use holdfast_client::admin::auth::{CreateTokenRequest, Revocation, TokenRole};
 use holdfast_client::admin::backup::SavedRule;
 use holdfast_client::admin::rule::RuleState;
 use holdfast_common::env::clock;
@@ -13,7 +14,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::access::SavedAccess;
-use crate::catalog::{Catalog, RestorePoint};
+use super::{AccessSource, Restore};
+use crate::catalog::{RestorePoint, Target};
 use crate::cluster::connection::Cluster;
 use crate::error::Result;
 
@@ -69,6 +71,8 @@ pub(super) struct SavedConfig {
     /// The creation time of the cluster, which backups of version 0.1 lack.
     pub(super) created_ms: Option<u64>,
     rules: Vec<SavedRule>,
+    #[serde(default)]
+    revocations: Vec<Revocation>,
     #[serde(flatten)]
     access: SavedAccess,
 }
@@ -78,12 +82,17 @@ impl SavedConfig {
         self.settings["split_bytes"].as_u64().unwrap_or(u64::MAX)
     }
 
-    /// Reads the configuration at `point`, without the access that was withdrawn later.
+    /// Reads the configuration at `point`, with the access rules from `source`. Whatever the
+    /// source, authentication stays on and certificates stay revoked.
     pub(super) async fn read(
-        cluster: &Cluster,
-        catalog: &Catalog,
+        restore: &Restore,
+        target: Target,
         point: &RestorePoint,
+        source: AccessSource,
     ) -> Result<Self> {
+        let Restore {
+            cluster, catalog, ..
+        } = restore;
         let parse = |saved: Value| {
             serde_json::from_value::<Self>(saved).context("the backup's configuration is invalid")
         };
@@ -96,9 +105,31 @@ impl SavedConfig {
             );
         }
 
-        config.access = config
-            .access
-            .updated_to(parse(newest)?.access, |note| cluster.note(note))?;
+        let newest = parse(newest)?;
+        config.auth_required |= newest.auth_required;
+        config.revocations.extend(newest.revocations);
+
+        // The backup that contains a revision can be much newer than the revision.
+        let before = parse(point.earliest_config(catalog, target).await?)?;
+        config.auth_required |= before.auth_required;
+        let before = before.access.upgraded()?;
+        let newest = newest.access.upgraded()?;
+        match source {
+            AccessSource::Point => config.access = before,
+            AccessSource::Newest => config.access = newest,
+            AccessSource::Both => {
+                config.access = config.access.upgraded()?;
+                let mut omitted = BTreeSet::new();
+                for other in [&before, &newest] {
+                    omitted.extend(config.access.intersect(other));
+                }
+                for item in omitted {
+                    cluster.note(format!(
+                        "not restoring {item}, which changed later: see --access"
+                    ));
+                }
+            }
+        }
         Ok(config)
     }
 
@@ -128,6 +159,9 @@ impl SavedConfig {
             }
         }
 
+        for revocation in &self.revocations {
+            admin.revoke_certificates(revocation).await?;
+        }
         self.access.restore(cluster, admin).await
     }
 }

@@ -33,6 +33,28 @@ const BATCH_BYTES: usize = 512 << 10;
 /// Maximum number of batches in flight.
 const CONCURRENT_BATCHES: usize = 4;
 
+/// The users, roles and tokens that a whole restore brings back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AccessSource {
+    /// Only what was valid both at the restored point and in the newest backup.
+    Both,
+    /// Those of the last backup up to the restored point, even if they were withdrawn later.
+    Point,
+    /// Those of the newest backup, even if an intruder added them.
+    Newest,
+}
+
+/// What a prefix restore does with an existing key that differs from the backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnConflict {
+    /// Writes nothing at all.
+    Fail,
+    /// Keeps the existing key.
+    Keep,
+    /// Replaces it.
+    Overwrite,
+}
+
 /// The source, the destination and the options of a restore.
 pub struct Restore {
     /// The backup location.
@@ -51,17 +73,17 @@ impl Restore {
     /// # Errors
     /// Returns [`Error::PreconditionFailed`] unless the cluster is empty or has an unfinished
     /// restore of the same revision.
-    pub async fn whole(&self) -> Result<RestoreSummary> {
-        whole::restore(self).await
+    pub async fn whole(&self, access: AccessSource) -> Result<RestoreSummary> {
+        whole::restore(self, access).await
     }
 
     /// Writes the keys with `prefix` into a live cluster, with new revisions.
     ///
     /// # Errors
     /// Returns [`Error::PreconditionFailed`] if existing keys differ from the backup and
-    /// `overwrite` is not set, and [`Error::NotFound`] if the backup has no such key.
-    pub async fn prefix(&self, prefix: &[u8], overwrite: bool) -> Result<RestoreSummary> {
-        prefix::restore(self, prefix, overwrite).await
+    /// `on_conflict` is `Fail`, and [`Error::NotFound`] if the backup has no such key.
+    pub async fn prefix(&self, prefix: &[u8], on_conflict: OnConflict) -> Result<RestoreSummary> {
+        prefix::restore(self, prefix, on_conflict).await
     }
 }
 

@@ -13,8 +13,8 @@ use holdfast_common::types::key::Span;
 
 use super::splits::SplitPlan;
 use super::{
-    KeyCounts, Restore, RestoreSummary, compare_with_cluster, for_each_batch, has_keys, is_expired,
-    row_bytes,
+    KeyCounts, OnConflict, Restore, RestoreSummary, compare_with_cluster, for_each_batch, has_keys,
+    is_expired, row_bytes,
 };
 use crate::catalog::Target;
 use crate::cluster::connection::Cluster;
@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 pub(super) async fn restore(
     restore: &Restore,
     prefix: &[u8],
-    overwrite: bool,
+    on_conflict: OnConflict,
 ) -> Result<RestoreSummary> {
     let cluster = &restore.cluster;
     let client = &restore.cluster.client;
@@ -44,11 +44,12 @@ pub(super) async fn restore(
         if is_admin {
             presplit(cluster, &state).await?;
         }
-    } else if !overwrite {
+    } else if on_conflict == OnConflict::Fail {
         check_conflicts(cluster, &state).await?;
     }
 
     let progress = cluster.progress("restoring", restore.rate_limit);
+    let overwrite = on_conflict == OnConflict::Overwrite;
     let write = async |rows| write_batch(client, rows, overwrite).await;
     let keys = for_each_batch(state.rows(), progress, write)
         .await
@@ -151,7 +152,7 @@ async fn check_conflicts(cluster: &Cluster, state: &State) -> Result {
     };
     let message = format!(
         "{} existing keys differ from the backup, such as {key:.200}; nothing was written: use \
-         --overwrite to replace them",
+         --overwrite to replace them, or --if-absent to keep them",
         counts.conflicts
     );
     Err(Error::PreconditionFailed(message))
@@ -159,7 +160,9 @@ async fn check_conflicts(cluster: &Cluster, state: &State) -> Result {
 
 async fn write_batch(client: &Client, rows: Vec<ScanItem>, overwrite: bool) -> Result<KeyCounts> {
     let time = ClusterClock::read(client).await?;
-    let (different, mut counts) = differences(client, rows, time.now_ms()).await?;
+    let (mut different, mut counts) = differences(client, rows, time.now_ms()).await?;
+    let kept = different.extract_if(.., |(_, exists)| *exists && !overwrite);
+    counts.conflicts += kept.count() as u64;
     if different.is_empty() {
         return Ok(counts);
     }

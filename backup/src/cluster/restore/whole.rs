@@ -16,8 +16,8 @@ use holdfast_common::types::revision::Revision;
 use super::config::{SavedConfig, require_auth};
 use super::splits::SplitPlan;
 use super::{
-    KeyCounts, Restore, RestoreSummary, compare_with_cluster, for_each_batch, has_keys, is_expired,
-    row_bytes,
+    AccessSource, KeyCounts, Restore, RestoreSummary, compare_with_cluster, for_each_batch,
+    has_keys, is_expired, row_bytes,
 };
 use crate::catalog::{RestorePoint, Target};
 use crate::cluster::state::State;
@@ -39,7 +39,7 @@ const LUA_EXACT_LIMIT: u64 = 100_000_000_000_000;
 /// two manifests.
 const UNLISTED_LEASE_TTL: u64 = 60;
 
-pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
+pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<RestoreSummary> {
     let cluster = &restore.cluster;
     let client = &restore.cluster.client;
     cluster.id().await?;
@@ -64,7 +64,7 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
         source: point.cluster.clone(),
         revision: point.revision.to_string(),
     };
-    let config = SavedConfig::read(cluster, &restore.catalog, &point).await?;
+    let config = SavedConfig::read(restore, target, &point, access).await?;
     let state = State::read(&point, Span::everything()).await?;
     let mut plan = LoadPlan::read(&point, &state, &config, cluster.progress("reading", 0)).await?;
 
@@ -86,7 +86,9 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
     // cluster from one that is in use. The check above is exact, unlike the placement driver's.
     // A resumed restore is not forced, because another command may have finished it since.
     let mut admin = cluster.admin.with_retries(cluster.timeout);
-    admin.start_restore(&record, is_new).await?;
+    admin
+        .start_restore(&record, status.finished, is_new)
+        .await?;
 
     let steps = async {
         // The cluster ingests only records whose revision does not exceed the compact revision.
@@ -94,6 +96,14 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
         let owners = config.apply(cluster, &admin).await?;
         for lease in plan.leases.values_mut() {
             lease.owner = lease.owner.and_then(|old| owners.get(&old).copied());
+        }
+
+        // Until authentication is on, others may have all rights. An anonymous `client` needs them
+        // too.
+        let is_anonymous = status.anonymous == Some(true);
+        let mut token = None;
+        if config.auth_required && !is_anonymous {
+            token = require_auth(cluster, &mut admin, false).await?;
         }
 
         // Scattering ranges that have data would only cost time.
@@ -114,10 +124,8 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
             client.ingest(&[], leases).await?;
         }
 
-        // Authentication comes last, because `client` may have no credential.
-        let mut token = None;
-        if config.auth_required {
-            token = require_auth(cluster, &mut admin, status.anonymous == Some(true)).await?;
+        if config.auth_required && is_anonymous {
+            token = require_auth(cluster, &mut admin, true).await?;
         }
 
         // This ends the snapshots and watches that began during the load, which lack keys.

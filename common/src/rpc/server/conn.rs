@@ -21,11 +21,11 @@ use crate::env::clock::Instant;
 use crate::env::tcp::TcpStream;
 use crate::proto::method;
 use crate::rpc::conn::{CloseSignals, FrameHandler, FrameReader, Wire, write_frame};
-use crate::rpc::conn_limiter::ConnSlot;
 use crate::rpc::error::{CloseReason, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
 use crate::rpc::handshake::{PeerInfo, check_cluster_id};
 use crate::rpc::preamble;
+use crate::security::conn_limiter::{ConnSlot, UNAUTHENTICATED_LOG};
 use crate::security::tls::socket::{ListenerKind, SocketReader, SocketWriter};
 use crate::security::tls::{CertIdentity, socket};
 
@@ -36,7 +36,7 @@ pub(super) async fn run(
     id: ConnId,
     socket: TcpStream,
     addr: SocketAddr,
-    slot: ConnSlot,
+    slot: Arc<ConnSlot>,
     stopping: CancellationToken,
 ) {
     let handshake_result = tokio::select! {
@@ -44,7 +44,7 @@ pub(super) async fn run(
         () = stopping.cancelled() => return,
         handshake_result = clock::timeout(
             context.config.hello_timeout,
-            establish(&context, socket, addr),
+            establish(&context, socket, addr, slot.clone()),
         ) => handshake_result,
         () = slot.evicted().cancelled() => {
             return tracing::debug!(%addr, "connection closed: evicted by newer connections before \
@@ -60,7 +60,7 @@ pub(super) async fn run(
         Ok(Err(HandshakeError::Closed(CloseReason::ClosedByPeer | CloseReason::Io(_)))) => {
             return tracing::debug!(%addr, "connection closed before the handshake");
         }
-        Ok(Err(_)) if !context.rejection_log.allows() => return,
+        Ok(Err(_)) if !UNAUTHENTICATED_LOG.allows() => return,
         Ok(Err(reason)) => return tracing::warn!(%addr, %reason, "connection rejected"),
         Err(_) => return tracing::debug!(%addr, "connection closed: handshake timed out"),
     };
@@ -89,6 +89,7 @@ fn establish(
     context: &ServerContext,
     mut socket: TcpStream,
     addr: SocketAddr,
+    slot: Arc<ConnSlot>,
 ) -> BoxFuture<'_, Result<Option<EstablishedConn>, HandshakeError>> {
     Box::pin(async move {
         socket.set_nodelay(true).map_err(CloseReason::from)?;
@@ -98,6 +99,9 @@ fn establish(
             return Ok(None);
         }
 
+        if context.config.tls.is_some() {
+            slot.begin_handshake().await;
+        }
         let (socket, identity) =
             socket::accept(socket, context.config.tls.as_ref(), ListenerKind::Rpc).await?;
         let (reader, mut writer) = socket::split(socket);

@@ -19,13 +19,12 @@ use self::relay::Relay;
 pub use self::reply::{Closed, Reply, StreamReply, TrySendError};
 use super::client::Client;
 use super::conn::KeepAlive;
-use super::conn_limiter::ConnLimiter;
 use super::handshake::{ClusterIdCell, PeerInfo};
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::env::tcp::TcpListener;
+use crate::security::conn_limiter::{ConnLimiter, UNAUTHENTICATED_LOG};
 use crate::security::tls::Tls;
-use crate::telemetry::LogLimit;
 use crate::types::role::Role;
 
 /// Default limit on open streams per connection. A router opens one for each watched span.
@@ -86,7 +85,7 @@ pub struct ServerConfig {
     /// connections are rejected.
     pub max_connections: usize,
     /// Maximum number of connections that have not completed the handshake. Must not be zero. At
-    /// the limit, a new connection evicts the oldest.
+    /// the limit, a new connection evicts another.
     pub max_pending_handshakes: usize,
     /// Time allowed for a new connection to complete the handshake.
     pub hello_timeout: Duration,
@@ -158,7 +157,6 @@ struct ServerContext {
     member_slots: Arc<Semaphore>,
     /// Connection slots for routers and admin tools.
     client_slots: Arc<Semaphore>,
-    rejection_log: LogLimit,
     relay: Arc<Relay>,
 }
 
@@ -189,7 +187,6 @@ impl Server {
         let member_slots = new_slots();
         let client_slots = new_slots();
         let context = ServerContext {
-            rejection_log: LogLimit::new(50),
             config,
             service,
             member_slots,
@@ -239,7 +236,7 @@ impl Server {
                 Ok((socket, addr)) => {
                     next_id += 1;
                     let id = ConnId(next_id);
-                    let slot = handshakes.acquire();
+                    let slot = handshakes.acquire(addr.ip());
                     let context = self.context.clone();
                     let stopping = stopping.clone();
                     connections.spawn(conn::run(context, id, socket, addr, slot, stopping));
@@ -258,7 +255,9 @@ impl Server {
 /// Logs an `accept` error and backs off if necessary. Most errors affect only the failed
 /// connection, but file descriptor exhaustion persists, and retrying immediately would spin.
 pub(crate) async fn back_off_after(error: &io::Error) {
-    tracing::warn!(%error, "failed to accept a connection");
+    if UNAUTHENTICATED_LOG.allows() {
+        tracing::warn!(%error, "failed to accept a connection");
+    }
     if !matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset

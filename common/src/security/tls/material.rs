@@ -6,20 +6,20 @@ use rustls::pki_types::CertificateDer;
 use super::chain::{OwnChain, common_name, describe, parse};
 use super::files::{ClientTlsFiles, Error, TlsFiles, invalid_file};
 use super::identity::{CertIdentity, IdentityKind};
-use super::revocation::RevokedSet;
+use super::revocation::{RevokedSet, read_revoked};
 use super::trust::{Rejection, Roots, TrustPath, names};
+use crate::proto::revocation::RevokedCerts;
 
 /// The certificates, keys, CAs and revocations that are in use.
 #[derive(Clone, Debug)]
 pub(crate) struct TlsMaterial {
     pub(super) node: NodeMaterial,
-    pub(super) revoked: RevokedSet,
+    /// From the files, and from the cluster. It only grows.
+    pub(super) revoked: RevokedCerts,
     /// The certificate for a router's clients, if it differs from the node's.
     pub(super) public: Option<OwnChain>,
     /// The client CA, if it differs from the cluster's.
     client_roots: Option<Roots>,
-    /// Applies only to certificates from the client CA, which must not be able to revoke a node.
-    client_revoked: RevokedSet,
 }
 
 /// The process's own certificate, verified against the cluster CA.
@@ -63,9 +63,14 @@ impl TlsMaterial {
         let errors = Vec::new();
         let mut parts = Parts { old, errors };
 
-        let revoked = parts.or_old(RevokedSet::read(&files.crl()), |old| &old.revoked)?;
-        let client_revoked = RevokedSet::read(&client_files.crl().unwrap_or(files.crl()));
-        let client_revoked = parts.or_old(client_revoked, |old| &old.client_revoked)?;
+        let mut revoked = old.map(|old| old.revoked.clone()).unwrap_or_default();
+        let client_crl = client_files.crl().filter(|path| *path != files.crl());
+        for (path, clients_only) in [(Some(files.crl()), false), (client_crl, true)] {
+            if let Some(path) = path {
+                revoked
+                    .merge(&parts.or_old(read_revoked(&path, clients_only), |old| &old.revoked)?);
+            }
+        }
 
         let node = NodeMaterial::read(files, &revoked, old.map(|old| &old.node), now);
         let mut node = parts.or_old(node, |old| &old.node)?;
@@ -98,7 +103,6 @@ impl TlsMaterial {
             revoked,
             public,
             client_roots,
-            client_revoked,
         };
         Ok((material, parts.errors))
     }
@@ -149,7 +153,10 @@ impl TlsMaterial {
 
         // Only the common name of any other certificate counts.
         let roots = self.client_roots.as_ref().unwrap_or(&self.node.roots);
-        let revoked = [&self.revoked, &self.client_revoked];
+        let revoked = [
+            RevokedSet::of_cluster(&self.revoked),
+            RevokedSet::of_clients(&self.revoked),
+        ];
         let path = roots.verify(chain, Side::Client, &revoked, now);
         let path = path.map_err(|error| member_error.unwrap_or(error))?;
         let name = common_name(&leaf).unwrap_or_default();
@@ -181,7 +188,10 @@ impl TlsMaterial {
         side: Side,
         now: i64,
     ) -> Result<TrustPath, Rejection> {
-        let path = self.node.roots.verify(chain, side, &[&self.revoked], now)?;
+        let path =
+            self.node
+                .roots
+                .verify(chain, side, &[RevokedSet::of_cluster(&self.revoked)], now)?;
         let names = path.intermediate_names();
         if names.is_empty() || names == self.node.path.intermediate_names() {
             return Ok(path);
@@ -194,13 +204,20 @@ impl NodeMaterial {
     /// Reads the files, and checks that the other processes will accept the certificate.
     fn read(
         files: &TlsFiles,
-        revoked: &RevokedSet,
+        revoked: &RevokedCerts,
         old: Option<&Self>,
         now: i64,
     ) -> Result<Self, Error> {
         let roots = Roots::read(&files.ca)?;
         let chain = OwnChain::read((&files.cert, &files.key), &roots.certificates, now)?;
-        let verify = |side| roots.verify(&chain.key.cert, side, &[revoked], now);
+        let verify = |side| {
+            roots.verify(
+                &chain.key.cert,
+                side,
+                &[RevokedSet::of_cluster(revoked)],
+                now,
+            )
+        };
         let path = verify(Side::Server).and(verify(Side::Client));
         let identity = CertIdentity::from_certificate(&chain.key.cert[0]);
         let new = Self {

@@ -25,17 +25,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 pub use self::files::{
     CRL_FILE, ClientTlsFiles, Error, TlsFiles, read_chain, read_key, read_roots,
 };
 pub use self::identity::{CertIdentity, IdentityKind};
 use self::material::TlsMaterial;
-pub use self::revocation::read_crls;
+pub use self::revocation::{format_serial, parse_serial, read_crls};
 pub use self::trust::Rejection;
-pub use self::verified_stream::VerifiedStream;
+pub use self::verified_stream::{PeerTrust, VerifiedStream};
 use crate::env::clock;
 use crate::env::clock::Instant;
+use crate::proto::revocation::RevokedCerts;
 use crate::telemetry::process::{METRICS, ReloadResult};
 use crate::telemetry::scoped::GaugeGuard;
 use crate::types::ids::ClusterId;
@@ -53,6 +55,9 @@ struct ReloadState {
     files: TlsFiles,
     client_files: ClientTlsFiles,
     material: Arc<TlsMaterial>,
+    /// Cancelled and replaced when the cluster revokes a certificate.
+    next_revocation: CancellationToken,
+    synced: CancellationToken,
     expiry: GaugeGuard,
     stamps: Vec<Option<FileStamp>>,
     /// The errors of the last reload.
@@ -86,6 +91,8 @@ impl Tls {
         Ok(Self(Arc::new(Mutex::new(ReloadState {
             files,
             client_files,
+            next_revocation: CancellationToken::new(),
+            synced: CancellationToken::new(),
             expiry: export_expiry(&material),
             material: Arc::new(material),
             stamps,
@@ -114,7 +121,7 @@ impl Tls {
         identity
             .check_claim(role, name, ClusterId::NONE)
             .map_err(|error| files::invalid_file(&path, error))?;
-        let revoked = tls.current().revoked.len();
+        let revoked = tls.current().revoked.count();
         tracing::info!(%identity, revoked, "mutual TLS is enabled");
         Ok(Some(tls))
     }
@@ -127,6 +134,29 @@ impl Tls {
     /// Returns the cluster ID in this process's certificate.
     pub fn cluster(&self) -> ClusterId {
         self.identity().cluster
+    }
+
+    /// Stops trusting these certificates, and closes their connections.
+    pub fn revoke(&self, certificates: &RevokedCerts) {
+        let mut state = self.0.lock();
+        let new = certificates.without(&state.material.revoked);
+        if new.count() > 0 {
+            tracing::info!(count = new.count(), "received certificate revocations");
+            let mut material = TlsMaterial::clone(&state.material);
+            material.revoked.merge(&new);
+            state.material = Arc::new(material);
+            std::mem::take(&mut state.next_revocation).cancel();
+        }
+    }
+
+    /// Returns a token that is cancelled once a placement leader has sent its revocations.
+    pub fn synced(&self) -> CancellationToken {
+        self.0.lock().synced.clone()
+    }
+
+    /// Returns the revocations in force that `known` lacks.
+    pub(crate) fn revoked_beyond(&self, known: &RevokedCerts) -> RevokedCerts {
+        self.current().revoked.without(known)
     }
 
     /// Returns the certificates, first reloading the files if a check is due.
@@ -169,7 +199,7 @@ impl ReloadState {
             tracing::info!(
                 identity = %new.node.identity,
                 not_after = new.not_after(),
-                revoked = new.revoked.len(),
+                revoked = new.revoked.count(),
                 "reloaded TLS certificates"
             );
             METRICS.tls_reloads[ReloadResult::Ok].increment(1);

@@ -1,21 +1,23 @@
 //! Certificate revocation lists (CRLs).
 //!
 //! A process reads its CRLs from `crl.pem` in the directory of each CA file. The name is fixed,
-//! so that the first revocation needs neither a configuration change nor a restart.
+//! so that the first revocation needs neither a configuration change nor a restart. The placement
+//! driver then replicates the entries to all processes.
 //!
 //! The file is trusted like the CA file: as in etcd, its signatures and dates are not checked. The
 //! CRL support of rustls is unsuitable because it selects a CRL by issuer name. During a rotation
 //! both CAs have the same name, so it would reject every certificate of one of them.
 
-use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::Path;
 
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
+use x509_parser::num_bigint::BigUint;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use super::files::{Error, invalid_file, read_file};
+use crate::proto::revocation::{Issuer, RevokedCerts};
 
 /// Reads the CRLs in a PEM file and passes each to `visit`. A missing file has no CRLs.
 ///
@@ -43,27 +45,62 @@ pub fn read_crls(
     Ok(())
 }
 
-/// The issuer names and serial numbers of the revoked certificates.
-#[derive(Clone, Debug)]
-pub(super) struct RevokedSet(HashSet<(String, Vec<u8>)>);
+/// Parses a hexadecimal serial number, which may have colons.
+///
+/// # Errors
+/// Fails on any other character, and for over 512 bits.
+pub fn parse_serial(text: &str) -> Result<BigUint, &'static str> {
+    BigUint::parse_bytes(text.replace(':', "").as_bytes(), 16)
+        .filter(|serial| serial.bits() <= 512)
+        .ok_or("a serial number must have 1 to 128 hexadecimal digits")
+}
 
-impl RevokedSet {
-    pub(super) fn read(path: &Path) -> Result<Self, Error> {
-        let mut revoked = HashSet::new();
-        read_crls(path, |crl| {
-            for entry in crl.iter_revoked_certificates() {
-                revoked.insert((crl.issuer().to_string(), entry.serial().to_bytes_be()));
-            }
-        })?;
-        Ok(Self(revoked))
+/// Formats a big-endian serial number in hexadecimal.
+pub fn format_serial(serial: &[u8]) -> String {
+    BigUint::from_bytes_be(serial).to_str_radix(16)
+}
+
+/// Reads the certificates that a CRL file revokes. See [`Issuer::clients_only`].
+pub(super) fn read_revoked(path: &Path, clients_only: bool) -> Result<RevokedCerts, Error> {
+    let mut revoked = RevokedCerts::default();
+    read_crls(path, |crl| {
+        let name = crl.issuer().to_string();
+        let serials = crl
+            .iter_revoked_certificates()
+            .map(|entry| entry.serial().to_bytes_be());
+        revoked.insert(&Issuer { name, clients_only }, serials);
+    })?;
+    Ok(revoked)
+}
+
+/// The revocations that have one value of [`Issuer::clients_only`].
+#[derive(Clone, Copy)]
+pub(super) struct RevokedSet<'a> {
+    all: &'a RevokedCerts,
+    clients_only: bool,
+}
+
+impl<'a> RevokedSet<'a> {
+    pub(super) fn of_cluster(all: &'a RevokedCerts) -> Self {
+        Self {
+            all,
+            clients_only: false,
+        }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.0.len()
+    pub(super) fn of_clients(all: &'a RevokedCerts) -> Self {
+        Self {
+            all,
+            clients_only: true,
+        }
     }
 
-    pub(super) fn contains(&self, certificate: &X509Certificate<'_>) -> bool {
-        let serial = certificate.serial.to_bytes_be();
-        self.0.contains(&(certificate.issuer().to_string(), serial))
+    pub(super) fn contains(self, certificate: &X509Certificate<'_>) -> bool {
+        let issuer = Issuer {
+            name: certificate.issuer().to_string(),
+            clients_only: self.clients_only,
+        };
+        self.all
+            .contains(&issuer, &certificate.serial.to_bytes_be())
     }
 }

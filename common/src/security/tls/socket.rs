@@ -2,10 +2,11 @@
 //! one branch per operation afterwards.
 
 use std::io;
+use std::time::Duration;
 
 use rustls::Side;
 use rustls::pki_types::ServerName;
-use tokio::io::{ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
@@ -13,11 +14,16 @@ use super::handshake::Handshake;
 use super::identity::{self, CertIdentity};
 use super::material::PeerKind;
 use super::{IdentityKind, Rejection, Tls, VerifiedStream};
+use crate::env::clock;
 use crate::env::tcp::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
 
 /// The server name that the TLS API requires. It is never checked, because peers are identified by
 /// their certificates.
 const PLACEHOLDER_SERVER_NAME: &str = "holdfast.invalid";
+
+/// Limits on discarding the input of a rejected client.
+const LINGER: Duration = Duration::from_millis(500);
+const LINGER_BYTES: u64 = 256 << 10;
 
 /// A plaintext (left) or TLS (right) connection.
 pub type Socket = Either<TcpStream, Box<VerifiedStream>>;
@@ -73,7 +79,20 @@ pub async fn accept(
     };
     let handshake = Handshake::new(tls.current(), peer, kind != ListenerKind::Rpc);
     let config = handshake.server_config().map_err(io::Error::other)?;
-    let stream = TlsAcceptor::from(config).accept(socket).await;
+    let stream = match TlsAcceptor::from(config)
+        .accept(socket)
+        .into_fallible()
+        .await
+    {
+        Ok(stream) => Ok(stream),
+        // Closing with unread input would reset the connection before the client reads the alert.
+        Err((error, socket)) => {
+            let mut rest = socket.take(LINGER_BYTES);
+            let _ =
+                clock::timeout(LINGER, tokio::io::copy(&mut rest, &mut tokio::io::sink())).await;
+            Err(error)
+        }
+    };
     finish(stream.map(Into::into), &handshake, tls)
 }
 

@@ -94,7 +94,7 @@ impl Roots {
         &self,
         chain: &[CertificateDer<'_>],
         side: Side,
-        revoked: &[&RevokedSet],
+        revoked: &[RevokedSet<'_>],
         now: i64,
     ) -> Result<TrustPath, Rejection> {
         let (der, rest) = chain.split_first().ok_or("no certificate".to_owned())?;
@@ -219,7 +219,7 @@ impl Roots {
 }
 
 /// Returns the expiry time of a certificate that is valid at `now` and not revoked.
-fn check_status(der: &[u8], revoked: &[&RevokedSet], now: i64) -> Result<i64, Rejection> {
+fn check_status(der: &[u8], revoked: &[RevokedSet<'_>], now: i64) -> Result<i64, Rejection> {
     let certificate = parse(der)?;
     check_dates(&certificate, now).map_err(|reason| Rejection {
         alert: CertificateError::Expired,

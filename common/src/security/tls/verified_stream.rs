@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use rustls::CommonState;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -19,6 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::handshake::Handshake;
 use super::material::{PeerKind, TlsMaterial, VerifiedPeer};
+use super::socket::Socket;
 use super::{RELOAD_CHECK_INTERVAL, Rejection, Tls, wall_seconds};
 use crate::env::clock;
 use crate::env::tcp::TcpStream;
@@ -28,6 +30,7 @@ use crate::env::tcp::TcpStream;
 pub struct VerifiedStream {
     stream: TlsStream<TcpStream>,
     status: Arc<TrustStatus>,
+    trust: PeerTrust,
     /// `None` if the peer presented no certificate.
     _monitor: Option<AbortOnDropHandle<()>>,
 }
@@ -45,18 +48,41 @@ enum Direction {
     Write,
 }
 
+/// Checks a connection's certificate for a request that was read before the stream failed.
+#[derive(Clone, Debug, Default)]
+pub struct PeerTrust(Option<Arc<Mutex<PeerChain>>>);
+
+impl PeerTrust {
+    /// Returns the handle for the peer of `socket`.
+    pub fn of(socket: &Socket) -> Self {
+        match socket {
+            Socket::Left(_) => Self::default(),
+            Socket::Right(stream) => stream.trust.clone(),
+        }
+    }
+
+    /// Returns true if the peer has presented a certificate that is no longer trusted.
+    pub fn has_ended(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_some_and(|chain| chain.lock().recheck().is_err())
+    }
+}
+
 /// A peer's certificates and the result of their last verification.
+#[derive(Debug)]
 struct PeerChain {
     chain: Vec<CertificateDer<'static>>,
     kind: PeerKind,
+    tls: Tls,
     verified_with: Arc<TlsMaterial>,
     peer: VerifiedPeer,
 }
 
 impl PeerChain {
     /// Verifies the chain again, unless the result cannot have changed.
-    fn recheck(&mut self, tls: &Tls) -> Result<(), Rejection> {
-        let material = tls.current();
+    fn recheck(&mut self) -> Result<(), Rejection> {
+        let material = self.tls.current();
         let now = wall_seconds();
         if now > self.peer.not_after || !Arc::ptr_eq(&material, &self.verified_with) {
             let peer = material.identify(&self.chain, self.kind, now)?;
@@ -70,12 +96,15 @@ impl PeerChain {
         Ok(())
     }
 
-    async fn monitor(mut self, tls: Tls, status: Arc<TrustStatus>) {
+    async fn monitor(chain: Arc<Mutex<Self>>, tls: Tls, status: Arc<TrustStatus>) {
         let error = loop {
-            clock::sleep(RELOAD_CHECK_INTERVAL).await;
-            if let Err(error) = self.recheck(&tls) {
+            let revocation = tls.0.lock().next_revocation.clone();
+            if let Err(error) = chain.lock().recheck() {
                 break error;
             }
+            revocation
+                .run_until_cancelled(clock::sleep(RELOAD_CHECK_INTERVAL))
+                .await;
         };
         tracing::warn!(%error, "certificate is no longer trusted, closing the connection");
         status.failure.get_or_init(|| error);
@@ -94,23 +123,27 @@ impl VerifiedStream {
         // A connection can outlive the peer's certificate, so a task keeps checking the chain.
         let status = Arc::<TrustStatus>::default();
         let mut monitor = None;
+        let mut trust = PeerTrust::default();
         if let Some(peer) = peer {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             let mut chain = PeerChain {
                 chain: chain.to_vec(),
                 kind: handshake.kind,
+                tls: tls.clone(),
                 verified_with: handshake.material.clone(),
                 peer,
             };
             // The files may have changed during a slow handshake.
-            chain.recheck(tls)?;
-            let task = tokio::spawn(chain.monitor(tls.clone(), status.clone()));
+            chain.recheck()?;
+            let chain = trust.0.insert(Arc::new(Mutex::new(chain))).clone();
+            let task = tokio::spawn(PeerChain::monitor(chain, tls.clone(), status.clone()));
             monitor = Some(AbortOnDropHandle::new(task));
         }
 
         Ok(Self {
             stream,
             status,
+            trust,
             _monitor: monitor,
         })
     }

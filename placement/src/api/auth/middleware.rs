@@ -27,6 +27,7 @@ use holdfast_common::proto::access::Proof;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTable, AccessTarget, Principal, count_decision,
 };
+use holdfast_common::security::conn_limiter::{FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
 use holdfast_common::security::login::LOGIN_PREFIX;
 use holdfast_common::security::redact::without_secrets;
 use holdfast_common::security::tls::CertIdentity;
@@ -109,6 +110,9 @@ pub(crate) async fn authorize(
 
     if let Some(member) = admin.member.get() {
         member.wait_for_rollback_check().await;
+    }
+    if let Err(problem) = admin.check_certificate(&remote).await {
+        return problem.into_response();
     }
     let table = admin.access_table();
     let header = request.headers().get(header::AUTHORIZATION);
@@ -237,6 +241,14 @@ fn write_audit_line<B>(
     decision: &str,
     object: Option<&AuditObject>,
 ) {
+    let limit = match principal {
+        "unknown" => &UNAUTHENTICATED_LOG,
+        _ => &FAILED_LOGIN_LOG,
+    };
+    if !["allowed", "forbidden"].contains(&decision) && !limit.allows() {
+        return;
+    }
+
     let from = remote(request).addr.map(|addr| addr.to_string());
     let request_id = request.headers().get(REQUEST_ID);
     let request_id = request_id
@@ -245,8 +257,8 @@ fn write_audit_line<B>(
     tracing::info!(
         target: "audit",
         principal,
-        method = request.method().as_str(),
-        path = without_secrets(request.uri().path()),
+        method = format!("{:.16}", request.method().as_str()),
+        path = format!("{:.1024}", without_secrets(request.uri().path())),
         object = object.map(|object| tracing::field::display(&object.0)),
         decision,
         from = from.unwrap_or_default(),

@@ -2,8 +2,8 @@
 
 use holdfast_api::auth::{
     AddUserRequest, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credentials,
-    KeyRange, LoginRequest, LoginToken, PasswordLogin, Permission, Role, RoleName, Session,
-    SetPasswordRequest, User,
+    KeyRange, LoginRequest, LoginToken, PasswordLogin, Permission, Revocation, Role, RoleName,
+    Session, SetPasswordRequest, User,
 };
 use holdfast_api::backup::{
     BackupConfig, BackupStatus, Restore, RestoreStatus, SavedUser, UserRestored,
@@ -344,6 +344,15 @@ pub(super) fn all() -> Vec<Endpoint> {
                 "Revoked. Routers connected to the placement driver apply this within seconds",
             )
             .problems(MUTATION_ERRORS),
+        Endpoint::new("GET /v1/revocations")
+            .summary("List the revoked certificates")
+            .page::<Revocation>()
+            .problems(READ_ERRORS),
+        Endpoint::new("POST /v1/revocations")
+            .summary("Revoke certificates on all processes, permanently")
+            .body::<Revocation>(json!({"issuer": "CN=Example CA", "serials": ["5f0c"]}))
+            .ok::<Revocation>()
+            .problems(MUTATION_ERRORS),
         Endpoint::new("GET /v1/auth")
             .summary("Get whether authentication is required")
             .ok::<AuthStatus>()
@@ -389,6 +398,10 @@ pub(super) fn all() -> Vec<Endpoint> {
         Endpoint::new("PUT /v1/restore")
             .summary("Start a restore: discard all history, and allow /v1/ingest")
             .query::<bool>("force", "Start even if the ranges report keys")
+            .query::<u64>(
+                "finished",
+                "Must equal `finished` of `GET /v1/restore`; defaults to 0",
+            )
             .body::<Restore>(json!({"revision": "42", "source": "5f0c"}))
             .ok::<RestoreStatus>()
             .problems(MUTATION_ERRORS),

@@ -8,12 +8,14 @@ use std::sync::atomic::Ordering;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
+use holdfast_common::security::acl::NO_CERTIFICATE_HEADER;
 use holdfast_common::security::acl::{AccessAction, AccessTarget};
 use holdfast_common::security::csrf;
 use holdfast_common::types::role::Role;
 
 use super::relay::ProxyConnection;
 use crate::api::auth::middleware::authenticate;
+use crate::api::auth::middleware::remote;
 use crate::api::problem::Problem;
 use crate::api::state::AdminState;
 use crate::cluster::routers::RouterState;
@@ -68,7 +70,18 @@ pub(crate) async fn router(
             .map_err(Problem::denied)?;
     }
 
-    let request = strip_path_prefix(request, "/router")?;
+    let mut request = strip_path_prefix(request, "/router")?;
+    let remote = remote(&request);
+    if remote.identity.is_none() {
+        request
+            .headers_mut()
+            .insert(NO_CERTIFICATE_HEADER, HeaderValue::from_static("1"));
+    }
+    admin.check_certificate(&remote).await?;
+    if let Ok(principal) = authenticate(&table, &request) {
+        remote.assign(principal.id());
+    }
+
     let connection = connect_router(&admin).await?;
     let response = connection.send(request).await.map(sandbox_response);
     response.map_err(Problem::outcome_unknown)

@@ -67,6 +67,7 @@ fn read_config(ctx: &LeaderContext) -> Reply<BackupConfig> {
         rules: rules.collect(),
         users: users::to_saved(access),
         roles: access.roles.iter().map(roles::render).collect(),
+        revocations: super::revocations::render(&access.revoked),
         auth_required: access.auth_required,
         created_ms: state.created_ms,
     }))
@@ -106,8 +107,10 @@ pub(crate) async fn show_restore(
     let afterwards = table.resolve(principal.proof().clone(), clock::wall_ms());
     // Turning authentication on also ends all logins.
     let loses_login = matches!(principal.proof(), Proof::Login(_)) && !table.rules().auth_required;
+    let state = ctx.state();
     Json(RestoreStatus {
-        restore: ctx.state().unfinished_restore.as_ref().map(render_restore),
+        finished: state.finished_restores,
+        restore: state.unfinished_restore.as_ref().map(render_restore),
         anonymous: Some(loses_login || !afterwards.is_ok_and(|it| it.rights().is_admin)),
         current_revision: None,
     })
@@ -122,15 +125,26 @@ pub(crate) async fn begin_restore(
     check_text("source", &source)?;
     let revision = parse_number("revision", &revision)?;
     let restore = RestoreRecord { source, revision };
+    let query = Query::parse(raw_query.as_deref(), &["force", "finished"])?;
+    let finished = query.number_in("finished", 0..=u64::MAX)?.unwrap_or(0);
     let body = RestoreStatus {
+        finished,
         restore: Some(render_restore(&restore)),
         ..RestoreStatus::default()
     };
 
     let _guard = ctx.member.restore_lock.lock().await;
 
+    // A late request must not reopen a restore that has ended since its sender looked.
+    ctx.member.group.read_barrier().await?;
+    if finished != ctx.state().finished_restores {
+        return Err(Problem::conflict(
+            "a restore has finished since this one began: check `holdfast status`",
+        ));
+    }
+
     // The counts are estimates as of the last heartbeats, so a caller can override them.
-    let force = Query::parse(raw_query.as_deref(), &["force"])?.flag("force")?;
+    let force = query.flag("force")?;
     let has_keys = ctx.with_view(|view| {
         let mut stats = view
             .state
@@ -150,9 +164,7 @@ pub(crate) async fn begin_restore(
             "another restore is unfinished: finish it, or use a new cluster",
         ));
     };
-    allow_ingest(&sequencer_client(&ctx))
-        .await
-        .map_err(unfinished)?;
+    allow_ingest(&ctx).await?;
     Ok(Json(body))
 }
 
@@ -178,16 +190,25 @@ async fn check_resumable(ctx: &LeaderContext) -> Result<(), Problem> {
 }
 
 /// Discards the snapshots that ingest writes would change, and then allows those writes.
-async fn allow_ingest(sequencer: &SequencerClient) -> Result<(), sequencer::Error> {
+async fn allow_ingest(ctx: &LeaderContext) -> Result<(), Problem> {
+    let sequencer = sequencer_client(ctx);
     let deadline = clock::now() + SEQUENCER_TIMEOUT;
-    let bounds = sequencer.current(deadline).await?;
+    let bounds = sequencer.current(deadline).await.map_err(unfinished)?;
     if !bounds.is_restoring {
         let target = skip_revisions(bounds.current, 0);
         let discard = Request::DiscardHistory(target);
-        let recent = sequencer.call(discard, deadline).await?.current;
+        let recent = sequencer
+            .call(discard, deadline)
+            .await
+            .map_err(unfinished)?
+            .current;
+
+        // Another leader may have finished the restore. If one does so later, it discards `recent`.
+        ctx.member.group.read_barrier().await?;
         sequencer
             .call(Request::BeginRestore(recent), deadline)
-            .await?;
+            .await
+            .map_err(unfinished)?;
     }
     Ok(())
 }
@@ -201,6 +222,7 @@ pub(crate) async fn end_restore(ctx: LeaderContext, _: NoQuery) -> Reply<Restore
     let current = ended.map_err(unfinished)?.current;
     ctx.propose(&Command::EndRestore).await?;
     Ok(Json(RestoreStatus {
+        finished: ctx.state().finished_restores,
         current_revision: Some(current.to_string()),
         ..RestoreStatus::default()
     }))

@@ -8,6 +8,7 @@ mod decommission;
 mod operators;
 mod ranges;
 pub(super) mod readiness;
+mod revocations;
 pub(super) mod roles;
 mod rules;
 mod settings;
@@ -76,6 +77,10 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/stats", get(stats::list))
         .route("/v1/stats/recent", get(stats::recent))
         .route("/v1/slow-requests", get(stats::slow_requests))
+        .route(
+            "/v1/revocations",
+            get(revocations::list).post(revocations::add),
+        )
         .route("/v1/roles", get(roles::list).post(roles::add))
         .route("/v1/roles/{name}", delete(roles::delete))
         .route("/v1/roles/{name}/grant", post(roles::grant))

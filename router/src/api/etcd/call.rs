@@ -46,7 +46,7 @@ pub(super) type Call = Arc<CallState>;
 pub(super) struct CallState {
     requester: Requester,
     pub method: &'static Method,
-    quota_guard: Option<QuotaGuard>,
+    pub quota_guard: Option<QuotaGuard>,
     /// The address under which the client reached this router.
     pub authority: Option<Authority>,
     /// The client's token, unless the call is long-lived.
@@ -198,7 +198,11 @@ impl CallState {
     /// Charges one message of a stream as a request. Waits while the principal is over its rate,
     /// because an error would end all the watches or keep-alives on the stream.
     pub(super) async fn throttle(&self) {
-        while let Some(Err(exceeded)) = self.quota_guard.as_ref().map(QuotaGuard::charge_request) {
+        let charge = match self.method.op {
+            RequestOp::Lease => QuotaGuard::charge_keep_alive,
+            _ => QuotaGuard::charge_request,
+        };
+        while let Some(Err(exceeded)) = self.quota_guard.as_ref().map(charge) {
             clock::sleep(exceeded.retry_after.max(Duration::from_millis(1))).await;
         }
     }

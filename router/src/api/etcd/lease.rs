@@ -86,7 +86,7 @@ pub(super) async fn time_to_live(
     if let Some((lease, keys)) = found {
         // The lease may have gained keys since the first check.
         for key in &keys {
-            call.authorize_key(AccessAction::Read, key.as_bytes())?;
+            call.authorize_leased_key(AccessAction::Read, key)?;
         }
         response.ttl = (lease.remaining_ms / 1_000).cast_signed();
         response.granted_ttl = lease.ttl_seconds.cast_signed();
@@ -113,6 +113,7 @@ pub(super) async fn leases(call: &Call, _: LeaseLeasesRequest) -> CallResult<Lea
             .try_collect::<()>()
             .await?;
 
+        let page = call.readable_leases(page, call.read_deadline()).await?;
         let ids = page.iter().map(|lease| lease.id.0.cast_signed());
         leases.extend(ids.map(|id| LeaseStatus { id }));
         cursor = next;

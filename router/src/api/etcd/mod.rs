@@ -273,6 +273,8 @@ fn admit(
         };
         normalize_token(&mut ctx.head.headers, is_open);
         ctx.admit(conn_state)?;
+    } else if !method.path.starts_with("/grpc.health.") {
+        ctx.check_certificate(conn_state)?;
     }
     // The host check protects plaintext listeners from browsers, which use HTTP/2 only with TLS.
     // gRPC is exempt, because its clients often send another endpoint's name or a placeholder as

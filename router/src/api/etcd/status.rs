@@ -76,6 +76,9 @@ impl From<Problem> for Status {
             P::Unauthenticated if detail == AccessDenied::NoGrant.to_string() => {
                 permission_denied()
             }
+            P::Unauthenticated if detail == AccessDenied::NoCertificate.to_string() => {
+                return Self::unauthenticated(detail);
+            }
             P::Unauthenticated => invalid_auth_token(),
             P::Forbidden => permission_denied(),
             // etcd has no counterparts of the other errors.
@@ -121,9 +124,7 @@ pub(super) fn password_error(error: PasswordError) -> Status {
     match error {
         PasswordError::Wrong => auth_failed(),
         PasswordError::TooLong => Status::invalid_argument(error.to_string()),
-        PasswordError::TooManyFailures | PasswordError::Busy => {
-            with_detail(too_many_requests(), &error.to_string())
-        }
+        PasswordError::Busy => with_detail(too_many_requests(), &error.to_string()),
     }
 }
 

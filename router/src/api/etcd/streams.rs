@@ -20,6 +20,7 @@ use super::{Call, Outcome, Protocol, Trailers, gateway, gzip, status, wire};
 use crate::api::transport::body::{Body, SMALL_BYTES, attach_guard};
 use crate::api::transport::incoming_body::IncomingBody;
 use crate::api::transport::timeout_io::{ConnState, IdleExemption};
+use crate::metrics::RequestOp;
 use crate::problem::Problem;
 
 /// Memory in bytes that is charged for each long-lived call. This bounds their number.
@@ -234,7 +235,20 @@ impl ResponseStream {
     }
 
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
-        let result = self.supervisor.run(self.messages.try_next()).await;
+        // A lease must not expire because its client's watches use up the byte limit.
+        let quota = self
+            .call
+            .quota_guard
+            .as_ref()
+            .filter(|_| self.call.method.op != RequestOp::Lease);
+        let next = async {
+            let message = self.messages.try_next().await?;
+            if let (Some(quota), Some(_)) = (quota, &message) {
+                quota.wait_for_bytes().await;
+            }
+            Ok(message)
+        };
+        let result = self.supervisor.run(next).await;
         let result = result.and_then(|message| self.call.check_credential().map(|()| message));
         let Ok(Some(mut chunk)) = result else {
             self.outcome.code = Some(result.as_ref().map_or_else(Status::code, |_| Code::Ok));

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::security::acl::Principal;
+use holdfast_common::security::acl::{AccessDenied, NO_CERTIFICATE_HEADER};
 use holdfast_common::security::csrf;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue};
@@ -128,6 +129,8 @@ impl<'a> RequestContext<'a> {
             return Err(Problem::new(ProblemCode::Unavailable, detail));
         }
 
+        self.check_certificate(conn_state)?;
+
         let header = self.head.headers.get(AUTHORIZATION);
         let header = header.map(|value| value.to_str().unwrap_or_default());
         let identity = conn_state.identity.as_ref();
@@ -143,6 +146,7 @@ impl<'a> RequestContext<'a> {
                     self.close_connection = true;
                     return Err(AuthError::from(exceeded).into());
                 }
+                conn_state.slot.assign(principal.id());
                 self.response_memory.assign(principal.id());
                 (self.requester.principal, self.quota_guard) = (principal, quota_guard);
                 Ok(())
@@ -153,6 +157,29 @@ impl<'a> RequestContext<'a> {
                 }
                 Err(error.into())
             }
+        }
+    }
+
+    /// Rejects a client that lacks a required certificate, or whose certificate has been revoked.
+    pub(crate) fn check_certificate(&self, conn_state: &ConnState) -> Result<(), Problem> {
+        let is_missing = || {
+            conn_state.identity.is_none() || self.head.headers.contains_key(NO_CERTIFICATE_HEADER)
+        };
+        let denied = if self.service.requires_certificate && is_missing() {
+            AccessDenied::NoCertificate
+        } else if conn_state.trust.has_ended() {
+            AccessDenied::RevokedCertificate
+        } else {
+            return Ok(());
+        };
+        self.audit_unauthenticated(denied);
+        Err(AuthError::from(denied).into())
+    }
+
+    /// Counts each of the request's `operations` toward the principal's request rate.
+    pub(crate) fn charge_operations(&self, operations: usize) {
+        if let Some(quota_guard) = &self.quota_guard {
+            quota_guard.charge_operations(operations);
         }
     }
 

@@ -12,6 +12,7 @@ use holdfast_common::proto::lease::{Lease, Op};
 use holdfast_common::security::acl::{AccessAction, AccessTarget};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::limits::MAX_LOCK_SPANS;
 use holdfast_common::types::span_set::SpanSet;
 
 use super::Requester;
@@ -19,7 +20,7 @@ use crate::cluster::dispatch::lease_call::only_lease;
 use crate::cluster::dispatch::sender::RequestError;
 use crate::data::kv::key_list::KeyLister;
 use crate::data::lease::{Leases, found};
-use crate::problem::Problem;
+use crate::problem::{Problem, ProblemCode};
 
 /// Maximum number of leases that one request checks at once.
 const CONCURRENCY: usize = 32;
@@ -39,6 +40,27 @@ impl Requester {
         Ok(())
     }
 
+    /// Like [`Self::authorize_key`], for a key whose name the principal must not learn.
+    pub(crate) fn authorize_leased_key(
+        &self,
+        action: AccessAction,
+        key: &Key,
+    ) -> Result<(), Problem> {
+        let detail = "this request needs permission for all keys of the lease";
+        self.authorize_key(action, key.as_bytes())
+            .map_err(|problem| Problem::new(problem.code, detail))
+    }
+
+    /// Returns true if the principal has granted `lease`, or has rights in one of its `spans`.
+    /// Without this, a lease that has no keys yet would be open to every user.
+    fn takes_part_in(&self, lease: &Lease, spans: &SpanSet, action: AccessAction) -> bool {
+        let rights = self.principal.rights();
+        lease.owner == self.principal.id()
+            || spans
+                .iter()
+                .any(|span| rights.keys(action).within(span).next().is_some())
+    }
+
     /// Revokes a lease, if the principal may write all keys that it has at that moment.
     pub(crate) async fn revoke_lease(&self, id: LeaseId, deadline: Instant) -> Result<(), Problem> {
         // A fence delays other clients, so only a principal that passes the check may set one.
@@ -47,6 +69,14 @@ impl Requester {
         let _slot = self.reserve_txn()?;
 
         let leases = self.leases(deadline);
+        if self.is_restricted(AccessAction::Write) {
+            let lease = only_lease(&leases.call(id).send(Op::Get).await?)?;
+            let spans = leases.call(id).send(Op::Spans).await?.spans;
+            if !self.takes_part_in(&lease, &spans, AccessAction::Write) {
+                self.authorize_admin()?;
+            }
+        }
+
         loop {
             let op = match self.is_restricted(AccessAction::Write) {
                 true => Op::Fence,
@@ -97,10 +127,12 @@ impl Requester {
             return Ok(leases);
         }
         let if_readable = |lease: Lease| async move {
-            let (_, denied) = self
+            let (spans, denied) = self
                 .find_denied_key(AccessAction::Read, lease.id, deadline)
                 .await?;
-            Ok::<_, RequestError>(denied.is_none().then_some(lease))
+            let is_visible =
+                denied.is_none() && self.takes_part_in(&lease, &spans, AccessAction::Read);
+            Ok::<_, RequestError>(is_visible.then_some(lease))
         };
         let checked: Vec<_> = stream::iter(leases)
             .map(if_readable)
@@ -127,7 +159,7 @@ impl Requester {
         // A stream can gain the right to the key meanwhile, and the search must then continue.
         let mut spans = loop {
             match self.find_denied_key(action, id, deadline).await? {
-                (_, Some(key)) => self.authorize_key(action, key.as_bytes())?,
+                (_, Some(key)) => self.authorize_leased_key(action, &key)?,
                 (spans, None) => break spans,
             }
         };
@@ -142,6 +174,17 @@ impl Requester {
                 .find(|it| it.contains(key.as_ref()));
             if let Some(span) = span.filter(|_| !spans.contains(key.as_ref())) {
                 spans.insert(span.clone());
+                // Deleting the keys would otherwise lock what lies between the permissions.
+                if rights
+                    .write
+                    .iter()
+                    .filter(|it| spans.within(it).next().is_some())
+                    .count()
+                    > MAX_LOCK_SPANS
+                {
+                    let detail = "the lease has keys under 64 separate permissions: use another";
+                    return Err(Problem::new(ProblemCode::InvalidParameter, detail));
+                }
                 found(call.send(Op::Register(span)).await)?;
             }
         }

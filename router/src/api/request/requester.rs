@@ -9,15 +9,16 @@ use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTarget, Principal, count_decision, key_tag,
 };
 use holdfast_common::security::budget::{Budget, Reservation};
+use holdfast_common::security::conn_limiter::{FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
 use holdfast_common::security::redact::without_secrets;
 use holdfast_common::telemetry::LogLimit;
+use holdfast_common::text::escape;
 use holdfast_common::types::key::{Key, Span};
 use http::Method;
 
 use super::Service;
 use super::id::RequestId;
 use crate::api::memory::ResponseMemory;
-use crate::auth::authorizer::AuthError;
 use crate::metrics::RejectionReason;
 use crate::problem::{Problem, ProblemCode};
 
@@ -171,7 +172,10 @@ impl Requester {
         };
         self.principal.authorize(action, target).map_err(|denied| {
             self.audit_denial(&self.principal.to_string(), verb, tag(), denied);
-            Problem::from(AuthError::from(denied))
+            Problem::new(
+                ProblemCode::Forbidden,
+                describe_denial(&self.principal, verb, target),
+            )
         })
     }
 
@@ -225,12 +229,19 @@ impl Requester {
         denied: AccessDenied,
     ) {
         let decision = count_decision(Err(denied));
-        if !DENIAL_LOG.allows() {
+        let limit = if action == "login" {
+            &FAILED_LOGIN_LOG
+        } else if denied.is_unauthenticated() {
+            &UNAUTHENTICATED_LOG
+        } else {
+            &DENIAL_LOG
+        };
+        if !limit.allows() {
             return;
         }
         let from = self.remote_addr;
         let request_id = self.id.as_str();
-        let method = self.grpc_path.unwrap_or(self.method.as_str());
+        let method = format!("{:.64}", self.grpc_path.unwrap_or(self.method.as_str()));
         tracing::info!(
             target: "audit",
             principal,
@@ -243,4 +254,24 @@ impl Requester {
             "request denied"
         );
     }
+}
+
+/// Names the missing right, and the command that grants it.
+fn describe_denial(principal: &Principal, verb: &str, target: AccessTarget<'_>) -> String {
+    let quote = |key: &[u8]| format!("\"{:.200}\"", without_secrets(&escape::field(key)));
+    let keys = match target {
+        AccessTarget::Cluster => {
+            return format!("{principal} needs the role root for this request");
+        }
+        AccessTarget::Key(key) => format!("the key {}", quote(key)),
+        AccessTarget::Span(span) if span.end().is_empty() => {
+            format!("all keys from {}", quote(span.start()))
+        }
+        AccessTarget::Span(span) => format!(
+            "all keys from {} to {}",
+            quote(span.start()),
+            quote(span.end())
+        ),
+    };
+    format!("{principal} needs {verb} permission for {keys}: see `holdfast role grant-permission`")
 }

@@ -48,6 +48,8 @@ pub(crate) struct Service {
     pub metrics: Arc<RouterMetrics>,
     pub process: Process,
     pub authorizer: Arc<Authorizer>,
+    /// True if only probes and metrics work without a client certificate.
+    pub requires_certificate: bool,
     pub login_ttl: Duration,
     pub conn_quota: Arc<ConnQuota>,
     pub request_ids: Arc<RequestIdGenerator>,
@@ -92,6 +94,7 @@ impl Service {
             metrics,
             process,
             authorizer: membership.authorizer.clone(),
+            requires_certificate: false,
             login_ttl: Duration::from_secs(limits.login_ttl_seconds.max(1)),
             conn_quota: ConnQuota::new(limits.max_connections, (limits.max_connections / 2).max(1)),
             request_ids: Arc::new(RequestIdGenerator::new()),

@@ -61,9 +61,7 @@ impl Body {
     /// request until the stream ends.
     pub(crate) fn with_quota(self, quota_guard: QuotaGuard) -> Self {
         match self {
-            Self::Stream(chunks) => Self::try_stream(
-                chunks.inspect_ok(move |chunk| quota_guard.charge_bytes(chunk.len())),
-            ),
+            Self::Stream(chunks) => Self::try_stream(throttle(chunks, quota_guard)),
             complete => {
                 quota_guard.charge_bytes(complete.known_len().unwrap_or(0));
                 complete
@@ -104,6 +102,28 @@ impl Body {
             Self::Stream(_) => None,
         }
     }
+}
+
+/// Slows `chunks` down to the byte limit of their principal.
+fn throttle(
+    chunks: BoxStream<'static, Result<Bytes, BodyAborted>>,
+    quota: QuotaGuard,
+) -> impl Stream<Item = Result<Bytes, BodyAborted>> {
+    let state = (chunks, quota, None::<Bytes>);
+    futures::stream::try_unfold(state, |(mut chunks, quota, mut rest)| async move {
+        if rest.is_none() {
+            rest = chunks.try_next().await?;
+        }
+        let Some(mut chunk) = rest else {
+            return Ok(None);
+        };
+        let limit = quota.max_chunk_bytes();
+        let rest = (chunk.len() > limit).then(|| chunk.split_off(limit));
+
+        quota.wait_for_bytes().await;
+        quota.charge_bytes(chunk.len());
+        Ok(Some((chunk, (chunks, quota, rest))))
+    })
 }
 
 /// Wraps `bytes` so that `guard` is dropped together with them.

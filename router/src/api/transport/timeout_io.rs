@@ -18,8 +18,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::security::tls::CertIdentity;
+use holdfast_common::http::listener::AcceptedConn;
+use holdfast_common::security::conn_limiter::ConnSlot;
 use holdfast_common::security::tls::socket::Socket;
+use holdfast_common::security::tls::{CertIdentity, PeerTrust};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
@@ -56,6 +58,8 @@ pub(crate) struct ConnState {
     pub addr: SocketAddr,
     /// Identity from the client certificate, if one was presented.
     pub identity: Option<CertIdentity>,
+    pub trust: PeerTrust,
+    pub slot: Arc<ConnSlot>,
     pub owner: ConnOwner,
     /// Number of requests whose headers have arrived.
     started: AtomicU64,
@@ -78,14 +82,15 @@ impl ConnState {
     /// Creates the state of a new connection, which closes gracefully once `close_token` is
     /// cancelled.
     pub(crate) fn new(
-        addr: SocketAddr,
-        identity: Option<CertIdentity>,
+        conn: &AcceptedConn,
         owner: ConnOwner,
         close_token: CancellationToken,
     ) -> Self {
         Self {
-            addr,
-            identity,
+            addr: conn.addr,
+            identity: conn.identity.clone(),
+            trust: PeerTrust::of(&conn.socket),
+            slot: conn.slot.clone(),
             owner,
             started: AtomicU64::new(0),
             completed: AtomicU64::new(0),
@@ -323,7 +328,10 @@ impl AsyncRead for TimeoutSocket {
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
-        match Pin::new(&mut self.socket).poll_read(context, buffer) {
+        let Self {
+            socket, conn_state, ..
+        } = &mut *self;
+        match conn_state.slot.poll_read(Pin::new(socket), context, buffer) {
             Poll::Ready(result) => {
                 if buffer.filled().len() > before {
                     self.record_progress(true, buffer.filled().len() - before);

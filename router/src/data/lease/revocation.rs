@@ -17,6 +17,7 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{
     DEFAULT_DEADLINE, MAX_DEADLINE, MAX_KEY_BYTES, MAX_LOCK_SPANS, MAX_TXN_BYTES,
 };
+use holdfast_common::types::span_set::SpanSet;
 use tokio::task::JoinSet;
 
 use crate::cluster::dispatch::lease_call::{LeaseCall, only_lease};
@@ -177,6 +178,8 @@ struct LeaseKeys {
     parts: Vec<Part>,
     /// True if the next page continues the last part.
     is_part_open: bool,
+    /// The spans in which the lease may have keys. A tenant registers only those that it may write.
+    spans: SpanSet,
 }
 
 /// Consecutive keys of a lease.
@@ -199,7 +202,10 @@ impl LeaseKeys {
         let revision = call.sender.revision_bounds(call.deadline).await?.current;
         let mut lister = KeyLister::new(spans, lease.id, Some(revision));
 
-        let mut keys = Self::default();
+        let mut keys = Self {
+            spans: spans.iter().cloned().collect(),
+            ..Self::default()
+        };
         let mut wait = range_wait;
         let within = |wait| call.deadline.min(clock::now() + wait);
         while let Some((page, _)) = lister.next_page(call.sender, within(wait)).await? {
@@ -272,6 +278,7 @@ impl LeaseKeys {
 
         let txn = SpanTxn {
             spans,
+            lockable: self.spans,
             leases: AttachedLeases::default(),
             max_wait: Some(max_wait),
         };

@@ -21,6 +21,7 @@ use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_LOCK_SPANS, MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES};
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::span_set::SpanSet;
 use tokio_util::sync::CancellationToken;
 
 use super::driver::{
@@ -59,10 +60,19 @@ impl LockedSpans {
 pub(crate) struct SpanTxn {
     /// The keys that it may compare or write.
     pub spans: Vec<Span>,
+    /// The keys that it may also lock, if it has too many spans to lock them separately.
+    pub lockable: SpanSet,
     /// The leases that the puts may add keys to.
     pub leases: AttachedLeases,
     /// If set, the transaction fails instead of waiting longer for a range while it holds locks.
     pub max_wait: Option<Duration>,
+}
+
+impl SpanTxn {
+    /// Returns true if the locks will not extend beyond [`Self::lockable`].
+    pub(crate) fn stays_within_lockable(&self) -> bool {
+        escalate(normalize(self.spans.clone()), &self.lockable).len() <= MAX_LOCK_SPANS
+    }
 }
 
 /// Locks the spans, calls `plan`, and commits the writes that it returns. Returns the revision of
@@ -281,7 +291,7 @@ impl Operation for LockSpansOp<'_> {
     }
 
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
-        self.requested = spans_in_range(self.remaining, &route.span);
+        self.requested = spans_in_range(self.remaining, &route.span, &self.attempt.txn.lockable);
         let key = self.requested.first().and_then(Span::first_key);
         let step = TxnStep::Lock(Box::new(LockKeys {
             txn: self.attempt.id,
@@ -319,17 +329,31 @@ fn normalize(spans: Vec<Span>) -> Vec<Span> {
 }
 
 /// Returns the parts of the sorted `spans` in `range`, which contains the end of the last one. If
-/// there are too many, returns one span that covers them (lock escalation).
-fn spans_in_range(spans: &[Span], range: &Span) -> Vec<Span> {
+/// there are too many, merges them (lock escalation).
+fn spans_in_range(spans: &[Span], range: &Span, lockable: &SpanSet) -> Vec<Span> {
     let first = spans.partition_point(|span| ends_by(span, range.start()));
     let parts: Vec<_> = spans[first..]
         .iter()
         .filter_map(|span| span.intersection(range))
         .collect();
+    let parts = escalate(parts, lockable);
+
+    // Only the keys of an ended lease can still be too many, and their deletion must not fail.
     match &parts[..] {
         [first, .., last] if parts.len() > MAX_LOCK_SPANS => vec![first.covering(last)],
         _ => parts,
     }
+}
+
+/// If there are too many of the sorted `spans`, merges those that only `lockable` keys separate.
+fn escalate(mut spans: Vec<Span>, lockable: &SpanSet) -> Vec<Span> {
+    if spans.len() > MAX_LOCK_SPANS {
+        spans.dedup_by(|next, merged| {
+            let both = merged.covering(next);
+            lockable.covers(&both).then(|| *merged = both).is_some()
+        });
+    }
+    spans
 }
 
 /// Removes all keys from `start` on from the sorted `spans`.
@@ -371,7 +395,7 @@ mod tests {
             let mut remaining = normalize(spans.clone());
             let mut locked = Vec::new();
             for range in [span(12, 0), span(5, 12), span(0, 5)].into_iter().flatten() {
-                let requested = spans_in_range(&remaining, &range);
+                let requested = spans_in_range(&remaining, &range, &SpanSet::default());
                 if let Some(first) = requested.first() {
                     truncate_at(&mut remaining, first.start());
                 }
@@ -390,8 +414,23 @@ mod tests {
     #[test]
     fn many_spans_in_one_range_become_one_lock() {
         let spans: Vec<_> = (1..100).filter_map(|i| span(2 * i, 2 * i + 1)).collect();
-        let locks = |start| spans_in_range(&spans, &span(start, 0).expect("valid span"));
+        let locks = |start| {
+            spans_in_range(
+                &spans,
+                &span(start, 0).expect("valid span"),
+                &SpanSet::default(),
+            )
+        };
         assert_eq!(locks(9), Vec::from_iter(span(10, 199)));
         assert_eq!(locks(100), spans[49..]);
+    }
+
+    #[test]
+    fn escalation_skips_the_keys_of_others() {
+        let keys = |prefix| (0..70).map(move |n| Span::prefix(vec![prefix, 2 * n]));
+        let spans = Vec::from_iter(keys(b'a').chain(keys(b'z')));
+        let lockable = SpanSet::from_iter([b"a", b"z"].map(|it| Span::prefix(it.to_vec())));
+        let locked = SpanSet::from_iter(spans_in_range(&spans, &Span::everything(), &lockable));
+        assert!(spans.iter().all(|it| locked.covers(it)) && !locked.contains(b"m"));
     }
 }

@@ -33,6 +33,9 @@ use crate::api::transport::{ConnError, MAX_HEAD_BYTES};
 /// its watches, lock waits and other calls.
 const MAX_STREAMS: u32 = 2_048;
 
+/// Maximum number of header lines, as in HTTP/1. One byte can encode a line that takes a hundred.
+const MAX_HEADER_LINES: usize = 100;
+
 /// Bytes of overhead allowed for small DATA frames that have arrived together, at 256 each. A gRPC
 /// client can fill a stream's window with lease keep-alives of 15 bytes.
 const DATA_FRAME_BUDGET_BYTES: usize = 8 << 20;
@@ -85,6 +88,13 @@ impl Http2Connection<'_> {
             // `poll_accept` also drives socket reads and writes the responses of the previous poll.
             while requests.len() < MAX_PENDING_REQUESTS {
                 match connection.poll_accept(context)? {
+                    Poll::Ready(Some((request, _)))
+                        if request.headers().len() > MAX_HEADER_LINES =>
+                    {
+                        return Poll::Ready(Err(
+                            h2::Error::from(h2::Reason::ENHANCE_YOUR_CALM).into()
+                        ));
+                    }
                     Poll::Ready(Some((request, reply))) => {
                         let received_at = *received_at.get_or_insert_with(clock::now);
                         requests.push(self.serve_stream(

@@ -28,6 +28,7 @@ use holdfast_common::http::query::Query;
 use holdfast_common::security::acl::{AccessDenied, Principal};
 use holdfast_common::security::password::PasswordError;
 use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use serde::de::DeserializeOwned;
 
 use self::cookie::host;
@@ -172,9 +173,10 @@ async fn check_password(
     let addr = remote(request).addr;
     let from = addr.map_or([0_u8; 4].into(), |addr| addr.ip());
 
-    let result = table
-        .log_in(&admin.hasher, (from, &name), password, SESSION_TTL)
-        .await;
+    let checking = table.log_in(&admin.hasher, (from, &name), password, SESSION_TTL);
+    let result = clock::timeout(DEFAULT_DEADLINE, checking)
+        .await
+        .unwrap_or(Err(PasswordError::Busy));
     if result == Err(PasswordError::Wrong) {
         let principal = table.describe_login(&name);
         audit(request, &principal, Err(AccessDenied::Unknown));

@@ -122,7 +122,8 @@ impl Evaluation {
         let parts = self.initial.parts(comparison.span.as_ref());
         let keys_only = !matches!(comparison.operand, Operand::Value(_));
         let mut holds = comparison.holds(None);
-        let read = self.reader.for_each(parts, keys_only, |_, row| {
+        let read = self.reader.for_each(parts, keys_only, |reader, row| {
+            reader.charge_comparison(&row)?;
             holds = comparison.holds(Some(&row.record));
             Ok(holds)
         });

@@ -330,11 +330,24 @@ async fn commit_locked(
             _ => None,
         })
         .collect();
+    let rights = call.principal.rights();
+    let lockable = rights
+        .read
+        .iter()
+        .chain(rights.write.iter())
+        .cloned()
+        .collect();
     let locking = SpanTxn {
         spans,
+        lockable,
         leases,
         max_wait: None,
     };
+    if !locking.stays_within_lockable() {
+        return Err(Status::invalid_argument(
+            "the transaction needs locks under more than 64 separate permissions: divide it",
+        ));
+    }
 
     // The closure lives until all writes are applied. It keeps the tenant's transaction slot and
     // the memory of the writes, but not the call, whose quota slot the client's next request needs.

@@ -176,6 +176,10 @@ pub(super) async fn delete_range(
 pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Status> {
     let txn = Transaction::new(request, call.service.max_txn_ops)?;
     execute::admit(call, &txn)?;
+    if let Some(quota_guard) = &call.quota_guard {
+        quota_guard.charge_operations(txn.all_ops().count().max(txn.compared_spans().count()));
+    }
+
     let puts = txn.all_ops().filter_map(|op| match op {
         Op::Put(put) => put.lease.zip(Some(&put.key)),
         _ => None,

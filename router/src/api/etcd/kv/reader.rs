@@ -27,6 +27,11 @@ use crate::problem::ProblemCode;
 /// Bytes of keys and values that a request may scan before it needs a scan slot.
 const SMALL_SCAN_BYTES: usize = 64 * 1024;
 
+/// Bytes that a tenant's comparisons may read under locks. They also block the writers of keys that
+/// it may only read. A row counts as at least the second value.
+const MAX_COMPARED_BYTES: usize = 64 << 20;
+const MIN_ROW_BYTES: usize = 512;
+
 /// Time limit for counting the pages that other routers served. The request does not need their
 /// ranges, so it must succeed even if they are unavailable.
 const SKIPPED_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,6 +53,7 @@ pub(super) struct Reader {
     /// True if any replica that has reached the revision may serve the reads.
     is_local: bool,
     scanned_bytes: usize,
+    compared_bytes: usize,
     /// Memory of the results of the earlier reads.
     kept_bytes: usize,
 }
@@ -108,6 +114,7 @@ impl Reader {
             is_historical: false,
             is_local: false,
             scanned_bytes: 0,
+            compared_bytes: 0,
             kept_bytes: 0,
         }
     }
@@ -351,6 +358,20 @@ impl Reader {
     fn deadline(&self) -> Instant {
         self.locked_until
             .unwrap_or_else(|| self.call.read_deadline())
+    }
+
+    /// Counts a row toward [`MAX_COMPARED_BYTES`].
+    pub(super) fn charge_comparison(&mut self, row: &Row) -> Result<(), Status> {
+        self.compared_bytes += row_bytes(row).max(MIN_ROW_BYTES);
+        if self.compared_bytes > MAX_COMPARED_BYTES
+            && self.locked_until.is_some()
+            && self.call.principal.id().is_tenant()
+        {
+            return Err(Status::invalid_argument(
+                "a transaction that writes can compare at most 131,072 keys or 64 MiB: divide it",
+            ));
+        }
+        Ok(())
     }
 
     /// Charges a row that the request keeps until it ends.

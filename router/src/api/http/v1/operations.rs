@@ -155,10 +155,10 @@ impl OperationCondition {
         match (self.exists, self.revision_equals, value) {
             (Some(true), None, None) => Ok(Condition::Exists),
             (Some(false), None, None) => Ok(Condition::Absent),
-            (None, Some(revision), None) => match revision.parse() {
+            (None, Some(revision), None) => match revision.trim_matches('"').parse() {
                 Ok(revision) => Ok(Condition::Revision(revision)),
                 Err(_) => Err(invalid(
-                    "revision_equals must be a decimal number in a string",
+                    "revision_equals must be a decimal number in a string, or an ETag",
                 )),
             },
             (None, None, Some(value)) => check_value_size(value).map(Condition::Value),
@@ -348,6 +348,10 @@ mod tests {
                 Err(code) => Err(code),
             };
         assert_eq!(condition(r#"{"exists":true}"#), Ok(Condition::Exists));
+        assert_eq!(
+            condition(r#"{"revision_equals":"\"7\""}"#),
+            condition(r#"{"revision_equals":"7"}"#)
+        );
         assert_eq!(
             condition(r#"{"revision_equals":"7"}"#),
             Ok(Condition::Revision(Revision(7)))

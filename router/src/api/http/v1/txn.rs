@@ -1,8 +1,8 @@
 //! `POST /v1/txn`: evaluates conditions on keys and atomically executes the `then` or the `else`
 //! branch.
 //!
-//! This module parses requests and encodes responses. [`crate::data::txn`] executes the transaction,
-//! using 2PC if its keys span several ranges.
+//! This module parses requests and encodes responses. [`crate::data::txn`] executes the
+//! transaction, using 2PC if its keys span several ranges.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -65,6 +65,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         )));
     }
     let txn = validate(request)?;
+    ctx.charge_operations(longest);
 
     // Check both branches, because the branch is chosen only during the commit.
     for (key, _) in &txn.conditions {

@@ -1,5 +1,4 @@
-//! Limits the number of HTTP connections. At the limit, a new connection evicts the oldest one of
-//! the principal that has the most.
+//! A socket that fails once its port's limiter has evicted it.
 //!
 //! An idle client is indistinguishable from one that is waiting for a response, which may take an
 //! hour, so there is no idle timeout. Eviction ensures that a client that leaves many connections
@@ -14,21 +13,21 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use crate::rpc::conn_limiter::ConnSlot;
+use crate::security::conn_limiter::ConnSlot;
 
 /// A client's connection. Reads and writes fail once it has been evicted.
 pub(super) struct LimitedSocket<S> {
     socket: S,
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
-    pub(super) slot: Arc<ConnSlot>,
+    slot: Arc<ConnSlot>,
 }
 
 impl<S: Unpin> LimitedSocket<S> {
-    pub(super) fn new(socket: S, slot: ConnSlot) -> Self {
+    pub(super) fn new(socket: S, slot: Arc<ConnSlot>) -> Self {
         Self {
             socket,
             evicted: Box::pin(slot.evicted().clone().cancelled_owned()),
-            slot: Arc::new(slot),
+            slot,
         }
     }
 
@@ -47,7 +46,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for LimitedSocket<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.get_mut().admitted(context)?.poll_read(context, buffer)
+        let this = self.get_mut();
+        this.admitted(context)?;
+        this.slot
+            .poll_read(Pin::new(&mut this.socket), context, buffer)
     }
 }
 
@@ -88,7 +90,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
-    use crate::rpc::conn_limiter::ConnLimiter;
+    use crate::security::conn_limiter::ConnLimiter;
 
     #[tokio::test]
     async fn new_connection_evicts_the_oldest() {
@@ -96,7 +98,7 @@ mod tests {
         let connect = || {
             let (server_end, client_end) = duplex(16);
             (
-                LimitedSocket::new(server_end, limiter.acquire()),
+                LimitedSocket::new(server_end, limiter.acquire([10, 0, 0, 1].into())),
                 client_end,
             )
         };
