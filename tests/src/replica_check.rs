@@ -66,14 +66,15 @@ async fn check_consistency(admin: &Admin, range: u64) -> anyhow::Result<()> {
     })
 }
 
-/// Transfers a range's leadership to `store`, and retries for up to 30 seconds.
+/// Transfers a range's leadership to `store`, and retries for up to 90 seconds. A store stays
+/// unfit to lead for up to a minute after a slow disk or a broken link.
 pub async fn make_leader(admin: &Admin, range: &Range, store: u64) -> anyhow::Result<()> {
     let path = format!("/v1/ranges/{}/transfer-leader?wait=true", range.id);
     let mut last_response = Value::Null;
     let result = admin
         .wait_until(
             "the leader transfer is done",
-            Duration::from_secs(30),
+            Duration::from_secs(90),
             async || {
                 (_, last_response) = admin.post_json(&path, &json!({"to_store": store})).await?;
                 Ok(last_response["state"] == "done")
