@@ -41,7 +41,8 @@ ci: format spelling links workflows deploy-check dashboard-files console (test "
         with-background short-live-tests short-simulations
 
 [private]
-short-live-tests: browser-test (compat "tutorials" "three_hosts" "differential" "users" "--short")
+short-live-tests: browser-test (compat "tutorials" "three_hosts" "differential" "users" "--short") \
+    disk-faults
     {{just_executable()}} optimized= faults --smoke
 
 [private]
@@ -61,7 +62,7 @@ nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "
 
 # Run the nightly simulations and fault tests
 nightly-faults: (keep-going "'sim --seeds 200'" "sim-crash-points" "faults" \
-    "'faults --separate-roles'" "'faults --servers 5'" "'faults --degraded'")
+    "'faults --separate-roles'" "'faults --servers 5'" "'faults --degraded'" "'disk-faults 30'")
 
 # Runs each recipe even if an earlier one failed, and lists the failures at the end.
 [private]
@@ -168,6 +169,11 @@ endurance *args: build-holdfast
 [doc("Run the fault tests on three servers: `just faults --minutes 30 --concurrent-faults 2`")]
 faults *args:
     {{long_test}} --test faults -- {{args}}
+
+# Needs root, loop devices and the Debian packages e2fsprogs and xfsprogs.
+[doc("Check the LSM against a model, with a power loss and a full disk at each step")]
+disk-faults rounds="2":
+    cargo test --workspace --test model -- --disk-faults={{rounds}}
 
 # Run the deterministic simulation: `just sim --seeds 2000`, or `just sim --seed 7 --log info`
 sim *args:
@@ -306,7 +312,7 @@ many-ranges rounds="7" *args: build-to-compare
         --baseline "{{bench_holdfast}}" --baseline-ranges 10 \
         --config '{"schedulers":{"split_by_load":false,"merge":false}}' --rounds {{rounds}} {{args}}
 
-# Benchmark Holdfast against etcd; see docs/benchmarks.md
+# Benchmark Holdfast against etcd: the scorecard, or `just compare growth`; see docs/benchmarks.md
 [positional-arguments]
 compare *args: build-to-compare
     {{run_compare}} "$@"

@@ -3,7 +3,7 @@
 Starts three members of each system, with their data in TMPDIR and this program's environment. Loads
 the same objects into both, and runs each row with `holdfast bench` for several rounds. The order of
 the systems alternates, so that drift in the machine's speed favors neither. HOLDFAST names the
-binary under test, which also sends the load to both systems.
+binary under test, which also sends the load to both systems. `just compare growth` runs growth.py.
 """
 
 import argparse
@@ -20,6 +20,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/compat"))
 
+import growth  # noqa: E402
 import scorecard  # noqa: E402
 import tools  # noqa: E402
 from harness import HOLDFAST, Sandbox, bench_key, command, cpu_seconds, init, wait_for  # noqa: E402
@@ -241,6 +242,8 @@ def run_row(systems, name, options):
 
 
 def main():
+    if sys.argv[1:2] == ["growth"]:
+        return growth.main(sys.argv[2:])
     options = parse_arguments()
     init()
     with contextlib.ExitStack() as stack:

@@ -43,5 +43,18 @@ class Rows(unittest.TestCase):
             self.assertGreater(result["raft_entries"], 0.5)
 
 
+class Growth(unittest.TestCase):
+    def test_load_and_reclamation_on_a_scaled_down_store(self):
+        flags = "--keys=16000 --memtable-kib=256 --split-mib=4 --reclaim-seconds=120".split()
+        with tempfile.NamedTemporaryFile() as file:
+            argv = [sys.executable, "-B", BENCH / "compare.py", "growth", *flags]
+            subprocess.run([*argv, "--json", file.name], check=True)
+            results = json.load(file)
+
+        for system in "holdfast", "etcd":
+            self.assertEqual(len(results[system]["load"]), 8)
+            self.assertGreater(results[system]["load"][-1]["disk_bytes"], 16_000 * 4_000)
+
+
 if __name__ == "__main__":
     unittest.main()

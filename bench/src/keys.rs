@@ -14,6 +14,9 @@ const KEY_NUMBERS: u64 = 1_000_000_000_000_000;
 /// Number of prefixes over which every group is spread.
 pub(crate) const PREFIXES: usize = 16;
 
+/// Number of keys in a [`directory`].
+pub(crate) const DIRECTORY_KEYS: usize = 50;
+
 /// The group that is loaded before a run on the etcd API.
 pub(crate) const OBJECTS: &str = "objects";
 
@@ -31,6 +34,16 @@ pub(crate) fn prefix(group: &str, index: usize) -> String {
 /// Returns key number `index` of a group.
 pub(crate) fn key(group: &str, index: usize) -> Bytes {
     format!("{}{index:09}", prefix(group, index)).into()
+}
+
+/// Returns the keys and incompressible values of a new directory, `/big/DIGIT/RANDOM/`.
+pub(crate) fn directory(rng: &mut SmallRng, bytes: usize) -> impl Iterator<Item = (Bytes, Bytes)> {
+    let name = format!("/big/{}/{:016x}", rng.next_u32() % 10, rng.next_u64());
+    (0..DIRECTORY_KEYS).map(move |file| {
+        let mut value = vec![0; bytes];
+        rng.fill_bytes(&mut value);
+        (format!("{name}/{file:02}").into(), value.into())
+    })
 }
 
 /// Returns a value whose first half is random.

@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 
 use crate::error::Failure;
 use crate::etcd::{batches, list, put};
-use crate::keys::{OBJECTS, PREFIXES, key, plain_key, prefix, value};
+use crate::keys::{OBJECTS, PREFIXES, directory, key, plain_key, prefix, value};
 use crate::recorder::Outcome;
 use crate::session::{Api, Session};
 use crate::workload::{Workload, WorkloadKind as Kind};
@@ -194,6 +194,10 @@ impl Operations {
                     .put_if(&[0], puts)
                     .await?
                     .context("a new key exists")?;
+            }
+            Kind::Directories => {
+                let puts = directory(rng, bytes).map(|(key, value)| put(key, value, 0));
+                session.put_if(&[], puts.collect()).await?;
             }
             Kind::Update => {
                 let key = key(OBJECTS, object);

@@ -21,6 +21,7 @@ use tonic::Streaming;
 
 use crate::error::{Error, Failure};
 use crate::etcd::watch_everything;
+use crate::keys::DIRECTORY_KEYS;
 use crate::operations::{Client, Operations};
 use crate::pacing::Pacer;
 use crate::recorder::{Outcome, Recorder};
@@ -57,6 +58,10 @@ pub async fn run(workload: &Workload, target: &Target) -> Result<RunReport, Erro
         recorder: RefCell::default(),
     };
     let mut result = load.run(&mut clients, watch).await;
+    let measured = Workload {
+        duration: workload.duration.min(load.window.start.elapsed()),
+        ..*workload
+    };
     pause(workload).await?;
 
     // A failed write may have been applied, so the expected data is known only without errors.
@@ -67,7 +72,7 @@ pub async fn run(workload: &Workload, target: &Target) -> Result<RunReport, Erro
     if let Err(error) = result {
         recorder.record_error(&error);
     }
-    Ok(RunReport::new(workload, target, recorder))
+    Ok(RunReport::new(&measured, target, recorder))
 }
 
 async fn with_setup_timeout<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
@@ -132,6 +137,9 @@ impl Load<'_> {
         loop {
             let due = pacer.next_due().await?;
             let now = pacer.now(due);
+            if self.is_complete() {
+                return Ok(());
+            }
             if now >= self.window.end {
                 self.recorder.borrow_mut().unsent += pacer.count_unsent(due, &self.window);
                 return Ok(());
@@ -151,6 +159,14 @@ impl Load<'_> {
                 Ok(outcome) => self.record(outcome, due),
                 Err(error) => self.recorder.borrow_mut().record_error(&error),
             }
+        }
+    }
+
+    /// Returns true once a workload that adds a number of keys has sent them all.
+    fn is_complete(&self) -> bool {
+        self.workload.kind == WorkloadKind::Directories && {
+            let failed: u64 = self.recorder.borrow().errors.values().sum();
+            (self.operations.started() - failed as usize) * DIRECTORY_KEYS >= self.workload.keys
         }
     }
 

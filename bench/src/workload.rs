@@ -24,8 +24,8 @@ const DEFAULT_SCAN_ITEMS: u32 = 100;
 pub struct Workload {
     /// put, get, mixed or scan; mixed:READ% sets the read percentage, scan:ITEMS the scan length.
     /// With --etcd, a workload of the scorecard: put, get, get-serializable, list, list-keys,
-    /// count, watch, lock, lock-contended, register, transfer, delete-prefix, create, create-leased
-    /// or update
+    /// count, watch, lock, lock-contended, register, transfer, delete-prefix, create,
+    /// create-leased or update; or directories, which ends once it has added --keys new keys
     #[arg(value_name = "WORKLOAD", default_value = "mixed", value_parser = WorkloadKind::from_str)]
     pub kind: WorkloadKind,
     /// Number of concurrent clients, each with one request in flight
@@ -92,6 +92,8 @@ pub enum WorkloadKind {
     CreateLeased,
     /// Overwrite an object if its revision matches.
     Update,
+    /// Put a new directory of incompressible values in one transaction.
+    Directories,
     /// Read or overwrite a plain key, with this percentage of reads.
     #[value(skip)]
     Mixed(u32),

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use holdfast_bench::{Credentials, Error, Failure as RequestFailure, Target, Workload};
+use holdfast_bench::{
+    Credentials, Error, Failure as RequestFailure, Target, Workload, WorkloadKind,
+};
 use reqwest::Url;
 
 use crate::auth::AuthArgs;
@@ -52,7 +54,7 @@ pub(crate) fn run(args: BenchArgs) -> CliResult {
         target = target.with_clients_per_connection(clients.get());
     }
 
-    if !args.no_load {
+    if !args.no_load && workload.kind != WorkloadKind::Directories {
         let start = Instant::now();
         holdfast_bench::load(&workload, &target).map_err(to_cli_error)?;
         let seconds = start.elapsed().as_secs_f64();

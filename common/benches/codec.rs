@@ -59,6 +59,7 @@ fn append_request(entries: usize) -> AppendRequest {
         payload: Payload::Command(Bytes::from_static(VALUE)),
     };
     AppendRequest {
+        released: 0,
         route: Route {
             range: RangeId(7),
             from: ReplicaId(1),

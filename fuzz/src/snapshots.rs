@@ -7,8 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use holdfast_store::fsm::snapshot;
-use holdfast_store::fsm::snapshot::{SnapshotReader, SnapshotWriter};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use holdfast_store::fsm::snapshot::SnapshotReader;
 
 use crate::input::{Input, with_temp_dir};
 
@@ -33,18 +32,11 @@ fn check_round_trip(path: &Path, copy_path: &Path) {
         return;
     };
     let (_, rows) = SnapshotReader::open(path).expect("verified snapshot opens");
-    let mut writer = SnapshotWriter::create(
-        copy_path,
-        header.range,
-        header.gc_revision,
-        &header.row.encode(),
-    )
-    .expect("temp file I/O");
-    for row in rows {
-        let (key, value) = row.expect("verified snapshot has readable rows");
-        writer.append_row(&key, &value).expect("temp file I/O");
-    }
-    writer.finish().expect("temp file I/O");
+    let parts = snapshot::encode(&header, rows.map(|row| Ok(row?)));
+    let parts: Vec<_> = parts
+        .map(|part| part.expect("verified snapshot has readable rows"))
+        .collect();
+    fs::write(copy_path, parts.concat()).expect("temp file I/O");
     assert_eq!(
         snapshot::verify(copy_path).expect("rewritten snapshot verifies"),
         (header, totals)
@@ -58,17 +50,12 @@ pub(crate) fn build_file(list: &[u8]) -> Vec<u8> {
 }
 
 fn blocks(mut input: Input<'_>) -> Vec<u8> {
-    let mut file = b"HOLDSNAP\x01\0\0\0".to_vec();
+    let mut file = b"HOLDSNAP\x03\0\0\0".to_vec();
     let mut block_index = 0u64;
     while !input.is_empty() {
         let kind = input.byte();
         let payload = input.section();
-        file.extend((payload.len() as u32).to_le_bytes());
-        file.push(kind);
-        file.extend(
-            xxh3_64_with_seed(&payload, (block_index << 8) | u64::from(kind)).to_le_bytes(),
-        );
-        file.extend(&payload);
+        file.extend(snapshot::encode_block(block_index, kind, &payload));
         block_index += 1;
     }
     file

@@ -145,13 +145,11 @@ declare_metrics! {
         /// Old values that were not kept in the history because the disk was almost full.
         discarded_values: Counter = "holdfast_history_discarded_values_total",
 
-        /// Estimated bytes of SSTs that hold deleted and overwritten rows.
+        /// Estimated bytes of SSTs and blob files that hold deleted and overwritten rows.
         dead_bytes: Gauge = "holdfast_engine_dead_bytes",
 
-        /// Compactions of all SSTs, which free the space of deleted and overwritten rows. `failed`:
-        /// too little free space; `cancelled`: stopped because writes would have been throttled.
-        full_compactions: Counter[trigger: CompactionTrigger, result: CompactionResult] =
-            "holdfast_engine_full_compactions_total",
+        /// Steps of space reclamation, each of which has rewritten a few files of the data engine.
+        reclaim_steps: Counter = "holdfast_engine_reclaim_steps_total",
 
         /// Time that flow control delayed a write while the engine was behind. Counts only delayed
         /// writes.
@@ -228,7 +226,6 @@ declare_labels! {
     pub(crate) enum ProposalResult { Applied, Rejected, Unknown }
     pub(crate) enum ReadPath { Lease, ReadIndex, Stale }
     pub(crate) enum StallCause { Overlay, Memtables, Ssts }
-    pub(crate) enum CompactionResult { Succeeded, Failed, Cancelled }
     pub(crate) enum Cache { Rows, Blocks }
     pub(crate) enum Lookup { Hit, Miss }
     pub(crate) enum CapacityKind { Total, Used, Available }
@@ -237,16 +234,6 @@ declare_labels! {
 
     pub(crate) enum LeaseOp {
         Grant, KeepAlive, Get, Spans, List, Register, Revoke, Remove, ClaimEnded,
-    }
-
-    /// The reason for a full compaction.
-    pub(crate) enum CompactionTrigger {
-        /// Deleted and overwritten rows take a large part of the SSTs.
-        DeadData,
-        /// The store rejects puts.
-        LowSpace,
-        /// An administrator requested it.
-        Manual,
     }
 
     /// Reason that a hibernated replica woke.

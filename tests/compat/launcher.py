@@ -152,6 +152,14 @@ class Holdfast(Cluster):
             admin_addresses.append(f"{host}:{int(port) + ADMIN_OFFSET}")
         return admin_addresses
 
+    def add_server(self):
+        """Starts another server, which joins the others."""
+        number = len(self.endpoints) + 1
+        host, port = (endpoint := self._address(number, SERVER_PORTS)).split(":")
+        flags = [f"--listen={host}", f"--base-port={port}", f"--join={self.endpoints[0]}"]
+        self.endpoints.append(endpoint)
+        return self._spawn_role("server", number, *flags)
+
     def _spawn_role(self, role, number, *flags):
         name = f"kv{number}" if role == "server" else f"{role}-{number}"
         if self.tls:

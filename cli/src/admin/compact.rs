@@ -22,8 +22,12 @@ pub(super) async fn run(args: &ChangeArgs, store: &str) -> CliResult {
     let name = names.name(id);
 
     let mut status = api.compact(id).await?;
-    let progress = ProgressBar::new_spinner().with_message(format!("compacting store {name}"));
+    let progress = ProgressBar::new_spinner();
     while !args.no_wait && matches!(status.state, Queued | Running) {
+        let [size, dead] = [status.sst_bytes, status.dead_bytes].map(output::bytes);
+        progress.set_message(format!(
+            "compacting store {name}: {dead} of {size} left to free"
+        ));
         progress.tick();
         clock::sleep(POLL_INTERVAL).await;
         status = api.polling().compaction(id).await?;
@@ -39,8 +43,9 @@ pub(super) async fn run(args: &ChangeArgs, store: &str) -> CliResult {
         Failed => Err(CliError::new(
             ExitKind::Other,
             format!(
-                "store {name} has no space for a copy of its live data, or has a compaction \
-                 backlog: grow its disk, or retry under a lighter write load"
+                "store {name} could not rewrite all files, for lack of disk space or because of a \
+                 compaction backlog: delete more data, grow its disk or reduce the write load, and \
+                 run the command again"
             ),
         )),
         Idle => Err(CliError::new(

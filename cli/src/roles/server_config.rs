@@ -23,7 +23,7 @@ const STORE_RPC: u16 = 51;
 
 const MIB: u64 = 1 << 20;
 const MIN_ROLE_BYTES: u64 = 128 * MIB;
-/// The largest default budgets of a separate store and a separate router.
+/// What the store gets before the router has its largest default budget.
 const STORE_BYTES: u64 = 1_024 * MIB;
 const ROUTER_BYTES: u64 = 4_096 * MIB;
 
@@ -60,7 +60,7 @@ pub(super) struct Config {
     pub initial_cluster: Vec<String>,
     /// Memory budget, in bytes, of the store and the router together; at least 256 MiB. Each gets
     /// half of the first 2 GiB. The router gets the next 3 GiB, and the store the rest. 0 selects
-    /// half of the memory of the cgroup or machine, at most 5 GiB.
+    /// half of the memory of the cgroup or machine.
     pub memory_bytes: u64,
     /// The remaining settings. Each goes to every role that has a setting of that name.
     #[serde(flatten)]
@@ -251,9 +251,9 @@ impl Config {
 /// Returns the store's and the router's share of `total` bytes. An argument of 0 selects a default.
 fn divide_memory(total: u64, router: usize) -> anyhow::Result<(u64, usize)> {
     let limits = [resources::cgroup_memory(), resources::machine_memory()];
-    let available = limits.into_iter().flatten().min().unwrap_or(u64::MAX);
+    let available = limits.into_iter().flatten().min();
     let budget = match total {
-        0 => (available / 2).clamp(2 * MIN_ROLE_BYTES, STORE_BYTES + ROUTER_BYTES),
+        0 => available.map_or(2 * STORE_BYTES, |bytes| (bytes / 2).max(2 * MIN_ROLE_BYTES)),
         total => total,
     };
     let router = match router {

@@ -15,11 +15,11 @@ pub struct Settings {
     /// Number of voting replicas per range, 1 to 7. An even number tolerates no more failures than
     /// the odd number below it.
     pub replication_factor: u8,
-    /// Size above which a range is split. At least 1 MiB. A range is also split above 1,048,576
-    /// keys, or proportionally more if this exceeds 512 MiB.
+    /// Size, including history, above which a range is split. At least 1 MiB. A range is also split
+    /// above 1,048,576 keys, or proportionally more if this exceeds 512 MiB.
     pub split_bytes: u64,
-    /// Size below which a range is merged with a neighbor, provided that the result is below half
-    /// of `split_bytes`. 0 disables merging.
+    /// Size, including history, below which a range is merged with a neighbor, provided that the
+    /// result is below half of `split_bytes`. 0 disables merging.
     pub merge_bytes: u64,
     /// Minimum time for which the bounds of both ranges must be unchanged before they are merged.
     pub merge_after_ms: u64,

@@ -129,7 +129,7 @@ pub struct Compaction {
     pub store_id: u64,
     /// The state of its latest manual compaction.
     pub state: CompactionState,
-    /// Size of the data engine's SSTs.
+    /// Size of the data engine's SSTs and blob files.
     pub sst_bytes: u64,
     /// Estimate of the part that deleted and overwritten rows take.
     pub dead_bytes: u64,
@@ -164,7 +164,8 @@ named_enums! {
         Running = "running",
         /// It has finished.
         Succeeded = "succeeded",
-        /// The disk has no space for a copy of the live data, or compactions are too far behind.
+        /// Some files were not rewritten, for lack of space or because compactions are too far
+        /// behind.
         Failed = "failed",
     }
 }

@@ -6,6 +6,10 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::Xxh3;
 
+/// The directories of a keyspace's SSTs and blob files. The name of each file is its ID.
+pub(crate) const SST_DIR: &str = "tables";
+pub(crate) const BLOB_DIR: &str = "blobs";
+
 /// Hashes a whole file in constant memory. Blocks.
 pub fn hash_file(path: &Path) -> io::Result<Xxh3> {
     let mut file = File::open(path)?;

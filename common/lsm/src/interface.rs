@@ -40,21 +40,53 @@ pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// writing a tombstone, so an older value of such a key may become visible.
 pub type GarbageFilter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
+/// What a keyspace holds.
+#[derive(Clone)]
+pub enum KeyspaceKind {
+    /// Rows in SSTs.
+    Rows(Option<GarbageFilter>),
+    /// Rows of which most soon become garbage. Those that already are garbage are not flushed.
+    Log(GarbageFilter),
+    /// Large values. They are kept in blob files, which compactions do not rewrite, and the SSTs
+    /// hold only keys and pointers (key-value separation, as in WiscKey and RocksDB's BlobDB).
+    Blobs,
+}
+
+impl KeyspaceKind {
+    pub(crate) fn is_garbage(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Rows(Some(filter)) | Self::Log(filter) => filter(key),
+            Self::Rows(None) | Self::Blobs => false,
+        }
+    }
+}
+
 /// Settings for [`open`](crate::open).
 #[derive(Clone)]
 pub struct Options {
-    /// Names of the keyspaces, which are created if missing, and their garbage filters.
-    pub keyspaces: Vec<(&'static str, Option<GarbageFilter>)>,
-    /// Size of the block cache, in bytes.
+    /// The keyspaces, which are created if missing.
+    pub keyspaces: Vec<(&'static str, KeyspaceKind)>,
+    /// Size of the cache for blocks and blobs, in bytes.
     pub cache_bytes: u64,
-    /// Size at which a memtable is flushed, in bytes. Commits stall while a flush is running and
-    /// the memtables of the keyspace hold four times as much.
+    /// Size at which a memtable is flushed, in bytes. The sizes of SSTs, blob files and levels
+    /// follow from it. Commits stall while a flush is running and the memtables of the keyspace
+    /// hold four times as much, or twice as much in a [`KeyspaceKind::Log`], or those of all
+    /// keyspaces five times.
     pub memtable_bytes: u64,
-    /// Enables LZ4 for large WAL records and for SSTs.
+    /// Enables LZ4 for large WAL records, SSTs and blobs.
     pub compression: bool,
-    /// True if the garbage filters drop most rows. A compaction then starts even if the disk has no
-    /// space for a copy of its input.
-    pub is_mostly_garbage: bool,
+}
+
+/// How much [`Database::reclaim`] may write to free a byte.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReclaimMode {
+    /// Keeps the files below about 1.2 times the live data.
+    Routine,
+    /// Rewrites files of which as little as 3 % is dead.
+    LowSpace,
+    /// Rewrites every file that is known to hold dead data. A small keyspace is compacted as a
+    /// whole.
+    Manual,
 }
 
 /// One write of a batch.
@@ -62,7 +94,7 @@ pub struct Options {
 pub struct KeyspaceWrite {
     /// The keyspace to write to.
     pub keyspace: KeyspaceId,
-    /// The key: 1 to 65,535 bytes.
+    /// The key: 1 to 32,768 bytes. Keys that start with `0xff` are reserved.
     pub key: Bytes,
     /// The new value, or `None` to delete the key.
     pub value: Option<Bytes>,
@@ -97,19 +129,30 @@ pub trait Database: Send + Sync {
         Ok(true)
     }
 
-    /// Starts a flush followed by a compaction of all SSTs into the last level, which needs free
-    /// space for a copy of the live data. The receiver yields false if space ran out, and closes if
-    /// the database fails or is dropped, or if another call replaces the request. Dropping the
-    /// receiver cancels the compaction.
-    fn compact_fully(&self) -> oneshot::Receiver<bool> {
+    /// Waits for the running flushes. Afterwards, a crash cannot bring back a row of a
+    /// [`KeyspaceKind::Log`] that was missing before the call.
+    fn await_flushes(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Starts a round that measures the dead data and frees it in small steps, beside flushes and
+    /// compactions. The receiver yields false if a step had no space in level 0 or on the disk, and
+    /// closes if the database fails or is dropped. Dropping the receiver ends the round after its
+    /// current step.
+    fn reclaim(&self, _mode: ReclaimMode) -> oneshot::Receiver<bool> {
         let (reply, done) = oneshot::channel();
         let _ = reply.send(true);
         done
     }
 
-    /// Returns the current state of a keyspace; all zeroes on a simulated disk.
-    fn stats(&self, _keyspace: KeyspaceId) -> KeyspaceStats {
-        KeyspaceStats::default()
+    /// Returns the current state; all zeroes on a simulated disk.
+    fn stats(&self) -> Stats {
+        Stats::default()
+    }
+
+    /// Returns the I/O since the last call.
+    fn take_io(&self) -> IoDelta {
+        IoDelta::default()
     }
 
     /// For tests: blocks all writes, as a hanging fsync does, until `wait` returns.
@@ -123,7 +166,7 @@ pub trait Database: Send + Sync {
     fn drop_range(&self, _keyspace: KeyspaceId, _first: &[u8], _last: &[u8]) {}
 }
 
-/// A point-in-time view of a keyspace. It pins the memtables (at most two) and the SSTs of that
+/// A point-in-time view of a keyspace. It pins the memtables (at most two) and the files of that
 /// moment, but nothing that is created later.
 pub trait Snapshot: Send + Sync {
     /// Returns the value of a key.
@@ -132,6 +175,11 @@ pub trait Snapshot: Send + Sync {
     /// Returns the pairs in a key range. One step may skip any number of tombstones and overwritten
     /// values, so async tasks must use [`scan`](Self::scan) instead.
     fn range(&self, range: KeyRange<'_>) -> Iter;
+
+    /// Like [`range`](Self::range), but reads no blobs. The values have no meaning.
+    fn keys(&self, range: KeyRange<'_>) -> Iter {
+        self.range(range)
+    }
 
     /// Returns the keys in a key range, including deleted ones, so that the work of one step is
     /// bounded. The default is for a database without tombstones.
@@ -156,42 +204,48 @@ pub trait Ingestion {
     /// Appends a value, or a tombstone for `None`. Panics unless keys are strictly ascending.
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()>;
 
-    /// Flushes the memtables, then adds the SSTs atomically and durably. Commits wait meanwhile.
+    /// Makes all commits durable, then adds the SSTs atomically and durably. Commits wait
+    /// meanwhile.
     fn finish(self: Box<Self>) -> Result<()>;
 }
 
-/// The state of a keyspace.
-#[derive(Clone, Debug, Default)]
-pub struct KeyspaceStats {
-    /// All SSTs, ordered by level.
-    pub ssts: Vec<SstInfo>,
-    /// Sorted runs in level 0. Commits stall at 30.
+/// The state of a database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stats {
+    /// Number of SSTs and blob files.
+    pub files: usize,
+    /// Their size in bytes.
+    pub bytes: u64,
+    /// The part of it that [`Database::reclaim`] last estimated to be dead.
+    pub dead_bytes: u64,
+    /// Bytes of SSTs that are due to move down one level.
+    pub pending_bytes: u64,
+    /// Free bytes that a compaction of level 0 and one of all blob pointers need.
+    pub working_bytes: u64,
+    /// Most sorted runs in the level 0 of a keyspace. Commits stall at 30.
     pub l0_runs: usize,
-    /// 0 unless a flush is running; then the unflushed data in multiples of
-    /// [`Options::memtable_bytes`], at least 1. Commits stall at 4.
+    /// 0 unless a flush is running; then the most unflushed data in a keyspace, in multiples of
+    /// [`Options::memtable_bytes`], at least 1.
     pub full_memtables: usize,
     /// Entries in memtables and SSTs, including overwritten ones and tombstones.
     pub entries: u64,
-    /// Block reads served by the cache since the database was opened.
+}
+
+/// I/O performed between two calls of [`Database::take_io`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IoDelta {
+    /// Bytes of files written by flushes and ingestions.
+    pub flushed_bytes: u64,
+    /// Bytes of SSTs read by compactions and reclamation.
+    pub compaction_read_bytes: u64,
+    /// Bytes of files written by them.
+    pub compaction_written_bytes: u64,
+    /// Number of steps of [`Database::reclaim`] that rewrote files.
+    pub reclaim_steps: u64,
+    /// Number of block cache hits.
     pub blocks_cached: u64,
-    /// Block reads that went to a file.
+    /// Number of block cache misses.
     pub blocks_loaded: u64,
-    /// Bytes read by those.
+    /// Bytes read because of block cache misses.
     pub loaded_bytes: u64,
 }
-
-/// An SST.
-#[derive(Clone, Copy, Debug)]
-pub struct SstInfo {
-    /// Its ID, unique within the keyspace.
-    pub id: u64,
-    /// Its level, below [`LEVELS`].
-    pub level: usize,
-    /// Its size in bytes.
-    pub bytes: u64,
-    /// The size of its entries before block compression, in bytes.
-    pub raw_bytes: u64,
-}
-
-/// Number of levels in a keyspace.
-pub const LEVELS: usize = 7;

@@ -1,7 +1,7 @@
 //! The LSM database under the Raft log and the store's data.
 //!
 //! [`open`] returns fjall (`disk`) or, inside a simulation, a database in memory. [`wal`] verifies
-//! a database before fjall recovers it, and [`stats`] measures its SSTs.
+//! a database before fjall recovers it. No other crate may use the hidden API of fjall or lsm-tree.
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +10,7 @@ pub mod file;
 mod interface;
 #[cfg(feature = "simulation")]
 mod simulated;
-pub mod stats;
+
 pub mod wal;
 
 use std::path::Path;
@@ -19,8 +19,9 @@ use std::sync::Arc;
 use fjall::Result;
 
 pub use self::interface::{
-    BYTES_PER_COST, Database, GarbageFilter, Ingestion, Iter, KeyRange, KeyspaceId, KeyspaceStats,
-    KeyspaceWrite, LEVELS, Options, SEEK_COST, Scan, ScannedKey, Snapshot, SstInfo,
+    BYTES_PER_COST, Database, GarbageFilter, Ingestion, IoDelta, Iter, KeyRange, KeyspaceId,
+    KeyspaceKind, KeyspaceWrite, Options, ReclaimMode, SEEK_COST, Scan, ScannedKey, Snapshot,
+    Stats,
 };
 
 /// Opens or creates the database in `dir`. Blocks while the WAL is replayed and flushed.

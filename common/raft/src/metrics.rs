@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use holdfast_common::types::role::Role;
 use holdfast_common::{declare_labels, declare_metrics};
-use holdfast_lsm::stats::IoDelta;
+use holdfast_lsm::IoDelta;
 
 /// Returns the metrics of the placement member or of the store. The first call creates the series.
 pub(crate) fn of(role: Role) -> &'static RaftMetrics {
@@ -68,9 +68,9 @@ declare_metrics! {
         /// Snapshot bytes transferred, including retransmissions.
         snapshot_bytes: Counter[direction: Direction] = "holdfast_raft_snapshot_bytes_total",
 
-        /// Duration of each successful snapshot phase. On the sender, `build` writes the file and
-        /// `send` delivers it. On the receiver, `receive` lasts until the file is verified and
-        /// `install` applies it.
+        /// Duration of each successful snapshot phase. On the sender, `send` reads and delivers
+        /// it. On the receiver, `receive` lasts until the file is verified and `install` applies
+        /// it.
         snapshot_duration: Histogram[phase: SnapshotPhase] =
             "holdfast_raft_snapshot_duration_seconds",
 
@@ -84,9 +84,9 @@ declare_metrics! {
         commit_bytes: Histogram = "holdfast_wal_group_commit_bytes",
 
         /// Bytes read from and written to files, including page cache hits. `wal`: the WALs of the
-        /// Raft log and of the data; `flush`: SSTs written by memtable flushes and snapshot
-        /// ingestion; `compaction`: input and output SSTs of compactions; `snapshot`: snapshot
-        /// transfer files; `foreground`: SST blocks read for requests on a block cache miss.
+        /// Raft log and of the data; `flush`: files written by memtable flushes and snapshot
+        /// ingestion; `compaction`: input SSTs and output files of compactions and reclamation;
+        /// `snapshot`: snapshot transfers; `foreground`: SST blocks read on a block cache miss.
         io_bytes: Counter[dir: IoDirection, kind: DiskIoKind] = "holdfast_disk_io_bytes_total",
     }
 }
@@ -107,7 +107,7 @@ declare_labels! {
     pub(crate) enum MessageType { Append, Vote, PreVote, Transfer, Heartbeats, Snapshot }
     pub(crate) enum Direction { Send, Receive }
     pub(crate) enum TransferResult { Ok, Failed, Cancelled }
-    pub(crate) enum SnapshotPhase { Build, Send, Receive, Install }
+    pub(crate) enum SnapshotPhase { Send, Receive, Install }
 
     pub(crate) enum DropReason {
         /// The peer was unreachable, so the message was not delivered.

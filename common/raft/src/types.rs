@@ -5,7 +5,7 @@
 //! leave the process.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -152,19 +152,21 @@ pub type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, SnapshotDa
 
 /// A snapshot's content on the sender or the receiver. Neither side holds it in memory.
 pub enum SnapshotData {
-    /// On the sender: a source that writes the content to a file when a follower needs it.
-    Local(Arc<dyn Spool>),
+    /// On the sender: a source that produces the content when a follower needs it.
+    Local(Arc<dyn SnapshotSource>),
     /// On the receiver: the complete file, with its checksum verified. The state machine removes it
     /// when it installs the snapshot.
     Staged(PathBuf),
 }
 
-/// A source that can write a snapshot to a file.
-pub trait Spool: Send + Sync + 'static {
-    /// Writes the snapshot to a new file at `path`, syncs it and returns its length in bytes. The
-    /// content must be exactly the state that the snapshot's metadata describes. Performs blocking
-    /// I/O.
-    fn spool(&self, path: &Path) -> io::Result<u64>;
+/// The consecutive parts of a snapshot's content, of any size. A step may block on I/O.
+pub type SnapshotParts = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
+
+/// The state from which a snapshot's content is produced while it is sent.
+pub trait SnapshotSource: Send + Sync + 'static {
+    /// Returns exactly the state that the snapshot's metadata describes. It is called once the
+    /// receiver has accepted the offer, and does not block.
+    fn parts(self: Arc<Self>) -> SnapshotParts;
 }
 
 impl fmt::Debug for SnapshotData {

@@ -10,7 +10,7 @@ pub const MAX_WAIT: Duration = Duration::from_secs(45);
 /// Requests a store's [`CompactionStatus`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompactionRequest {
-    /// Queues a full compaction first, unless one is queued already.
+    /// Queues a manual compaction first, unless one is queued already.
     pub start: bool,
     /// Delays the response while a manual compaction is pending, for at most [`MAX_WAIT`].
     pub wait: bool,
@@ -29,7 +29,7 @@ pub enum CompactionState {
     Running,
     /// It has finished.
     Succeeded,
-    /// The disk has no space for a copy of the live data, or compactions are too far behind.
+    /// Some files were not rewritten, for lack of space or because compactions are too far behind.
     Failed,
 }
 
@@ -45,7 +45,7 @@ impl CompactionState {
 pub struct CompactionStatus {
     /// The state of the latest manual compaction.
     pub state: CompactionState,
-    /// Size of the data engine's SSTs, in bytes.
+    /// Size of the data engine's SSTs and blob files, in bytes.
     pub sst_bytes: u64,
     /// Estimate of the part that deleted and overwritten rows take, in bytes.
     pub dead_bytes: u64,

@@ -88,6 +88,8 @@ pub struct AppendRequest {
     pub prev: Option<LogId>,
     /// The last entry known to be committed.
     pub commit: Option<LogId>,
+    /// The index up to which the leader retains entries for no follower.
+    pub released: u64,
     /// The entries that follow `prev`, in order. Their terms never decrease, and lie between the
     /// term of `prev` and `term`.
     pub entries: Vec<Entry>,
@@ -245,17 +247,12 @@ pub struct SnapshotHeader {
     pub membership_log_id: Option<LogId>,
     /// The group's membership as of `last`.
     pub membership: Membership,
-    /// Length of the content in bytes.
-    pub len: u64,
-    /// XXH3 (64 bits) of the content.
-    pub checksum: u64,
 }
 
 /// A request in the snapshot transfer protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotMessage {
-    /// Starts a transfer, or queries its progress. A zero-length offer reserves a receive slot for
-    /// the next offer.
+    /// Starts a transfer, or queries its progress.
     Offer(SnapshotHeader),
     /// A chunk of the content.
     Chunk(SnapshotChunk),
@@ -265,6 +262,10 @@ pub enum SnapshotMessage {
         route: Route,
         /// As in the offer.
         transfer_id: u64,
+        /// Length of the content in bytes.
+        len: u64,
+        /// XXH3 (64 bits) of the content.
+        checksum: u64,
     },
 }
 
@@ -405,6 +406,7 @@ mod tests {
                     })
                     .collect();
                 AppendRequest {
+                    released: 0,
                     route,
                     term: term + u64::from(term_gap),
                     prev,
@@ -437,20 +439,14 @@ mod tests {
     fn snapshot_message() -> impl Strategy<Value = SnapshotMessage> {
         let header = (
             route(),
-            any::<[u64; 4]>(),
+            any::<[u64; 2]>(),
             option::of(log_id()),
             option::of(log_id()),
             membership(),
         );
         prop_oneof![
             header.prop_map(
-                |(
-                    route,
-                    [term, transfer_id, len, checksum],
-                    last,
-                    membership_log_id,
-                    membership,
-                )| {
+                |(route, [term, transfer_id], last, membership_log_id, membership)| {
                     SnapshotMessage::Offer(SnapshotHeader {
                         route,
                         term: term / 2,
@@ -458,8 +454,6 @@ mod tests {
                         last,
                         membership_log_id,
                         membership,
-                        len,
-                        checksum,
                     })
                 }
             ),
@@ -473,8 +467,14 @@ mod tests {
                     })
                 }
             ),
-            (route(), any::<u64>())
-                .prop_map(|(route, transfer_id)| SnapshotMessage::Install { route, transfer_id }),
+            (route(), any::<[u64; 3]>()).prop_map(|(route, [transfer_id, len, checksum])| {
+                SnapshotMessage::Install {
+                    route,
+                    transfer_id,
+                    len,
+                    checksum,
+                }
+            }),
         ]
     }
 
@@ -613,6 +613,7 @@ mod tests {
             payload: Payload::Command(Bytes::from_static(b"command")),
         }];
         AppendRequest {
+            released: 0,
             route,
             term: 4,
             prev: Some(LogId { term: 3, index: 9 }),
@@ -624,7 +625,7 @@ mod tests {
     /// Changing this layout requires a new wire version.
     #[test]
     fn append_wire_layout_is_stable() {
-        let mut expected = vec![VERSION, 1, 2, 3, 4, 1, 3, 9, 0, 1, 4, 1, 7];
+        let mut expected = vec![VERSION, 1, 2, 3, 4, 1, 3, 9, 0, 0, 1, 4, 1, 7];
         expected.extend(b"command");
         assert_eq!(small_append().encode(), expected);
     }
@@ -704,6 +705,7 @@ mod tests {
             assert!(
                 AppendRequest::decode(
                     AppendRequest {
+                        released: 0,
                         route,
                         term,
                         prev,

@@ -18,14 +18,14 @@ use crate::types::ids::ClusterId;
 use crate::types::role::Role;
 
 /// Oldest protocol version that this build supports.
-pub const PROTOCOL_MIN: u16 = 7;
+pub const PROTOCOL_MIN: u16 = 8;
 
 /// Newest protocol version that this build supports. Releases that allow a rolling upgrade share at
 /// least one version.
 ///
 /// Raise it for a change that peers must know about, and enable that change only for peers whose
 /// [`PeerInfo::protocol`] allows it.
-pub const PROTOCOL_MAX: u16 = 7;
+pub const PROTOCOL_MAX: u16 = 8;
 
 /// Maximum size of a `Hello` or `Welcome` body, in bytes. This limits what a peer can make this
 /// process buffer before the handshake completes.

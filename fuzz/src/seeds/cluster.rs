@@ -59,6 +59,7 @@ pub(super) fn seeds() -> Vec<Seed> {
 fn raft() -> Vec<Seed> {
     let entry = |payload| Entry { term: 3, payload };
     let append = AppendRequest {
+        released: 0,
         route: ROUTE,
         term: 3,
         prev: Some(LAST),
@@ -141,8 +142,6 @@ fn snapshots() -> Vec<Seed> {
         last: Some(LAST),
         membership_log_id: Some(LAST),
         membership: membership(),
-        len: 1 << 30,
-        checksum: 99,
     };
     let chunk = raft::SnapshotChunk {
         route: ROUTE,
@@ -151,6 +150,8 @@ fn snapshots() -> Vec<Seed> {
         data: Bytes::from_static(b"content"),
     };
     let install = raft::SnapshotMessage::Install {
+        len: 1 << 30,
+        checksum: 99,
         route: ROUTE,
         transfer_id: 17,
     };

@@ -18,7 +18,7 @@ use holdfast_common::env::data_dir;
 use holdfast_common::proto;
 use holdfast_common::proto::raft as wire;
 use holdfast_raft::network::convert;
-use holdfast_raft::types::{SnapshotMeta, Spool, StoredMembership};
+use holdfast_raft::types::{SnapshotMeta, SnapshotParts, SnapshotSource, StoredMembership};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -144,14 +144,9 @@ impl StateSnapshot {
     }
 }
 
-/// Writes the file that is sent to a follower.
-impl Spool for StateSnapshot {
-    fn spool(&self, path: &Path) -> io::Result<u64> {
-        let encoded = self.encode();
-        let mut file = File::create(path)?;
-        file.write_all(&encoded)?;
-        file.sync_all()?;
-        Ok(encoded.len() as u64)
+impl SnapshotSource for StateSnapshot {
+    fn parts(self: Arc<Self>) -> SnapshotParts {
+        Box::new(std::iter::once_with(move || Ok(self.encode().into())))
     }
 }
 

@@ -271,7 +271,7 @@ mod tests {
     use std::path::Path;
 
     use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
-    use holdfast_raft::types::{Membership, Node, Spool};
+    use holdfast_raft::types::{Membership, Node};
 
     use super::*;
     use crate::fsm::state::MemberRecord;
@@ -352,11 +352,13 @@ mod tests {
         let mut follower = open(follower_dir.path());
         assert!(follower.get_current_snapshot().await.unwrap().is_none());
         let current = leader.get_current_snapshot().await.unwrap().unwrap();
-        let SnapshotData::Local(spool) = current.snapshot else {
+        let SnapshotData::Local(content) = current.snapshot else {
             panic!("expected a local snapshot")
         };
         let file = follower_dir.path().join("received");
-        let length = Spool::spool(&*spool, &file).unwrap();
+        let content = content.parts().next().unwrap().unwrap();
+        std::fs::write(&file, &content).unwrap();
+        let length = content.len() as u64;
         assert_eq!(std::fs::metadata(&file).unwrap().len(), length);
 
         follower
@@ -384,11 +386,11 @@ mod tests {
         let mut leader = populated(leader_dir.path());
         let mut follower = open(follower_dir.path());
         let current = leader.get_current_snapshot().await.unwrap().unwrap();
-        let SnapshotData::Local(spool) = current.snapshot else {
+        let SnapshotData::Local(content) = current.snapshot else {
             panic!("expected a local snapshot")
         };
         let file = follower_dir.path().join("received");
-        spool.spool(&file).unwrap();
+        std::fs::write(&file, content.parts().next().unwrap().unwrap()).unwrap();
         let other = SnapshotMeta {
             last_log_id: Some(log_id(9)),
             ..current.meta.clone()

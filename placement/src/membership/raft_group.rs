@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::placement::Error;
-use holdfast_common::proto::raft::SnapshotHeader;
 use holdfast_common::proto::{self};
 use holdfast_common::rpc::Client;
 use holdfast_common::types::ids::{MemberId, RangeId, ReplicaId, StoreId};
@@ -369,7 +368,7 @@ impl RaftGroups<PlacementStateMachine> for GroupSlot {
         true
     }
 
-    fn accept_snapshot(&self, _: RangeId, _: ReplicaId, _: &SnapshotHeader) -> Result<(), String> {
+    fn accept_snapshot(&self, _: RangeId, _: ReplicaId, _: u64) -> Result<(), String> {
         Ok(())
     }
 

@@ -87,8 +87,11 @@ fn merge_reason(
     view: &ClusterView<'_>,
 ) -> Option<String> {
     let settings = &view.state.settings;
-    let bytes = left_stats.size_bytes.saturating_add(right_stats.size_bytes);
-    let is_small = left_stats.size_bytes.min(right_stats.size_bytes) < settings.merge_bytes
+    let bytes = left_stats
+        .replica_bytes()
+        .saturating_add(right_stats.replica_bytes());
+    let is_small = left_stats.replica_bytes().min(right_stats.replica_bytes())
+        < settings.merge_bytes
         && bytes < settings.split_bytes / 2
         && left_stats.keys.saturating_add(right_stats.keys) < super::split::max_keys(settings) / 2;
     let apply_percent = f64::from(left_stats.apply_percent) + f64::from(right_stats.apply_percent);

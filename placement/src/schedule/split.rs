@@ -1,4 +1,5 @@
-//! The `split` scheduler: splits ranges that are larger than `split_bytes` or have too many keys.
+//! The `split` scheduler: splits ranges that exceed `split_bytes` with their history, or have too
+//! many keys.
 
 use holdfast_api::settings::Settings;
 
@@ -20,11 +21,11 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     let with_leader = idle.filter(|range| view.leader(range.id).is_some());
     let sized = with_leader.filter_map(|range| Some((range, view.reports.leader_stats(range.id)?)));
     let mut oversized: Vec<_> = sized
-        .filter(|(_, stats)| stats.size_bytes > limit || stats.keys > max_keys)
+        .filter(|(_, stats)| stats.replica_bytes() > limit || stats.keys > max_keys)
         .collect();
-    oversized.sort_by_key(|(range, stats)| (std::cmp::Reverse(stats.size_bytes), range.id));
+    oversized.sort_by_key(|(range, stats)| (std::cmp::Reverse(stats.replica_bytes()), range.id));
     let proposals = oversized.into_iter().map(|(range, stats)| {
-        let size = stats.size_bytes;
+        let size = stats.replica_bytes();
         let keys = stats.keys;
         let reason = match size > limit {
             true => format!("size of {size} bytes exceeds split_bytes ({limit})"),

@@ -10,6 +10,7 @@
 //! fills up anyway, because of another process, the guard deletes the file so that compaction and
 //! deletes can free more.
 
+use std::collections::HashMap;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock, data_dir};
 use holdfast_common::proto::placement::Capacity;
+use holdfast_common::types::ids::ReplicaId;
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, StatVfs};
 use tokio_util::sync::CancellationToken;
@@ -33,9 +35,20 @@ const RESERVE_FILE: &str = "RESERVE";
 /// Size of the reserve file, in bytes.
 const RESERVE_BYTES: u64 = 32 << 20;
 
-/// Temporary space, in bytes, that a compaction needs when there is no backlog. The default
-/// free-space reserve covers this much.
-const NORMAL_COMPACTION_BYTES: u64 = 704 << 20;
+/// Time for which the size of a refused snapshot is remembered. Its range may shrink meanwhile.
+const REFUSAL_TIME: Duration = Duration::from_secs(600);
+
+/// Returns the default reserve for a store that can use `bytes`: 2 %, and at least 1 GiB unless
+/// that is more than a quarter of the `total` file system.
+fn default_reserve(bytes: u64, total: u64) -> u64 {
+    (bytes / 50).max((total / 4).min(1 << 30))
+}
+
+/// Returns the reserve of the store in `dir`, if none is configured. Blocks.
+pub(crate) fn measure_reserve(dir: &Path) -> io::Result<u64> {
+    let disk = measure(dir)?;
+    Ok(default_reserve(disk.used + disk.available, disk.total))
+}
 
 /// Disk usage limits enforced by the guard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,6 +131,8 @@ pub(crate) struct DiskGuard {
     /// Free bytes set aside for an upcoming large compaction.
     compaction_reserve: AtomicU64,
     capacity: Mutex<Capacity>,
+    /// The bytes after which a replica's snapshot was refused, and when.
+    refused_snapshots: Mutex<HashMap<ReplicaId, (u64, clock::Instant)>>,
 }
 
 impl DiskGuard {
@@ -134,6 +149,7 @@ impl DiskGuard {
             free_bytes: AtomicU64::new(0),
             compaction_reserve: AtomicU64::new(0),
             capacity: Mutex::new(Capacity::default()),
+            refused_snapshots: Mutex::default(),
         };
         guard.refresh()?;
         Ok(guard)
@@ -168,9 +184,36 @@ impl DiskGuard {
     /// Reserves space for a compaction of `bytes`, starting with the next measurement. If writes
     /// used that space, the store could not compact and so could not free any.
     pub(crate) fn reserve_for_compaction(&self, bytes: u64) {
-        let compaction_reserve = bytes.saturating_sub(NORMAL_COMPACTION_BYTES);
+        // Three quarters of the reserve are meant for that.
+        let compaction_reserve = bytes.saturating_sub(self.limits.min_available / 4 * 3);
         self.compaction_reserve
             .store(compaction_reserve, Ordering::Relaxed);
+    }
+
+    /// Returns true if the snapshot for `replica`, of which `bytes` have been received, can still
+    /// be installed. That takes as much again, and a second snapshot may be arriving.
+    ///
+    /// A snapshot's size is known only at its end. So an offer, which has 0 bytes, needs room for
+    /// the part of the previous attempt that did not fit.
+    pub(crate) fn admit_snapshot(&self, replica: ReplicaId, bytes: u64) -> bool {
+        let mut refused = self.refused_snapshots.lock();
+        refused.retain(|_, (_, at)| at.elapsed() < REFUSAL_TIME);
+        let needed = match refused.get(&replica) {
+            Some((received, _)) if bytes == 0 => 3 * received,
+            _ => 2 * bytes,
+        };
+        let has_room = self.capacity().available > needed;
+        if !has_room && bytes > 0 {
+            refused.insert(replica, (bytes, clock::now()));
+        }
+        has_room
+    }
+
+    /// Returns the bytes of Raft log that all replicas together may retain for lagging peers.
+    pub(crate) fn log_budget(&self) -> u64 {
+        let capacity = self.capacity();
+        let share = (capacity.total / 20).min(capacity.available / 2);
+        share.max(self.limits.min_available / 8)
     }
 
     /// Returns the bytes of previous records that may be stored until the next measurement without
@@ -346,11 +389,7 @@ mod tests {
     fn space_is_reserved_for_a_large_compaction() {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         let guard = DiskGuard::new(dir.path(), DiskLimits::new(1, 0)).expect("create the guard");
-        for (compaction_bytes, is_rejected) in [
-            (NORMAL_COMPACTION_BYTES, false),
-            (u64::MAX, true),
-            (0, false),
-        ] {
+        for (compaction_bytes, is_rejected) in [(1 << 20, false), (u64::MAX, true), (0, false)] {
             guard.reserve_for_compaction(compaction_bytes);
             guard.refresh().expect("measure the disk");
             assert_eq!(
@@ -466,5 +505,27 @@ mod tests {
                 .unwrap()
                 .rejects_puts()
         );
+    }
+
+    #[test]
+    fn default_reserve_follows_the_disk() {
+        let reserve = |usable: u64, total: u64| default_reserve(usable << 20, total << 20) >> 20;
+        assert_eq!(reserve(750_000, 750_000), 15_000);
+        assert_eq!(
+            reserve(20_000, 750_000),
+            1_024,
+            "others use most of the disk"
+        );
+        assert_eq!(reserve(1_000, 1_000), 250);
+    }
+
+    #[test]
+    fn a_snapshot_that_did_not_fit_is_not_received_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let guard = DiskGuard::new(dir.path(), DiskLimits::new(0, 1 << 20)).unwrap();
+        let admits = |replica, bytes| guard.admit_snapshot(ReplicaId(replica), bytes);
+        assert!(admits(1, 0) && admits(1, 400 << 10));
+        assert!(!admits(1, 600 << 10) && !admits(1, 0));
+        assert!(admits(2, 0));
     }
 }

@@ -24,8 +24,10 @@ pub struct SharedAppliedState(Arc<Inner>);
 struct Inner {
     state: RwLock<AppliedState>,
     log_bytes: AtomicU64,
-    history_bytes: AtomicU64,
+    /// The version of the bounds for which the history was measured, and its bytes.
+    history: RwLock<(u64, u64)>,
     snapshot_sent: AtomicU64,
+    snapshot_accepted: AtomicU64,
     unpublished_revision: AtomicU64,
 }
 
@@ -138,19 +140,34 @@ impl SharedAppliedState {
         self.0.log_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Returns the size of the range's history as last estimated by history GC, in bytes.
-    pub(crate) fn history_bytes(&self) -> u64 {
-        self.0.history_bytes.load(Ordering::Relaxed)
+    /// Returns the size of the range's history as last estimated by history GC, in bytes. It is 0
+    /// after the bounds have changed, because the old size would make a range split again.
+    pub(crate) fn history_bytes(&self, range: &Descriptor) -> u64 {
+        let (bounds, bytes) = *self.0.history.read();
+        if bounds == range.epoch.bounds {
+            bytes
+        } else {
+            0
+        }
     }
 
-    pub(crate) fn set_history_bytes(&self, bytes: u64) {
-        self.0.history_bytes.store(bytes, Ordering::Relaxed);
+    pub(crate) fn set_history_bytes(&self, range: &Descriptor, bytes: u64) {
+        *self.0.history.write() = (range.epoch.bounds, bytes);
     }
 
     /// Returns the log index of the newest snapshot taken for another replica, or 0 if there is
     /// none.
     pub(crate) fn snapshot_sent(&self) -> u64 {
         self.0.snapshot_sent.load(Ordering::Acquire)
+    }
+
+    /// Returns the log index of the newest snapshot that a receiver has accepted, or 0.
+    pub(crate) fn snapshot_accepted(&self) -> u64 {
+        self.0.snapshot_accepted.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn record_snapshot_accepted(&self, index: u64) {
+        self.0.snapshot_accepted.fetch_max(index, Ordering::AcqRel);
     }
 
     pub(crate) fn record_snapshot_sent(&self, index: u64) {

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::raft::SnapshotHeader;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_raft::network::{MessageLeader, RaftGroups};
 use holdfast_raft::rollback::RollbackDetector;
@@ -57,14 +56,15 @@ impl RaftGroups<RangeStateMachine> for Host {
         &self,
         range: RangeId,
         replica: ReplicaId,
-        _: &SnapshotHeader,
+        bytes: u64,
     ) -> Result<(), String> {
         if self.db.local_state.is_tombstoned(replica) {
             return Err(format!("replica {replica} was destroyed on this store"));
         }
         // The system range is small, and the deletes that free space depend on it.
-        if self.ctx.disk.rejects_puts() && self.ctx.ranges.system() != Some(range) {
-            return Err("the disk is almost full".to_owned());
+        if self.ctx.ranges.system() != Some(range) && !self.ctx.disk.admit_snapshot(replica, bytes)
+        {
+            return Err("the disk has too little free space for it".to_owned());
         }
         Ok(())
     }

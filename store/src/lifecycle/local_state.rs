@@ -6,7 +6,7 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `tombstone/` replica ID | range ID |
+//! | `tombstone/` replica ID | its number, in the order of writing |
 //! | `destroying/` range ID, replica ID | the replica's span, if it has data |
 //! | `takeover/` range ID, replica ID | `()` |
 //! | `recovering/` range ID | [`RecoveryIntent`] |
@@ -31,6 +31,10 @@ const TOMBSTONE: &[u8] = b"tombstone/";
 const DESTROYING: &[u8] = b"destroying/";
 const SUBSUMING: &[u8] = b"takeover/";
 const RECOVERING: &[u8] = b"recovering/";
+
+/// Number of tombstones that are kept. A tombstone stops a delayed operator step or split from
+/// creating its replica again, and neither is delayed until this many others have been destroyed.
+const MAX_TOMBSTONES: usize = 65_536;
 
 /// Intent to replace a surviving replica with a new sole voter that inherits its data; see [unsafe
 /// recovery](crate::lifecycle::unsafe_recovery).
@@ -57,6 +61,7 @@ pub(crate) struct LocalState {
 #[derive(Default)]
 struct LocalRecords {
     tombstones: HashSet<ReplicaId>,
+    tombstones_by_age: BTreeMap<u64, ReplicaId>,
     destroying: BTreeMap<(RangeId, ReplicaId), Option<Span>>,
     subsuming: BTreeMap<ReplicaId, RangeId>,
     recovering: BTreeMap<RangeId, RecoveryIntent>,
@@ -66,9 +71,12 @@ impl LocalState {
     /// Loads the records from the Raft log engine.
     pub(crate) fn open(log: LogEngine) -> Result<Self, Error> {
         let mut records = LocalRecords::default();
-        for (key, _) in log.local_scan(TOMBSTONE)? {
+        for (key, value) in log.local_scan(TOMBSTONE)? {
             let [replica] = decode_key(&key, TOMBSTONE, "tombstone")?;
             records.tombstones.insert(ReplicaId(replica));
+            records
+                .tombstones_by_age
+                .insert(codec::decode(&value, "tombstone")?, ReplicaId(replica));
         }
 
         for (key, value) in log.local_scan(DESTROYING)? {
@@ -166,18 +174,15 @@ impl LocalState {
         replica: ReplicaId,
         span: Option<Span>,
     ) -> Result<(), Error> {
-        let writes = vec![
-            tombstone(range, replica),
-            LocalWrite::Put(
-                replica_key(DESTROYING, range, replica),
-                proto::encode(&span),
-            ),
-        ];
+        let mut writes = vec![LocalWrite::Put(
+            replica_key(DESTROYING, range, replica),
+            proto::encode(&span),
+        )];
         // Update memory before the disk, never after, so that the replica cannot be recreated while
         // its tombstone is being written.
         {
             let mut records = self.records.write();
-            records.tombstones.insert(replica);
+            records.add_tombstone(replica, &mut writes);
             records.destroying.insert((range, replica), span);
         }
         Ok(self.log.local_commit(writes).await?)
@@ -211,13 +216,13 @@ impl LocalState {
         range: RangeId,
         intent: RecoveryIntent,
     ) -> Result<(), Error> {
-        let writes = vec![
-            tombstone(range, intent.from),
-            LocalWrite::Put(recovering_key(range), proto::encode(&intent)),
-        ];
+        let mut writes = vec![LocalWrite::Put(
+            recovering_key(range),
+            proto::encode(&intent),
+        )];
         {
             let mut records = self.records.write();
-            records.tombstones.insert(intent.from);
+            records.add_tombstone(intent.from, &mut writes);
             records.recovering.insert(range, intent);
         }
         Ok(self.log.local_commit(writes).await?)
@@ -233,9 +238,25 @@ impl LocalState {
     }
 }
 
-fn tombstone(range: RangeId, replica: ReplicaId) -> LocalWrite {
-    let key = [TOMBSTONE, &replica.0.to_be_bytes()].concat();
-    LocalWrite::Put(key.into(), proto::encode(&range))
+impl LocalRecords {
+    /// Adds a tombstone, drops the oldest if there are too many, and adds both changes to `writes`.
+    fn add_tombstone(&mut self, replica: ReplicaId, writes: &mut Vec<LocalWrite>) {
+        let key = |replica: ReplicaId| [TOMBSTONE, &replica.0.to_be_bytes()].concat().into();
+        let by_age = &mut self.tombstones_by_age;
+        let number = by_age.last_key_value().map_or(0, |(last, _)| last + 1);
+        if !self.tombstones.insert(replica) {
+            by_age.retain(|_, other| *other != replica);
+        }
+        by_age.insert(number, replica);
+        writes.push(LocalWrite::Put(key(replica), proto::encode(&number)));
+
+        if by_age.len() > MAX_TOMBSTONES
+            && let Some((_, oldest)) = by_age.pop_first()
+        {
+            self.tombstones.remove(&oldest);
+            writes.push(LocalWrite::Delete(key(oldest)));
+        }
+    }
 }
 
 fn recovering_key(range: RangeId) -> Bytes {
@@ -261,4 +282,22 @@ fn decode_key<const N: usize>(
     }
     reader.finish()?;
     Ok(ids)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tombstone_that_was_written_first_is_dropped_whatever_its_id() {
+        let mut records = LocalRecords::default();
+        let mut writes = Vec::new();
+        let first = MAX_TOMBSTONES as u64;
+        for id in (0..=first).rev() {
+            records.add_tombstone(ReplicaId(id), &mut writes);
+        }
+        assert_eq!(records.tombstones.len(), MAX_TOMBSTONES);
+        assert!(!records.tombstones.contains(&ReplicaId(first)));
+        assert!(matches!(writes.last(), Some(LocalWrite::Delete(_))));
+    }
 }

@@ -2,9 +2,8 @@
 //! far to truncate the log, and performs no I/O. The replica carries out its decisions.
 //!
 //! An entry can be purged once its effects are durable. A *checkpoint* advances that limit.
-//! openraft calls this building a snapshot, but here it only syncs the engine and copies nothing. A
-//! replica retains few entries before the checkpoint, because SST compactions rewrite whatever it
-//! retains. A leader retains more for:
+//! openraft calls this building a snapshot, but here it only syncs the engine and copies nothing.
+//! An entry that is purged soon is never flushed, so a leader retains entries only for:
 //!
 //! * A lagging follower, up to a limit beyond which it gets a snapshot. openraft sends no snapshot
 //!   and keeps the log as long as the follower accepts entries, however slowly. So entries before a
@@ -13,8 +12,8 @@
 //!   snapshot arrives. Otherwise it needs another one and never catches up under load. openraft
 //!   does not handle this.
 //!
-//! While a peer's store is down, the followers of a large range retain as much as a new leader
-//! would, because one of them may lead when the peer returns.
+//! A follower retains what its leader has not *released*, because it may lead next. If the log of a
+//! store exceeds its budget, each replica retains only an equal share for lagging followers.
 //!
 //! Limits apply to both entries and bytes, whichever is reached first, since one entry can be a
 //! megabyte.
@@ -28,20 +27,14 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 
 use super::Replica;
-use crate::context::hibernation::liveness::LivenessStatus;
 
 /// Number of entries applied since the last checkpoint that make the next one due.
 const CHECKPOINT_ENTRIES: LogEntryCount = log_entries(1_000, 20);
-/// The same threshold in bytes.
-const CHECKPOINT_BYTES: u64 = 4 << 20;
+/// The same threshold in bytes, for all active replicas together.
+pub(crate) const CHECKPOINT_BYTES: u64 = 4 << 20;
 /// When one replica's checkpoint is due, others that have reached their threshold divided by this
 /// value share its sync.
 const PIGGYBACK_DIVISOR: u64 = 4;
-/// Number of entries retained even if no follower lags, for a follower that falls briefly behind or
-/// that the next leader must catch up.
-const KEEP_ENTRIES: LogEntryCount = log_entries(1_000, 20);
-/// The same limit in bytes.
-const KEEP_BYTES: u64 = 4 << 20;
 /// Maximum number of entries retained for lagging followers. Also openraft's threshold for
 /// preferring a snapshot.
 const LAG_ENTRIES: LogEntryCount = log_entries(20_000, 400);
@@ -51,8 +44,6 @@ const LAG_BYTES: u64 = 16 << 20;
 const LAG_RANGE_BYTES: u64 = 64 << 20;
 /// Maximum number of times that they count.
 const MAX_LAG_FACTOR: u64 = 4;
-/// Time that a follower allows a peer to catch up after its store has returned.
-const CATCH_UP_TIME: Duration = Duration::from_secs(30);
 /// Bounds on [`LogPositions::snapshot_retain_bytes`].
 const SNAPSHOT_RETAIN_BYTES: (u64, u64) = (64 << 20, 512 << 20);
 /// A follower that is still receiving entries may lag by this multiple of that limit, because it
@@ -67,7 +58,7 @@ const SNAPSHOT_RETAIN_TIME: Duration = Duration::from_secs(600);
 /// Minimum number of entries per purge, since each purge is a write to the log database.
 const PURGE_ENTRIES: LogEntryCount = log_entries(256, 6);
 /// A purge of fewer entries also proceeds if it frees this many bytes.
-const PURGE_BYTES: u64 = 1 << 20;
+const PURGE_BYTES: u64 = 128 << 10;
 /// Maximum number of marks in a [`LogSizeIndex`].
 const MAX_MARKS: usize = 64;
 
@@ -95,8 +86,14 @@ pub(crate) struct LogPositions {
     pub bytes: u64,
     /// Index of the latest snapshot taken for another replica.
     pub snapshot_sent: u64,
+    /// Index of the latest snapshot that a receiver has accepted.
+    pub snapshot_accepted: u64,
     /// Approximate size of the range.
     pub range_bytes: u64,
+    /// Last entry that a leader has released.
+    pub released: u64,
+    /// True on the leader.
+    pub is_leader: bool,
 }
 
 impl LogPositions {
@@ -113,8 +110,8 @@ impl LogPositions {
 pub(crate) enum CheckpointNeed {
     /// Too little to gain.
     No,
-    /// Worthwhile only if another replica's checkpoint pays for the sync.
-    Piggyback,
+    /// Worthwhile only if another replica's checkpoint pays for the sync. Holds the bytes to gain.
+    Piggyback(u64),
     /// Worth a sync of its own.
     Due,
 }
@@ -128,10 +125,6 @@ pub(crate) struct LogRetention {
     last_sent: u64,
     /// Index of the most recently requested purge.
     last_purge: u64,
-    /// Last entry that was purged while this replica had no followers and no peer was down.
-    purged_as_follower: u64,
-    /// Last time a peer's store was seen to be down, if within [`CATCH_UP_TIME`].
-    peer_down_at: Option<Instant>,
     watermark: DelayedWatermark,
 }
 
@@ -182,14 +175,6 @@ impl LogRetention {
         }
     }
 
-    /// Records whether the store of another replica is down.
-    fn observe_peers(&mut self, is_peer_down: bool, now: Instant) {
-        let is_recent = |at: &Instant| now.duration_since(*at) < CATCH_UP_TIME;
-        self.peer_down_at = is_peer_down
-            .then_some(now)
-            .or(self.peer_down_at.filter(is_recent));
-    }
-
     /// Returns whether to checkpoint now.
     pub(crate) fn checkpoint_need(&self, log: &LogPositions) -> CheckpointNeed {
         let entries = log.applied.saturating_sub(log.checkpointed);
@@ -201,8 +186,8 @@ impl LogRetention {
             CheckpointNeed::No
         } else if reached(1) {
             CheckpointNeed::Due
-        } else if reached(PIGGYBACK_DIVISOR) {
-            CheckpointNeed::Piggyback
+        } else if reached(PIGGYBACK_DIVISOR) || bytes >= PURGE_BYTES {
+            CheckpointNeed::Piggyback(bytes)
         } else {
             CheckpointNeed::No
         }
@@ -216,49 +201,62 @@ impl LogRetention {
         self.watermark.effective.min(self.last_purge)
     }
 
-    /// Returns the index up to which to purge, if enough entries can be purged.
-    pub(crate) fn purge_index(&mut self, log: &LogPositions, matched: &[u64]) -> Option<u64> {
-        let tail_start = |entries: u64, bytes: u64| {
-            log.applied
-                .saturating_sub(entries)
-                .max(self.sizes.tail_position(bytes))
+    /// Returns the index up to which no other replica is waited for. A lagging one may cost at most
+    /// `share` bytes, unless it is receiving a snapshot.
+    fn release_index(&self, log: &LogPositions, matched: &[u64], share: Option<u64>) -> u64 {
+        // A follower without a match index, such as the old leader, may need all that its leader
+        // had not released. One that needs purged entries gets a snapshot, so waiting gains
+        // nothing.
+        let slowest = match log.is_leader {
+            true => {
+                let known = matched.iter().map(|it| {
+                    if *it == 0 {
+                        log.released.max(log.purged)
+                    } else {
+                        *it
+                    }
+                });
+                known
+                    .filter(|it| *it >= log.purged)
+                    .min()
+                    .unwrap_or(log.applied)
+            }
+            false => log.released,
         };
-        let mut upto = tail_start(KEEP_ENTRIES.get(), KEEP_BYTES).min(log.checkpointed);
+        let factor = (log.range_bytes / LAG_RANGE_BYTES).clamp(1, MAX_LAG_FACTOR);
+        let by_entries = log.applied.saturating_sub(factor * LAG_ENTRIES.get());
+        let by_bytes = self.sizes.tail_position(factor * LAG_BYTES);
+        // The sizes of the entries from before a restart are unknown, so they exceed any share.
+        let by_share = share.map_or(0, |share| {
+            self.sizes.tail_position(share).max(self.sizes.first())
+        });
+        let upto = slowest
+            .max(by_entries)
+            .max(by_bytes)
+            .max(by_share)
+            .min(log.applied);
 
-        // A follower knows no match index.
-        let matched: &[u64] = match (matched, self.peer_down_at) {
-            ([], Some(_)) => &[0],
-            _ => matched,
-        };
+        // openraft also takes snapshots for followers that are down or busy.
+        self.snapshot_in_flight.map_or(upto, |(index, _)| {
+            let by_share = if log.snapshot_accepted >= index {
+                0
+            } else {
+                by_share
+            };
+            let by_bytes = self.sizes.tail_position(log.snapshot_retain_bytes());
+            upto.min(index.max(by_bytes).max(by_share))
+        })
+    }
 
-        // A new leader has no match index for a follower that is down, such as the old leader. That
-        // follower may need all that remained at the election. One that needs already purged
-        // entries needs a snapshot, so waiting for it gains nothing.
-        let lagging = matched
-            .iter()
-            .map(|matched| match *matched {
-                0 => self.purged_as_follower,
-                known => known,
-            })
-            .filter(|matched| *matched >= log.purged)
-            .min();
-        if let Some(lagging) = lagging {
-            let factor = (log.range_bytes / LAG_RANGE_BYTES).clamp(1, MAX_LAG_FACTOR);
-            let limit = tail_start(factor * LAG_ENTRIES.get(), factor * LAG_BYTES);
-            upto = upto.min(lagging.max(limit));
-        }
-        if let Some((index, _)) = self.snapshot_in_flight {
-            upto = upto.min(index.max(self.sizes.tail_position(log.snapshot_retain_bytes())));
-        }
-
+    /// Returns the index up to which to purge, if enough of the `released` entries can be purged.
+    fn purge_index(&mut self, log: &LogPositions, released: u64) -> Option<u64> {
+        let upto = released.min(log.checkpointed);
         let enough = upto >= log.purged + PURGE_ENTRIES.get()
             || (upto > log.purged && self.sizes.bytes_between(log.purged, upto) >= PURGE_BYTES);
         if enough {
             self.last_purge = upto;
         }
-        if matched.is_empty() {
-            self.purged_as_follower = self.last_purge.max(log.purged);
-        }
+
         enough.then_some(upto)
     }
 }
@@ -288,6 +286,10 @@ impl LogSizeIndex {
             let closest = (1..MAX_MARKS).min_by_key(gap_without);
             self.marks.remove(closest.unwrap_or(1));
         }
+    }
+
+    fn first(&self) -> u64 {
+        self.marks.front().map_or(0, |(index, _)| *index)
     }
 
     fn total(&self) -> u64 {
@@ -329,25 +331,9 @@ impl Replica {
     /// Records the log state and returns whether a checkpoint is needed. Call periodically.
     pub(crate) fn checkpoint_need(&self, now: Instant) -> CheckpointNeed {
         let (log, matched) = self.log_state();
-        let is_peer_down = log.range_bytes >= LAG_RANGE_BYTES && self.is_peer_down(now);
         let mut retention = self.retention.lock();
         retention.observe(&log, &matched, now);
-        retention.observe_peers(is_peer_down, now);
         retention.checkpoint_need(&log)
-    }
-
-    /// Watches the stores of the other replicas, and returns true if one is suspected.
-    fn is_peer_down(&self, now: Instant) -> bool {
-        let membership = self.stored_membership();
-        let liveness = &self.ctx.hibernation.liveness;
-        let mut peers = membership.nodes().filter(|(id, _)| **id != self.id);
-        peers.any(|(_, node)| {
-            liveness.watch(node.store, now);
-            matches!(
-                liveness.status(node.store, now),
-                LivenessStatus::Suspected(_)
-            )
-        })
     }
 
     /// Starts a checkpoint, unless one is in progress.
@@ -356,13 +342,17 @@ impl Replica {
         let _ = self.raft.trigger().snapshot().await;
     }
 
-    /// Purges the log entries that are no longer needed.
-    pub(crate) async fn purge_log(&self) {
+    /// Purges the log entries that are no longer needed, or exceed a `share` of so many bytes.
+    pub(crate) async fn purge_log(&self, share: Option<u64>) {
         let (log, matched) = self.log_state();
         let upto = {
             let mut retention = self.retention.lock();
             self.purge_watermark.set(retention.purge_watermark());
-            retention.purge_index(&log, &matched)
+            let released = retention.release_index(&log, &matched, share);
+            if log.is_leader {
+                self.purge_watermark.release(released);
+            }
+            retention.purge_index(&log, released)
         };
         if let Some(upto) = upto {
             // The monitor task handles errors here too.
@@ -379,6 +369,9 @@ impl Replica {
             purged: metrics.purged.map_or(0, |id| id.index),
             bytes: self.shared.log_bytes(),
             snapshot_sent: self.shared.snapshot_sent(),
+            snapshot_accepted: self.shared.snapshot_accepted(),
+            released: self.purge_watermark.released(),
+            is_leader: metrics.replication.is_some(),
             range_bytes,
         };
         let others = metrics.replication.iter().flatten();
@@ -401,6 +394,7 @@ mod tests {
 
     /// A simulated log that is observed every 100 entries.
     struct TestLog {
+        share: Option<u64>,
         state: LogPositions,
         retention: LogRetention,
         now: Instant,
@@ -409,7 +403,11 @@ mod tests {
     impl TestLog {
         fn new() -> Self {
             Self {
-                state: LogPositions::default(),
+                state: LogPositions {
+                    is_leader: true,
+                    ..LogPositions::default()
+                },
+                share: None,
                 retention: LogRetention::default(),
                 now: Instant::now(),
             }
@@ -442,8 +440,15 @@ mod tests {
             self.state.checkpointed = self.state.applied;
         }
 
+        fn request_purge(&mut self, matched: &[u64]) -> Option<u64> {
+            let released = self
+                .retention
+                .release_index(&self.state, matched, self.share);
+            self.retention.purge_index(&self.state, released)
+        }
+
         fn purge(&mut self, matched: &[u64]) -> u64 {
-            if let Some(upto) = self.retention.purge_index(&self.state, matched) {
+            if let Some(upto) = self.request_purge(matched) {
                 assert!(upto > self.state.purged, "a purge must advance");
                 assert!(
                     upto <= self.state.checkpointed,
@@ -489,7 +494,7 @@ mod tests {
         log.apply(1, ENTRY_BYTES, &[]);
         assert_eq!(
             log.retention.checkpoint_need(&log.state),
-            CheckpointNeed::Piggyback
+            CheckpointNeed::Piggyback(150 * ENTRY_BYTES)
         );
         log.apply(750, ENTRY_BYTES, &[]);
         assert_eq!(
@@ -508,11 +513,11 @@ mod tests {
         let mut log = TestLog::new();
         log.apply(1, 1 << 20, &[]);
         log.checkpoint();
-        for _ in 0..3 {
+        for mib in 1..=3 {
             log.apply(1, 1 << 20, &[]);
             assert_eq!(
                 log.retention.checkpoint_need(&log.state),
-                CheckpointNeed::Piggyback
+                CheckpointNeed::Piggyback(mib << 20)
             );
         }
         log.apply(1, 1 << 20, &[]);
@@ -523,30 +528,53 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn short_tail_is_kept_without_followers() {
+    async fn nothing_durable_is_kept_without_followers() {
         let mut log = TestLog::new();
         log.apply(10_000, ENTRY_BYTES, &[]);
         assert_eq!(log.purge(&[]), 0, "nothing is durable yet");
         log.checkpoint();
-        assert_eq!(log.purge(&[]), 9_000);
+        assert_eq!(log.purge(&[]), 10_000);
         log.apply(200, ENTRY_BYTES, &[]);
         log.checkpoint();
-        assert_eq!(log.purge(&[]), 9_000, "too few entries to purge");
+        assert_eq!(log.purge(&[]), 10_000, "too few entries to purge");
     }
 
     #[tokio::test]
-    async fn fewer_large_entries_are_kept() {
+    async fn share_of_the_budget_limits_what_a_lagging_follower_costs() {
         let mut log = TestLog::new();
-        for _ in 0..100 {
-            log.apply(1, 1 << 20, &[]);
+        for _ in 0..10 {
+            log.apply(1, 1 << 20, &[2]);
         }
         log.checkpoint();
-        let purged = log.purge(&[]);
-        assert!(
-            (90..=96).contains(&purged),
-            "expected about 4 MiB to be kept, got {}",
-            100 - purged
-        );
+        assert_eq!(log.purge(&[2]), 2);
+        log.share = Some(3 << 20);
+        assert_eq!(log.purge(&[2]), 7);
+    }
+
+    #[tokio::test]
+    async fn share_covers_entries_from_before_a_restart() {
+        let mut log = TestLog::new();
+        log.state.applied = 5_000;
+        log.checkpoint();
+        log.observe(&[1_000]);
+        assert_eq!(log.purge(&[1_000]), 1_000);
+        log.share = Some(1 << 20);
+        assert_eq!(log.purge(&[1_000]), 5_000);
+    }
+
+    #[tokio::test]
+    async fn only_an_accepted_snapshot_exceeds_the_share() {
+        for (accepted, purged) in [(0, 1_007), (1_000, 1_000)] {
+            let mut log = TestLog::new();
+            log.share = Some(3 << 20);
+            log.apply(1_000, ENTRY_BYTES, &[0]);
+            (log.state.snapshot_sent, log.state.snapshot_accepted) = (1_000, accepted);
+            for _ in 0..10 {
+                log.apply(1, 1 << 20, &[0]);
+            }
+            log.checkpoint();
+            assert_eq!(log.purge(&[0]), purged);
+        }
     }
 
     #[tokio::test]
@@ -572,9 +600,15 @@ mod tests {
         for (range_bytes, lag_entries) in [(1 << 20, 20_000), (512 << 20, 80_000)] {
             let mut log = TestLog::new();
             log.state.range_bytes = range_bytes;
+            (log.state.is_leader, log.state.released) = (false, 4_000);
             log.apply(5_000, ENTRY_BYTES, &[]);
             log.checkpoint();
-            assert_eq!(log.purge(&[]), 4_000);
+            assert_eq!(
+                log.purge(&[]),
+                4_000,
+                "a follower keeps what is not released"
+            );
+            log.state.is_leader = true;
 
             log.apply(lag_entries - 1_000, ENTRY_BYTES, &[0]);
             log.checkpoint();
@@ -584,28 +618,7 @@ mod tests {
             log.apply(500, ENTRY_BYTES, &[0]);
             log.checkpoint();
             assert_eq!(log.purge(&[0]), 4_500);
-            assert_eq!(log.purge(&[0]), log.state.applied - 1_000);
         }
-    }
-
-    #[tokio::test]
-    async fn follower_retains_entries_until_a_peer_has_caught_up() {
-        let mut log = TestLog::new();
-        log.apply(5_000, ENTRY_BYTES, &[]);
-        log.checkpoint();
-        assert_eq!(log.purge(&[]), 4_000);
-
-        log.retention.observe_peers(true, log.now);
-        log.apply(10_000, ENTRY_BYTES, &[]);
-        log.checkpoint();
-        assert_eq!(log.purge(&[]), 4_000);
-        assert_eq!(log.purge(&[15_000, 0]), 4_000, "also as the next leader");
-
-        log.retention
-            .observe_peers(false, log.now + CATCH_UP_TIME / 2);
-        assert_eq!(log.purge(&[]), 4_000);
-        log.retention.observe_peers(false, log.now + CATCH_UP_TIME);
-        assert_eq!(log.purge(&[]), 14_000);
     }
 
     #[test]
@@ -614,7 +627,7 @@ mod tests {
         for index in 1..=100_000 {
             sizes.record(index, index << 15);
         }
-        for bytes in [KEEP_BYTES, LAG_BYTES, 512 << 20] {
+        for bytes in [CHECKPOINT_BYTES, LAG_BYTES, 512 << 20] {
             let tail = (100_000 - sizes.tail_position(bytes)) << 15;
             assert!((bytes..bytes * 3 / 2).contains(&tail), "{tail} for {bytes}");
         }
@@ -634,7 +647,7 @@ mod tests {
         };
         write(&mut log, 100);
         log.wait_for_watermark(&matched);
-        assert!(log.retention.purge_index(&log.state, &matched) > Some(10));
+        assert!(log.request_purge(&matched) > Some(10));
         assert_eq!(
             log.retention.purge_watermark(),
             0,
@@ -662,7 +675,7 @@ mod tests {
         log.wait_for_watermark(&[200, 10]);
         log.checkpoint();
         assert_eq!(log.retention.purge_watermark(), 0);
-        let upto = log.retention.purge_index(&log.state, &[200, 10]);
+        let upto = log.request_purge(&[200, 10]);
         assert!(Some(log.retention.purge_watermark()) <= upto);
         assert!(log.retention.purge_watermark() > 10);
     }
@@ -672,13 +685,13 @@ mod tests {
         let mut log = TestLog::new();
         log.apply(10_000, ENTRY_BYTES, &[10_000, 0]);
         log.checkpoint();
-        assert_eq!(log.purge(&[10_000, 10_000]), 9_000);
+        assert_eq!(log.purge(&[10_000, 10_000]), 10_000);
         log.apply(1_000, ENTRY_BYTES, &[11_000, 0]);
         log.checkpoint();
         assert_eq!(
             log.purge(&[11_000, 0]),
             10_000,
-            "an empty follower needs a snapshot anyway"
+            "the follower has no match index"
         );
         log.state.snapshot_sent = 11_000;
         log.apply(50_000, ENTRY_BYTES, &[61_000, 0]);
@@ -705,12 +718,12 @@ mod tests {
         log.purge(&[10_000, 10_000]);
         log.state.snapshot_sent = 10_000;
         log.observe(&[10_000, 0]);
-        log.apply(10_000, ENTRY_BYTES, &[20_000, 0]);
+        log.apply(30_000, ENTRY_BYTES, &[40_000, 0]);
         log.checkpoint();
-        assert_eq!(log.purge(&[20_000, 0]), 10_000);
+        assert_eq!(log.purge(&[40_000, 0]), 10_000);
         log.now += SNAPSHOT_RETAIN_TIME + Duration::from_secs(1);
-        log.observe(&[20_000, 0]);
-        assert_eq!(log.purge(&[20_000, 0]), 19_000);
+        log.observe(&[40_000, 0]);
+        assert_eq!(log.purge(&[40_000, 0]), 20_000);
     }
 
     #[tokio::test]

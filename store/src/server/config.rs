@@ -59,13 +59,13 @@ pub struct Config {
     pub accept_rollback: bool,
     /// Memory budget, in bytes, for caches, memtables and pending writes. It excludes the base
     /// footprint of the process (0.1 GiB, or 0.2 GiB with a budget of 1 GiB or more, because of
-    /// huge pages) and about 0.1 MiB per replica. 0 selects 1 GiB, or less if the machine or cgroup
-    /// has less memory.
+    /// huge pages) and about 0.1 MiB per replica. 0 selects a quarter of the machine's memory, or
+    /// half of the cgroup's if that is less.
     pub memory_bytes: u64,
     /// Free file system space, in bytes, below which puts are rejected. Once a quarter of this
     /// reserve is also used, other stores replicate to this store only when they have to. The
-    /// remainder is for compactions, which temporarily need up to 0.7 GiB and wait until that much
-    /// is free.
+    /// remainder is for compactions. 0 selects 2 % of the space that the store uses or can use when
+    /// it starts, and at least 1 GiB on a disk of 4 GiB or more.
     pub disk_reserve_bytes: u64,
     /// Maximum size of the data directory, in bytes, above which puts are rejected. 0 allows the
     /// whole file system.
@@ -74,6 +74,10 @@ pub struct Config {
     /// independent of the machine. 0 measures the CPU instead.
     #[doc(hidden)]
     pub modeled_capacity: u64,
+    /// Size of a memtable, in bytes, or 0 to derive it. Files and levels scale with it, so that a
+    /// test with 256 KiB has as many at 2 GB as a store has at 500 GB.
+    #[doc(hidden)]
+    pub memtable_bytes: u64,
     /// Interval, in milliseconds, between consistency checks of each range that this store leads. 0
     /// disables periodic checks.
     pub consistency_check_interval_ms: u64,
@@ -123,9 +127,10 @@ impl Default for Config {
             rebuild_corrupt: false,
             accept_rollback: false,
             memory_bytes: 0,
-            disk_reserve_bytes: 1 << 30,
+            disk_reserve_bytes: 0,
             disk_soft_limit_bytes: 0,
             modeled_capacity: 0,
+            memtable_bytes: 0,
             consistency_check_interval_ms: 24 * 60 * 60 * 1_000,
             consistency_check_bytes_per_second: 16 << 20,
             shutdown_grace_ms: 3_000,
@@ -392,7 +397,7 @@ mod tests {
         );
         assert_eq!(
             with(MIN_BYTES).memory_budget().engine.cache_bytes,
-            MIN_BYTES / 4
+            MIN_BYTES / 16 * 3
         );
     }
 

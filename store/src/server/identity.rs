@@ -78,7 +78,7 @@ pub(super) struct StoreFields {
 
 impl RoleFields for StoreFields {
     const ROLE: &str = "store";
-    const FORMAT: u32 = 9;
+    const FORMAT: u32 = 10;
 
     fn checksum_input(&self) -> String {
         let cluster = self.cluster.map(|id| id.0);
@@ -198,7 +198,7 @@ impl DataDir {
         Ok(quarantine::remove_marker(path, marker).map_err(io_error(path))?)
     }
 
-    /// Makes the next start verify all data before using it.
+    /// Makes the next start verify the newest data before using it.
     ///
     /// # Errors
     /// Fails on an I/O error.

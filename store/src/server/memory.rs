@@ -11,14 +11,15 @@ use crate::storage::engine;
 
 const MIB: u64 = 1 << 20;
 
-/// Default memory budget, in bytes.
+/// Memory budget, in bytes, if the memory of the machine is unknown. Most of what a budget has
+/// beyond it goes to the block cache.
 const DEFAULT_BYTES: u64 = 1024 * MIB;
 /// Minimum memory budget, in bytes. With less, the store mostly waits for the disk.
 pub(crate) const MIN_BYTES: u64 = 128 * MIB;
 
-/// Upper bound for the log's memtable, in bytes. Purged entries take disk space until four flushed
-/// memtables trigger a compaction.
-const MAX_LOG_MEMTABLE_BYTES: u64 = 32 * MIB;
+/// Upper bound for a memtable, in bytes. It bounds the WAL that a restart replays, and the space
+/// that a step of reclamation needs.
+const MAX_MEMTABLE_BYTES: u64 = 64 * MIB;
 
 /// Smallest budget that allows transparent huge pages for the heap. They cost about 100 MiB, which
 /// a small container cannot afford.
@@ -41,18 +42,21 @@ impl MemoryBudget {
     /// Divides `total` bytes. The sum is reached only in the worst case: every memtable is full,
     /// and as many await flushing as are allowed before a write stall.
     pub(crate) fn new(total: u64) -> Self {
-        let part = |sixty_fourths: u64| total / 64 * sixty_fourths;
+        // The data engine may hold five memtables, and the log two.
+        let divided = total.min(DEFAULT_BYTES).max(total / 4);
+        let part = |sixty_fourths: u64| divided / 64 * sixty_fourths;
+        let memtable_bytes = part(4).min(MAX_MEMTABLE_BYTES);
         let size = |sixty_fourths: u64| usize::try_from(part(sixty_fourths)).unwrap_or(usize::MAX);
         let engine = engine::Options {
-            cache_bytes: part(16),
+            cache_bytes: part(40) - 7 * memtable_bytes + (total - divided),
             row_cache_bytes: size(4),
             overlay_bytes: size(4),
-            memtable_bytes: part(4),
+            memtable_bytes,
             ..engine::Options::default()
         };
         let log = log::LogOptions {
             block_cache_bytes: part(1),
-            memtable_bytes: part(2).min(MAX_LOG_MEMTABLE_BYTES),
+            memtable_bytes,
             total_cache_bytes: size(4),
             ..log::LogOptions::default()
         };
@@ -77,17 +81,17 @@ pub(crate) fn configure_huge_pages(total: u64) {
     }
 }
 
-/// Returns the budget of a store that has none configured: the default, capped by the memory
-/// available. The caps are half of the cgroup limit, which must also cover the page cache and
+/// Returns the budget of a store that has none configured.
+/// That is the lower of half of the cgroup limit, which must also cover the page cache and
 /// memory outside the budget, and a quarter of the machine, which other processes share.
 pub(crate) fn default_budget() -> u64 {
     clamp_budget(resources::cgroup_memory(), resources::machine_memory())
 }
 
 fn clamp_budget(cgroup_limit: Option<u64>, machine: Option<u64>) -> u64 {
-    let cgroup_limit = cgroup_limit.map_or(DEFAULT_BYTES, |bytes: u64| bytes / 2);
+    let cgroup_limit = cgroup_limit.map_or(u64::MAX, |bytes: u64| bytes / 2);
     let machine = machine.map_or(DEFAULT_BYTES, |bytes| bytes / 4);
-    DEFAULT_BYTES.min(cgroup_limit).min(machine).max(MIN_BYTES)
+    cgroup_limit.min(machine).max(MIN_BYTES)
 }
 
 #[cfg(test)]
@@ -103,16 +107,11 @@ mod tests {
                 pending_write_bytes,
                 feed_bytes,
             } = MemoryBudget::new(total);
-            // At most one active and three immutable memtables exist. The log's other keyspace
-            // stays small.
-            let memtables = 4 * (engine.memtable_bytes + log.memtable_bytes);
+            let memtables = 5 * engine.memtable_bytes + 2 * log.memtable_bytes;
             let caches = engine.cache_bytes + log.block_cache_bytes;
             let rows = engine.row_cache_bytes + engine.overlay_bytes;
             let rest = rows + log.total_cache_bytes + pending_write_bytes + feed_bytes;
             let sum = memtables + caches + rest as u64;
-            // Only the excess over the log's memtable cap is left unassigned.
-            assert_eq!(log.memtable_bytes, (total / 32).min(32 * MIB));
-            let sum = sum + 4 * (total / 32 - log.memtable_bytes);
             assert!(sum <= total && sum > total / 10 * 9, "{sum} of {total}");
         }
     }
@@ -122,7 +121,7 @@ mod tests {
         assert_eq!(clamp_budget(None, None), DEFAULT_BYTES);
         assert_eq!(
             clamp_budget(Some(u64::MAX), Some(64 * DEFAULT_BYTES)),
-            DEFAULT_BYTES
+            16 * DEFAULT_BYTES
         );
         assert_eq!(
             clamp_budget(Some(512 * MIB), Some(64 * DEFAULT_BYTES)),

@@ -53,7 +53,7 @@ use crate::lifecycle::{startup, unsafe_recovery};
 use crate::sequencer::Sequencer;
 use crate::storage::engine;
 use crate::storage::engine::Engine;
-use crate::worker::{consistency_check, expiry, full_compaction, history_gc, lost_leases, tick};
+use crate::worker::{consistency_check, expiry, history_gc, lost_leases, reclaim, tick};
 use crate::{hibernate, lifecycle};
 
 /// Failure to start a store.
@@ -344,7 +344,7 @@ impl Store {
         self.spawn(|host, stop| host.ctx.disk.clone().run(host.ctx.engine.clone(), stop));
         self.spawn(history_gc::run);
         self.spawn(lost_leases::run);
-        self.spawn(full_compaction::run);
+        self.spawn(reclaim::run);
 
         self.spawn(|host, stop| async move {
             let peers = || host.ctx.addresses.peers_of(host.ctx.store);
@@ -428,19 +428,24 @@ fn hibernate_context(
 async fn open_storage(
     dir: &Path,
     config: &Config,
-    log_options: log::LogOptions,
-    engine_options: engine::Options,
+    mut log_options: log::LogOptions,
+    mut engine_options: engine::Options,
 ) -> Result<(LogEngine, Engine, Arc<DiskGuard>), Error> {
     let dir = dir.to_owned();
-    let limits = DiskLimits::new(config.disk_reserve_bytes, config.disk_soft_limit_bytes);
+    let reserve = config.disk_reserve_bytes;
+    let soft_limit = config.disk_soft_limit_bytes;
+    if config.memtable_bytes > 0 {
+        engine_options.memtable_bytes = config.memtable_bytes;
+        log_options.memtable_bytes = config.memtable_bytes.max(1 << 20);
+    }
     let open_all = move || {
         disk_guard::release_reserve_if_full(&dir).map_err(io_error(dir.display()))?;
         if let Some(reason) = quarantine::verification_reason(&dir) {
             tracing::warn!(
                 reason,
-                "the previous run failed; verifying all SSTs before startup"
+                "the previous run failed; verifying the newest files before startup"
             );
-            quarantine::verify_ssts(&dir)?;
+            quarantine::verify_files(&dir)?;
         }
 
         let (engine, log) = blocking::join(
@@ -450,6 +455,11 @@ async fn open_storage(
         let log = log?;
         let engine = engine?;
 
+        let reserve = match reserve {
+            0 => disk_guard::measure_reserve(&dir).map_err(io_error(dir.display()))?,
+            bytes => bytes,
+        };
+        let limits = DiskLimits::new(reserve, soft_limit);
         let disk = DiskGuard::new(&dir, limits).map_err(io_error(dir.display()))?;
         engine.set_history_budget(disk.history_budget());
         Ok((log, engine, Arc::new(disk)))

@@ -12,7 +12,7 @@
 //!
 //! A failure with an unknown cause leaves a [verification request](request_verification), the
 //! `DOUBT` file, instead. The next start then drops the cached pages of its files and verifies
-//! every SST before opening the databases.
+//! the newest ones before opening the databases.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -31,6 +31,10 @@ const FORMAT: u32 = 1;
 
 const MARKER_FILE: &str = "QUARANTINE";
 const VERIFY_REQUEST_FILE: &str = "DOUBT";
+
+/// Bytes of each database that such a start verifies. The failure cannot have touched older files,
+/// and every read and consistency check verifies their checksums.
+const MAX_VERIFIED_BYTES: u64 = 1 << 30;
 
 /// Subdirectories of the store's two databases.
 pub(crate) const DATABASES: [&str; 2] = ["raft", "data"];
@@ -129,7 +133,7 @@ fn quarantine_dir(dir: &Path, marker: &QuarantineMarker) -> PathBuf {
     dir.join(format!("{QUARANTINE_DIR_PREFIX}{}", marker.at_ms))
 }
 
-/// Makes the next start verify all data before using it.
+/// Makes the next start verify the newest data before using it.
 pub(crate) fn request_verification(dir: &Path, reason: &str) -> io::Result<()> {
     data_dir::replace_file(dir, VERIFY_REQUEST_FILE, |file| writeln!(file, "{reason}"))
 }
@@ -147,17 +151,23 @@ pub(crate) fn clear_verification_request(dir: &Path) -> io::Result<()> {
     remove_if_exists(&dir.join(VERIFY_REQUEST_FILE))
 }
 
-/// Verifies every SST of both databases in full. Also drops the page cache for their files, so that
-/// WAL files and manifests are read from disk when the databases are opened.
+/// Verifies the newest SSTs and blob files of both databases in full. Also drops the page cache for
+/// their files, so that WAL files and manifests are read from disk when the databases are opened.
 ///
 /// # Errors
 /// Returns the error for the first SST that is corrupt or unreadable.
-pub(crate) fn verify_ssts(dir: &Path) -> Result<(), wal::OpenError> {
+pub(crate) fn verify_files(dir: &Path) -> Result<(), wal::OpenError> {
     for database in DATABASES {
         let database = dir.join(database);
         drop_page_cache(&database).map_err(|error| wal::OpenError::io(&database, error))?;
-        for sst in wal::list_ssts(&database)? {
-            wal::verify_sst(&sst)?;
+        let mut files = wal::list_files(&database)?;
+        files.sort_by_cached_key(|file| file.path.metadata().and_then(|it| it.modified()).ok());
+        let mut bytes = 0;
+        while bytes < MAX_VERIFIED_BYTES
+            && let Some(newest) = files.pop()
+        {
+            wal::verify_file(&newest)?;
+            bytes += newest.path.metadata().map_or(0, |it| it.len());
         }
     }
     Ok(())
@@ -228,7 +238,7 @@ mod tests {
     fn marker() -> QuarantineMarker {
         let corruption = CorruptionReport {
             file: Some("data/keyspaces/1/tables/7".into()),
-            reason: "SST checksum mismatch".to_owned(),
+            reason: "file checksum mismatch".to_owned(),
         };
         QuarantineMarker::new(corruption, Some((ClusterId(7), StoreId(3))), 99)
     }

@@ -175,7 +175,7 @@ async fn run_store(
 }
 
 /// Handles a startup error. On corruption, quarantines the data directory and notifies the
-/// placement driver. If the cause is unknown, requests a full verification at the next start.
+/// placement driver. If the cause is unknown, requests a verification at the next start.
 async fn handle_start_error(
     dir: &DataDir,
     placement: &PlacementClient,

@@ -1,9 +1,9 @@
 //! Offline integrity check of a stopped store's data directory: `holdfast store verify`.
 //!
-//! First, every SST is read in full and compared with the checksum in its manifest. Then the
-//! databases are opened as at startup: their WALs are verified, and a final batch that a crash left
-//! incomplete, and that was never acknowledged, is truncated. Finally, every Raft log entry and
-//! every row is read and decoded.
+//! First, every SST and blob file is read in full and compared with the checksum in its manifest.
+//! Then the databases are opened as at startup: their WALs are verified, and a final batch that a
+//! crash left incomplete, and that was never acknowledged, is truncated. Finally, every Raft log
+//! entry and every row is read and decoded.
 //!
 //! Nothing is repaired. A corrupt store is rebuilt from the replicas on other stores, under a new
 //! identity.
@@ -48,7 +48,7 @@ const PROGRESS_INTERVAL_ROWS: u64 = 16_384;
 pub struct VerifyReport {
     /// The store's ID, if it ever registered.
     pub store: Option<u64>,
-    /// Number of SST files in both databases.
+    /// Number of SSTs and blob files in both databases.
     pub ssts: u64,
     /// Number of replicas that have data.
     pub ranges: u64,
@@ -58,7 +58,7 @@ pub struct VerifyReport {
     pub entries: u64,
     /// Number of records, including expired ones.
     pub records: u64,
-    /// Number of changes in the history, from the GC revision on.
+    /// Number of replaced records in the history, from the GC revision on.
     pub changes: u64,
     /// Number of idempotency keys.
     pub idempotency_keys: u64,
@@ -169,7 +169,7 @@ struct Verifier<P> {
 impl<P: FnMut(&VerifyReport)> Verifier<P> {
     fn run(&mut self) {
         for database in DATABASES {
-            self.verify_ssts(&self.path.join(database));
+            self.verify_files(&self.path.join(database));
         }
         let log = LogEngine::open(&self.path.join("raft"), log::LogOptions::default());
         let log = self.report.ok_or_record(log);
@@ -192,15 +192,15 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
         }
     }
 
-    fn verify_ssts(&mut self, database: &Path) {
+    fn verify_files(&mut self, database: &Path) {
         let ssts = self
             .report
-            .ok_or_record(wal::list_ssts(database))
+            .ok_or_record(wal::list_files(database))
             .unwrap_or_default();
         for sst in ssts {
             self.report.ssts += 1;
             (self.progress)(&self.report);
-            let verified = wal::verify_sst(&sst).map_err(|error| match error {
+            let verified = wal::verify_file(&sst).map_err(|error| match error {
                 wal::OpenError::Corrupt { file, reason, .. } => {
                     format!("{}: {reason}", file.display())
                 }
@@ -433,7 +433,9 @@ fn check_undo_row(
         record => Some(Header::read(record)?.0.revision),
     };
     let follows = match last.filter(|last| last.key == undo.key) {
-        Some(last) => replaced == (last.kind == UndoKind::Put).then_some(last.revision),
+        Some(last) if last.kind == UndoKind::Put => replaced == Some(last.revision),
+        // The key was created again, which leaves no undo row.
+        Some(last) => Some(last.revision) < replaced && replaced < Some(undo.revision),
         None => replaced < Some(undo.revision),
     };
     if !follows {

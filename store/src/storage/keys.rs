@@ -1,4 +1,4 @@
-//! On-disk key encoding: the layout of the `data` keyspace.
+//! On-disk key encoding: the layout of the data engine.
 //!
 //! | tag | rest of the key | value |
 //! |---|---|---|
@@ -11,6 +11,7 @@
 //! | `0x08`, `0x09` | | [client leases](crate::fsm::leases), in the system range |
 //! | `0x0a` | escaped user key, revision (8 bytes, big endian) | a [large value](crate::storage::record) |
 //! | `0x10` to `0x13` | | [MVCC history](crate::storage::history) |
+//! | `0x14` | start of an interval of value rows | its end: an ingestion may have left values without an owner there |
 //! | `0xf0` | expiry time (8 bytes, big endian), user key | none: the expiry index |
 //! | `0xf1` | lease ID (8 bytes, big endian), user key | none: the lease index |
 //!
@@ -57,6 +58,9 @@ pub const SIZE_SAMPLE: u8 = 0x11;
 pub const REVISION_INDEX: u8 = 0x12;
 /// Key of the store's GC revision.
 pub const GC_REVISION: &[u8] = &[0x13];
+
+/// Tag of the intents of unfinished ingestions.
+pub const INGESTION: u8 = 0x14;
 
 /// The intervals that a range owns through its span, in key order.
 pub const SPAN_INTERVALS: [fn(&Span) -> Interval; 8] = [

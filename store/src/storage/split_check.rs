@@ -5,6 +5,7 @@ use holdfast_common::types::key::{Key, Span};
 
 use super::corruption::Corruption;
 use super::engine::{EngineSnapshot, Error};
+use super::history::HistorySize;
 use super::keys;
 use super::record::StoredRecord;
 
@@ -56,22 +57,31 @@ fn share(current: u64, left: u64, right: u64) -> u64 {
     u64::try_from(share).unwrap_or(current)
 }
 
-/// Finds the key that best halves the bytes of `span`, in one scan. Returns `None` if the span has
-/// fewer than two rows. Scans the whole span, so call it on a blocking thread.
+/// Finds the key that best halves the bytes of `span` and its history. Returns `None` if the span
+/// has fewer than two keys. Scans the whole span, so call it on a blocking thread.
 pub(crate) fn find_middle(view: &EngineSnapshot, span: &Span) -> Result<Option<SplitPoint>, Error> {
     let mut samples = SplitKeySampler::default();
+    let mut history = HistorySize::by_key(view, span)?.into_iter().peekable();
     let mut size = 0;
     let mut keys = 0;
     for row in view.rows(&keys::records(span)) {
         let (user_key, length) = key_and_size(row?)?;
-        samples.offer(&user_key, size, keys);
+        while let Some((deleted, bytes)) = history.next_if(|(key, _)| *key < user_key) {
+            samples.offer(&deleted, bytes, size, keys);
+        }
+        let history_bytes = history
+            .next_if(|(key, _)| *key == user_key)
+            .map_or(0, |it| it.1);
+        samples.offer(&user_key, length + history_bytes, size, keys);
         size += length;
         keys += 1;
     }
+    history.for_each(|(deleted, bytes)| samples.offer(&deleted, bytes, size, keys));
+
     let best = samples
         .candidates
         .into_iter()
-        .min_by_key(|sample| sample.left_size.abs_diff(size / 2));
+        .min_by_key(|sample| sample.offset.abs_diff(samples.total / 2));
     Ok(best.map(|best| SplitPoint {
         at: best.at,
         left_size: best.left_size,
@@ -126,25 +136,31 @@ fn key_and_size((stored, value): (Bytes, Bytes)) -> Result<(Key, u64), Error> {
 #[derive(Default)]
 struct SplitKeySampler {
     candidates: Vec<SplitKeySample>,
+    /// The bytes so far, including history.
+    total: u64,
     spacing: u64,
     next_offset: u64,
 }
 
 struct SplitKeySample {
     at: Key,
+    offset: u64,
     left_size: u64,
     left_keys: u64,
 }
 
 impl SplitKeySampler {
-    fn offer(&mut self, key: &Key, left_size: u64, left_keys: u64) {
+    fn offer(&mut self, key: &Key, bytes: u64, left_size: u64, left_keys: u64) {
+        let offset = self.total;
+        self.total += bytes;
         // Splitting at the first key would leave the left range empty.
-        if left_keys == 0 || left_size < self.next_offset {
+        if offset == 0 || offset < self.next_offset {
             return;
         }
         self.candidates.push(SplitKeySample {
             // The key is a slice of an SST block, which would otherwise stay in memory.
             at: key.copied(),
+            offset,
             left_size,
             left_keys,
         });
@@ -154,9 +170,9 @@ impl SplitKeySampler {
                 keep = !keep;
                 keep
             });
-            self.spacing = (2 * self.spacing).max(2 * left_size / MAX_SAMPLES as u64);
+            self.spacing = (2 * self.spacing).max(2 * offset / MAX_SAMPLES as u64);
         }
-        self.next_offset = left_size + self.spacing;
+        self.next_offset = offset + self.spacing;
     }
 }
 
@@ -174,7 +190,38 @@ pub(crate) fn shortest_separator(before: &[u8], key: &Key) -> Key {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::types::revision::Revision;
+
     use super::*;
+    use crate::storage::engine::{Engine, Options, WriteBatch};
+    use crate::storage::history::{UndoKind, record_change};
+
+    #[tokio::test]
+    async fn history_moves_the_split_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(dir.path(), Options::default()).unwrap();
+        let record = StoredRecord::created_at(1, &[0; 1_000]);
+        let mut batch = WriteBatch::default();
+        for name in ["a", "b", "c", "d", "e", "f"] {
+            batch.put(keys::record(name.as_bytes()), record.disk_form());
+        }
+        let large = StoredRecord::created_at(1, &vec![0; 1 << 20]);
+        for name in ["a", "b"] {
+            let key = Key::new(name).unwrap();
+            record_change(
+                &mut batch,
+                &key,
+                Revision(2),
+                0,
+                UndoKind::Put,
+                Some(&large),
+            );
+        }
+        engine.write(batch);
+
+        let middle = find_middle(&engine.snapshot().await.unwrap(), &Span::everything());
+        assert_eq!(middle.unwrap().unwrap().at, Key::new("b").unwrap());
+    }
 
     #[test]
     fn writes_during_scan_are_shared_proportionally() {
@@ -216,7 +263,8 @@ mod tests {
     fn samples_do_not_pin_their_block() {
         let block = Bytes::from(vec![b'k'; 4096]);
         let mut samples = SplitKeySampler::default();
-        samples.offer(&Key::new(block.slice(..1)).unwrap(), 1, 1);
+        samples.offer(&Key::new("a").unwrap(), 1, 0, 0);
+        samples.offer(&Key::new(block.slice(..1)).unwrap(), 1, 1, 1);
         assert!(block.is_unique());
         assert_eq!(samples.candidates[0].at, Key::new("k").unwrap());
     }

@@ -7,6 +7,7 @@ use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
 use holdfast_common::proto::kv::{IdempotencyKey, IdempotentWriteRequest, Mutation, WriteOutcome};
 use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId};
+use holdfast_lsm::ReclaimMode;
 
 use super::split::{RIGHT, split};
 use super::*;
@@ -175,7 +176,7 @@ async fn history_collected_at_different_times_is_no_divergence() {
     let revision = cluster.revision().await;
     let follower = &cluster.store(cluster.follower(FIRST)).host.ctx.engine;
     follower.advance_gc_revision(revision).await.unwrap();
-    assert!(follower.reclaim_space().await);
+    assert!(follower.reclaim_space(ReclaimMode::Manual).await);
     assert_eq!(suspects(&cluster.check_consistency(FIRST).await), None);
     // The other stores keep their rows until a compaction.
     for (_, store) in cluster.running() {

@@ -2,6 +2,7 @@
 
 use holdfast_common::proto::kv::ScanRequest;
 use holdfast_common::types::key::Span;
+use holdfast_lsm::ReclaimMode;
 
 use super::*;
 use crate::replica::read::scan;
@@ -82,18 +83,23 @@ async fn queue_poll_skips_the_history_of_finished_jobs() {
     cluster.stop_all().await;
 }
 
-/// The values compress well, so the size of the SSTs alone does not show that half of them is dead.
 #[tokio::test]
 async fn space_of_overwritten_rows_is_reclaimed_after_a_restart() {
     let mut cluster = Cluster::with_first_range(1).await;
-    let sst_bytes = |cluster: &Cluster| -> u64 {
-        let ssts = cluster.store(1).host.ctx.engine.stats().ssts;
-        ssts.iter().map(|sst| sst.bytes).sum()
-    };
+    let sst_bytes = |cluster: &Cluster| cluster.store(1).host.ctx.engine.stats().bytes;
+    let value = incompressible(1 << 20);
     for name in 0..20 {
-        cluster.write(&name.to_string(), &"v".repeat(1 << 20)).await;
+        cluster.write(&name.to_string(), &value).await;
     }
-    assert!(cluster.store(1).host.ctx.engine.reclaim_space().await);
+    assert!(
+        cluster
+            .store(1)
+            .host
+            .ctx
+            .engine
+            .reclaim_space(ReclaimMode::Manual)
+            .await
+    );
     let full = sst_bytes(&cluster);
     for name in 0..9 {
         cluster.write(&name.to_string(), "small").await;
@@ -103,7 +109,7 @@ async fn space_of_overwritten_rows_is_reclaimed_after_a_restart() {
     engine.advance_gc_revision(last.next()).await.unwrap();
     cluster.stop(1).await;
     cluster.start(1).await;
-    eventually("a full compaction", || async {
+    eventually("reclamation", || async {
         (sst_bytes(&cluster) < full * 3 / 4).then_some(())
     })
     .await;

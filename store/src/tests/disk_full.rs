@@ -5,9 +5,10 @@ use std::path::PathBuf;
 
 use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome};
 use holdfast_common::proto::placement::Step;
+use holdfast_lsm::ReclaimMode;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::{Cluster, DISK_BYTES, FIRST, Timers, eventually, key, replica};
+use super::{Cluster, DISK_BYTES, FIRST, Timers, eventually, incompressible, key, replica};
 use crate::worker::history_gc::quorum_needs_space;
 
 impl Cluster {
@@ -68,10 +69,9 @@ impl Cluster {
         assert!(matches!(result, Ok(WriteOutcome::Deleted(_))), "{result:?}");
     }
 
-    /// Returns the size of the store's SSTs on disk.
+    /// Returns the size of the store's SSTs and blob files.
     fn sst_bytes(&self, store: usize) -> u64 {
-        let stats = self.store(store).host.ctx.engine.stats();
-        stats.ssts.iter().map(|sst| sst.bytes).sum()
+        self.store(store).host.ctx.engine.stats().bytes
     }
 }
 
@@ -133,23 +133,20 @@ async fn full_follower_is_needed_while_others_lag() {
 async fn full_store_reclaims_space_of_deleted_keys() {
     let cluster = Cluster::with_first_range(1).await;
     let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
-    // Random characters, so that compression does not shrink the SSTs.
-    let random = |_| char::from(holdfast_common::env::clock::random_below(128) as u8);
-    let value: String = (0..1 << 20).map(random).collect();
+    let value = incompressible(1 << 20);
     for name in names {
         cluster.write(name, &value).await;
     }
     cluster.write("small", "1").await;
+    let engine = &cluster.store(1).host.ctx.engine;
+    assert!(engine.reclaim_space(ReclaimMode::Manual).await, "flush");
     cluster.fill_disk(1);
     let disk = &cluster.store(1).host.ctx.disk;
     eventually("puts to be rejected", || async {
         disk.rejects_puts().then_some(())
     })
     .await;
-    eventually("all data to be flushed", || async {
-        (cluster.sst_bytes(1) > 8 << 20).then_some(())
-    })
-    .await;
+    assert!(cluster.sst_bytes(1) > 8 << 20);
     for name in names {
         cluster.delete_key(name).await;
     }

@@ -193,10 +193,17 @@ async fn history_is_measured_apart_from_the_range_size() {
     cluster.write("a", &"v".repeat(1 << 20)).await;
     cluster.write("a", "small").await;
     let state = cluster.store(1).host.replica(FIRST).unwrap().shared.clone();
+    let mut range = (*state.read().descriptor.clone().unwrap()).clone();
     eventually("a measurement", || async {
-        (state.history_bytes() > 1 << 20).then_some(())
+        (state.history_bytes(&range) > 1 << 20).then_some(())
     })
     .await;
+    range.epoch.bounds += 1;
+    assert_eq!(
+        state.history_bytes(&range),
+        0,
+        "it does not hold after a split"
+    );
     assert!(state.read().size_bytes < 100);
     cluster.stop_all().await;
 }

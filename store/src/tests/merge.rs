@@ -94,13 +94,16 @@ impl Cluster {
     /// follower.
     async fn snapshot_file(&self, store: usize) -> (TempDir, PathBuf) {
         let engine = &self.store(store).host.ctx.engine;
-        let snapshot = snapshot::take(engine, FIRST).await.unwrap().unwrap();
-        let SnapshotData::Local(spool) = snapshot.snapshot else {
+        let snapshot = snapshot::take(engine, FIRST, Default::default())
+            .await
+            .unwrap()
+            .unwrap();
+        let SnapshotData::Local(content) = snapshot.snapshot else {
             panic!("not local")
         };
         let dir = TempDir::new().unwrap();
         let file = dir.path().join("snapshot");
-        spool.spool(&file).unwrap();
+        crate::tests::write_snapshot(content.parts(), &file);
         (dir, file)
     }
 

@@ -170,7 +170,7 @@ fn config(store: StoreId) -> Config {
     Config {
         name: format!("store-{store}"),
         rpc: "127.0.0.1:0".to_owned(),
-        disk_reserve_bytes: 0,
+        disk_reserve_bytes: 1,
         disk_soft_limit_bytes: DISK_BYTES,
         shutdown_grace_ms: 300,
         ..Config::default()
@@ -619,4 +619,20 @@ where
     clock::timeout(TIMEOUT, poll)
         .await
         .unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+}
+
+/// Writes a snapshot to a file, as a receiver does, and returns its length.
+pub(crate) fn write_snapshot(
+    parts: holdfast_raft::types::SnapshotParts,
+    path: &std::path::Path,
+) -> u64 {
+    let content = parts.map(Result::unwrap).collect::<Vec<_>>().concat();
+    std::fs::write(path, &content).unwrap();
+    content.len() as u64
+}
+
+/// Returns random characters, which compression does not shrink.
+fn incompressible(bytes: usize) -> String {
+    let random = |_| char::from(holdfast_common::env::clock::random_below(128) as u8);
+    (0..bytes).map(random).collect()
 }

@@ -9,14 +9,15 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_common::types::revision::Revision;
 use holdfast_lsm::wal;
 use holdfast_raft::log::{self, LocalWrite, LogBounds, LogEngine};
 use holdfast_raft::types::{Command, Entry, LogId, Payload, Vote};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use tempfile::TempDir;
 
-use crate::storage::engine;
 use crate::storage::engine::{Engine, WriteBatch};
+use crate::storage::{engine, keys};
 
 const GROUPS: [(RangeId, ReplicaId); 3] = [
     (RangeId(1), ReplicaId(11)),
@@ -58,7 +59,7 @@ fn engine_options() -> engine::Options {
     engine::Options {
         cache_bytes: 1 << 20,
         row_cache_bytes: 0,
-        memtable_bytes: 1 << 20,
+        memtable_bytes: 256 << 10,
         ..engine::Options::default()
     }
 }
@@ -110,11 +111,12 @@ async fn write_data(dir: &Path, rng: &mut Rng) {
     let key = |number: u64| Bytes::from(format!("\u{2}key{number:05}"));
     // Write until some data is in SSTs and more is only in the WAL.
     let mut number = 0;
-    while engine.stats().ssts.len() < 3 {
+    while engine.stats().files < 9 {
         let mut batch = WriteBatch::default();
         for _ in 0..20 {
             let len = 200 + rng.below(3_000) as usize;
             batch.put(key(number), rng.bytes(len));
+            batch.put(keys::value_row(b"large", Revision(number)), rng.bytes(len));
             batch.delete(key(number / 2 + 1));
             number += 1;
         }
@@ -137,7 +139,9 @@ impl Baseline {
 
 async fn rows(engine: &Engine) -> Result<Rows, engine::Error> {
     let view = engine.snapshot().await?;
-    let rows: Rows = view.range(b"\x01", b"\xff").collect::<Result<_, _>>()?;
+    let values = view.rows(&keys::Interval::of_tag(keys::VALUE));
+    let rows = view.range(b"\x01", b"\xff").chain(values);
+    let rows: Rows = rows.collect::<Result<_, _>>()?;
     for (key, value) in &rows {
         assert_eq!(
             engine.get(key)?.as_ref(),
@@ -195,9 +199,9 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     paths
 }
 
-fn is_sst(file: &Path) -> bool {
+fn is_data_file(file: &Path) -> bool {
     file.parent()
-        .is_some_and(|parent| parent.ends_with("tables"))
+        .is_some_and(|parent| parent.ends_with("tables") || parent.ends_with("blobs"))
 }
 
 fn copy(from: &Path) -> TempDir {
@@ -225,9 +229,10 @@ fn content_end(bytes: &[u8]) -> u64 {
 /// Corrupts one file. Returns its path and a description of the change.
 fn corrupt_random_file(dir: &Path, rng: &mut Rng) -> (PathBuf, String) {
     let files = files(dir);
-    // Half of the time, pick a WAL file or an SST, since they make up most of the data on disk.
+    // Half of the time, pick a WAL file, an SST or a blob file, since they make up most of the data
+    // on disk.
     let is_large = |file: &&PathBuf| {
-        is_sst(file) || file.extension().is_some_and(|extension| extension == "jnl")
+        is_data_file(file) || file.extension().is_some_and(|extension| extension == "jnl")
     };
     let large: Vec<_> = files.iter().filter(is_large).collect();
     let file = match rng.below(2) {
@@ -266,12 +271,12 @@ fn corrupt_random_file(dir: &Path, rng: &mut Rng) -> (PathBuf, String) {
     (file, description)
 }
 
-/// Returns true if any SST does not match its manifest.
+/// Returns true if any SST or blob file does not match its manifest.
 fn scrub(dir: &Path) -> Result<bool, wal::OpenError> {
     let mut detected = false;
     for database in ["raft", "data"] {
-        for table in wal::list_ssts(&dir.join(database))? {
-            match wal::verify_sst(&table) {
+        for table in wal::list_files(&dir.join(database))? {
+            match wal::verify_file(&table) {
                 Err(wal::OpenError::Corrupt { .. }) => detected = true,
                 result => result?,
             }
@@ -306,10 +311,10 @@ async fn corruption_is_detected_or_harmless() {
         );
         let is_changed =
             fs::read(dir.path().join(&file)).ok() != fs::read(baseline.dir.path().join(&file)).ok();
-        if is_sst(&file) && is_changed {
+        if is_data_file(&file) && is_changed {
             assert!(
                 scrub(dir.path()).unwrap_or(true),
-                "{case}: the SST checksum missed the corruption"
+                "{case}: the file checksum missed the corruption"
             );
         }
         let opened = dir.path().to_owned();

@@ -314,7 +314,7 @@ fn config(dir: &Path, placement: &str) -> Config {
         http: free_address(),
         rpc: free_address(),
         placement: vec![placement.to_owned()],
-        disk_reserve_bytes: 0,
+        disk_reserve_bytes: 1,
         shutdown_grace_ms: 200,
         ..Config::default()
     }

@@ -35,7 +35,7 @@ async fn single_replica_serves_after_restart() {
     cluster.stop_all().await;
 }
 
-/// The store verifies all its data on disk before using it.
+/// The store verifies its newest data on disk before using it.
 #[tokio::test]
 async fn store_serves_after_startup_verification() {
     let mut cluster = Cluster::with_first_range(1).await;

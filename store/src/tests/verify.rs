@@ -49,7 +49,7 @@ async fn healthy_store_is_fully_read_and_unchanged() {
     let report = verify_store(&cluster).await;
     assert_eq!((report.corrupt, report.orphans), (0, 0), "{report:?}");
     assert_eq!((report.ranges, report.logs, report.records), (1, 1, 50));
-    assert_eq!(report.changes, 50);
+    assert_eq!(report.changes, 0, "a new key replaces no record");
     assert!(report.entries >= 50 && report.outcomes > 0, "{report:?}");
     assert_eq!(
         verify_store(&cluster).await,
@@ -94,12 +94,13 @@ async fn corrupt_rows_are_reported_and_the_rest_is_read() {
 #[tokio::test]
 async fn corrupt_history_is_reported() {
     let cluster = stopped_store_with_rows(3).await;
-    let undo = |name: &[u8]| undo_key(name, Revision(1 << 60), 0, UndoKind::Put, false);
-    // The second row claims that an existing key was absent.
-    let rows: [(Bytes, &[u8]); 2] = [(undo(b"k000"), b"garbage"), (undo(b"k001"), b"")];
+    let undo = |name: &[u8]| undo_key(name, Revision(1 << 60), 0, UndoKind::Delete, None);
+    // The second row claims to replace a record that is newer than the change.
+    let newer = b"\x01\0\0\0\0\0\0\0\0\x20";
+    let rows: [(Bytes, &[u8]); 2] = [(undo(b"k000"), b"garbage"), (undo(b"k001"), newer)];
     inject_rows(cluster.members[0].dir.path(), &rows).await;
     let report = verify_store(&cluster).await;
-    assert_eq!((report.changes, report.corrupt), (5, 2), "{report:?}");
+    assert_eq!((report.changes, report.corrupt), (2, 2), "{report:?}");
 }
 
 #[tokio::test]

@@ -2,8 +2,7 @@
 //! the sequencer to compact when that exceeds `history_retention_bytes` or a quorum needs space.
 //!
 //! The worker deletes only old value rows, and wakes no range. Compactions drop the other rows
-//! below the GC revision, and a [full compaction](super::full_compaction) starts when they take
-//! much space.
+//! below the GC revision, and [reclamation](super::reclaim) those that they do not reach.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +23,7 @@ use crate::storage::history::HistorySize;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Interval between measurements of the history size, as a multiple of the last measurement's
-/// duration. It is capped at five times [`INTERVAL`].
+/// duration. It is capped at 30 times [`INTERVAL`].
 const MEASUREMENT_PAUSE_FACTOR: u32 = 50;
 
 /// Bytes of history below which a store does not shorten the retention of the whole cluster.
@@ -60,7 +59,7 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
             size = measure(host).await?;
             measured = state;
             next_measurement =
-                started + (MEASUREMENT_PAUSE_FACTOR * started.elapsed()).min(5 * INTERVAL);
+                started + (MEASUREMENT_PAUSE_FACTOR * started.elapsed()).min(30 * INTERVAL);
         }
         METRICS.history_bytes.set(size.total() as f64);
         METRICS.gc_revision.set(engine.gc_revision().0 as f64);
@@ -102,16 +101,16 @@ async fn measure(host: &Host) -> Result<HistorySize, Error> {
     let mut replicas: Vec<_> = host
         .replicas()
         .iter()
-        .filter_map(|replica| Some((replica.descriptor()?.span.clone(), replica.shared.clone())))
-        .filter(|(span, _)| !span.is_system())
+        .filter_map(|replica| Some((replica.descriptor()?, replica.shared.clone())))
+        .filter(|(range, _)| !range.span.is_system())
         .collect();
-    replicas.sort_by(|a, b| a.0.start().cmp(b.0.start()));
-    let (spans, states): (Vec<_>, Vec<_>) = replicas.into_iter().unzip();
+    replicas.sort_by(|a, b| a.0.span.start().cmp(b.0.span.start()));
+    let spans = Vec::from_iter(replicas.iter().map(|(range, _)| range.span.clone()));
     let engine = &host.ctx.engine;
     let sizes = engine.read(move |view| HistorySize::measure(view, &spans));
     let sizes = sizes.await?;
-    for (state, bytes) in states.iter().zip(&sizes.by_span) {
-        state.set_history_bytes(*bytes);
+    for ((range, state), bytes) in replicas.iter().zip(&sizes.by_span) {
+        state.set_history_bytes(range, *bytes);
     }
     Ok(sizes)
 }

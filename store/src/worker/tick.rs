@@ -16,7 +16,7 @@ use crate::health::HealthMonitor;
 use crate::host::Host;
 use crate::metrics::{GroupState, HibernationRole, METRICS};
 use crate::replica::Replica;
-use crate::replica::log_retention::CheckpointNeed;
+use crate::replica::log_retention::{CHECKPOINT_BYTES, CheckpointNeed};
 use crate::replica::read::lease::VoterStatus;
 
 /// Time between ticks.
@@ -51,7 +51,14 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         let active = tick_replicas(&host, full_scan, now);
         health.tick(&host, full_scan, now);
         if full_scan || active.len() <= MAX_LOG_GC_CHECKS_PER_TICK {
-            gc_raft_logs(&active, now).await;
+            // Above the budget, even an idle replica must give up what it retains for a peer.
+            let budget = host.ctx.disk.log_budget();
+            if full_scan && host.db.log.retained_bytes() > budget {
+                let all = host.replicas();
+                gc_raft_logs(&all, Some(budget / all.len().max(1) as u64), now).await;
+            } else {
+                gc_raft_logs(&active, None, now).await;
+            }
         }
 
         if tick.is_multiple_of(METRICS_TICKS) {
@@ -90,17 +97,22 @@ fn tick_replicas(host: &Host, full_scan: bool, now: Instant) -> Vec<Arc<Replica>
 
 /// Runs Raft log GC. Truncating one replica's log syncs the data written by all replicas, so other
 /// eligible replicas truncate at the same time.
-async fn gc_raft_logs(replicas: &[Arc<Replica>], now: Instant) {
+async fn gc_raft_logs(replicas: &[Arc<Replica>], share: Option<u64>, now: Instant) {
     let needs: Vec<_> = replicas
         .iter()
         .map(|replica| replica.checkpoint_need(now))
         .collect();
-    let any_due = needs.contains(&CheckpointNeed::Due);
+    let gains = needs.iter().map(|need| match need {
+        CheckpointNeed::No => 0,
+        CheckpointNeed::Piggyback(bytes) => *bytes,
+        CheckpointNeed::Due => CHECKPOINT_BYTES,
+    });
+    let any_due = gains.sum::<u64>() >= CHECKPOINT_BYTES;
     for (replica, need) in replicas.iter().zip(needs) {
         if any_due && need != CheckpointNeed::No {
             replica.checkpoint().await;
         }
-        replica.purge_log().await;
+        replica.purge_log(share).await;
     }
 }
 
@@ -108,12 +120,12 @@ async fn gc_raft_logs(replicas: &[Arc<Replica>], now: Instant) {
 fn update_flow_control(host: &Host, now: Instant) {
     let pressure = host.ctx.engine.pressure();
     host.ctx.flow.tick(&pressure, now);
-    host.ctx
-        .disk
-        .reserve_for_compaction(pressure.backlog.next_compaction_bytes);
+    let stats = host.ctx.engine.stats();
+    host.ctx.disk.reserve_for_compaction(stats.working_bytes);
+    METRICS.dead_bytes.set(stats.dead_bytes as f64);
     METRICS
         .pending_compaction
-        .set(pressure.backlog.pending_bytes as f64);
+        .set(pressure.pending_bytes as f64);
     METRICS.l0_runs.set(pressure.l0_runs as f64);
 }
 

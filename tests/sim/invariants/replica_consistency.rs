@@ -52,7 +52,7 @@ fn compare(cluster: &SimCluster, results: &ClientResults, range: &Range) -> anyh
             .world
             .volumes()
             .for_dir(&machine.store_dir().join("data"));
-        let disk = volume.lock().rows("data");
+        let [disk, values] = ["data", "values"].map(|keyspace| volume.lock().rows(keyspace));
         let stored = disk
             .get(keys::GC_REVISION)
             .map(|stored| stored[..].try_into());
@@ -60,7 +60,8 @@ fn compare(cluster: &SimCluster, results: &ClientResults, range: &Range) -> anyh
         gc_revision = gc_revision.max(own_gc_revision.0);
 
         let within = |interval: keys::Interval| disk.range(interval.start..interval.end);
-        let mut values = BTreeMap::from_iter(within(keys::value_rows(&span)));
+        let keys::Interval { start, end } = keys::value_rows(&span);
+        let mut values = BTreeMap::from_iter(values.range(start..end));
         let mut rows: Vec<(Bytes, Bytes)> = Vec::new();
         for (key, row) in within(keys::records(&span)).chain(within(keys::undo_rows(&span))) {
             rows.push((key.clone(), row.clone()));

@@ -294,6 +294,32 @@ impl NetnsCluster {
             .flat_map(MemberProcess::log_errors)
             .collect()
     }
+
+    /// Returns the steps of space reclamation that the stores have run since their last start.
+    pub async fn reclaim_steps(&self) -> anyhow::Result<u64> {
+        let mut steps = 0;
+        for store in self.with_role(MemberRole::Store) {
+            let url = self.processes[store].url(MemberRole::Store);
+            let text = reqwest::Client::builder()
+                .no_proxy()
+                .build()?
+                .get(format!("{url}/metrics"))
+                .send()
+                .await?
+                .text()
+                .await?;
+            let value = |line: &str| {
+                line.strip_prefix("holdfast_engine_reclaim_steps_total ")?
+                    .parse::<u64>()
+                    .ok()
+            };
+            steps += text
+                .lines()
+                .find_map(value)
+                .context("a store lacks the metric")?;
+        }
+        Ok(steps)
+    }
 }
 
 /// A fault injected into `fsync` and `fdatasync`.

@@ -22,6 +22,9 @@ const SEPARATE_STORES: usize = 4;
 const TMPFS_OPTIONS: &str = "size=1g";
 const DISK_RESERVE_BYTES: u64 = 128 << 20;
 
+/// Small enough that flushes, compactions and space reclamation run throughout a test.
+const MEMTABLE_BYTES: u64 = 256 << 10;
+
 /// A member's configuration and, while it is running, its process.
 pub(super) struct MemberProcess {
     pub(super) config: Member,
@@ -126,11 +129,15 @@ impl MemberProcess {
             .args(["netns", "exec", &namespace(self.member)])
             .arg(inner.get_program())
             .args(inner.get_args())
-            .env("FAILPOINTS", &self.failpoints)
-            .envs(["STORE", "SERVER"].map(|role| {
-                let name = format!("HOLDFAST_{role}_DISK_RESERVE_BYTES");
-                (name, DISK_RESERVE_BYTES.to_string())
-            }));
+            .env("FAILPOINTS", &self.failpoints);
+        for role in ["STORE", "SERVER"] {
+            for (name, bytes) in [
+                ("DISK_RESERVE", DISK_RESERVE_BYTES),
+                ("MEMTABLE", MEMTABLE_BYTES),
+            ] {
+                command.env(format!("HOLDFAST_{role}_{name}_BYTES"), bytes.to_string());
+            }
+        }
         if self.config.role != MemberRole::Router {
             command
                 .env("LD_PRELOAD", faketime_library()?)

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_common::testing::simulation;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use reqwest::{Method, RequestBuilder, header};
 use serde_json::{Value, json};
@@ -123,7 +124,10 @@ impl Recorder {
 
     /// Returns a string that is unique within the history.
     pub(crate) fn unique_value(&self) -> String {
-        self.shared.now().to_string()
+        // Some values are large enough for a blob file. The simulation lowers that limit instead.
+        let number = self.shared.now();
+        let is_large = number.is_multiple_of(7) && !simulation::is_active();
+        format!("{number}{}", ".".repeat(if is_large { 1_024 } else { 0 }))
     }
 
     pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {

@@ -142,6 +142,11 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
             break;
         }
     }
+    if number >= 4 && total.reclaim_steps == 0 {
+        total
+            .failures
+            .push("no store reclaimed any space".to_owned());
+    }
     finish_run(cluster, &total, args.keep, started.elapsed())
 }
 

@@ -52,6 +52,8 @@ pub(crate) struct FaultReport {
     snapshots: usize,
     /// Number of events that watchers received.
     watch_events: usize,
+    /// The most steps of space reclamation that the stores reported after one round.
+    pub(crate) reclaim_steps: u64,
     statuses: BTreeMap<u16, usize>,
     admin_ops: AdminOpCounts,
     writable_after: Duration,
@@ -150,6 +152,7 @@ impl Round<'_> {
             survived_failed_syncs,
         } = summary?;
         report.faults = faults;
+        report.reclaim_steps = cluster.reclaim_steps().await?;
         report.postponed = postponed;
         ensure!(
             survived_failed_syncs == 0,
@@ -230,6 +233,7 @@ impl FaultReport {
         self.unknown += other.unknown;
         self.snapshots += other.snapshots;
         self.watch_events += other.watch_events;
+        self.reclaim_steps = self.reclaim_steps.max(other.reclaim_steps);
         for (status, count) in other.statuses {
             *self.statuses.entry(status).or_default() += count;
         }
@@ -269,6 +273,11 @@ impl fmt::Display for FaultReport {
             self.watch_events,
             self.writable_after.as_secs_f64(),
             self.replicated_after.as_secs_f64()
+        )?;
+        writeln!(
+            formatter,
+            "  at least {} steps of space reclamation",
+            self.reclaim_steps
         )?;
         write!(formatter, "  {} failures", self.failures.len())?;
         for failure in self.failures.iter().take(20) {

@@ -1,12 +1,12 @@
-//! The compaction thread.
+//! The compaction threads.
 //!
 //! fjall's workers treat a full disk as fatal, cannot be cancelled, compact only after a flush, and
-//! spin if there are several. So fjall gets a strategy with very high thresholds, and this thread
-//! calls lsm-tree's leveled compaction. A compaction filter, which lsm-tree calls for each value,
-//! aborts a compaction when the disk is almost full, the caller cancels it or the database closes.
+//! spin if there are several. So fjall gets a strategy with very high thresholds, and these threads
+//! call lsm-tree. A compaction filter, which lsm-tree calls for each value, aborts a compaction
+//! when the disk is almost full or the database closes.
 
+use std::cell::RefCell;
 use std::io::{self, ErrorKind};
-use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,29 +18,20 @@ use fjall::compaction::filter::{
 };
 use fjall::{AbstractTree as _, LsmError, Result, SeqNo};
 use holdfast_common::env::clock;
-use lsm_tree::compaction::{CompactionStrategy, PullDown};
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
 use super::database::{BackgroundSignals, FjallShared};
 use super::keyspace::Keyspace;
-use crate::stats::CompactionBacklog;
-use crate::{GarbageFilter, LEVELS, Options};
+use super::level_locks::{LevelGuard, LevelLocks, SHAPE};
+use super::levels::{Compaction, URGENT_L0_SSTS};
+use super::reached;
+use super::reclaim::Relocation;
+use crate::KeyspaceKind;
 
 /// Disk space that flushes and compactions leave for the WAL, in bytes.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 
 /// Bytes that a compaction writes between two checks of the free space.
 const CHECK_BYTES: usize = 1 << 20;
-
-/// Level 0 runs at which a compaction starts even if a copy of its input does not fit. Its output
-/// may be smaller, and writes will stall soon.
-const URGENT_RUNS: usize = 12;
-
-/// Level 0 runs at which a full compaction no longer flushes first. It is well above
-/// [`URGENT_RUNS`], because on a full disk level 0 may be impossible to compact until the
-/// memtable's tombstones are flushed.
-const MAX_FLUSH_RUNS: usize = 28;
 
 /// Bounds of the delay before a compaction that ran out of space is retried. No compaction runs
 /// during the delay, so it must stay short: commits stall if level 0 fills up meanwhile.
@@ -53,13 +44,9 @@ pub(super) struct CompactionControl {
     dir: PathBuf,
     /// [`MIN_FREE_BYTES`], except in tests.
     pub(super) min_free_bytes: AtomicU64,
-    /// Size of the memtables that are being flushed. A compaction leaves this much space for them.
+    /// Size of the memtables that are being flushed. Other work leaves this much space for them.
     pub(super) flushing_bytes: AtomicU64,
     is_stopped: AtomicBool,
-    /// A compaction is writing SSTs and has not touched the manifest, so an error changes nothing.
-    is_abortable: AtomicBool,
-    /// The reply channel of the full compaction that is running.
-    requester: Mutex<Option<oneshot::Sender<bool>>>,
 }
 
 impl CompactionControl {
@@ -79,16 +66,29 @@ impl CompactionControl {
         self.is_stopped.load(Ordering::Relaxed)
     }
 
-    fn is_cancelled(&self) -> bool {
-        self.requester
-            .lock()
-            .as_ref()
-            .is_some_and(oneshot::Sender::is_closed)
+    /// Counts `bytes` of a job's output in `unchecked`. Fails if the job must be aborted.
+    pub(super) fn admit(&self, unchecked: &mut usize, bytes: usize) -> io::Result<()> {
+        if self.is_stopped() {
+            return Err(io::Error::new(
+                ErrorKind::Interrupted,
+                "the database is closing",
+            ));
+        }
+        *unchecked += bytes;
+        if *unchecked >= CHECK_BYTES {
+            *unchecked = 0;
+            if !self.has_space(0) {
+                return Err(ErrorKind::StorageFull.into());
+            }
+        }
+        Ok(())
     }
 
-    /// True if writing `bytes` leaves enough free space, or if the file system does not report it.
+    /// True if writing `bytes` beside the running flushes leaves enough free space, or if the file
+    /// system does not report it.
     pub(super) fn has_space(&self, bytes: u64) -> bool {
-        let needed = bytes.saturating_add(self.min_free_bytes.load(Ordering::Relaxed));
+        let needed = bytes + self.flushing_bytes.load(Ordering::Relaxed);
+        let needed = needed.saturating_add(self.min_free_bytes.load(Ordering::Relaxed));
         let disk = rustix::fs::statvfs(&self.dir).ok();
         disk.is_none_or(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= needed)
     }
@@ -101,26 +101,28 @@ pub(super) fn disabled() -> Arc<Leveled> {
     Arc::new(strategy.with_table_target_size(1 << 50))
 }
 
-type FilterByKeyspace = dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Sync;
-
-/// The compaction filter of each keyspace.
-pub(super) fn filters(
-    control: &Arc<CompactionControl>,
-    options: &Options,
-) -> Arc<FilterByKeyspace> {
-    let control = Arc::clone(control);
-    let keyspaces = options.keyspaces.clone();
-    Arc::new(move |name| {
-        let (_, is_garbage) = keyspaces.iter().find(|(candidate, _)| *candidate == name)?;
-        Some(Arc::new(FilterFactory(AssertUnwindSafe(AbortingFilter {
-            control: Arc::clone(&control),
-            is_garbage: is_garbage.clone(),
-            unchecked_bytes: 0,
-        }))))
-    })
+/// The result of a job that did not fail the database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Outcome {
+    Unchanged,
+    /// The keyspace is unchanged, because the job did not fit on the disk.
+    NoSpace,
+    Changed,
 }
 
-struct FilterFactory(AssertUnwindSafe<AbortingFilter>);
+pub(super) fn is_out_of_space(error: &LsmError) -> bool {
+    let kinds = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded];
+    matches!(error, LsmError::Io(error) if kinds.contains(&error.kind()))
+}
+
+// lsm-tree creates and calls a filter on the compacting thread, but passes it no context.
+thread_local! {
+    static NEXT_FILTER: RefCell<Option<JobFilter>> = const { RefCell::new(None) };
+    /// Empty only while the thread's compaction writes its output.
+    static SHAPE_GUARD: RefCell<Option<LevelGuard>> = const { RefCell::new(None) };
+}
+
+pub(super) struct FilterFactory;
 
 impl Factory for FilterFactory {
     fn name(&self) -> &str {
@@ -128,175 +130,164 @@ impl Factory for FilterFactory {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        self.0.control.is_abortable.store(true, Ordering::Relaxed);
-        Box::new(self.0.clone())
+        SHAPE_GUARD.take();
+        Box::new(OptionalFilter(NEXT_FILTER.take()))
     }
 }
 
-#[derive(Clone)]
-struct AbortingFilter {
+/// Empty on fjall's worker.
+struct OptionalFilter(Option<JobFilter>);
+
+struct JobFilter {
     control: Arc<CompactionControl>,
-    is_garbage: Option<GarbageFilter>,
+    locks: Arc<LevelLocks>,
+    kind: KeyspaceKind,
+    relocation: Option<Relocation>,
     unchecked_bytes: usize,
 }
 
-impl CompactionFilter for AbortingFilter {
+impl CompactionFilter for OptionalFilter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        if self.control.is_stopped() {
-            return Err(io::Error::new(
-                ErrorKind::Interrupted,
-                "cancelled: the database is closing",
-            )
-            .into());
-        }
-
-        if self
-            .is_garbage
-            .as_ref()
-            .is_some_and(|filter| filter(item.key()))
+        let Some(job) = &mut self.0 else {
+            return Ok(Verdict::Keep);
+        };
+        let key = item.key();
+        let (verdict, bytes) = if job.kind.is_garbage(key) {
+            (Verdict::Destroy, 0)
+        } else if !item.is_indirection() {
+            (Verdict::Keep, key.len() + item.value()?.len())
+        } else if let Some(relocation) = &mut job.relocation
+            && let Some(value) = relocation.take(key)?
         {
-            return Ok(Verdict::Destroy);
-        }
-
-        self.unchecked_bytes += item.key().len() + item.value()?.len();
-        if self.unchecked_bytes >= CHECK_BYTES {
-            self.unchecked_bytes = 0;
-            if self.control.is_cancelled() {
-                return Err(
-                    io::Error::new(ErrorKind::Interrupted, "cancelled by the caller").into(),
-                );
-            }
-            let flushing_bytes = self.control.flushing_bytes.load(Ordering::Relaxed);
-            if !self.control.has_space(flushing_bytes) {
-                return Err(io::Error::from(ErrorKind::StorageFull).into());
-            }
-        }
-        Ok(Verdict::Keep)
+            // lsm-tree writes the value to a new blob file, and counts the old blob as dead.
+            reached("moving-values");
+            let bytes = value.len();
+            (Verdict::ReplaceValue(value.into()), bytes)
+        } else {
+            (Verdict::Keep, key.len())
+        };
+        job.control.admit(&mut job.unchecked_bytes, bytes)?;
+        Ok(verdict)
     }
 
     fn finish(self: Box<Self>) {
-        self.control.is_abortable.store(false, Ordering::Relaxed);
+        reached("merged");
+        SHAPE_GUARD.set(self.0.map(|job| job.locks.lock(SHAPE)));
     }
 }
 
 /// Compacts whenever a version changes, until the database closes or fails.
 pub(super) fn run(shared: &FjallShared) -> Result<()> {
-    let mut retry_after = None;
-    loop {
-        let mut signals = shared.signals.lock();
-        let is_idle = |signals: &mut BackgroundSignals| {
-            let is_due = signals.needs_compaction && retry_after.is_none();
-            !is_due && signals.full_compaction.is_none() && !shared.control.is_stopped()
-        };
-        match retry_after {
-            Some(delay) => _ = shared.changed.wait_while_for(&mut signals, is_idle, delay),
-            None => shared.changed.wait_while(&mut signals, is_idle),
-        }
-        signals.needs_compaction = false;
-        let request = signals.full_compaction.take();
-        drop(signals);
-
-        let mut result = Ok(true);
-        if let Some(reply) = request {
-            *shared.control.requester.lock() = Some(reply);
-            result = compact_fully(shared);
-            if let (Some(reply), Ok(is_done)) = (shared.control.requester.lock().take(), &result) {
-                let _ = reply.send(*is_done);
-            }
-        }
+    while !shared.control.is_stopped() {
+        let seen = shared.signals.lock().changes;
         let started = clock::now();
-        let result = result.and_then(|_| compact_due(shared));
-        if shared.control.is_stopped() {
-            return Ok(());
+        let mut outcome = Outcome::Unchanged;
+        for keyspace in &shared.keyspaces {
+            outcome = outcome.max(compact_due(shared, keyspace)?);
         }
-        // A failed attempt takes space from other writers, so most of the time is spent waiting.
-        retry_after =
-            (!result?).then(|| (8 * started.elapsed()).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY));
+
+        let mut signals = shared.signals.lock();
+        let is_open = |_: &mut BackgroundSignals| !shared.control.is_stopped();
+        if outcome == Outcome::NoSpace {
+            // A failed attempt takes space from other writers, so most of the time is spent
+            // waiting.
+            let delay = (8 * started.elapsed()).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+            shared.changed.wait_while_for(&mut signals, is_open, delay);
+        } else {
+            shared
+                .changed
+                .wait_while(&mut signals, |it| it.changes == seen && is_open(it));
+        }
     }
+    Ok(())
 }
 
-/// Runs at most one leveled compaction per keyspace. Returns false if one lacked space.
-fn compact_due(shared: &FjallShared) -> Result<bool> {
-    let mut had_space = true;
-    for keyspace in &shared.keyspaces {
-        let stats = keyspace.stats();
-        let input_bytes = CompactionBacklog::of(&stats).next_compaction_bytes;
-        // If most rows are garbage, the size of the input says little about the output.
-        let may_fit = input_bytes == 0
-            || keyspace.is_mostly_garbage
-            || stats.l0_runs >= URGENT_RUNS
-            || shared.control.has_space(input_bytes);
-        if may_fit && compact(shared, keyspace, Arc::new(Leveled::default()))? {
+/// Runs the first due compaction whose levels are free, which fits, and which changes something.
+pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<Outcome> {
+    let mut outcome = Outcome::Unchanged;
+    let mut is_l0_blocked = false;
+    for attempt in 0.. {
+        // A thread that holds one of these locks looks for more work afterwards.
+        let Some(shape_guard) = keyspace.locks.try_lock(SHAPE) else {
+            return Ok(outcome);
+        };
+        let shape = keyspace.version().shape;
+        let Some(&compaction) = shape.due().get(attempt) else {
+            break;
+        };
+        let Some(_levels) = keyspace.locks.try_lock(compaction.levels()) else {
             continue;
+        };
+
+        // The output may be much smaller than the input, which is worth a try before writes stall.
+        // The filter then checks the space, but it is not called for tombstones.
+        let is_l0 = compaction.levels().contains(&0);
+        let is_worth_trying = matches!(keyspace.kind, KeyspaceKind::Log(_))
+            || (is_l0 && shape.levels[0].ssts >= URGENT_L0_SSTS);
+        let (bytes, tombstone_bytes) = shape.input_bytes(compaction);
+        let needed = if is_worth_trying {
+            tombstone_bytes
+        } else {
+            bytes
+        };
+        let may_fit = needed < CHECK_BYTES as u64 || shared.control.has_space(needed);
+        let result = match may_fit {
+            true => compact(shared, keyspace, compaction, shape_guard, None)?,
+            false => Outcome::NoSpace,
+        };
+        if result == Outcome::Changed {
+            return Ok(result);
         }
-        if keyspace.is_l0_full() {
-            // Commits wait for this compaction. Failing lets the other replicas take over.
-            return Err(io::Error::from(ErrorKind::StorageFull).into());
-        }
-        had_space = false;
+        outcome = outcome.max(result);
+        is_l0_blocked |= is_l0 && result == Outcome::NoSpace;
     }
-    Ok(had_space)
+
+    if is_l0_blocked && keyspace.is_l0_full() {
+        // Commits wait for this compaction. Failing lets the other replicas take over.
+        return Err(io::Error::from(ErrorKind::StorageFull).into());
+    }
+    Ok(outcome)
 }
 
-/// Flushes, then merges each level into the next one in use. Returns false if space ran out.
-///
-/// `major_compact` would do the same in one pass, but it blocks fjall's worker and thus flushes.
-fn compact_fully(shared: &FjallShared) -> Result<bool> {
-    // Each flush adds a run. Repeated requests on a full disk must not fill level 0.
-    let has_few_runs = |keyspace: &Keyspace| keyspace.version().l0_runs < MAX_FLUSH_RUNS;
-    let mut is_done = shared.keyspaces.iter().all(has_few_runs) && shared.flush()?;
-    for keyspace in &shared.keyspaces {
-        let ssts = keyspace.stats().ssts;
-        let levels = ssts.iter().map(|sst| sst.level).chain([LEVELS - 1]);
-        let mut levels: Vec<_> = levels
-            .filter_map(|level| u8::try_from(level).ok())
-            .collect();
-        levels.dedup();
-        if !ssts.is_empty() && levels.len() == 1 {
-            // An SST that overlaps no other is moved to the last level without being rewritten, so
-            // it may still hold garbage. With no level to merge into it, merge it with itself.
-            levels.push(levels[0]);
-        }
-        for pair in levels.windows(2) {
-            if !compact(shared, keyspace, Arc::new(PullDown(pair[0], pair[1])))? {
-                is_done = false;
-                break;
-            }
-        }
-    }
-    Ok(is_done)
-}
-
-/// Runs one compaction, if `strategy` chooses any. Returns false if it was cancelled or ran out
-/// of space, which leaves the keyspace unchanged.
-fn compact(
+/// Runs a compaction whose levels the caller has locked.
+pub(super) fn compact(
     shared: &FjallShared,
     keyspace: &Keyspace,
-    strategy: Arc<dyn CompactionStrategy>,
-) -> Result<bool> {
+    compaction: Compaction,
+    shape_guard: LevelGuard,
+    relocation: Option<Relocation>,
+) -> Result<Outcome> {
     let tree = &keyspace.inner.tree;
     // Frees the input of the previous compaction, or its output if it was aborted.
     keyspace.clean_up()?;
+    let strategy = keyspace.version().shape.strategy(compaction);
+    let before = keyspace.version().id;
 
     keyspace.begin_job();
+    SHAPE_GUARD.set(Some(shape_guard));
+    NEXT_FILTER.set(Some(JobFilter {
+        control: Arc::clone(&shared.control),
+        locks: Arc::clone(&keyspace.locks),
+        kind: keyspace.kind.clone(),
+        relocation,
+        unchecked_bytes: 0,
+    }));
     // Snapshots pin their own SSTs, so the output needs only the newest value of each key.
     let result = tree.compact(strategy, SeqNo::MAX);
+    NEXT_FILTER.take();
+    let shape_guard = SHAPE_GUARD.take();
 
-    // An error is harmless only while the compaction has not touched the manifest.
-    let is_abortable = shared.control.is_abortable.swap(false, Ordering::Relaxed);
-    let is_done = match result {
-        Ok(()) => true,
-        Err(LsmError::Io(error)) if is_abortable => match error.kind() {
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => false,
-            ErrorKind::Interrupted if shared.control.is_cancelled() => false,
-            _ => return Err(LsmError::Io(error).into()),
-        },
+    let outcome = match result {
+        Ok(()) if tree.current_version().id() == before => Outcome::Unchanged,
+        Ok(()) => {
+            reached("installed");
+            shared.update(keyspace, || Ok(None))?;
+            Outcome::Changed
+        }
+        // An error is harmless only while the compaction has not touched the manifest.
+        Err(error) if shape_guard.is_none() && is_out_of_space(&error) => Outcome::NoSpace,
         Err(error) => return Err(error.into()),
     };
-
-    if tree.current_version().id() != keyspace.version().id {
-        shared.update(keyspace, || Ok(None))?;
-    }
-    shared.end_job(keyspace, !is_done);
-    Ok(is_done)
+    shared.end_job(keyspace, outcome == Outcome::NoSpace);
+    Ok(outcome)
 }

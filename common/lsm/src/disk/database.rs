@@ -11,6 +11,7 @@
 //!   flushes, and Linux reports a write error only once. If the worker consumed the error for one
 //!   of our batches, our own fsync would succeed and the lost batch would be acknowledged.
 
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
@@ -22,15 +23,23 @@ use std::{io, mem};
 use bytes::Bytes;
 use fjall::config::{BlockSizePolicy, CompressionPolicy, PartitioningPolicy};
 use fjall::{
-    CompressionType, Error, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Result, SeqNo,
+    CompressionType, Error, KeyspaceCreateOptions, KvSeparationOptions, OwnedWriteBatch,
+    PersistMode, Result, SeqNo,
 };
+use holdfast_common::env::clock::{self, Instant};
 use lsm_tree::AnyIngestion;
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use rustix::process::{Resource, getrlimit};
 use tokio::sync::oneshot;
 
 use super::compaction::{self, CompactionControl};
 use super::keyspace::Keyspace;
-use crate::{Database, Ingestion, KeyspaceId, KeyspaceStats, KeyspaceWrite, Options, Snapshot};
+use super::{SENTINEL, reached, reclaim};
+use crate::wal::MARKER_KEY;
+use crate::{
+    Database, Ingestion, IoDelta, KeyspaceId, KeyspaceKind, KeyspaceWrite, Options, ReclaimMode,
+    Snapshot, Stats,
+};
 
 /// Interval at which a running flush is polled; fjall has no completion callback.
 const FLUSH_POLL: Duration = Duration::from_millis(5);
@@ -38,9 +47,15 @@ const FLUSH_POLL: Duration = Duration::from_millis(5);
 /// Interval at which versions that readers still use are checked again.
 const CLEANUP_POLL: Duration = Duration::from_millis(500);
 
+/// Time for which commits do not try again to flush to a full disk. A try may scan a memtable.
+const SEAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// Number of WAL files at which all keyspaces are flushed together. A keyspace that fills slowly
 /// would otherwise keep old files from being deleted.
 const MAX_WAL_FILES: usize = 3;
+
+/// Unflushed data of all keyspaces at which commits stall, in multiples of the memtable size.
+const MAX_MEMTABLES: f64 = 5.0;
 
 /// Upper bound for the memtable size, in bytes. It bounds the WAL that a restart replays.
 const MAX_MEMTABLE_BYTES: u64 = 512 << 20;
@@ -49,17 +64,24 @@ const MAX_MEMTABLE_BYTES: u64 = 512 << 20;
 /// objects looks up a block for every second value.
 const BLOCK_BYTES: u32 = 16 << 10;
 
+/// Length from which a value in a [`KeyspaceKind::Blobs`] goes to a blob file, in bytes.
+const MIN_BLOB_BYTES: u32 = 64;
+
 /// An open fjall database and its background threads.
 pub(crate) struct FjallDatabase {
     pub(super) shared: Arc<FjallShared>,
     threads: Vec<JoinHandle<()>>,
 }
 
-/// State shared with the background threads. Lock order: `writer`, `signals`, a keyspace's locks.
+/// State shared with the background threads. Lock order: `rewriting`, a keyspace's level locks,
+/// `writer`, `signals`, a keyspace's other locks.
 pub(super) struct FjallShared {
     pub(super) keyspaces: Vec<Keyspace>,
     db: fjall::Database,
-    writer: Mutex<WalWriter>,
+    /// Held while a step of reclamation may block flushes, and while an ingestion waits for one.
+    /// All commits would otherwise wait for that step.
+    pub(super) rewriting: Mutex<()>,
+    pub(super) writer: Mutex<WalWriter>,
     pub(super) signals: Mutex<BackgroundSignals>,
     /// Notified when `signals` or the version of a keyspace changes.
     pub(super) changed: Condvar,
@@ -68,8 +90,11 @@ pub(super) struct FjallShared {
 
 /// Held to write or sync the WAL and to seal a memtable.
 #[derive(Default)]
-struct WalWriter {
-    has_unsynced: bool,
+pub(super) struct WalWriter {
+    /// Batches since the last sync.
+    pub(super) unsynced: usize,
+    /// When a commit last found no space for a flush.
+    refused_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -77,9 +102,11 @@ pub(super) struct BackgroundSignals {
     has_failed: bool,
     /// The first failure, until a caller has received it.
     cause: Option<Error>,
-    pub(super) needs_compaction: bool,
+    /// Counts the events after which a compaction may be due.
+    pub(super) changes: u64,
     needs_cleanup: bool,
-    pub(super) full_compaction: Option<oneshot::Sender<bool>>,
+    /// Requests for a round of reclamation, one for each waiting caller.
+    pub(super) rounds: VecDeque<(ReclaimMode, oneshot::Sender<bool>)>,
 }
 
 impl BackgroundSignals {
@@ -98,13 +125,17 @@ impl FjallDatabase {
             true => CompressionType::Lz4,
             false => CompressionType::None,
         };
+        let max_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let db = fjall::Database::builder(dir)
+            .max_cached_files(Some((max_files / 4).clamp(64, 32_768) as usize))
             .journal_compression(compression)
             .cache_size(options.cache_bytes)
             .worker_threads(1)
             .manual_journal_persist(true)
             .max_journaling_size(u64::MAX)
-            .with_compaction_filter_factories(compaction::filters(&control, options))
+            .with_compaction_filter_factories(Arc::new(|_| {
+                Some(Arc::new(compaction::FilterFactory))
+            }))
             .open()?;
 
         // With an unpartitioned index, a compaction keeps all uncompressed input of an SST in
@@ -118,18 +149,26 @@ impl FjallDatabase {
             .max_memtable_size(u64::MAX)
             .compaction_strategy(compaction::disabled());
 
+        let memtable_bytes = options.memtable_bytes.min(MAX_MEMTABLE_BYTES);
+        let blobs = KvSeparationOptions::default()
+            .compression(compression)
+            .separation_threshold(MIN_BLOB_BYTES)
+            .file_target_size(memtable_bytes / 4 * 5)
+            .age_cutoff(0.0);
+
         let mut keyspaces = Vec::new();
-        for (name, filter) in &options.keyspaces {
-            let inner = db.keyspace(name, || create.clone())?;
+        for (name, kind) in &options.keyspaces {
+            let blobs = matches!(kind, KeyspaceKind::Blobs).then(|| blobs.clone());
+            let inner = db.keyspace(name, || create.clone().with_kv_separation(blobs))?;
             // A version can only refer to sealed memtables that it has seen as active ones.
             while inner.sealed_memtable_count() > 0 {
                 check_worker(&db, &control)?;
                 thread::park_timeout(FLUSH_POLL);
             }
-            let memtable_bytes = options.memtable_bytes.min(MAX_MEMTABLE_BYTES);
+
             keyspaces.push(Keyspace::new(
                 inner,
-                filter.is_some() && options.is_mostly_garbage,
+                kind.clone(),
                 memtable_bytes,
                 db.seqno(),
             )?);
@@ -138,20 +177,24 @@ impl FjallDatabase {
         let shared = Arc::new(FjallShared {
             keyspaces,
             db,
+            rewriting: Mutex::default(),
             writer: Mutex::default(),
             signals: Mutex::default(),
             changed: Condvar::new(),
             control,
         });
-        shared.signal(|signals| signals.needs_compaction = true);
 
-        // If the second thread cannot be spawned, dropping the database stops the first.
+        // If a thread cannot be spawned, dropping the database stops the others.
         let mut database = Self {
             shared,
             threads: Vec::new(),
         };
         database.spawn("lsm-monitor", FjallShared::monitor)?;
-        database.spawn("lsm-compaction", compaction::run)?;
+        database.spawn("lsm-reclaim", reclaim::run)?;
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        for _ in 0..cores.div_ceil(4).min(2 * options.keyspaces.len()) {
+            database.spawn("lsm-compaction", compaction::run)?;
+        }
         Ok(database)
     }
 
@@ -159,7 +202,8 @@ impl FjallDatabase {
         let shared = Arc::clone(&self.shared);
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
             let result = catch_unwind(AssertUnwindSafe(|| work(&shared)));
-            if let Err(error) = result.unwrap_or(Err(Error::Poisoned)) {
+            let result = result.unwrap_or(Err(Error::Poisoned));
+            if let Some(error) = result.err().filter(|_| !shared.control.is_stopped()) {
                 tracing::error!(%error, "background flush or compaction failed; writes will fail");
                 shared.fail(Some(error));
             }
@@ -191,7 +235,7 @@ fn check_worker(db: &fjall::Database, control: &CompactionControl) -> Result<()>
 }
 
 impl FjallShared {
-    fn signal(&self, change: impl FnOnce(&mut BackgroundSignals)) {
+    pub(super) fn signal(&self, change: impl FnOnce(&mut BackgroundSignals)) {
         change(&mut self.signals.lock());
         self.changed.notify_all();
     }
@@ -202,7 +246,7 @@ impl FjallShared {
             if !mem::replace(&mut signals.has_failed, true) {
                 signals.cause = cause;
             }
-            signals.full_compaction = None;
+            signals.rounds.clear();
             self.control.stop();
         });
     }
@@ -238,7 +282,8 @@ impl FjallShared {
             self.control
                 .flushing_bytes
                 .store(sealed.sum(), Ordering::Relaxed);
-            (signals.needs_compaction, signals.needs_cleanup) = (true, true);
+            signals.changes += 1;
+            signals.needs_cleanup = true;
         });
         Ok(())
     }
@@ -249,14 +294,24 @@ impl FjallShared {
         self.signal(|signals| signals.needs_cleanup = true);
     }
 
+    /// Returns true if a flush of all keyspaces would delete a WAL file.
+    pub(super) fn has_old_wal(&self) -> bool {
+        self.db.journal_count() > 1
+    }
+
     fn is_flushing(&self) -> bool {
         self.keyspaces.iter().any(Keyspace::is_flushing)
     }
 
-    /// Locks the writer once no keyspace is stalled. The compaction thread takes the same lock, so
+    /// Locks the writer once no keyspace is stalled. The reclamation thread takes the same lock, so
     /// the wait happens without it.
     fn admit(&self) -> Result<MutexGuard<'_, WalWriter>> {
-        let is_stalled = || self.keyspaces.iter().any(Keyspace::is_stalled);
+        let is_stalled = || {
+            let unflushed = |it: &Keyspace| it.unflushed_bytes() as f64 / it.memtable_bytes as f64;
+            let memtables: f64 = self.keyspaces.iter().map(unflushed).sum();
+            self.keyspaces.iter().any(Keyspace::is_stalled)
+                || (memtables >= MAX_MEMTABLES && self.is_flushing())
+        };
         loop {
             self.wait_while(is_stalled)?;
             let writer = self.writer.lock();
@@ -267,9 +322,11 @@ impl FjallShared {
     }
 
     fn sync(&self, writer: &mut WalWriter, mode: PersistMode) -> Result<()> {
-        if writer.has_unsynced {
+        if writer.unsynced > 0 {
             self.db.persist(mode)?;
-            writer.has_unsynced = mode == PersistMode::Buffer;
+            if mode != PersistMode::Buffer {
+                writer.unsynced = 0;
+            }
         }
         Ok(())
     }
@@ -277,44 +334,75 @@ impl FjallShared {
     /// Seals the active memtable, which starts its flush. Returns false, and does nothing, if the
     /// previous flush is still running or the SST may not fit on the disk: a failed flush is fatal.
     fn seal(&self, writer: &mut WalWriter, keyspace: &Keyspace) -> Result<bool> {
-        let bytes = keyspace.version().active.size();
-        if keyspace.is_flushing() || (bytes > 0 && !self.control.has_space(bytes)) {
+        let active = Arc::clone(&keyspace.version().active);
+        if keyspace.is_flushing() || active.is_empty() || !self.control.has_space(0) {
+            return Ok(!keyspace.is_flushing() && active.is_empty());
+        }
+
+        // lsm-tree does not filter a flush, so a log's garbage is removed from the memtable.
+        let mut garbage = Vec::new();
+        if let KeyspaceKind::Log(is_garbage) = &keyspace.kind {
+            let values = active.items.iter().filter(|row| !row.key().is_tombstone());
+            garbage.extend(values.filter(|row| is_garbage(&row.key().user_key)));
+        }
+        let garbage_bytes: usize = garbage.iter().map(|row| row.value().len()).sum();
+        if !self.control.has_space(active.size() - garbage_bytes as u64) {
             return Ok(false);
+        }
+        for row in garbage {
+            row.remove();
         }
 
         // Sync first, so that the SST holds no batch that a power failure can remove from the WAL.
         self.sync(writer, PersistMode::SyncData)?;
         self.update(keyspace, || keyspace.inner.rotate_memtable().map(|_| None))?;
+        reached("sealed");
         Ok(true)
     }
 
-    /// Seals all memtables. Returns false if one does not fit on the disk.
-    fn seal_all(&self, writer: &mut WalWriter) -> Result<bool> {
-        self.wait_while(|| self.is_flushing())?;
+    /// Seals the memtables of `keyspaces`. Returns false if one does not fit on the disk.
+    fn seal_all(&self, writer: &mut WalWriter, keyspaces: &[Keyspace]) -> Result<bool> {
+        self.wait_while(|| keyspaces.iter().any(Keyspace::is_flushing))?;
         let mut is_sealed = true;
-        for keyspace in &self.keyspaces {
+        for keyspace in keyspaces {
             is_sealed &= self.seal(writer, keyspace)?;
         }
+        self.limit_wal(writer)?;
         Ok(is_sealed)
     }
 
-    pub(super) fn flush(&self) -> Result<bool> {
+    /// Seals all memtables if the WAL has too many files. Only a flush adds one.
+    fn limit_wal(&self, writer: &mut WalWriter) -> Result<()> {
+        if self.db.journal_count() >= MAX_WAL_FILES {
+            for keyspace in &self.keyspaces {
+                self.seal(writer, keyspace)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn flush(&self, keyspaces: &[Keyspace]) -> Result<bool> {
         // Most of the wait for an earlier flush happens here, where it does not block commits.
-        self.wait_while(|| self.is_flushing())?;
+        self.await_flushes(self.writer.lock())?;
         // The output of an aborted compaction may take the space that the flush needs.
         for keyspace in &self.keyspaces {
             keyspace.clean_up()?;
         }
         let mut writer = self.writer.lock();
-        let is_sealed = self.seal_all(&mut writer)?;
-        // Later commits may seal further memtables, which are not waited for.
+        let is_sealed = self.seal_all(&mut writer, keyspaces)?;
+        self.await_flushes(writer)?;
+        Ok(is_sealed)
+    }
+
+    /// Releases the writer, and waits for the flushes that have started, but not for later ones.
+    fn await_flushes(&self, writer: MutexGuard<'_, WalWriter>) -> Result<()> {
         let active = |keyspace: &Keyspace| keyspace.version().active.id();
         let active: Vec<_> = self.keyspaces.iter().map(active).collect();
         drop(writer);
         for (keyspace, active) in self.keyspaces.iter().zip(active) {
             self.wait_while(|| keyspace.is_flushing() && keyspace.version().active.id() == active)?;
         }
-        Ok(is_sealed)
+        Ok(())
     }
 
     /// The monitor thread: publishes finished flushes and frees what readers have released.
@@ -324,6 +412,7 @@ impl FjallShared {
             for keyspace in &self.keyspaces {
                 if keyspace.is_flushing() {
                     if keyspace.inner.sealed_memtable_count() == 0 {
+                        reached("flushed");
                         self.update(keyspace, || Ok(None))?;
                     } else {
                         check_worker(&self.db, &self.control)?;
@@ -364,7 +453,20 @@ impl Database for FjallDatabase {
 
     fn commit(&self, changes: Vec<KeyspaceWrite>) -> Result<()> {
         let shared = &*self.shared;
-        let mut batch = OwnedWriteBatch::with_capacity(shared.db.clone(), changes.len());
+        let mut batch = OwnedWriteBatch::with_capacity(
+            shared.db.clone(),
+            changes.len() + shared.keyspaces.len(),
+        );
+        for (id, keyspace) in shared.keyspaces.iter().enumerate() {
+            // The sequence marker is never dropped either, so it can stand in for the sentinel.
+            let mut writes = changes
+                .iter()
+                .filter(|write| write.keyspace == id)
+                .peekable();
+            if writes.peek().is_some() && writes.all(|write| write.key != MARKER_KEY) {
+                batch.insert(&keyspace.inner, Bytes::from_static(SENTINEL), Bytes::new());
+            }
+        }
         for write in changes {
             let keyspace = &shared.keyspaces[write.keyspace].inner;
             match write.value {
@@ -378,7 +480,7 @@ impl Database for FjallDatabase {
         let mut writer = shared.admit()?;
         let durability = shared.is_flushing().then_some(PersistMode::SyncData);
         batch.durability(durability).commit()?;
-        writer.has_unsynced = durability.is_none();
+        writer.unsynced = durability.map_or(writer.unsynced + 1, |_| 0);
 
         // Snapshots see the batch only now, when all of its rows are in the memtables.
         for keyspace in &shared.keyspaces {
@@ -387,13 +489,18 @@ impl Database for FjallDatabase {
 
         // The writer lock is still held, so no commit comes between the WAL sync and the sealing.
         let is_due = |keyspace: &Keyspace| keyspace.is_memtable_full() && !keyspace.is_flushing();
-        if shared.keyspaces.iter().any(is_due) {
-            let seals_all = shared.db.journal_count() >= MAX_WAL_FILES;
-            for keyspace in &shared.keyspaces {
-                if seals_all || is_due(keyspace) {
-                    shared.seal(&mut writer, keyspace)?;
+        if shared.keyspaces.iter().any(is_due)
+            && writer
+                .refused_at
+                .is_none_or(|at| at.elapsed() > SEAL_RETRY_DELAY)
+        {
+            writer.refused_at = None;
+            for keyspace in shared.keyspaces.iter().filter(|it| is_due(it)) {
+                if !shared.seal(&mut writer, keyspace)? {
+                    writer.refused_at = Some(clock::now());
                 }
             }
+            shared.limit_wal(&mut writer)?;
         }
         Ok(())
     }
@@ -421,18 +528,38 @@ impl Database for FjallDatabase {
     }
 
     fn flush(&self) -> Result<bool> {
-        self.shared.flush()
+        self.shared.flush(&self.shared.keyspaces)
     }
 
-    fn compact_fully(&self) -> oneshot::Receiver<bool> {
+    fn await_flushes(&self) -> Result<()> {
+        self.shared.await_flushes(self.shared.writer.lock())
+    }
+
+    fn reclaim(&self, mode: ReclaimMode) -> oneshot::Receiver<bool> {
         let (reply, done) = oneshot::channel();
-        self.shared
-            .signal(|signals| signals.full_compaction = (!signals.has_failed).then_some(reply));
+        self.shared.signal(|signals| {
+            signals.rounds.retain(|(_, reply)| !reply.is_closed());
+            signals
+                .rounds
+                .extend((!signals.has_failed).then_some((mode, reply)));
+        });
         done
     }
 
-    fn stats(&self, keyspace: KeyspaceId) -> KeyspaceStats {
-        self.shared.keyspaces[keyspace].stats()
+    fn stats(&self) -> Stats {
+        let mut stats = Stats::default();
+        for keyspace in &self.shared.keyspaces {
+            keyspace.add_stats(&mut stats);
+        }
+        stats
+    }
+
+    fn take_io(&self) -> IoDelta {
+        let mut io = IoDelta::default();
+        for keyspace in &self.shared.keyspaces {
+            keyspace.take_io(&mut io);
+        }
+        io
     }
 
     fn block_writes(&self, wait: &mut dyn FnMut()) {
@@ -476,19 +603,24 @@ impl Ingestion for FjallIngestion<'_> {
     fn finish(self: Box<Self>) -> Result<()> {
         let Self { ssts, mut job } = *self;
         let shared = job.shared;
+        let _rewriting = shared.rewriting.lock();
         let mut writer = shared.admit()?;
         // lsm-tree would flush the memtable itself, without syncing or rotating the WAL.
-        if !shared.seal_all(&mut writer)? {
+        if !shared.seal_all(&mut writer, std::slice::from_ref(job.keyspace))? {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
-        shared.wait_while(|| shared.is_flushing())?;
+        shared.wait_while(|| job.keyspace.is_flushing())?;
+        // The new rows must not outlive an earlier write to any keyspace.
+        shared.sync(&mut writer, PersistMode::SyncData)?;
 
+        reached("ingesting");
         job.is_in_doubt = true;
         shared.update(job.keyspace, || {
             ssts.finish()?;
             Ok(Some(shared.db.seqno()))
         })?;
         job.is_in_doubt = false;
+        reached("ingested");
         Ok(())
     }
 }

@@ -1,30 +1,38 @@
 //! An LSM keyspace (column family): its current [`Version`], and the cleanup of older versions and
-//! of orphaned SSTs.
+//! of orphaned files.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fs, io, mem};
 
 use fjall::{AbstractTree as _, AnyTree, Result, SeqNo};
 use parking_lot::{Mutex, RwLock};
 
+use super::level_locks::LevelLocks;
 use super::version::{Version, VersionAt};
-use crate::KeyspaceStats;
-use crate::file::remove_if_exists;
+use crate::file::{BLOB_DIR, SST_DIR, remove_if_exists};
+use crate::{IoDelta, KeyspaceKind, Stats};
 
 /// fjall blocks a commit, with no way to fail, while level 0 has this many runs.
 const STALL_RUNS: usize = 30;
 
 /// SSTs in level 0 at which writes stall, well below the 255 at which fjall's worker would compact.
-const STALL_SSTS: usize = 128;
+pub(super) const STALL_SSTS: usize = 128;
 
 /// Unflushed data at which commits stall, in multiples of the memtable size.
 const STALL_MEMTABLES: usize = 4;
 
 pub(super) struct Keyspace {
     pub(super) inner: fjall::Keyspace,
-    pub(super) is_mostly_garbage: bool,
-    memtable_bytes: u64,
+    pub(super) kind: KeyspaceKind,
+    pub(super) memtable_bytes: u64,
+    pub(super) locks: Arc<LevelLocks>,
+    /// See [`Stats::dead_bytes`].
+    pub(super) dead_bytes: AtomicU64,
+    /// The bytes that were flushed and compacted since the last [`take_io`](Self::take_io), and the
+    /// block counters at that time.
+    io: Mutex<IoDelta>,
     /// Never held across I/O.
     current: RwLock<VersionAt>,
     /// Replaced versions. They stay here until their readers are gone, so that a background thread
@@ -34,7 +42,7 @@ pub(super) struct Keyspace {
     files: Mutex<OrphanTracker>,
 }
 
-/// Tracks SST files that belong to no version.
+/// Tracks SSTs and blob files that belong to no version.
 #[derive(Default)]
 struct OrphanTracker {
     /// Compactions and ingestions whose output must be kept.
@@ -47,14 +55,22 @@ impl Keyspace {
     /// Wraps a keyspace that has no sealed memtable. All its entries are older than `seqno`.
     pub(super) fn new(
         inner: fjall::Keyspace,
-        is_mostly_garbage: bool,
+        kind: KeyspaceKind,
         memtable_bytes: u64,
         seqno: SeqNo,
     ) -> Result<Self> {
-        let version = Arc::new(Version::capture(&inner, None, &[])?);
+        let version = Arc::new(Version::capture(
+            &inner,
+            memtable_bytes,
+            None,
+            &HashMap::new(),
+        )?);
         Ok(Self {
             inner,
-            is_mostly_garbage,
+            kind,
+            locks: Arc::default(),
+            dead_bytes: AtomicU64::new(0),
+            io: Mutex::default(),
             memtable_bytes: memtable_bytes.max(1),
             current: RwLock::new(VersionAt { version, seqno }),
             retired: Mutex::default(),
@@ -86,7 +102,13 @@ impl Keyspace {
         } else {
             Some(Arc::clone(&old.active))
         };
-        let version = Arc::new(Version::capture(&self.inner, sealed, &old.ssts)?);
+        let version = Arc::new(Version::capture(
+            &self.inner,
+            self.memtable_bytes,
+            sealed,
+            &old.blob_files,
+        )?);
+        self.count_io(&old, &version);
         let mut current = self.current.write();
         current.version = version;
         current.seqno = seqno.unwrap_or(current.seqno);
@@ -106,37 +128,89 @@ impl Keyspace {
     /// True if level 0 is full, counting the run that a running flush will add.
     pub(super) fn is_l0_full(&self) -> bool {
         let version = &self.current.read().version;
-        // SSTs are listed by level.
-        let l0_ssts = version.ssts.partition_point(|sst| sst.level == 0);
-        l0_ssts >= STALL_SSTS
+        version.shape.levels[0].ssts >= STALL_SSTS
             || version.l0_runs + usize::from(version.sealed.is_some()) >= STALL_RUNS
     }
 
     pub(super) fn is_stalled(&self) -> bool {
-        self.is_l0_full() || self.full_memtables(&self.version()) >= STALL_MEMTABLES
+        let limit = match self.kind {
+            KeyspaceKind::Log(_) => STALL_MEMTABLES / 2,
+            _ => STALL_MEMTABLES,
+        };
+        self.is_l0_full() || self.full_memtables(&self.version()) >= limit
     }
 
     fn full_memtables(&self, version: &Version) -> usize {
         if version.sealed.is_none() {
             return 0;
         }
-        let bytes: u64 = version.memtables().map(|memtable| memtable.size()).sum();
+        let bytes = version.unflushed_bytes();
         usize::try_from(bytes / self.memtable_bytes).map_or(usize::MAX, |count| count.max(1))
     }
 
-    pub(super) fn stats(&self) -> KeyspaceStats {
+    /// Returns the size of the memtables, in bytes.
+    pub(super) fn unflushed_bytes(&self) -> u64 {
+        self.current.read().version.unflushed_bytes()
+    }
+
+    pub(super) fn add_stats(&self, stats: &mut Stats) {
         let version = self.version();
-        let metrics = self.inner.metrics();
+        let shape = &version.shape;
         let in_memory: usize = version.memtables().map(|memtable| memtable.len()).sum();
-        KeyspaceStats {
-            ssts: version.ssts.clone(),
-            l0_runs: version.l0_runs,
-            full_memtables: self.full_memtables(&version),
-            entries: version.sst_entries + in_memory as u64,
-            blocks_cached: metrics.block_load_cached_count() as u64,
-            blocks_loaded: metrics.block_load_io_count() as u64,
-            loaded_bytes: metrics.block_io(),
+        stats.files += version.ssts().count() + version.blob_files.len();
+        stats.bytes += version.bytes;
+        stats.dead_bytes += self.dead_bytes.load(Ordering::Relaxed).min(version.bytes);
+        stats.pending_bytes += shape.pending_bytes();
+        stats.working_bytes += match self.kind {
+            KeyspaceKind::Blobs => shape.bytes(),
+            _ => shape.levels[0].bytes,
+        };
+        stats.l0_runs = stats.l0_runs.max(version.l0_runs);
+        stats.full_memtables = stats.full_memtables.max(self.full_memtables(&version));
+        stats.entries += version.sst_entries + in_memory as u64;
+    }
+
+    /// fjall does not count written bytes, so they are derived from the files that have changed.
+    fn count_io(&self, old: &Version, new: &Version) {
+        let only_in = |one: &Version, other: &Version| -> u64 {
+            let ids: HashSet<_> = other.ssts().map(|sst| sst.id()).collect();
+            let ssts = one.ssts().filter(|sst| !ids.contains(&sst.id()));
+            ssts.map(|sst| sst.metadata.file_size).sum()
+        };
+        let blobs = new
+            .blob_files
+            .values()
+            .filter(|it| !old.blob_files.contains_key(&it.id));
+        let written = only_in(new, old) + blobs.map(|file| file.bytes).sum::<u64>();
+        let read = only_in(old, new);
+
+        let mut io = self.io.lock();
+        io.compaction_read_bytes += read;
+        match read {
+            0 => io.flushed_bytes += written,
+            _ => io.compaction_written_bytes += written,
         }
+    }
+
+    pub(super) fn count_reclaim_step(&self) {
+        self.io.lock().reclaim_steps += 1;
+    }
+
+    /// Adds the I/O since the last call to `sum`.
+    pub(super) fn take_io(&self, sum: &mut IoDelta) {
+        let io = &mut *self.io.lock();
+        let metrics = self.inner.metrics();
+        let since = |last: &mut u64, now: u64| now - mem::replace(last, now);
+        sum.flushed_bytes += mem::take(&mut io.flushed_bytes);
+        sum.compaction_read_bytes += mem::take(&mut io.compaction_read_bytes);
+        sum.compaction_written_bytes += mem::take(&mut io.compaction_written_bytes);
+        sum.reclaim_steps += mem::take(&mut io.reclaim_steps);
+        sum.blocks_cached += since(
+            &mut io.blocks_cached,
+            metrics.block_load_cached_count() as u64,
+        );
+        sum.blocks_loaded += since(&mut io.blocks_loaded, metrics.block_load_io_count() as u64);
+        sum.loaded_bytes += since(&mut io.loaded_bytes, metrics.block_io());
     }
 
     /// Protects the files of a compaction or an ingestion from [`clean_up`](Self::clean_up).
@@ -152,7 +226,7 @@ impl Keyspace {
         files.has_orphans |= may_leave_orphans;
     }
 
-    /// Drops unreferenced versions and deletes orphaned SSTs. Returns false if some must wait.
+    /// Drops unreferenced versions and deletes orphaned files. Returns false if some must wait.
     pub(super) fn clean_up(&self) -> Result<bool> {
         let mut retired = self.retired.lock();
         let unused = retired.extract_if(.., |version| Arc::strong_count(version) == 1);
@@ -173,35 +247,47 @@ impl Keyspace {
             return Ok(true);
         }
 
-        // Readers of retired versions still use their SSTs.
-        let mut versions = self.retired.lock().clone();
-        versions.push(self.version());
-        let ssts = versions.iter().flat_map(|version| &version.ssts);
-        let mut live: HashSet<u64> = ssts.map(|sst| sst.id).collect();
-        let listed =
-            fs::read_dir(self.inner.path().join("tables"))?.collect::<io::Result<Vec<_>>>()?;
+        let list = |dir| fs::read_dir(self.inner.path().join(dir))?.collect::<io::Result<Vec<_>>>();
+        let ssts = list(SST_DIR)?;
+        let (tree, blobs) = match &self.inner.tree {
+            AnyTree::Standard(tree) => (tree, Vec::new()),
+            AnyTree::Blob(tree) => (&tree.index, list(BLOB_DIR)?),
+        };
 
         // A very large ingestion can make fjall's worker compact, which is not tracked as a job. If
         // that compaction wrote one of the listed files, it is either still running or in the
         // tree's version.
-        if matches!(&self.inner.tree, AnyTree::Standard(tree) if tree.is_compacting()) {
+        if tree.is_compacting() {
             files.has_orphans = true;
             return Ok(false);
         }
-        live.extend(
-            self.inner
-                .tree
-                .current_version()
-                .iter_tables()
-                .map(|sst| sst.id()),
-        );
+        let mut live_ssts: HashSet<_> = tree
+            .current_version()
+            .iter_tables()
+            .map(|sst| sst.id())
+            .collect();
+        let mut live_blobs = HashSet::new();
 
-        // SST IDs are not reused, so new jobs cannot create any of the listed files.
+        // Readers of retired versions still use their files.
+        let retired = self.retired.lock().clone();
+        for version in retired.into_iter().chain([self.version()]) {
+            live_ssts.extend(version.ssts().map(|sst| sst.id()));
+            live_blobs.extend(version.blob_files.keys().copied());
+        }
+
+        // IDs are not reused, so new jobs cannot create any of the listed files.
         drop(files);
-        for file in listed {
-            let id = file.file_name().to_str().and_then(|name| name.parse().ok());
-            if id.is_some_and(|id| !live.contains(&id)) {
-                remove_if_exists(&file.path())?;
+        for (listed, live) in [(ssts, live_ssts), (blobs, live_blobs)] {
+            for file in listed {
+                let id = file.file_name().to_str().and_then(|name| name.parse().ok());
+                if id.is_some_and(|id: u64| !live.contains(&id)) {
+                    // lsm-tree may keep an aborted blob file open, which would keep its space.
+                    let _ = fs::File::options()
+                        .write(true)
+                        .truncate(true)
+                        .open(file.path());
+                    remove_if_exists(&file.path())?;
+                }
             }
         }
         Ok(true)

@@ -11,6 +11,7 @@ use fjall::{Result, SeqNo};
 use lsm_tree::merge::Merger;
 use lsm_tree::{BoxedIterator, InternalValue, Memtable, Slice, ValueType};
 
+use super::reclaim::is_padding;
 use super::version::VersionAt;
 use crate::{BYTES_PER_COST, KeyRange, SEEK_COST, ScannedKey, Snapshot as _};
 
@@ -43,14 +44,14 @@ impl KeyScan {
     /// Consumes all versions of the key of `entry`, which is the first of them in scan order.
     fn read_key(&mut self, mut entry: InternalValue) -> Result<ScannedKey> {
         let key = entry.key.user_key.clone();
-        let mut newest = None;
-        let mut value = None;
+        let mut newest: Option<InternalValue> = None;
         let mut cost = 0;
         for _ in 0..MAX_VERSIONS {
             cost += 1 + (key.len() + entry.value.len()) / BYTES_PER_COST;
-            if entry.key.seqno < self.snapshot.seqno && Some(entry.key.seqno) > newest {
-                newest = Some(entry.key.seqno);
-                value = (!entry.is_tombstone()).then(|| entry.value.into());
+            let seqno = entry.key.seqno;
+            if seqno < self.snapshot.seqno && newest.as_ref().is_none_or(|it| it.key.seqno < seqno)
+            {
+                newest = Some(entry);
             }
 
             // Consume an error too: the unreadable entry may be a newer version of this key.
@@ -60,6 +61,12 @@ impl KeyScan {
             match next {
                 Some(next) => entry = next?,
                 None => {
+                    let counted = newest.as_ref().map_or(0, |entry| entry.value.len());
+                    let value = self.snapshot.version.value(newest)?;
+                    let blob_bytes = value
+                        .as_ref()
+                        .map_or(0, |it| it.len().saturating_sub(counted));
+                    cost += blob_bytes / BYTES_PER_COST;
                     return Ok(ScannedKey {
                         key: key.into(),
                         value,
@@ -95,14 +102,15 @@ impl Iterator for KeyScan {
 
 /// Returns all entries of the memtables and SSTs in `range`, in scan order.
 fn merge(snapshot: &VersionAt, range: &OwnedRange, reverse: bool) -> BoxedIterator<'static> {
-    let mut sources = (snapshot.version.read_runs)(range);
+    let runs = snapshot.version.runs.iter();
+    let mut sources: Vec<_> = runs.filter_map(|run| run.read(range)).collect();
     for memtable in snapshot.version.memtables() {
         let entries = MemtableEntries::new(Arc::clone(memtable), |memtable| {
             read_memtable(memtable, range)
         });
         sources.push(Box::new(entries));
     }
-    let merged = Merger::new(sources);
+    let merged = Merger::new(sources).filter(|entry| !entry.as_ref().is_ok_and(is_padding));
     if reverse {
         Box::new(merged.rev())
     } else {

@@ -50,12 +50,15 @@ fn wait_until(description: &str, condition: impl Fn() -> bool) {
 }
 
 fn open_in(dir: &TempDir, memtable_bytes: u64, filter: Option<GarbageFilter>) -> FjallDatabase {
+    open_kind(dir, memtable_bytes, KeyspaceKind::Rows(filter))
+}
+
+fn open_kind(dir: &TempDir, memtable_bytes: u64, kind: KeyspaceKind) -> FjallDatabase {
     let options = Options {
-        keyspaces: vec![("rows", filter)],
+        keyspaces: vec![("rows", kind)],
         cache_bytes: 1 << 20,
         memtable_bytes,
         compression: false,
-        is_mostly_garbage: true,
     };
     FjallDatabase::open(dir.path(), &options).expect("open")
 }
@@ -122,7 +125,7 @@ fn files(db: &FjallDatabase) -> usize {
 }
 
 fn has_only_live_files(db: &FjallDatabase) -> bool {
-    files(db) == db.stats(0).ssts.len()
+    files(db) == db.stats().files
 }
 
 fn set_disk_full(db: &FjallDatabase, is_full: bool) {
@@ -133,8 +136,8 @@ fn set_disk_full(db: &FjallDatabase, is_full: bool) {
         .store(min_free, Ordering::Relaxed);
 }
 
-fn compact_fully(db: &FjallDatabase) -> bool {
-    db.compact_fully()
+fn reclaim(db: &FjallDatabase) -> bool {
+    db.reclaim(ReclaimMode::Manual)
         .blocking_recv()
         .expect("receive the compaction result")
 }
@@ -210,7 +213,7 @@ fn a_stalled_commit_fails_when_the_flush_fails() {
         while write(&writer, "a", Some(&[1; 100])).is_ok() {}
         sender.send(())
     });
-    wait_until("a write stall", || db.stats(0).full_memtables >= 4);
+    wait_until("a write stall", || db.stats().full_memtables >= 4);
     fs::remove_dir_all(fjall(&db).path().join("tables")).expect("remove");
     drop(flush_lock);
     failed.recv_timeout(TIMEOUT).expect("the commit returns");
@@ -223,16 +226,16 @@ fn a_compaction_on_a_full_disk_is_aborted_and_retried() {
     let (_dir, db, gate) = compacting();
     set_disk_full(&db, true);
     gate.set_closed(false);
-    assert!(!compact_fully(&db));
+    assert!(!reclaim(&db));
     wait_until("the partial output to be deleted", || {
         has_only_live_files(&db)
     });
-    assert!(db.stats(0).l0_runs >= 4);
+    assert!(db.stats().l0_runs >= 4);
     assert_version(&*db.snapshot(0), 5);
     write(&db, "a", Some(&[5])).expect("commit");
 
     set_disk_full(&db, false);
-    wait_until("the retry", || db.stats(0).l0_runs < 4);
+    wait_until("the retry", || db.stats().l0_runs < 4);
     assert_version(&*db.snapshot(0), 5);
 }
 
@@ -245,15 +248,17 @@ fn a_memtable_is_not_flushed_to_a_full_disk() {
     assert_eq!(files(&db), 0);
 
     set_disk_full(&db, false);
-    write(&db, "b", Some(b"1")).expect("commit");
-    wait_until("the flush", || db.stats(0).ssts.len() == 1);
+    wait_until("the flush", || {
+        write(&db, "b", Some(b"1")).expect("commit");
+        db.stats().files > 0
+    });
 }
 
 #[test]
 fn a_database_whose_disk_stays_full_fails_and_recovers_after_a_restart() {
     let (dir, db, gate) = compacting();
     // Flushes continue while the compaction is blocked, until the last one fills level 0.
-    while db.stats(0).l0_runs < 30 {
+    while db.stats().l0_runs < 30 {
         flush_version(&db, 6, MIB / 4);
     }
     set_disk_full(&db, true);
@@ -271,15 +276,15 @@ fn a_database_whose_disk_stays_full_fails_and_recovers_after_a_restart() {
 }
 
 #[test]
-fn a_full_compaction_frees_the_space_of_deleted_keys() {
+fn a_manual_round_frees_the_space_of_deleted_keys() {
     let (dir, db) = create(LARGE);
     flush_version(&db, 1, MIB);
     let snapshot = db.snapshot(0);
     for key in &KEYS[1..] {
         write(&db, key, None).expect("commit");
     }
-    assert!(compact_fully(&db));
-    let bytes: u64 = db.stats(0).ssts.iter().map(|sst| sst.bytes).sum();
+    assert!(reclaim(&db));
+    let bytes = db.stats().bytes;
     assert!(bytes < 2 * MIB as u64, "{bytes} bytes");
     assert_version(&*snapshot, 1);
     drop(snapshot);
@@ -302,7 +307,7 @@ fn reads_do_not_wait_for_a_manifest_update() {
         scope.spawn(|| {
             assert!(db.get(0, b"b").expect("read").is_some());
             assert_version(&*db.snapshot(0), 1);
-            assert_eq!(db.stats(0).entries, 5);
+            assert_eq!(db.stats().entries, 7);
             sender.send(())
         });
         read.recv_timeout(TIMEOUT).expect("the reads return");
@@ -321,11 +326,11 @@ fn a_snapshot_pins_no_later_memtables_or_ssts() {
         later.push(Arc::downgrade(&fjall(&db).tree.active_memtable()));
         flush_version(&db, version, 1);
     }
-    assert!(compact_fully(&db));
+    assert!(reclaim(&db));
     assert_eq!(
-        db.stats(0).entries,
-        KEYS.len() as u64,
-        "no old values are kept"
+        db.stats().entries,
+        KEYS.len() as u64 + 1,
+        "only the sentinel and no old values are kept"
     );
     wait_until("the memtables to be freed", || {
         later.iter().all(|memtable| memtable.strong_count() == 0)
@@ -401,11 +406,13 @@ fn an_abandoned_ingestion_leaves_no_files() {
 fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
     let dir = tempfile::tempdir().expect("create a temp directory");
     let options = Options {
-        keyspaces: vec![("fast", None), ("slow", None)],
+        keyspaces: vec![
+            ("fast", KeyspaceKind::Rows(None)),
+            ("slow", KeyspaceKind::Rows(None)),
+        ],
         cache_bytes: 1 << 20,
         memtable_bytes: 16 << 20,
         compression: false,
-        is_mostly_garbage: true,
     };
     let db = FjallDatabase::open(dir.path(), &options).expect("open");
     let change = |keyspace, bytes| KeyspaceWrite {
@@ -413,15 +420,26 @@ fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
         key: "a".into(),
         value: Some(vec![1; bytes].into()),
     };
-    // A WAL file is rotated at 64 MB, so this fills more than two.
-    for _ in 0..12 {
-        let batch = vec![change(0, 16 * MIB), change(1, 1)];
-        db.commit(batch).expect("commit");
-        wait_until("the flush", || db.stats(0).full_memtables == 0);
+    // A WAL file is rotated at 64 MB, so this fills more than two. Memtables are flushed because
+    // they are full, and then early, as reclamation and ingestions do.
+    for bytes in [16 * MIB, 15 * MIB] {
+        let files = fs::read_dir(dir.path())
+            .expect("list")
+            .map(|file| file.expect("list").path());
+        let wal = files
+            .filter(|file| file.extension().is_some_and(|it| it == "jnl"))
+            .max();
+        for _ in 0..12 {
+            db.commit(vec![change(0, bytes), change(1, 1)])
+                .expect("commit");
+            if bytes < 16 * MIB {
+                db.shared.flush(&db.shared.keyspaces[..1]).expect("flush");
+            }
+            wait_until("the flush", || db.stats().full_memtables == 0);
+        }
+        let wal = wal.expect("a WAL file");
+        wait_until("the WAL file to be deleted", || !wal.exists());
     }
-    wait_until("the first WAL file to be deleted", || {
-        !dir.path().join("0.jnl").exists()
-    });
 }
 
 /// Ingested SSTs that do not overlap form a single run, so the limit on runs does not bound them.
@@ -440,7 +458,7 @@ fn level_0_is_full_before_fjall_would_compact_it() {
         ingest(number);
         db.shared.keyspaces[0].is_l0_full()
     });
-    let runs = db.stats(0).l0_runs;
+    let runs = db.stats().l0_runs;
     gate.set_closed(false);
     assert!(is_full && runs < 30, "{runs} runs");
     ingest(200);
@@ -448,7 +466,7 @@ fn level_0_is_full_before_fjall_would_compact_it() {
 }
 
 #[test]
-fn full_compaction_rewrites_the_last_level() {
+fn a_manual_round_rewrites_the_last_level() {
     let dir = tempfile::tempdir().expect("create a temp directory");
     let is_garbage = Arc::new(AtomicBool::new(false));
     let filter = {
@@ -457,12 +475,12 @@ fn full_compaction_rewrites_the_last_level() {
     };
     let db = open_in(&dir, LARGE, Some(Arc::new(filter)));
     flush_version(&db, 1, 16);
-    assert_eq!(db.compact_fully().blocking_recv(), Ok(true));
+    assert_eq!(db.reclaim(ReclaimMode::Manual).blocking_recv(), Ok(true));
     assert!(db.get(0, b"a").expect("read").is_some());
 
     // All data is now in the last level, and nothing is written that could be merged into it.
     is_garbage.store(true, Ordering::SeqCst);
-    assert_eq!(db.compact_fully().blocking_recv(), Ok(true));
+    assert_eq!(db.reclaim(ReclaimMode::Manual).blocking_recv(), Ok(true));
     assert!(db.get(0, b"a").expect("read").is_none());
     assert!(db.get(0, b"b").expect("read").is_some());
 }
@@ -492,18 +510,17 @@ fn a_scan_reports_tombstones_and_seeks_past_old_versions() {
 }
 
 #[test]
-fn a_cancelled_full_compaction_stops_and_loses_nothing() {
+fn a_cancelled_round_loses_nothing() {
     let (_dir, db, gate) = compacting();
     gate.set_closed(false);
-    assert!(compact_fully(&db));
+    assert!(reclaim(&db));
     gate.set_closed(true);
     let before = gate.keys();
-    let request = db.compact_fully();
-    wait_until("the full compaction", || gate.keys() > before);
+    let request = db.reclaim(ReclaimMode::Manual);
+    wait_until("the round", || gate.keys() > before);
     drop(request);
     gate.set_closed(false);
-    assert!(compact_fully(&db));
-    assert!(gate.keys() - before < 2 * KEYS.len());
+    assert!(reclaim(&db));
     assert_version(&*db.snapshot(0), 5);
     wait_until("the cleanup", || has_only_live_files(&db));
 }
@@ -519,4 +536,112 @@ fn compactions_partition_the_index_and_the_filter() {
             .any(|sst| sst.regions.index.is_some() && sst.regions.filter_tli.is_some())
     });
     assert_version(&*db.snapshot(0), 5);
+}
+
+/// Number of keys that [`load`] writes.
+const LOADED: usize = 20_000;
+
+fn numbered(index: usize) -> String {
+    format!("{index:06}")
+}
+
+/// Writes values of 500 bytes in scattered order, 160 memtables in all, and waits for the
+/// compactions. Returns their I/O.
+fn load(kind: KeyspaceKind) -> (TempDir, FjallDatabase, IoDelta) {
+    let dir = tempfile::tempdir().expect("create a temp directory");
+    let db = open_kind(&dir, 64 << 10, kind);
+    for index in 0..LOADED {
+        write(&db, &numbered(index * 7_919 % LOADED), Some(&[1; 500])).expect("commit");
+    }
+    assert!(db.flush().expect("flush"));
+    wait_until("the compactions", || db.stats().pending_bytes == 0);
+    let io = db.take_io();
+    (dir, db, io)
+}
+
+fn routine_round(db: &FjallDatabase) {
+    assert_eq!(db.reclaim(ReclaimMode::Routine).blocking_recv(), Ok(true));
+}
+
+#[test]
+fn compactions_do_not_rewrite_blobs() {
+    let (_dir, _db, io) = load(KeyspaceKind::Blobs);
+    assert!(io.compaction_written_bytes < io.flushed_bytes, "{io:?}");
+}
+
+#[test]
+fn levels_and_ssts_scale_with_the_memtable() {
+    let (_dir, db, _) = load(KeyspaceKind::Rows(None));
+    let levels = db.shared.keyspaces[0].version().shape.levels;
+    let used = levels[1..].iter().filter(|level| level.ssts > 0).count();
+    assert!(
+        used >= 2 && levels[6].bytes > db.stats().bytes / 2 && levels[6].ssts > 30,
+        "{levels:?}"
+    );
+}
+
+#[test]
+fn a_routine_round_frees_a_deleted_span_in_steps() {
+    for kind in [KeyspaceKind::Rows(None), KeyspaceKind::Blobs] {
+        let (_dir, db, _) = load(kind);
+        let before = db.snapshot(0);
+        let loaded_bytes = db.stats().bytes;
+        for index in 0..LOADED / 2 {
+            write(&db, &numbered(index), None).expect("commit");
+        }
+        routine_round(&db);
+
+        let (bytes, io) = (db.stats().bytes, db.take_io());
+        assert!(
+            bytes < loaded_bytes / 100 * 65,
+            "{bytes} of {loaded_bytes} bytes, {io:?}"
+        );
+        let count = |view: &dyn Snapshot| {
+            let pairs = view.range((Unbounded, Unbounded));
+            pairs
+                .filter(|pair| pair.as_ref().expect("read").1[..] == [1; 500])
+                .count()
+        };
+        assert_eq!(count(&*db.snapshot(0)), LOADED / 2);
+        assert_eq!(count(&*before), LOADED, "a snapshot keeps its files");
+    }
+}
+
+#[test]
+fn a_routine_round_leaves_live_data_alone() {
+    for kind in [KeyspaceKind::Rows(None), KeyspaceKind::Blobs] {
+        let (_dir, db, _) = load(kind);
+        routine_round(&db);
+        assert_eq!(db.take_io().reclaim_steps, 0);
+    }
+}
+
+#[test]
+fn garbage_of_a_log_is_not_flushed() {
+    let (_dir, _db, io) = load(KeyspaceKind::Log(Arc::new(|key| key.len() > 1)));
+    assert!(io.flushed_bytes < LOADED as u64 * 500 / 10, "{io:?}");
+}
+
+#[test]
+fn a_snapshot_keeps_its_files_when_orphans_are_removed() {
+    let (_dir, db) = create(LARGE);
+    flush_version(&db, 1, MIB);
+    let snapshot = db.snapshot(0);
+    flush_version(&db, 2, 1);
+    assert!(reclaim(&db));
+    drop(db.ingest(0).expect("start"));
+    wait_until("the orphan to be deleted", || files(&db) <= 2);
+    assert_version(&*snapshot, 1);
+}
+
+#[test]
+fn dropped_rows_are_not_replayed() {
+    let dir = tempfile::tempdir().expect("create a temp directory");
+    let db = open_in(&dir, LARGE, Some(Arc::new(|key| key == b"garbage")));
+    write(&db, "a", Some(b"1")).expect("commit");
+    write(&db, "garbage", Some(b"1")).expect("commit");
+    assert!(reclaim(&db));
+    drop(db);
+    let row = open_in(&dir, LARGE, None).get(0, b"garbage");
+    assert_eq!(row.expect("read"), None, "the WAL was replayed");
 }

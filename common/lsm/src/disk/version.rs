@@ -5,125 +5,170 @@
 //! references instead. It needs no lock, and the library is free to discard all history.
 
 use std::collections::HashMap;
-use std::fs::File;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use fjall::{AbstractTree as _, Result, SeqNo};
+use bytes::{Buf as _, Bytes};
+use fjall::{AbstractTree as _, AnyTree, Result, SeqNo};
+use lsm_tree::coding::Encode as _;
 use lsm_tree::table::filter::standard_bloom;
-use lsm_tree::table::{Block, DataBlock};
-use lsm_tree::{BoxedIterator, CompressionType, InternalValue, Memtable, Table, Tree};
+use lsm_tree::{BoxedIterator, InternalValue, Memtable, Table, Tree};
 
+use super::SENTINEL;
+use super::blob::{self, BlobFile};
+use super::levels::Shape;
 use super::scan::{KeyScan, OwnedRange};
-use crate::{Iter, KeyRange, Scan, Snapshot, SstInfo};
+use crate::{Iter, KeyRange, Scan, Snapshot};
 
-type SearchSsts = dyn Fn(&[u8], SeqNo) -> lsm_tree::Result<Option<InternalValue>> + Send + Sync;
-type ReadRuns = dyn Fn(&OwnedRange) -> Vec<BoxedIterator<'static>> + Send + Sync;
-type ReadPairs = dyn Fn(KeyRange<'_>, SeqNo) -> Iter + Send + Sync;
+type ReadEntries = dyn Fn(KeyRange<'_>, SeqNo) -> BoxedIterator<'static> + Send + Sync;
 
-/// The memtables and SSTs of a keyspace at a point in time.
+/// SSTs of one level that do not overlap, in key order.
+pub(super) struct Run {
+    pub(super) level: usize,
+    pub(super) ssts: Arc<[Table]>,
+}
+
+impl Run {
+    /// Returns the positions of the SSTs that overlap the keys from `first` to `last`, inclusive.
+    fn overlapping(&self, first: &[u8], last: &[u8]) -> Range<usize> {
+        let start = self
+            .ssts
+            .partition_point(|sst| **sst.metadata.key_range.max() < *first);
+        let rest = &self.ssts[start..];
+        start..start + rest.partition_point(|sst| **sst.metadata.key_range.min() <= *last)
+    }
+
+    /// Returns the entries in `range`, including tombstones and overwritten values.
+    pub(super) fn read(&self, range: &OwnedRange) -> Option<BoxedIterator<'static>> {
+        let [first, last] = [(&range.0, &[][..]), (&range.1, SENTINEL)].map(|bound| match bound {
+            (Included(key) | Excluded(key), _) => &key[..],
+            (Unbounded, limit) => limit,
+        });
+        let positions = Some(self.overlapping(first, last)).filter(|it| !it.is_empty())?;
+        let ssts = Arc::clone(&self.ssts);
+        let range = range.clone();
+        Some(Box::new(
+            positions.flat_map(move |sst| ssts[sst].range(range.clone())),
+        ))
+    }
+}
+
+/// Returns the newest entry of `key` below `seqno` in `runs`, which are ordered newest first.
+pub(super) fn search(runs: &[Run], key: &[u8], seqno: SeqNo) -> Result<Option<InternalValue>> {
+    let hash = standard_bloom::Builder::get_hash(key);
+    let mut ssts = runs
+        .iter()
+        .flat_map(|run| &run.ssts[run.overlapping(key, key)]);
+    Ok(ssts
+        .find_map(|sst| sst.get(key, seqno, hash).transpose())
+        .transpose()?)
+}
+
+/// The memtables and files of a keyspace at a point in time.
 pub(super) struct Version {
-    /// Changes whenever the set of SSTs does.
+    /// Changes whenever the set of files does.
     pub(super) id: u64,
     pub(super) active: Arc<Memtable>,
     /// The memtable that is being flushed.
     pub(super) sealed: Option<Arc<Memtable>>,
-    pub(super) ssts: Vec<SstInfo>,
+    /// Newest first.
+    pub(super) runs: Vec<Run>,
+    pub(super) shape: Shape,
+    pub(super) blob_files: HashMap<u64, BlobFile>,
+    /// The size of all files.
+    pub(super) bytes: u64,
     pub(super) sst_entries: u64,
     pub(super) l0_runs: usize,
-    // Closures, because lsm-tree does not export the types that they hold.
-    search_ssts: Box<SearchSsts>,
-    read_pairs: Box<ReadPairs>,
-    /// Returns the entries of each sorted run, including tombstones and overwritten values.
-    pub(super) read_runs: Box<ReadRuns>,
+    /// A closure, because lsm-tree does not export the type that it holds. That pins the blob
+    /// files.
+    read_entries: Box<ReadEntries>,
     /// Keeps the directory locked: dropping the last reference to an obsolete SST deletes its file.
-    _keyspace: fjall::Keyspace,
+    keyspace: fjall::Keyspace,
 }
 
 impl Version {
     /// Captures the current version and discards the library's older ones. `sealed` is the last
-    /// memtable that was sealed; no other may be sealed during the call. `known` lists SSTs whose
-    /// metadata need not be read again.
+    /// memtable that was sealed; no other may be sealed during the call. `known` lists blob files
+    /// whose size need not be read again.
     pub(super) fn capture(
         keyspace: &fjall::Keyspace,
+        memtable_bytes: u64,
         sealed: Option<Arc<Memtable>>,
-        known: &[SstInfo],
+        known: &HashMap<u64, BlobFile>,
     ) -> Result<Self> {
         let tree = &keyspace.tree;
-        let (ssts, is_flushing, latest) = loop {
-            let ssts = tree.current_version();
+        let (files, is_flushing, latest) = loop {
+            let files = tree.current_version();
             let is_flushing = tree.sealed_memtable_count() > 0;
             let mut history = tree.get_version_history_lock();
             history.maintenance(keyspace.path(), SeqNo::MAX)?;
             let latest = history.latest_version();
             drop(history);
             // Otherwise a flush or a compaction finished between the calls.
-            if tree.current_version().id() == ssts.id() {
-                break (ssts, is_flushing, latest);
+            if tree.current_version().id() == files.id() {
+                break (files, is_flushing, latest);
             }
         };
 
-        let known: HashMap<_, _> = known.iter().map(|sst| (sst.id, sst.raw_bytes)).collect();
-        let raw_bytes = |sst: &Table| {
-            let bytes = known
-                .get(&sst.id())
-                .copied()
-                .or_else(|| read_raw_bytes(sst));
-            // The size is used only for estimates, so a failed read must not fail the database.
-            bytes.unwrap_or(sst.metadata.file_size)
-        };
+        let mut runs = Vec::new();
+        for (level, level_runs) in files.iter_levels().enumerate() {
+            let lists = level_runs.iter().map(|run| run.iter().cloned().collect());
+            runs.extend(lists.map(|ssts| Run { level, ssts }));
+        }
+        let shape = measure(&runs, memtable_bytes);
 
-        let runs: Vec<_> = ssts
-            .iter_levels()
-            .flat_map(|level| level.iter().cloned())
-            .collect();
-        let levels = ssts.iter_levels().enumerate();
-        let listed = levels.flat_map(|(level, runs)| {
-            runs.iter()
-                .flat_map(|run| run.iter())
-                .map(move |sst| SstInfo {
-                    id: sst.id(),
-                    level,
-                    bytes: sst.metadata.file_size,
-                    raw_bytes: raw_bytes(sst),
-                })
-        });
+        let dead_blobs = parse_dead_blobs(&files.gc_stats().encode_into_vec());
+        let mut blob_files = HashMap::new();
+        for file in files.blob_files.iter() {
+            let id = file.id();
+            let bytes = match known.get(&id) {
+                Some(known) => known.bytes,
+                None => file.path().metadata()?.len(),
+            };
+            let dead_bytes = match dead_blobs.get(&id) {
+                Some((count, _)) if *count == file.len() => bytes,
+                Some((count, stored)) => bytes.min(stored + count * blob::HEADER_BYTES as u64),
+                None => 0,
+            };
+            blob_files.insert(
+                id,
+                BlobFile {
+                    id,
+                    bytes,
+                    dead_bytes,
+                },
+            );
+        }
 
         Ok(Self {
-            id: ssts.id(),
+            id: files.id(),
             active: Arc::clone(&latest.active_memtable),
             sealed: sealed.filter(|_| is_flushing),
-            ssts: listed.collect(),
-            sst_entries: ssts.iter_tables().map(|sst| sst.metadata.item_count).sum(),
-            l0_runs: ssts.l0().run_count(),
-            search_ssts: Box::new(move |key, seqno| {
-                let hash = standard_bloom::Builder::get_hash(key);
-                // Runs are ordered newest first.
-                let runs = ssts.iter_levels().flat_map(|level| level.iter());
-                runs.filter_map(|run| run.get_for_key(key))
-                    .find_map(|sst| sst.get(key, seqno, hash).transpose())
-                    .transpose()
+            bytes: shape.bytes() + blob_files.values().map(|file| file.bytes).sum::<u64>(),
+            runs,
+            shape,
+            blob_files,
+            sst_entries: files.iter_tables().map(|sst| sst.metadata.item_count).sum(),
+            l0_runs: files.l0().run_count(),
+            read_entries: Box::new(move |range, seqno| {
+                Box::new(Tree::create_internal_range::<&[u8], _>(
+                    latest.clone(),
+                    &range,
+                    seqno,
+                    None,
+                ))
             }),
-            read_runs: Box::new(move |range| {
-                let overlapping = runs.iter().filter_map(|run| {
-                    let (first, last) = run.range_overlap_indexes(range)?;
-                    let run = Arc::clone(run);
-                    let range = range.clone();
-                    let entries = (first..=last).flat_map(move |sst| run[sst].range(range.clone()));
-                    Some(Box::new(entries) as BoxedIterator<'static>)
-                });
-                overlapping.collect()
-            }),
-            read_pairs: Box::new(move |range, seqno| {
-                let entries =
-                    Tree::create_internal_range::<&[u8], _>(latest.clone(), &range, seqno, None);
-                Box::new(entries.map(|entry| {
-                    let entry = entry?;
-                    Ok((entry.key.user_key.into(), entry.value.into()))
-                }))
-            }),
-            _keyspace: keyspace.clone(),
+            keyspace: keyspace.clone(),
         })
+    }
+
+    pub(super) fn tree(&self) -> &AnyTree {
+        &self.keyspace.tree
+    }
+
+    pub(super) fn ssts(&self) -> impl Iterator<Item = &Table> {
+        self.runs.iter().flat_map(|run| run.ssts.iter())
     }
 
     /// The memtables, newest first.
@@ -131,26 +176,74 @@ impl Version {
         std::iter::once(&self.active).chain(&self.sealed)
     }
 
+    pub(super) fn unflushed_bytes(&self) -> u64 {
+        self.memtables().map(|memtable| memtable.size()).sum()
+    }
+
     /// Returns the newest value of `key` with a sequence number below `seqno`.
     pub(super) fn get(&self, key: &[u8], seqno: SeqNo) -> Result<Option<Bytes>> {
-        let entry = match self
+        match self
             .memtables()
             .find_map(|memtable| memtable.get(key, seqno))
         {
-            None => (self.search_ssts)(key, seqno)?,
-            entry => entry,
-        };
+            None => self.value(search(&self.runs, key, seqno)?),
+            entry => self.value(entry),
+        }
+    }
+
+    /// Returns the value of an entry of this version, unless it is a tombstone.
+    pub(super) fn value(&self, entry: Option<InternalValue>) -> Result<Option<Bytes>> {
         let live = entry.filter(|entry| !entry.is_tombstone());
-        Ok(live.map(|entry| entry.value.into()))
+        Ok(live
+            .map(|entry| blob::resolve(self.tree(), entry))
+            .transpose()?)
     }
 }
 
-/// Reads the uncompressed size of an SST's entries, which lsm-tree stores but does not expose.
-fn read_raw_bytes(sst: &Table) -> Option<u64> {
-    let file = File::open(&*sst.path).ok()?;
-    let block = Block::from_file(&file, sst.regions.metadata, CompressionType::None).ok()?;
-    let property = DataBlock::new(block).point_read(b"user_data_size", SeqNo::MAX)?;
-    Some(u64::from_le_bytes(*property.value.first_chunk()?))
+fn measure(runs: &[Run], memtable_bytes: u64) -> Shape {
+    let bytes = |ssts: &[Table]| ssts.iter().map(|sst| sst.metadata.file_size).sum::<u64>();
+    let mut shape = Shape {
+        memtable_bytes,
+        ..Shape::default()
+    };
+    for run in runs {
+        let size = &mut shape.levels[run.level];
+        size.ssts += run.ssts.len();
+        size.bytes += bytes(&run.ssts);
+        for sst in run.ssts.iter() {
+            let entry_bytes = sst
+                .metadata
+                .file_size
+                .div_ceil(sst.metadata.item_count.max(1));
+            size.largest_sst_bytes = size.largest_sst_bytes.max(sst.metadata.file_size);
+            size.tombstone_bytes += entry_bytes * sst.tombstone_count();
+        }
+        if let Some(next) = runs.iter().find(|next| next.level == run.level + 1) {
+            let [first, last] = [0, run.ssts.len() - 1].map(|at| &run.ssts[at].metadata.key_range);
+            size.overlap = bytes(&next.ssts[next.overlapping(first.min(), last.max())]);
+        }
+    }
+    shape
+}
+
+/// Returns the number and the stored bytes of each file's dead blobs. lsm-tree exposes them only in
+/// their encoded form.
+fn parse_dead_blobs(mut encoded: &[u8]) -> HashMap<u64, (u64, u64)> {
+    let files = (0..encoded.get_u32_le()).map(|_| {
+        let id = encoded.get_u64_le();
+        let count = encoded.get_u32_le();
+        let _uncompressed_bytes = encoded.get_u64_le();
+        (id, (count.into(), encoded.get_u64_le()))
+    });
+    files.collect()
+}
+
+/// Ends a range before the reserved keys.
+fn visible((start, end): KeyRange<'_>) -> KeyRange<'_> {
+    match end {
+        Included(key) | Excluded(key) if key < SENTINEL => (start, end),
+        _ => (start, Excluded(SENTINEL)),
+    }
 }
 
 /// A version, and the sequence number below which its entries belong to complete batches.
@@ -160,21 +253,34 @@ pub(super) struct VersionAt {
     pub(super) seqno: SeqNo,
 }
 
+impl VersionAt {
+    fn pairs(&self, range: KeyRange<'_>, with_values: bool) -> Iter {
+        // The reference count tells the keyspace that the version's files are still in use.
+        let version = Arc::clone(&self.version);
+        let entries = (version.read_entries)(visible(range), self.seqno);
+        Box::new(entries.map(move |entry| {
+            let entry = entry?;
+            let key = entry.key.user_key.clone().into();
+            let value = version.value(with_values.then_some(entry))?;
+            Ok((key, value.unwrap_or_default()))
+        }))
+    }
+}
+
 impl Snapshot for VersionAt {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         self.version.get(key, self.seqno)
     }
 
     fn range(&self, range: KeyRange<'_>) -> Iter {
-        // The reference count tells the keyspace that the version's files are still in use.
-        let version = Arc::clone(&self.version);
-        let pairs = (version.read_pairs)(range, self.seqno);
-        Box::new(pairs.inspect(move |_| {
-            let _pinned = &version;
-        }))
+        self.pairs(range, true)
+    }
+
+    fn keys(&self, range: KeyRange<'_>) -> Iter {
+        self.pairs(range, false)
     }
 
     fn scan(&self, range: KeyRange<'_>, reverse: bool) -> Scan {
-        Box::new(KeyScan::new(self.clone(), range, reverse))
+        Box::new(KeyScan::new(self.clone(), visible(range), reverse))
     }
 }

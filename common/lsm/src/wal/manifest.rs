@@ -11,7 +11,9 @@
 //! keyspaces/<id>/v<version>  an archive ("SFA!") whose "tables" section is
 //!                            u8 levels × u8 runs × u32 SSTs × SST
 //! SST                        u64 ID, u8 = 0, u128 xxh3 of the file, u64 sequence number
+//! section "blob_files"       u32 files × (u64 ID, u8 = 0, u128 xxh3 of the file)
 //! keyspaces/<id>/tables/<SST ID>
+//! keyspaces/<id>/blobs/<blob file ID>
 //! ```
 //!
 //! Integers are little-endian. Keyspace 0 is internal to fjall and stores the names and settings of
@@ -24,11 +26,10 @@ use bytes::{Buf, TryGetError};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::error::OpenError;
-use crate::file::hash_file;
+use crate::file::{BLOB_DIR, SST_DIR, hash_file};
 
 const KEYSPACES_DIR: &str = "keyspaces";
 const CURRENT_FILE: &str = "current";
-const SST_DIR: &str = "tables";
 const CURRENT_BYTES: usize = 25;
 /// Name prefix that NFS gives a file that is deleted while still open. The file disappears when it
 /// is closed, unless the client machine crashes first.
@@ -36,10 +37,10 @@ const NFS_REMOVED_PREFIX: &str = ".nfs";
 /// ID of fjall's internal keyspace.
 const META_KEYSPACE: u64 = 0;
 
-/// An SST as listed in its keyspace's manifest.
+/// An SST or a blob file as listed in its keyspace's manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ManifestSst {
-    /// Path of the SST file.
+pub struct ManifestFile {
+    /// Path of the file.
     pub path: PathBuf,
     /// XXH3-128 of the whole file.
     checksum: u128,
@@ -60,8 +61,8 @@ pub(super) fn check(dir: &Path, keyspaces: usize, has_wal_data: bool) -> Result<
     }
 
     meta.iter()
-        .flat_map(|meta| &meta.ssts)
-        .try_for_each(verify_sst)
+        .flat_map(|meta| &meta.files)
+        .try_for_each(verify_file)
 }
 
 /// Returns the path of the first keyspace, if any. fjall creates keyspaces after the version
@@ -74,7 +75,7 @@ pub(super) fn first_keyspace(dir: &Path) -> Result<Option<PathBuf>, OpenError> {
 /// `dir` must be closed.
 pub(super) fn remove_nfs_leftovers(dir: &Path) -> Result<(), OpenError> {
     for keyspace in list_dir(&dir.join(KEYSPACES_DIR))? {
-        for path in list_dir(&keyspace.join(SST_DIR))? {
+        for path in list_data_files(&keyspace)? {
             if file_name(&path).starts_with(NFS_REMOVED_PREFIX) {
                 std::fs::remove_file(&path).map_err(|error| OpenError::io(&path, error))?;
             }
@@ -83,46 +84,46 @@ pub(super) fn remove_nfs_leftovers(dir: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Lists the SSTs of the database in `dir`, which may be open. The list is empty if there is no
-/// database.
+/// Lists the SSTs and blob files of the database in `dir`, which may be open. The list is empty if
+/// there is no database.
 ///
 /// # Errors
 /// Fails if a manifest is corrupt or unreadable.
-pub fn list_ssts(dir: &Path) -> Result<Vec<ManifestSst>, OpenError> {
+pub fn list_files(dir: &Path) -> Result<Vec<ManifestFile>, OpenError> {
     let manifests = read_manifests(dir, false)?.into_iter();
-    Ok(manifests.flat_map(|keyspace| keyspace.ssts).collect())
+    Ok(manifests.flat_map(|keyspace| keyspace.files).collect())
 }
 
-/// Reads an entire SST and verifies its checksum. A missing SST is real corruption only if the
+/// Reads an entire file and verifies its checksum. A missing file is real corruption only if the
 /// database is closed, because compactions delete their inputs.
 ///
 /// # Errors
-/// [`OpenError::Corrupt`] if the SST is missing or modified, or [`OpenError::Io`].
-pub fn verify_sst(ManifestSst { path, checksum }: &ManifestSst) -> Result<(), OpenError> {
+/// [`OpenError::Corrupt`] if the file is missing or modified, or [`OpenError::Io`].
+pub fn verify_file(ManifestFile { path, checksum }: &ManifestFile) -> Result<(), OpenError> {
     match hash_file(path) {
         Ok(hash) if hash.digest128() == *checksum => Ok(()),
-        Ok(_) => Err(OpenError::corrupt(path, "SST checksum mismatch")),
+        Ok(_) => Err(OpenError::corrupt(path, "file checksum mismatch")),
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            Err(OpenError::corrupt(path, SST_MISSING))
+            Err(OpenError::corrupt(path, FILE_MISSING))
         }
         Err(error) => Err(OpenError::io(path, error)),
     }
 }
 
-/// Error message for an SST that is listed in the manifest but does not exist.
-const SST_MISSING: &str = "SST is missing";
+/// Error message for a file that is listed in the manifest but does not exist.
+const FILE_MISSING: &str = "data file is missing";
 
 /// The parsed manifest of a keyspace.
 struct KeyspaceManifest {
     id: u64,
     version: u64,
-    ssts: Vec<ManifestSst>,
+    files: Vec<ManifestFile>,
 }
 
 impl KeyspaceManifest {
     /// Returns true if this is a user keyspace that has ever been written to.
     fn is_used(&self) -> bool {
-        self.id != META_KEYSPACE && (self.version > 0 || !self.ssts.is_empty())
+        self.id != META_KEYSPACE && (self.version > 0 || !self.files.is_empty())
     }
 }
 
@@ -179,51 +180,74 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, OpenE
         ));
     }
 
-    let ssts = parse_ssts(&file, path, &bytes)?;
-    for sst in &ssts {
-        match sst.path.try_exists() {
+    let files = parse_files(&file, path, &bytes)?;
+    for listed in &files {
+        match listed.path.try_exists() {
             Ok(true) => {}
-            Ok(false) => return Err(OpenError::corrupt(&sst.path, SST_MISSING)),
-            Err(error) => return Err(OpenError::io(&sst.path, error)),
+            Ok(false) => return Err(OpenError::corrupt(&listed.path, FILE_MISSING)),
+            Err(error) => return Err(OpenError::io(&listed.path, error)),
         }
     }
 
-    for path in list_dir(&path.join(SST_DIR))? {
+    for path in list_data_files(path)? {
         if parse_id(&path).is_none() && !file_name(&path).starts_with(NFS_REMOVED_PREFIX) {
             return Err(OpenError::corrupt(&path, "unexpected file name"));
         }
     }
-    Ok(Some(KeyspaceManifest { id, version, ssts }))
+    Ok(Some(KeyspaceManifest { id, version, files }))
 }
 
-/// Parses the list of SSTs from a version file whose checksum has been verified.
-fn parse_ssts(file: &Path, keyspace: &Path, bytes: &[u8]) -> Result<Vec<ManifestSst>, OpenError> {
+/// Parses the list of files from a version file whose checksum has been verified.
+fn parse_files(file: &Path, keyspace: &Path, bytes: &[u8]) -> Result<Vec<ManifestFile>, OpenError> {
     let invalid_archive = |_| OpenError::corrupt(file, "version file is not a valid archive");
     let archive = sfa::Reader::from_reader(&mut io::Cursor::new(bytes)).map_err(invalid_archive)?;
-    let section = archive.toc().section(b"tables").and_then(|section| {
+    let section = |name: &[u8]| {
+        let section = archive.toc().section(name)?;
         let start = usize::try_from(section.pos()).ok()?;
         bytes.get(start..start.checked_add(usize::try_from(section.len()).ok()?)?)
-    });
-    let section = section
-        .ok_or_else(|| OpenError::corrupt(file, "version file has no valid `tables` section"))?;
-    parse_tables(keyspace, section).map_err(|_| OpenError::corrupt(file, "unexpected end of file"))
+    };
+    let (Some(tables), Some(blobs)) = (section(b"tables"), section(b"blob_files")) else {
+        return Err(OpenError::corrupt(file, "version file lacks a section"));
+    };
+    parse_sections(keyspace, tables, blobs)
+        .map_err(|_| OpenError::corrupt(file, "unexpected end of file"))
 }
 
-fn parse_tables(keyspace: &Path, mut section: &[u8]) -> Result<Vec<ManifestSst>, TryGetError> {
-    let mut ssts = Vec::new();
-    for _level in 0..section.try_get_u8()? {
-        for _run in 0..section.try_get_u8()? {
-            for _sst in 0..section.try_get_u32_le()? {
-                let id = section.try_get_u64_le()?;
-                let _kind = section.try_get_u8()?;
-                let checksum = section.try_get_u128_le()?;
-                let _seqno = section.try_get_u64_le()?;
-                let path = keyspace.join(SST_DIR).join(id.to_string());
-                ssts.push(ManifestSst { path, checksum });
+fn parse_sections(
+    keyspace: &Path,
+    mut tables: &[u8],
+    mut blobs: &[u8],
+) -> Result<Vec<ManifestFile>, TryGetError> {
+    let mut files = Vec::new();
+    let mut parse_file = |section: &mut &[u8], dir| -> Result<(), TryGetError> {
+        let path = keyspace
+            .join(dir)
+            .join(section.try_get_u64_le()?.to_string());
+        let _kind = section.try_get_u8()?;
+        let checksum = section.try_get_u128_le()?;
+        files.push(ManifestFile { path, checksum });
+        Ok(())
+    };
+    for _level in 0..tables.try_get_u8()? {
+        for _run in 0..tables.try_get_u8()? {
+            for _sst in 0..tables.try_get_u32_le()? {
+                parse_file(&mut tables, SST_DIR)?;
+                let _seqno = tables.try_get_u64_le()?;
             }
         }
     }
-    Ok(ssts)
+    for _file in 0..blobs.try_get_u32_le()? {
+        parse_file(&mut blobs, BLOB_DIR)?;
+    }
+    Ok(files)
+}
+
+fn list_data_files(keyspace: &Path) -> Result<Vec<PathBuf>, OpenError> {
+    Ok([
+        list_dir(&keyspace.join(SST_DIR))?,
+        list_dir(&keyspace.join(BLOB_DIR))?,
+    ]
+    .concat())
 }
 
 /// Returns true if a keyspace without a manifest holds more than an interrupted creation leaves
@@ -232,7 +256,7 @@ fn has_content(path: &Path) -> Result<bool, OpenError> {
     let files = list_dir(path)?;
     let mut names = files.iter().map(|file| file_name(file));
     let has_later_version = names.any(|name| name.starts_with('v') && name != "v0");
-    Ok(!list_dir(&path.join(SST_DIR))?.is_empty() || has_later_version)
+    Ok(!list_data_files(path)?.is_empty() || has_later_version)
 }
 
 /// Parses the name of a keyspace directory or an SST file, which is its ID.
@@ -332,20 +356,20 @@ mod tests {
     fn intact_database_passes_and_lists_all_ssts() {
         let dir = create_database();
         assert_eq!(find_corruption(&dir), None);
-        let ssts = list_ssts(dir.path()).expect("read");
-        let user_ssts = ssts
+        let files = list_files(dir.path()).expect("read");
+        let user_ssts = files
             .iter()
-            .filter(|sst| sst.path.starts_with(keyspace_dir(&dir)));
+            .filter(|listed| listed.path.starts_with(keyspace_dir(&dir)));
         assert_eq!(user_ssts.count(), 2);
-        for sst in &ssts {
-            verify_sst(sst).expect("verify");
+        for listed in &files {
+            verify_file(listed).expect("verify");
         }
     }
 
     #[test]
     fn manifest_bit_flip_is_corruption_and_deletes_nothing() {
         let dir = create_database();
-        let ssts = list_ssts(dir.path()).expect("read");
+        let files = list_files(dir.path()).expect("read");
         for file in [keyspace_dir(&dir).join(CURRENT_FILE), version_file(&dir)] {
             let original = fs::read(&file).expect("read");
             for offset in 0..original.len() {
@@ -366,29 +390,35 @@ mod tests {
             fs::write(&file, &original).expect("write");
         }
         assert_eq!(find_corruption(&dir), None);
-        assert!(ssts.iter().all(|sst| sst.path.exists()));
+        assert!(files.iter().all(|listed| listed.path.exists()));
     }
 
     #[test]
     fn modified_or_missing_sst_is_corruption() {
         let dir = create_database();
-        let sst = list_ssts(dir.path())
+        let listed = list_files(dir.path())
             .expect("read")
             .pop()
             .expect("find an SST");
-        let original = fs::read(&sst.path).expect("read");
+        let original = fs::read(&listed.path).expect("read");
         for offset in (0..original.len()).step_by(97) {
-            flip_bit(&sst.path, offset);
+            flip_bit(&listed.path, offset);
             assert!(
-                matches!(verify_sst(&sst), Err(OpenError::Corrupt { .. })),
+                matches!(verify_file(&listed), Err(OpenError::Corrupt { .. })),
                 "byte {offset}"
             );
-            fs::write(&sst.path, &original).expect("write");
+            fs::write(&listed.path, &original).expect("write");
         }
-        fs::write(&sst.path, &original[..original.len() - 1]).expect("truncate");
-        assert!(matches!(verify_sst(&sst), Err(OpenError::Corrupt { .. })));
-        fs::remove_file(&sst.path).expect("remove");
-        assert!(matches!(verify_sst(&sst), Err(OpenError::Corrupt { .. })));
+        fs::write(&listed.path, &original[..original.len() - 1]).expect("truncate");
+        assert!(matches!(
+            verify_file(&listed),
+            Err(OpenError::Corrupt { .. })
+        ));
+        fs::remove_file(&listed.path).expect("remove");
+        assert!(matches!(
+            verify_file(&listed),
+            Err(OpenError::Corrupt { .. })
+        ));
         assert!(find_corruption(&dir).is_some_and(|message| message.contains("missing")));
     }
 
@@ -412,10 +442,10 @@ mod tests {
     #[test]
     fn meta_keyspace_ssts_are_verified() {
         let dir = create_database();
-        let meta = list_ssts(dir.path()).expect("read");
+        let meta = list_files(dir.path()).expect("read");
         let meta = meta
             .iter()
-            .find(|sst| sst.path.starts_with(dir.path().join("keyspaces/0")))
+            .find(|listed| listed.path.starts_with(dir.path().join("keyspaces/0")))
             .expect("find an SST");
         flip_bit(&meta.path, 40);
         assert!(find_corruption(&dir).is_some_and(|message| message.contains("checksum")));
@@ -445,8 +475,8 @@ mod tests {
             .join(SST_DIR)
             .join(".nfs0000000000d2a1c400000003");
         fs::write(&leftover, "a table").expect("write");
-        let ssts = list_ssts(dir.path()).expect("read");
-        assert!(ssts.iter().all(|sst| sst.path != leftover));
+        let files = list_files(dir.path()).expect("read");
+        assert!(files.iter().all(|listed| listed.path != leftover));
         assert_eq!(find_corruption(&dir), None);
         assert!(!leftover.exists());
         fs::write(leftover.with_file_name("stray"), "").expect("write");

@@ -43,7 +43,7 @@ use std::path::{Path, PathBuf};
 pub use self::ack_file::AckFile;
 use self::ack_file::AckFileContents;
 pub use self::error::{OpenError, is_corruption};
-pub use self::manifest::{ManifestSst, list_ssts, verify_sst};
+pub use self::manifest::{ManifestFile, list_files, verify_file};
 pub use self::marker::{MARKER_KEY, SequenceMarker};
 use self::scan::{ScanResult, SequenceValidator};
 
@@ -68,7 +68,7 @@ pub enum WalCheckResult {
     },
 }
 
-/// Checks the manifests (see [`list_ssts`]) and then the WAL of the fjall database in `dir`, which
+/// Checks the manifests (see [`list_files`]) and then the WAL of the fjall database in `dir`, which
 /// must be closed and have `keyspaces` keyspaces. A directory without a database is clean. Reads
 /// every WAL file once, in constant memory.
 ///

@@ -19,7 +19,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 
-use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
@@ -28,10 +27,10 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::compaction_filter::PurgeFilterUpdate;
-use super::database::{KEYSPACES, LogDatabase, LogKeyspace, LogRow};
+use super::database::{LogDatabase, LogRow};
 use super::error::Error;
 use super::health::LogHealth;
-use super::keys::{self, GroupId};
+use super::keys::GroupId;
 use super::queue::{LogWrite, LogWriteQueue, TakeResult};
 use crate::metrics::{DiskIoKind, RaftMetrics};
 
@@ -171,7 +170,7 @@ impl LogCommitter {
 
         // The sequence marker is part of the batch, so the WAL's checksum covers it.
         let batch_number = self.commits.load(Ordering::Relaxed) + 1;
-        rows.extend(self.metadata_rows(batch_number));
+        rows.push(self.marker_row(batch_number));
         dedup_keeping_last(rows);
         let bytes = rows.iter().map(LogRow::bytes).sum();
         self.database.commit(rows.drain(..))?;
@@ -215,28 +214,13 @@ impl LogCommitter {
         Ok(())
     }
 
-    /// Returns the metadata rows of a batch, one per keyspace: the sequence marker and the
-    /// sentinel.
-    ///
-    /// fjall uses the newest row in a keyspace's SSTs to decide which WAL files to delete and where
-    /// replay starts. Compactions [drop](super::compaction_filter) entries but keep the sentinel
-    /// row; without it a restart would bring the entries back, even those of a dropped group. The
-    /// row also sorts before all entries, so the SSTs of a single group overlap and get compacted.
-    fn metadata_rows(&self, batch_number: u64) -> [LogRow; KEYSPACES] {
+    fn marker_row(&self, batch_number: u64) -> LogRow {
         let marker = SequenceMarker {
             batch_number,
             masked_durable: self.ack_file.mask(*self.last_durable.borrow()),
             min_seqno: self.database.lsm.seqno(),
         };
-        let sentinel = LogRow {
-            keyspace: LogKeyspace::Log,
-            key: Bytes::from_static(keys::SENTINEL),
-            value: Some(Bytes::copy_from_slice(&batch_number.to_be_bytes())),
-        };
-        [
-            LogRow::raft(MARKER_KEY, Some(marker.encode().to_vec())),
-            sentinel,
-        ]
+        LogRow::raft(MARKER_KEY, Some(marker.encode().to_vec()))
     }
 
     /// Completes the writes successfully and notifies their waiters.

@@ -1,11 +1,11 @@
 //! Compaction filter that removes purged entries without writing a tombstone for each.
 //!
-//! A purge writes one row, the group's new bounds. Once that row is durable, compactions drop the
-//! entries below the bounds. This can expose an overwritten entry, but only below the bounds, which
-//! readers never access.
+//! A purge writes one row, the group's new bounds. Once that row is durable, flushes and
+//! compactions drop the entries below the bounds. This can expose an overwritten entry, but only
+//! below the bounds, which readers never access.
 //!
-//! The filter never drops tombstones, and recovery does not replay flushed entries (see the
-//! committer's `metadata_rows`). So an absent entry stays absent,
+//! The filter never drops tombstones, and recovery does not replay flushed entries.
+//! So an absent entry stays absent,
 //! [`LogEngine::drop_group`](super::LogEngine::drop_group) deletes the rest, and a new group with
 //! the same IDs sees nothing of the old one.
 
@@ -64,7 +64,7 @@ mod tests {
         filter.add(group(1), 7);
         let is_purged = |replica, index| filter.contains(&keys::entry(group(replica), index));
         assert!(is_purged(1, 0) && is_purged(1, 7) && !is_purged(1, 8) && !is_purged(2, 7));
-        assert!(!filter.contains(keys::SENTINEL));
+        assert!(!filter.contains(&[0xff]));
         filter.remove(group(1));
         assert!(!is_purged(1, 0));
     }

@@ -79,13 +79,12 @@ impl LogDatabase {
         let is_purged: GarbageFilter = Arc::new(move |key| filter.contains(key));
         let options = lsm::Options {
             keyspaces: vec![
-                (keys::RAFT_KEYSPACE, None),
-                (keys::LOG_KEYSPACE, Some(is_purged)),
+                (keys::RAFT_KEYSPACE, lsm::KeyspaceKind::Rows(None)),
+                (keys::LOG_KEYSPACE, lsm::KeyspaceKind::Log(is_purged)),
             ],
             cache_bytes: options.block_cache_bytes,
             memtable_bytes: options.memtable_bytes,
             compression: false,
-            is_mostly_garbage: true,
         };
         Ok(Self {
             lsm: lsm::open(dir, &options).map_err(|error| OpenError::from_fjall(dir, error))?,
@@ -187,11 +186,6 @@ impl LogDatabase {
     /// Writes the WAL buffer to the OS, so that all committed batches survive a process crash.
     pub(super) fn flush_wal(&self) -> Result<(), Error> {
         Ok(self.lsm.persist(PersistMode::Buffer)?)
-    }
-
-    /// Returns the stats of each keyspace, in [`LogKeyspace`] order.
-    pub(super) fn stats(&self) -> [lsm::KeyspaceStats; KEYSPACES] {
-        std::array::from_fn(|keyspace| self.lsm.stats(keyspace))
     }
 }
 

@@ -9,7 +9,6 @@
 //! | `raft` | `0x20`, range, replica, `2` | last purged log ID, if any; a group's first row |
 //! | `raft` | `0x20`, range, replica, `4` | present while the group is being dropped |
 //! | `raft` | `0x20`, range, replica, `5` | [term index](super::term_index) |
-//! | `log` | `0x01` | sentinel: number of the last batch |
 //! | `log` | `0x20`, range, replica, index | entry |
 
 use std::fmt;
@@ -21,9 +20,6 @@ use holdfast_common::types::ids::{RangeId, ReplicaId};
 pub(super) const RAFT_KEYSPACE: &str = "raft";
 /// The keyspace of entries.
 pub(super) const LOG_KEYSPACE: &str = "log";
-
-/// Key of the sentinel row, which every batch writes to the `log` keyspace.
-pub(super) const SENTINEL: &[u8] = &[0x01];
 
 const LOCAL: u8 = 0x10;
 const GROUP: u8 = 0x20;

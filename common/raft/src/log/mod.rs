@@ -47,7 +47,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use holdfast_lsm::stats::SstStatsTracker;
+use holdfast_lsm::ReclaimMode;
 pub use holdfast_lsm::wal::OpenError;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -89,7 +89,7 @@ pub struct LogOptions {
     pub role: Role,
     /// Size of fjall's block cache, in bytes.
     pub block_cache_bytes: u64,
-    /// Size at which a memtable is flushed, in bytes. Commits stall at four times as much.
+    /// Size at which a memtable is flushed, in bytes. Commits stall at twice as much.
     pub memtable_bytes: u64,
     /// Size limit of each group's entry cache, in bytes.
     pub group_cache_bytes: usize,
@@ -159,7 +159,6 @@ struct LogShared {
     last_durable: watch::Sender<u64>,
     /// Locked while its size is measured, so that a stalled disk blocks only one thread.
     dir: Arc<tokio::sync::Mutex<PathBuf>>,
-    sst_stats: Mutex<[SstStatsTracker; 2]>,
     /// Limits the number of concurrent reads on blocking threads.
     read_permits: Arc<Semaphore>,
 }
@@ -253,6 +252,13 @@ impl LogEngine {
         self.shared
             .write(vec![intent], true, Some(PurgeFilterUpdate::Cancel(id)))
             .await?;
+
+        // The scan below misses the entries that a running flush omits, and a crash would restore
+        // them.
+        let lsm = Arc::clone(&self.shared.database.lsm);
+        blocking::run(move || lsm.await_flushes())
+            .await
+            .map_err(|_| Error::Closed)??;
 
         // These batches need no fsync of their own: the final one covers them.
         let mut next = 0;
@@ -357,18 +363,18 @@ impl LogEngine {
         self.shared.write(Vec::new(), true, None).await
     }
 
-    /// Frees the disk space of purged entries by flushing and compacting the whole log. Returns
-    /// false if the disk has too little space for that, or if the log has failed.
-    pub async fn reclaim_space(&self) -> bool {
-        // Compactions drop entries only once their purge is durable.
-        self.sync().await.is_ok()
-            && self
-                .shared
-                .database
-                .lsm
-                .compact_fully()
-                .await
-                .unwrap_or(false)
+    /// Frees the disk space of purged entries. Returns false if the disk has too little space for
+    /// that, or if the log has failed.
+    pub async fn reclaim_space(&self, mode: ReclaimMode) -> bool {
+        // Entries are dropped only once their purge is durable.
+        let is_synced = mode == ReclaimMode::Routine || self.sync().await.is_ok();
+        is_synced && self.shared.database.lsm.reclaim(mode).await == Ok(true)
+    }
+
+    /// Estimates the size of the entries that are flushed and not purged, in bytes.
+    pub fn retained_bytes(&self) -> u64 {
+        let stats = self.shared.database.lsm.stats();
+        stats.bytes - stats.dead_bytes
     }
 
     /// Returns a channel that receives the first write, fsync or read error. The process must then
@@ -423,10 +429,7 @@ impl LogEngine {
             });
         }
 
-        let mut trackers = self.shared.sst_stats.lock();
-        for (tracker, stats) in trackers.iter_mut().zip(self.shared.database.stats()) {
-            crate::metrics::record_sst_activity(self.shared.role, &tracker.observe(&stats));
-        }
+        crate::metrics::record_sst_activity(self.shared.role, &self.shared.database.lsm.take_io());
     }
 
     /// Commits the queued writes, then stops the committer. Later writes fail with

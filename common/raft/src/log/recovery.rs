@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-use holdfast_lsm::stats::SstStatsTracker;
 use holdfast_lsm::wal;
 use holdfast_lsm::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use parking_lot::Mutex;
@@ -49,7 +48,6 @@ pub(super) fn open(
     let health = Arc::new(LogHealth::default());
     let commits = Arc::new(AtomicU64::new(last_batch));
     let last_durable = watch::Sender::new(last_batch);
-    let sst_stats = database.stats().each_ref().map(SstStatsTracker::new);
     let metrics = crate::metrics::of(options.role);
     let committer = LogCommitter {
         metrics,
@@ -76,7 +74,6 @@ pub(super) fn open(
         commits,
         last_durable,
         dir: Arc::new(dir.to_owned().into()),
-        sst_stats: Mutex::new(sst_stats),
         read_permits: Arc::new(Semaphore::new(MAX_BLOCKING_READS as usize)),
     };
 

@@ -102,6 +102,7 @@ pub(super) fn append(
         return Err(InvalidOutbound::Gap);
     }
     Ok(wire::AppendRequest {
+        released: 0,
         route,
         term,
         prev: rpc.prev_log_id.map(log_id),
@@ -314,13 +315,12 @@ pub fn from_membership(membership: wire::Membership) -> Result<Membership, Inval
         .map_err(|_| InvalidInbound::Membership)
 }
 
-/// Builds the wire header for a snapshot whose content has the given length and checksum.
+/// Builds the wire header for a snapshot.
 pub(super) fn snapshot_header(
     route: Route,
     term: u64,
     transfer_id: u64,
     meta: &SnapshotMeta,
-    (len, checksum): (u64, u64),
 ) -> wire::SnapshotHeader {
     wire::SnapshotHeader {
         route,
@@ -329,8 +329,6 @@ pub(super) fn snapshot_header(
         last: meta.last_log_id.map(log_id),
         membership_log_id: meta.last_membership.log_id().map(log_id),
         membership: membership(meta.last_membership.membership()),
-        len,
-        checksum,
     }
 }
 
@@ -545,7 +543,7 @@ mod tests {
             last_membership: StoredMembership::new(Some(log_id_at(2, 5)), joint_membership()),
         };
         assert_eq!(
-            from_snapshot_header(snapshot_header(ROUTE, 8, 1, &meta, (0, 0))),
+            from_snapshot_header(snapshot_header(ROUTE, 8, 1, &meta)),
             Ok(meta)
         );
     }

@@ -14,9 +14,9 @@
 //!   message for appends, because the per-frame overhead is small and batching would add latency.
 //! - **Heartbeats** of all groups that two processes share are batched into one message (see
 //!   [`outbound`]).
-//! - **Snapshots** are files. The sender spools one to disk and streams it on the bulk lane in
-//!   acknowledged, rate-limited chunks, resuming if the connection breaks. The receiver verifies
-//!   its file and installs from it. Neither side holds more than a few chunks in memory (see
+//! - **Snapshots** are produced as they are sent, on the bulk lane in acknowledged, rate-limited
+//!   chunks, resuming if the connection breaks. The receiver writes a file, verifies it and
+//!   installs from it. Neither side holds more than a few chunks in memory (see
 //!   [`staging`]).
 //!
 //! Every message names its range, sender and receiver. A message for a replica that does not exist

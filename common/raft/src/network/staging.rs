@@ -109,15 +109,15 @@ mod tests {
     #[test]
     fn leftover_and_dropped_files_are_removed() {
         let dir = tempfile::tempdir().expect("tempdir");
-        fs::write(dir.path().join("7.spool"), b"left").expect("write");
+        fs::write(dir.path().join("7.content"), b"left").expect("write");
         let staging = SnapshotStaging::open(dir.path(), Role::Store).expect("open");
         let count = || fs::read_dir(dir.path()).expect("read").count();
         assert_eq!(count(), 0);
-        let file = staging.temp_file("spool");
+        let file = staging.temp_file("content");
         fs::write(file.path(), b"new").expect("write");
         assert_eq!(count(), 1);
         drop(file);
         assert_eq!(count(), 0);
-        drop(staging.temp_file("spool"));
+        drop(staging.temp_file("content"));
     }
 }

@@ -101,8 +101,8 @@ impl FlowController {
 
         let has_memory_pressure = pressure.sealed_memtables >= SLOWDOWN_MEMTABLES
             || pressure.overlay_bytes > pressure.overlay_limit / 2;
-        let has_compaction_debt = pressure.l0_runs >= SLOWDOWN_L0_RUNS
-            || (self.is_limited && pressure.backlog.pending_bytes > 0);
+        let has_compaction_debt =
+            pressure.l0_runs >= SLOWDOWN_L0_RUNS || (self.is_limited && pressure.pending_bytes > 0);
         self.is_limited =
             has_memory_pressure || has_compaction_debt || (self.is_limited && stats.throttled);
         let factor = match (has_memory_pressure, has_compaction_debt) {
@@ -143,8 +143,6 @@ fn rate_factor(runs: usize) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_lsm::stats::CompactionBacklog;
-
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -156,10 +154,7 @@ mod tests {
         EnginePressure {
             l0_runs,
             overlay_limit: 1_000,
-            backlog: CompactionBacklog {
-                pending_bytes: if l0_runs >= 4 { MEMTABLE } else { 0 },
-                ..CompactionBacklog::default()
-            },
+            pending_bytes: if l0_runs >= 4 { MEMTABLE } else { 0 },
             ..EnginePressure::default()
         }
     }

@@ -1,21 +1,23 @@
-//! Takes Raft snapshots on request from openraft, and writes their files from an engine snapshot.
+//! Takes Raft snapshots on request from openraft, and produces their content from an engine
+//! snapshot.
 
-use std::cell::Cell;
+use std::collections::VecDeque;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::RangeId;
-use holdfast_common::types::key::Span;
-use holdfast_raft::types::{Snapshot, SnapshotData, SnapshotMeta, Spool, TypeConfig};
+use holdfast_common::types::revision::Revision;
+use holdfast_raft::types::{
+    Snapshot, SnapshotData, SnapshotMeta, SnapshotParts, SnapshotSource, TypeConfig,
+};
 use openraft::storage::RaftSnapshotBuilder;
 
-use super::format::{Error, SnapshotWriter};
+use super::format::{SnapshotHeader, SnapshotRow, encode};
+use crate::fsm::applied_state::SharedAppliedState;
 use crate::fsm::range_row::RangeRow;
-use crate::storage::engine::{Engine, EngineSnapshot};
+use crate::storage::engine::{Engine, EngineSnapshot, RowIter};
 use crate::storage::history::{self, format};
 use crate::storage::keys::{self, Interval};
 
@@ -31,7 +33,7 @@ impl RaftSnapshotBuilder<TypeConfig> for RangeSnapshotBuilder {
     /// Copies nothing: the engine's data is the snapshot. Syncs the engine, because the data must
     /// be durable before the log up to this point is purged.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let snapshot = take(&self.engine, self.range).await?;
+        let snapshot = take(&self.engine, self.range, SharedAppliedState::default()).await?;
         failpoint::reached(CrashPoint::SnapshotTaken);
         self.engine.persist().await?;
         snapshot
@@ -40,13 +42,18 @@ impl RaftSnapshotBuilder<TypeConfig> for RangeSnapshotBuilder {
 }
 
 /// Takes a snapshot of the range, or returns `None` if it has applied nothing. The applied index
-/// and the data come from one engine snapshot, so they are consistent.
-pub(crate) async fn take(engine: &Engine, range: RangeId) -> io::Result<Option<Snapshot>> {
+/// and the data come from one engine snapshot, so they are consistent. `sender` learns
+/// when a receiver accepts it.
+pub(crate) async fn take(
+    engine: &Engine,
+    range: RangeId,
+    sender: SharedAppliedState,
+) -> io::Result<Option<Snapshot>> {
     let view = engine.snapshot().await?;
     let Some(stored) = view.get(&keys::range_row(range))? else {
         return Ok(None);
     };
-    let row = RangeRow::decode(stored.clone())?;
+    let row = RangeRow::decode(stored)?;
     if row.applied.is_none() {
         return Ok(None);
     }
@@ -54,67 +61,92 @@ pub(crate) async fn take(engine: &Engine, range: RangeId) -> io::Result<Option<S
         last_log_id: row.applied,
         last_membership: row.membership.clone(),
     };
-    let spool = SnapshotSpooler {
-        view,
+    let gc_revision = view.gc_revision();
+    let header = SnapshotHeader {
         range,
-        row: stored,
-        span: row.span,
+        gc_revision,
+        row,
+    };
+    let content = RangeSnapshot {
+        view,
+        header,
+        sender,
     };
     Ok(Some(Snapshot {
         meta,
-        snapshot: SnapshotData::Local(Arc::new(spool)),
+        snapshot: SnapshotData::Local(Arc::new(content)),
     }))
 }
 
-/// A range's data in an engine snapshot, ready to be written to a file. It pins the engine's memory
-/// as of that snapshot, so spool and drop it promptly. Only the file should wait for the network.
-struct SnapshotSpooler {
+/// A range's data in an engine snapshot. It pins memtables and files until it has been sent.
+struct RangeSnapshot {
     view: EngineSnapshot,
-    range: RangeId,
-    /// The encoded range row in that snapshot.
-    row: Bytes,
-    span: Span,
+    header: SnapshotHeader,
+    sender: SharedAppliedState,
 }
 
-impl SnapshotSpooler {
-    fn write(&self, path: &Path) -> Result<u64, Error> {
-        let gc_revision = self.view.gc_revision();
-        let mut file = SnapshotWriter::create(path, self.range, gc_revision, &self.row)?;
+impl SnapshotSource for RangeSnapshot {
+    fn parts(self: Arc<Self>) -> SnapshotParts {
+        let applied = self.header.row.applied;
+        self.sender
+            .record_snapshot_accepted(applied.map_or(0, |id| id.index));
 
-        // Every value row needs its owner and that row's index entry, even below the GC revision.
-        let oldest = Cell::new(gc_revision);
-        let mut append = |interval: &Interval| -> Result<(), Error> {
-            for row in self.view.rows(interval) {
-                let (key, value) = row.map_err(io::Error::from)?;
-                if !format::is_garbage(&key, gc_revision) {
-                    file.append_row(&key, &value)?;
-                    let revision = format::revision_of(&key).unwrap_or(gc_revision);
-                    oldest.set(oldest.get().min(revision));
-                }
-            }
-            Ok(())
-        };
-        let mut intervals = vec![keys::all_outcomes(self.range)];
-        intervals.extend(keys::SPAN_INTERVALS.map(|rows| rows(&self.span)));
+        let mut intervals = vec![keys::all_outcomes(self.header.range)];
+        intervals.extend(keys::SPAN_INTERVALS.map(|rows| rows(&self.header.row.span)));
         intervals.sort_by(|a, b| a.start.cmp(&b.start));
-        intervals.iter().try_for_each(&mut append)?;
-
-        let through = RangeRow::decode(self.row.clone())?.last_revision;
-        let mut after = oldest.get().previous();
-        while let Some(last) =
-            history::next_bucket(&self.view, after, through).map_err(io::Error::from)?
-        {
-            for interval in history::bucket_intervals(&self.view, &self.span, last) {
-                append(&interval.map_err(io::Error::from)?)?;
-            }
-            after = last;
-        }
-        file.finish()
+        let mut rows = SnapshotRows {
+            snapshot: self.clone(),
+            rows: None,
+            intervals: intervals.into(),
+            indexed_after: self.header.gc_revision.previous(),
+        };
+        encode(
+            &self.header,
+            std::iter::from_fn(move || rows.next().transpose()),
+        )
     }
 }
 
-impl Spool for SnapshotSpooler {
-    fn spool(&self, path: &Path) -> io::Result<u64> {
-        Ok(self.write(path)?)
+/// Reads the rows of a range, and then its entries in each bucket of the revision index.
+struct SnapshotRows {
+    snapshot: Arc<RangeSnapshot>,
+    rows: Option<RowIter>,
+    intervals: VecDeque<Interval>,
+    /// The index entries after this revision remain to be read.
+    indexed_after: Revision,
+}
+
+impl SnapshotRows {
+    fn next(&mut self) -> io::Result<Option<SnapshotRow>> {
+        let RangeSnapshot { view, header, .. } = &*self.snapshot;
+        loop {
+            if let Some((key, value)) = self.rows.as_mut().and_then(Iterator::next).transpose()? {
+                if format::is_garbage(&key, header.gc_revision) {
+                    continue;
+                }
+                // A value row needs its owner and that row's index entry, even below the GC
+                // revision.
+                if key[0] == keys::UNDO
+                    && let Some(revision) = format::revision_of(&key)
+                {
+                    self.indexed_after = self.indexed_after.min(revision.previous());
+                }
+                return Ok(Some((key, value)));
+            }
+
+            if self.intervals.is_empty() {
+                let through = header.row.last_revision;
+                let Some(last) = history::next_bucket(view, self.indexed_after, through)? else {
+                    return Ok(None);
+                };
+                self.intervals = history::bucket_intervals(view, &header.row.span, last)
+                    .collect::<Result<_, _>>()?;
+                self.indexed_after = last;
+            }
+            self.rows = self
+                .intervals
+                .pop_front()
+                .map(|interval| view.rows(&interval));
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! The Raft snapshot file format.
 //!
 //! ```text
-//! magic "HOLDSNAP" | format version u32 = 2
-//! block*:  length u32 | kind u8 | checksum u64 | payload
+//! magic "HOLDSNAP" | format version u32 = 3
+//! block*:  length u32 | kind u8 | checksum u64 | payload: its length u32 and LZ4 of
 //!   kind 1, header (first, once):  range u64 | GC revision u64 | range row
 //!   kind 2, rows:                  (key u16 + bytes, value u32 + bytes)*, by ascending engine key:
 //!                                  records, outcome rows, idempotency rows, locks, decisions,
@@ -13,25 +13,29 @@
 //! The checksum is the 64-bit XXH3 of the payload, seeded with the block's number and kind, so it
 //! detects missing, duplicated and reordered blocks as well as bit flips. A file without an end
 //! block is truncated. A block holds about [`BLOCK_BYTES`], or more if it ends with a large row.
+//! A value row ends its block. The snapshot is thus compressed like the SSTs and blob files that it
+//! becomes, and its size tells the receiver how much space they need.
 //! The reader keeps one block in memory at a time.
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, Read};
 use std::path::Path;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::limits::{MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES};
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::types::SnapshotParts;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::fsm::range_row::RangeRow;
 use crate::storage::codec;
 use crate::storage::codec::{put_bytes_u16, put_bytes_u32};
 use crate::storage::corruption::Corruption;
+use crate::storage::keys::VALUE;
 
 const MAGIC: &[u8; 8] = b"HOLDSNAP";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 const CONTEXT: &str = "snapshot";
 
 const HEADER: u8 = 1;
@@ -39,7 +43,7 @@ const ROWS: u8 = 2;
 const END: u8 = 3;
 
 /// Target size of a row block, in bytes.
-const BLOCK_BYTES: usize = 64 << 10;
+const BLOCK_BYTES: usize = 16 << 10;
 /// Maximum block size: a full block plus the largest possible row. That is a commit decision, which
 /// needs up to 30 bytes per action in addition to its keys and values.
 pub(crate) const MAX_BLOCK_BYTES: usize =
@@ -89,83 +93,53 @@ pub struct SnapshotTotals {
     pub bytes: u64,
 }
 
-/// Writes a snapshot file.
-pub struct SnapshotWriter {
-    file: BufWriter<File>,
-    block: BytesMut,
-    blocks: u64,
-    totals: SnapshotTotals,
-    length: u64,
+/// Encodes a snapshot. `rows` must be in ascending key order, and are read as the parts are.
+pub fn encode(
+    header: &SnapshotHeader,
+    rows: impl Iterator<Item = io::Result<SnapshotRow>> + Send + 'static,
+) -> SnapshotParts {
+    let numbers = [header.range.0, header.gc_revision.0].map(u64::to_le_bytes);
+    let header = encode_block(
+        0,
+        HEADER,
+        &[numbers.as_flattened(), &header.row.encode()].concat(),
+    );
+    let start = [&MAGIC[..], &VERSION.to_le_bytes(), &header].concat();
+
+    let mut rows = Some(rows.fuse());
+    let mut totals = SnapshotTotals::default();
+    let mut payload = BytesMut::new();
+    let blocks = (1..).map_while(move |number| {
+        payload.clear();
+        for row in rows.as_mut()? {
+            let (key, value) = match row {
+                Ok(row) => row,
+                Err(error) => return Some(Err(error)),
+            };
+            put_bytes_u16(&mut payload, &key);
+            put_bytes_u32(&mut payload, &value);
+            totals.rows += 1;
+            totals.bytes += (key.len() + value.len()) as u64;
+            if payload.len() >= BLOCK_BYTES || key.first() == Some(&VALUE) {
+                break;
+            }
+        }
+        if !payload.is_empty() {
+            return Some(Ok(encode_block(number, ROWS, &payload)));
+        }
+        rows = None;
+        let totals = [totals.rows, totals.bytes].map(u64::to_le_bytes);
+        Some(Ok(encode_block(number, END, totals.as_flattened())))
+    });
+    Box::new(std::iter::once(Ok(start.into())).chain(blocks))
 }
 
-impl SnapshotWriter {
-    /// Creates the file, which must not exist, and writes the header.
-    pub fn create(
-        path: &Path,
-        range: RangeId,
-        gc_revision: Revision,
-        range_row: &[u8],
-    ) -> Result<Self, Error> {
-        let file = BufWriter::with_capacity(256 << 10, File::create_new(path)?);
-        let block = BytesMut::with_capacity(BLOCK_BYTES + 4096);
-        let mut writer = Self {
-            file,
-            block,
-            blocks: 0,
-            totals: SnapshotTotals::default(),
-            length: 12,
-        };
-        writer.file.write_all(MAGIC)?;
-        writer.file.write_all(&VERSION.to_le_bytes())?;
-        writer.block.put_u64_le(range.0);
-        writer.block.put_u64_le(gc_revision.0);
-        writer.block.put_slice(range_row);
-        writer.end_block(HEADER)?;
-        Ok(writer)
-    }
-
-    /// Appends a row. Rows must be appended in ascending key order.
-    pub fn append_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        put_bytes_u16(&mut self.block, key);
-        put_bytes_u32(&mut self.block, value);
-        self.totals.rows += 1;
-        self.totals.bytes += (key.len() + value.len()) as u64;
-        if self.block.len() >= BLOCK_BYTES {
-            self.end_block(ROWS)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Writes the remaining rows and the end block, and syncs the file. Returns its length in
-    /// bytes.
-    pub fn finish(mut self) -> Result<u64, Error> {
-        if !self.block.is_empty() {
-            self.end_block(ROWS)?;
-        }
-        self.block.put_u64_le(self.totals.rows);
-        self.block.put_u64_le(self.totals.bytes);
-        self.end_block(END)?;
-        let file = self
-            .file
-            .into_inner()
-            .map_err(|error| Error::Io(error.into_error()))?;
-        file.sync_all()?;
-        Ok(self.length)
-    }
-
-    fn end_block(&mut self, kind: u8) -> Result<(), Error> {
-        let payload = &self.block[..];
-        self.file.write_all(&(payload.len() as u32).to_le_bytes())?;
-        self.file.write_all(&[kind])?;
-        self.file
-            .write_all(&checksum(self.blocks, kind, payload).to_le_bytes())?;
-        self.file.write_all(payload)?;
-        self.length += 13 + payload.len() as u64;
-        self.blocks += 1;
-        self.block.clear();
-        Ok(())
-    }
+/// Encodes the block with this position in the file.
+pub fn encode_block(number: u64, kind: u8, content: &[u8]) -> Bytes {
+    let payload = lz4_flex::compress_prepend_size(content);
+    let length = (payload.len() as u32).to_le_bytes();
+    let checksum = checksum(number, kind, &payload).to_le_bytes();
+    [&length[..], &[kind], &checksum, &payload].concat().into()
 }
 
 /// Reads a snapshot file one block at a time. Iterates over the rows and stops after the first
@@ -242,7 +216,16 @@ impl SnapshotReader {
             )));
         }
         self.blocks += 1;
-        Ok((kind, Bytes::from(payload)))
+        let content = lz4_flex::block::uncompressed_size(&payload)
+            .ok()
+            .filter(|(length, compressed)| *length <= MAX_BLOCK_BYTES.min(256 * compressed.len()))
+            .and_then(|(length, compressed)| lz4_flex::decompress(compressed, length).ok());
+        Ok((
+            kind,
+            content
+                .ok_or_else(|| corrupt("invalid compressed block"))?
+                .into(),
+        ))
     }
 
     fn read_row(&mut self) -> Result<Option<SnapshotRow>, Error> {
@@ -366,12 +349,16 @@ mod tests {
     }
 
     fn write(path: &Path) -> u64 {
-        let mut writer =
-            SnapshotWriter::create(path, RangeId(5), Revision(7), &range_row().encode()).unwrap();
-        for (key, value) in rows() {
-            writer.append_row(&key, &value).unwrap();
-        }
-        writer.finish().unwrap()
+        write_rows(path, rows())
+    }
+
+    fn write_rows(path: &Path, rows: Vec<SnapshotRow>) -> u64 {
+        let header = SnapshotHeader {
+            range: RangeId(5),
+            gc_revision: Revision(7),
+            row: range_row(),
+        };
+        crate::tests::write_snapshot(encode(&header, rows.into_iter().map(Ok)), path)
     }
 
     #[test]
@@ -391,10 +378,7 @@ mod tests {
         );
         assert_eq!(reader.collect::<Result<Vec<_>, _>>().unwrap(), rows());
         assert_eq!(verify(&path).unwrap().1.rows, 200);
-        assert!(
-            SnapshotWriter::create(&path, RangeId(5), Revision(7), &[]).is_err(),
-            "an existing file is never overwritten"
-        );
+        assert!(length < 50_000, "{length} bytes are not compressed");
     }
 
     #[test]
@@ -449,11 +433,7 @@ mod tests {
     fn unordered_rows_are_detected() {
         let dir = TempDir::new().unwrap();
         let path = dir.path().join("snapshot");
-        let mut writer =
-            SnapshotWriter::create(&path, RangeId(5), Revision(7), &range_row().encode()).unwrap();
-        writer.append_row(b"\x02b", b"").unwrap();
-        writer.append_row(b"\x02a", b"").unwrap();
-        writer.finish().unwrap();
+        write_rows(&path, rows().into_iter().rev().collect());
         assert!(matches!(verify(&path), Err(Error::Corrupt(_))));
     }
 }

@@ -8,7 +8,7 @@ mod install;
 pub use builder::RangeSnapshotBuilder;
 pub(crate) use builder::take;
 pub use format::{
-    Error, SnapshotHeader, SnapshotReader, SnapshotRow, SnapshotTotals, SnapshotWriter,
+    Error, SnapshotHeader, SnapshotReader, SnapshotRow, SnapshotTotals, encode, encode_block,
     read_header, verify,
 };
 pub(crate) use install::install;

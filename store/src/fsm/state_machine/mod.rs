@@ -571,7 +571,8 @@ impl RaftStateMachine<TypeConfig> for RangeStateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        let snapshot = snapshot::take(&self.engine, self.identity.range).await?;
+        let snapshot =
+            snapshot::take(&self.engine, self.identity.range, self.shared.clone()).await?;
         if let Some(position) = snapshot
             .as_ref()
             .and_then(|snapshot| snapshot.meta.last_log_id)

@@ -198,7 +198,7 @@ mod tests {
     }
 
     fn undo(key: &[u8], revision: u64) -> Bytes {
-        format::undo_key(key, Revision(revision), 0, format::UndoKind::Put, false)
+        format::undo_key(key, Revision(revision), 0, format::UndoKind::Delete, None)
     }
 
     fn rows_of(replica: u64) -> Vec<(Bytes, Bytes)> {
@@ -277,8 +277,16 @@ mod tests {
 
     #[tokio::test]
     async fn value_rows_count_only_while_their_owners_do() {
-        let owner =
-            |revision| format::undo_key(b"f", Revision(revision), 0, format::UndoKind::Put, true);
+        let large = StoredRecord::created_at(9, &[0; 2_000]);
+        let owner = |revision| {
+            format::undo_key(
+                b"f",
+                Revision(revision),
+                0,
+                format::UndoKind::Put,
+                Some(&large),
+            )
+        };
         for (owner, is_hashed) in [(record("f"), true), (owner(50), true), (owner(49), false)] {
             let mut sums = Vec::new();
             for value in [vec![1; 2_000], vec![2; 2_000]] {

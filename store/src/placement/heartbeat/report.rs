@@ -166,7 +166,10 @@ fn report(replica: &Replica, view: AppliedState, load_state: &ReplicaLoadState) 
     let load = load_state.rates.load();
     let leading = load_state.is_leader.then(|| LeaderStats {
         size_bytes: view.size_bytes,
-        history_bytes: replica.shared.history_bytes(),
+        history_bytes: view
+            .descriptor
+            .as_ref()
+            .map_or(0, |it| replica.shared.history_bytes(it)),
         keys: view.keys,
         reads_per_second: load.reads,
         writes_per_second: load.writes,

@@ -129,16 +129,14 @@ impl Replica {
     /// Handles an incoming Raft message. `leader` is set for appends and heartbeats. The replica
     /// wakes unless the message is from the leader it hibernated under.
     pub(crate) fn on_raft_message(&self, leader: Option<MessageLeader>) {
-        if leader.is_some() {
+        if let Some(leader) = leader {
+            self.purge_watermark.release(leader.released);
             self.campaign_gate.on_leader_contact();
         }
         if self.is_hibernated() {
             let is_own_leader = |state: &HibernateState| {
-                let own = MessageLeader {
-                    replica: state.leader,
-                    term: state.term,
-                };
-                !state.is_leader && leader == Some(own)
+                !state.is_leader
+                    && leader.is_some_and(|it| it.replica == state.leader && it.term == state.term)
             };
             self.wake_unless(WakeCause::Message, is_own_leader);
         }

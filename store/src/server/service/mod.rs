@@ -38,7 +38,7 @@ use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::replica::read::{count, history, key_list, scan};
 use crate::sequencer::Sequencer;
-use crate::worker::full_compaction;
+use crate::worker::reclaim;
 
 /// Maximum number of read slots preallocated per connection. A batch is usually about as large as
 /// the previous one.
@@ -307,10 +307,9 @@ impl StoreService {
                     host.check_consistency(check.range).await
                 },
             ),
-            method::STORE_COMPACT => self.spawn(
-                self.decode_addressed(request, reply),
-                full_compaction::serve,
-            ),
+            method::STORE_COMPACT => {
+                self.spawn(self.decode_addressed(request, reply), reclaim::serve)
+            }
             method::STORE_CHECKSUM => {
                 respond(request, reply, |query| self.host.checksum_status(&query))
             }

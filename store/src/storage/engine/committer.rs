@@ -16,7 +16,6 @@ use holdfast_common::env::clock;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::role::Role;
-use holdfast_lsm::stats::SstStatsTracker;
 use holdfast_lsm::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use holdfast_lsm::{Database, KeyspaceWrite};
 use parking_lot::{Mutex, RwLock};
@@ -29,8 +28,9 @@ use super::history::HistoryState;
 use super::pending::{DrainedBatches, PendingWrites, Sequence};
 use super::read_pool::{ReadLatency, ReadPool};
 use super::snapshot::EngineSnapshot;
-use super::{DATA, Options, Reply};
+use super::{Options, Reply};
 use crate::metrics::{METRICS, StallCause};
+use crate::storage::history::format;
 use crate::storage::{keys, record};
 
 /// Pending bytes that start a commit before the batching interval ends. Larger commits save CPU,
@@ -49,12 +49,9 @@ pub(super) struct EngineShared {
     pub(super) history: Arc<HistoryState>,
     pub(super) pending: RwLock<PendingWrites>,
     pub(super) empty_spans: Arc<Mutex<EmptySpanCache>>,
-    pub(super) sst_stats: Mutex<SstStatsTracker>,
     pub(super) read_latency: ReadLatency,
     pub(super) read_pool: ReadPool,
     pub(super) failure: watch::Sender<Option<Error>>,
-    /// Number of records deleted so far.
-    pub(super) deleted_records: AtomicU64,
     /// See [`Engine::take_earliest_expiry`](super::Engine::take_earliest_expiry).
     pub(super) earliest_expiry_ms: AtomicU64,
     requests: Mutex<RequestQueue>,
@@ -99,7 +96,6 @@ impl EngineShared {
         options: &Options,
     ) -> Self {
         Self {
-            sst_stats: Mutex::new(SstStatsTracker::new(&db.stats(DATA))),
             read_latency: ReadLatency::default(),
             read_pool: ReadPool::default(),
             db,
@@ -107,7 +103,6 @@ impl EngineShared {
             empty_spans: Arc::default(),
             pending: RwLock::new(PendingWrites::new(options.row_cache_bytes)),
             failure: watch::Sender::new(None),
-            deleted_records: AtomicU64::new(0),
             earliest_expiry_ms: AtomicU64::new(0),
             requests: Mutex::default(),
             bytes: AtomicUsize::new(0),
@@ -294,8 +289,8 @@ impl CommitWorker {
 
         let shared = &*self.shared;
         let mut coalesced = drained.coalesce();
-        let change = |key, value| KeyspaceWrite {
-            keyspace: DATA,
+        let change = |key: Bytes, value| KeyspaceWrite {
+            keyspace: super::keyspace_of(&key),
             key,
             value,
         };
@@ -303,13 +298,17 @@ impl CommitWorker {
         let marker = Bytes::copy_from_slice(&self.next_marker().encode());
         batch.push(change(Bytes::from_static(MARKER_KEY), Some(marker)));
         let mut bytes = 0;
-        let mut deleted_records = 0;
         let mut puts = vec![MARKER_KEY.into()];
         let mut derived = Vec::new();
         for row in coalesced.rows() {
             // Empty spans never cover history or value rows, so `puts` omits them.
             match (row.key.first(), &mut row.value) {
-                (Some(&keys::UNDO), _) => shared.history.prepare_undo_row(row, &mut derived),
+                (Some(&keys::UNDO), _) => {
+                    shared.history.prepare_undo_row(row, &mut derived);
+                    if format::is_creation(&row.key) {
+                        continue;
+                    }
+                }
                 (Some(&keys::VALUE), _) | (_, None) => {}
                 (tag, Some(value)) => {
                     if tag == Some(&keys::RECORD) {
@@ -319,8 +318,7 @@ impl CommitWorker {
                 }
             }
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
-            deleted_records +=
-                u64::from(row.value.is_none() && row.key.first() == Some(&keys::RECORD));
+
             batch.push(change(Bytes::copy_from_slice(&row.key), row.value.take()));
         }
         bytes += derived.iter().map(|row| row.key.len()).sum::<usize>();
@@ -333,9 +331,7 @@ impl CommitWorker {
         shared.db.persist(PersistMode::Buffer)?;
         failpoint::reached(CrashPoint::DataWritten);
         self.commits += 1;
-        shared
-            .deleted_records
-            .fetch_add(deleted_records, Ordering::Relaxed);
+
         holdfast_raft::metrics::record_wal_write(Role::Store, bytes as u64);
 
         // Run at least once even with no evictable rows: this also advances the overlay's committed
@@ -383,7 +379,7 @@ impl CommitWorker {
     /// Executes requests, sharing one sync and one snapshot among them. Dropped receivers are
     /// ignored.
     fn perform(&mut self, ready: Vec<(Sequence, CommitterRequest)>) -> Result<bool, Error> {
-        let EngineShared { db, failure, .. } = &*self.shared;
+        let db = &self.shared.db;
         let needs_sync = ready.iter().any(|(_, request)| {
             matches!(
                 request,
@@ -412,14 +408,8 @@ impl CommitWorker {
             match request {
                 CommitterRequest::Persist(reply) => drop(reply.send(Ok(()))),
                 CommitterRequest::Snapshot(reply) => {
-                    let snapshot = snapshot.get_or_insert_with(|| {
-                        EngineSnapshot::new(
-                            db.snapshot(DATA),
-                            self.shared.history.gc_revision(),
-                            failure.clone(),
-                            &self.shared.empty_spans,
-                        )
-                    });
+                    let snapshot =
+                        snapshot.get_or_insert_with(|| EngineSnapshot::new(&self.shared));
                     drop(reply.send(Ok(snapshot.clone())));
                 }
                 CommitterRequest::Pause(reply, resume) => {

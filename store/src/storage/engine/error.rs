@@ -67,6 +67,7 @@ impl OpenError {
             Self::Wal(error) => matches!(error, wal::OpenError::Corrupt { .. }),
             Self::Corrupt(_) => true,
             Self::Database { error, .. } => wal::is_corruption(error),
+            Self::Recovery(error) => error.is_corruption(),
             Self::Thread(_) => false,
         }
     }
@@ -93,6 +94,9 @@ pub enum OpenError {
         /// The database's error.
         error: fjall::Error,
     },
+    /// The cleanup after an interrupted ingestion failed.
+    #[error(transparent)]
+    Recovery(Error),
     /// The data thread could not be started.
     #[error("failed to start the data engine's commit thread: {0}")]
     Thread(io::Error),

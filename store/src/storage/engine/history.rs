@@ -10,7 +10,7 @@ use holdfast_lsm::{GarbageFilter, KeyspaceWrite};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::value_gc::ValueGc;
-use super::{DATA, Engine, Error, Row, WriteBatch};
+use super::{Engine, Error, Row, WriteBatch};
 use crate::metrics::METRICS;
 use crate::storage::history::format::{self, DISCARDED, UndoKey};
 use crate::storage::history::recent_deletes::RecentDeletes;
@@ -63,9 +63,9 @@ impl HistoryState {
             return;
         };
 
-        let mut add = |key, value| {
+        let mut add = |key: Bytes, value| {
             derived.push(KeyspaceWrite {
-                keyspace: DATA,
+                keyspace: super::keyspace_of(&key),
                 key,
                 value,
             })
@@ -129,10 +129,15 @@ impl Engine {
         #[cfg(feature = "simulation")]
         if holdfast_common::testing::simulation::is_active() {
             let mut garbage = WriteBatch::default();
-            for row in self
-                .snapshot()
-                .await?
+            let view = self.snapshot().await?;
+            // The delete of an undo row also deletes its index entry, and a batch may not do so
+            // twice.
+            let creations = view
+                .rows(&keys::Interval::of_tag(keys::REVISION_INDEX))
+                .filter(|row| row.as_ref().is_ok_and(|row| format::is_creation(&row.0)));
+            for row in view
                 .range(&[keys::UNDO], keys::GC_REVISION)
+                .chain(creations)
             {
                 let (key, _) = row?;
                 if format::is_garbage(&key, revision) {

@@ -1,11 +1,17 @@
 //! SST ingestion: atomically replaces whole key intervals, to install a Raft snapshot.
 //!
 //! The rows are written directly to new SSTs, with tombstones for the existing rows that they do
-//! not overwrite. The SSTs are then added to the manifest in one synced step. A crash therefore
-//! leaves either all old rows or all new ones, and no intent record is needed.
-//! The same SSTs update the [record indexes](crate::storage::record_index).
+//! not overwrite. The same SSTs update the [record indexes](crate::storage::record_index). Adding
+//! SSTs is atomic in only one keyspace, so the steps have this order:
+//!
+//! 1. Write an intent with the intervals of the value rows.
+//! 2. Add the new value rows and index entries. Readers ignore them until step 3.
+//! 3. Replace all other rows. A crash leaves either all old ones or all new ones.
+//! 4. Delete the value rows without an owner, and the intent. After a crash, the next start does
+//!    so.
 
 use std::cmp::Ordering;
+use std::collections::HashSet;
 use std::iter::Peekable;
 use std::sync::mpsc;
 
@@ -18,10 +24,14 @@ use tokio::sync::oneshot;
 use super::committer::CommitterRequest;
 use super::error::Error;
 use super::snapshot::EngineSnapshot;
-use super::{DATA, Engine};
+use super::{DATA, Engine, KEYSPACES, VALUES, WriteBatch, keyspace_of};
 use crate::storage::corruption::Corruption;
 use crate::storage::keys::{Interval, REVISION_INDEX};
 use crate::storage::record_index::{EXPIRY_INDEX, IndexChanges, LEASE_INDEX};
+use crate::storage::{history, keys};
+
+/// Size at which a batch of deletes is written, in bytes.
+const MAX_DELETE_BATCH_BYTES: usize = 1 << 20;
 
 /// Rows that replace the entire contents of some intervals.
 ///
@@ -40,26 +50,104 @@ pub struct IngestRequest {
 pub(super) async fn run(engine: &Engine, request: IngestRequest) -> Result<(), Error> {
     let ingestions = engine.0.shared.history.value_gc.ingestions.clone();
     let guard = ingestions.read_owned().await;
+    let values = Vec::from_iter(
+        request
+            .intervals
+            .iter()
+            .filter(|it| holds_values(it))
+            .cloned(),
+    );
+    let mut intent = WriteBatch::default();
+    for values in &values {
+        intent.put(intent_key(values), values.end.clone());
+    }
+    engine.write(intent);
     let snapshot = engine.snapshot().await?;
     let engine = engine.clone();
     // The thread drops its engine handle before it returns, so that closing the engine next unlocks
     // the directory.
     let result = blocking::run(move || {
         let _guard = guard;
-        write(&engine, snapshot, request)
+        let is_replacing = values.iter().any(|it| snapshot.keys(it).next().is_some());
+        let view = write(&engine, snapshot, request)?;
+        values
+            .iter()
+            .try_for_each(|values| finish_intent(&engine, is_replacing.then_some(&view), values))
     });
     result.await.unwrap_or(Err(Error::Closed))
 }
 
-fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> Result<(), Error> {
+fn holds_values(interval: &Interval) -> bool {
+    keyspace_of(&interval.start) == VALUES
+}
+
+fn intent_key(values: &Interval) -> Vec<u8> {
+    [&[keys::INGESTION], &values.start[..]].concat()
+}
+
+/// Cleans up after the ingestions that a crash has interrupted. Call it before any write.
+pub(super) fn resume(engine: &Engine) -> Result<(), Error> {
+    let view = EngineSnapshot::new(&engine.0.shared);
+    for intent in view.rows(&Interval::of_tag(keys::INGESTION)) {
+        let (key, end) = intent?;
+        let start = key.slice(1..);
+        finish_intent(engine, Some(&view), &Interval { start, end })?;
+    }
+    Ok(())
+}
+
+/// Deletes the intent for `values`, and those of them that have no owner in `view`, if it is given.
+fn finish_intent(
+    engine: &Engine,
+    view: Option<&EngineSnapshot>,
+    values: &Interval,
+) -> Result<(), Error> {
+    let mut deletes = WriteBatch::default();
+    if let Some(view) = view {
+        let mut owned = HashSet::new();
+        let mut last_user_key = None;
+        for key in view.keys(values) {
+            let key = key?;
+            let (user_key, _) = keys::unescape(keys::VALUE, &key)
+                .ok_or_else(|| Corruption::truncated("value key"))?;
+            if last_user_key.as_ref() != Some(&user_key) {
+                owned = history::owned_values(view, last_user_key.insert(user_key))?;
+            }
+            if !owned.contains(&key) {
+                deletes.delete(key);
+            }
+            if deletes.bytes() > MAX_DELETE_BATCH_BYTES {
+                engine.write(std::mem::take(&mut deletes));
+            }
+        }
+    }
+    deletes.delete(intent_key(values));
+    engine.write(deletes);
+    Ok(())
+}
+
+/// Runs steps 2 and 3, and returns a snapshot of the result.
+fn write(
+    engine: &Engine,
+    snapshot: EngineSnapshot,
+    request: IngestRequest,
+) -> Result<EngineSnapshot, Error> {
     let shared = &engine.0.shared;
     let mut intervals = request.intervals.clone();
     let mut ingestion = shared.db.ingest(DATA)?;
+    // The ingestions of the other keyspaces start with their first rows.
+    let mut others = [const { None }; KEYSPACES];
     let mut rows = merge_rows(&snapshot, request)?;
     for row in &mut rows {
         let (key, value) = row?;
         shared.history.value_gc.record_put(&key);
-        ingestion.write(&key, value)?;
+        let keyspace = keyspace_of(&key);
+        let target = match &mut others[keyspace] {
+            _ if keyspace == DATA => &mut ingestion,
+            Some(started) => started,
+            slot => slot.insert(shared.db.ingest(keyspace)?),
+        };
+        target.write(&key, value)?;
     }
 
     // SSTs need ascending keys, and the indexes have the highest tags.
@@ -71,6 +159,9 @@ fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> R
     intervals.extend(earliest_ms.map(|_| EXPIRY_INDEX.all()));
     intervals.push(LEASE_INDEX.all());
     drop((rows, snapshot));
+    for ingestion in others.into_iter().flatten() {
+        ingestion.finish()?;
+    }
     failpoint::reached(CrashPoint::SnapshotStaged);
 
     let _paused = pause(engine)?;
@@ -80,7 +171,7 @@ fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> R
     shared.empty_spans.lock().record_ingestion(&intervals);
     ingestion.finish()?;
     engine.announce_expiry(earliest_ms);
-    Ok(())
+    Ok(EngineSnapshot::new(shared))
 }
 
 /// Pauses the data thread until the returned sender is dropped.
@@ -117,6 +208,7 @@ fn merge_rows(snapshot: &EngineSnapshot, request: IngestRequest) -> Result<Inges
     let intervals = request.intervals.clone();
     let existing = intervals
         .into_iter()
+        .filter(|interval| !holds_values(interval))
         .flat_map(move |interval| snapshot.rows(&interval));
     let existing: Box<dyn Iterator<Item = _> + Send> = Box::new(existing);
     let rows = request.rows.peekable();

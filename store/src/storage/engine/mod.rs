@@ -40,18 +40,30 @@ pub(crate) use cursor::Cursor;
 pub use error::{Error, OpenError};
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::types::role::Role;
-use holdfast_lsm::stats::CompactionBacklog;
-use holdfast_lsm::{KeyspaceId, KeyspaceStats};
+use holdfast_lsm::{KeyspaceId, ReclaimMode, Stats};
 pub use ingest::IngestRequest;
 pub use snapshot::{EngineSnapshot, RowIter};
 use tokio::sync::{oneshot, watch};
 pub(crate) use value_reader::ValueReader;
 
 use crate::metrics::{Cache, Lookup, METRICS};
-use crate::storage::record_index;
+use crate::storage::{keys, record_index};
 
-/// The only keyspace of the database.
+/// The keyspaces of the database. Value rows have their own so that compactions do not rewrite
+/// them, and the revision index so that its ascending keys are not compacted again with the others.
 const DATA: KeyspaceId = 0;
+const VALUES: KeyspaceId = 1;
+const REVISIONS: KeyspaceId = 2;
+const KEYSPACES: usize = 3;
+
+/// Returns the keyspace of a row, or of an interval that starts at `key`.
+fn keyspace_of(key: &[u8]) -> KeyspaceId {
+    match key.first() {
+        Some(&keys::VALUE) => VALUES,
+        Some(&keys::REVISION_INDEX) => REVISIONS,
+        _ => DATA,
+    }
+}
 
 /// Options for opening an engine.
 #[derive(Clone, Debug)]
@@ -64,7 +76,7 @@ pub struct Options {
     /// Size of the cache of recently written rows, in bytes. It serves point reads without an LSM
     /// lookup. Uncommitted rows count toward the size but are never evicted.
     pub row_cache_bytes: usize,
-    /// Size at which a memtable is flushed, in bytes. At least 1 MiB.
+    /// Size at which a memtable is flushed, in bytes. At least 16 KiB.
     pub memtable_bytes: u64,
     /// Maximum time that the data thread batches writes before it commits. It adds no latency:
     /// responses are sent before the commit, and snapshots and syncs end the delay early. A longer
@@ -106,8 +118,8 @@ pub struct EnginePressure {
     /// Number of L0 sorted runs awaiting compaction. Commits stall at 30. An ingested Raft snapshot
     /// is one run of many SSTs.
     pub l0_runs: usize,
-    /// Estimate of the pending compaction work.
-    pub backlog: CompactionBacklog,
+    /// Bytes of SSTs that are due to move down one level.
+    pub pending_bytes: u64,
     /// Unflushed data in memtable sizes while a flush runs, otherwise 0. Commits stall at 4.
     pub sealed_memtables: usize,
 }
@@ -124,12 +136,14 @@ impl Engine {
     /// Raft log replay restores those writes. Blocks while it reads the WAL.
     pub fn open(dir: &Path, options: Options) -> Result<Engine, OpenError> {
         let (shared, committer) = open::open(dir, &options)?;
-        Ok(Engine(Arc::new(Inner {
+        let engine = Engine(Arc::new(Inner {
             shared,
             overlay_bytes: options.overlay_bytes,
             memtable_bytes: options.memtable_bytes,
             committer,
-        })))
+        }));
+        ingest::resume(&engine).map_err(OpenError::Recovery)?;
+        Ok(engine)
     }
 
     /// Returns the newest value of `key`. For [range metadata and
@@ -146,7 +160,7 @@ impl Engine {
         let started = clock::now();
         let stored = shared
             .db
-            .get(DATA, key)
+            .get(keyspace_of(key), key)
             .map_err(|error| self.report_failure(error.into()))?;
         if !shared.read_latency.is_slow() {
             // While reads are slow, only the read pool measures latency: reads here then hit the
@@ -230,26 +244,23 @@ impl Engine {
     }
 
     /// The state of the memtables and SSTs. Never waits for the disk.
-    pub(crate) fn stats(&self) -> KeyspaceStats {
-        self.0.shared.db.stats(DATA)
+    pub(crate) fn stats(&self) -> Stats {
+        self.0.shared.db.stats()
     }
 
-    /// Returns the number of records deleted since the engine was opened.
-    pub(crate) fn deleted_records(&self) -> u64 {
-        self.0.shared.deleted_records.load(Ordering::Relaxed)
-    }
-
-    /// Frees the disk space of all rows that were deleted or overwritten before the call, by
-    /// rewriting every SST. Returns false if there is no space for a copy of the live rows, or if
-    /// the engine has failed. Dropping the future cancels the compaction.
-    pub(crate) async fn reclaim_space(&self) -> bool {
-        self.persist().await.is_ok() && self.0.shared.db.compact_fully().await.unwrap_or(false)
+    /// Frees the disk space of deleted and overwritten rows in small steps. Returns false if a step
+    /// had no space, or if the engine has failed. Dropping the future ends it after the current
+    /// step.
+    pub(crate) async fn reclaim_space(&self, mode: ReclaimMode) -> bool {
+        let is_committed = mode == ReclaimMode::Routine || self.snapshot().await.is_ok();
+        is_committed && self.0.shared.db.reclaim(mode).await == Ok(true)
     }
 
     /// Adds the SST and block cache activity since the last call to the metrics.
     pub(crate) fn record_metrics(&self) {
-        let activity = self.0.shared.sst_stats.lock().observe(&self.stats());
+        let activity = self.0.shared.db.take_io();
         holdfast_raft::metrics::record_sst_activity(Role::Store, &activity);
+        METRICS.reclaim_steps.increment(activity.reclaim_steps);
         METRICS.cache_requests[Cache::Blocks][Lookup::Hit].increment(activity.blocks_cached);
         METRICS.cache_requests[Cache::Blocks][Lookup::Miss].increment(activity.blocks_loaded);
     }
@@ -266,7 +277,7 @@ impl Engine {
             overlay_bytes: self.0.shared.pending_bytes(),
             overlay_limit: self.0.overlay_bytes,
             l0_runs: stats.l0_runs,
-            backlog: CompactionBacklog::of(&stats),
+            pending_bytes: stats.pending_bytes,
             sealed_memtables: stats.full_memtables,
         }
     }

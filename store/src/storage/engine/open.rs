@@ -16,9 +16,6 @@ use crate::storage::corruption::Corruption;
 use crate::storage::history::format::decode_u64;
 use crate::storage::keys;
 
-/// Name of the keyspace.
-const KEYSPACE: &str = "data";
-
 /// Verifies the WAL, truncates an incomplete tail left by a crash, opens or creates the database
 /// and starts the data thread.
 ///
@@ -29,7 +26,7 @@ pub(super) fn open(
     dir: &Path,
     options: &Options,
 ) -> Result<(Arc<EngineShared>, Committer), OpenError> {
-    wal::check(dir, 1)?;
+    wal::check(dir, super::KEYSPACES)?;
 
     let map_error = |error| match error {
         // A full disk is no reason to advise discarding the directory.
@@ -43,12 +40,16 @@ pub(super) fn open(
     };
 
     let history = HistoryState::new();
+    let rows = lsm::KeyspaceKind::Rows(Some(history.clone().garbage_filter()));
     let lsm_options = lsm::Options {
-        keyspaces: vec![(KEYSPACE, Some(history.clone().garbage_filter()))],
+        keyspaces: vec![
+            ("data", rows.clone()),
+            ("values", lsm::KeyspaceKind::Blobs),
+            ("revisions", rows),
+        ],
         cache_bytes: options.cache_bytes,
-        memtable_bytes: options.memtable_bytes.max(1 << 20),
+        memtable_bytes: options.memtable_bytes.max(16 << 10),
         compression: true,
-        is_mostly_garbage: false,
     };
     let db = lsm::open(dir, &lsm_options).map_err(map_error)?;
 

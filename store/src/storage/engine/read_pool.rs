@@ -7,8 +7,8 @@
 //! hits the cache. A prefetch only warms the cache; it does not affect what is read or when.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,9 +29,11 @@ const FAST_NS: u64 = 25_000;
 const MAX_SAMPLE_NS: u64 = 1_000_000;
 /// Each sample has a weight of one over this in the moving average.
 const EWMA_WINDOW: u64 = 64;
-/// Maximum number of pool threads. More rarely speeds up this access pattern, and each costs
-/// memory.
-const MAX_THREADS: usize = 8;
+/// Maximum number of pool threads, which is the queue depth that the disk sees.
+static MAX_THREADS: LazyLock<usize> = LazyLock::new(|| {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    (4 * cores).clamp(8, 64)
+});
 
 /// Exponentially weighted moving average of SST lookup latency.
 #[derive(Default)]
@@ -82,7 +84,7 @@ impl ReadPool {
     fn add(&self, tasks: impl Iterator<Item = PrefetchTask>) -> usize {
         let mut queue = self.0.lock();
         queue.waiting.extend(tasks);
-        let wanted = queue.waiting.len().min(MAX_THREADS);
+        let wanted = queue.waiting.len().min(*MAX_THREADS);
         let extra = wanted.saturating_sub(queue.threads);
         queue.threads += extra;
         extra
@@ -136,7 +138,7 @@ impl Engine {
                         && task.with_value
                         && let Some((key, _)) = format::owned_value(&task.key, &stored)
                     {
-                        let _ = shared.db.get(DATA, &key);
+                        let _ = shared.db.get(super::VALUES, &key);
                     }
                     shared.read_latency.record(started.elapsed());
                 }
@@ -225,7 +227,7 @@ mod tests {
         let queue = ReadPool::default();
         assert_eq!(queue.add(tasks(2)), 2);
         assert_eq!(queue.add(tasks(1)), 1, "no task was taken yet");
-        assert_eq!(queue.add(tasks(100)), MAX_THREADS - 3);
+        assert_eq!(queue.add(tasks(100)), *MAX_THREADS - 3);
         assert_eq!(queue.add(tasks(1)), 0);
     }
 

@@ -12,8 +12,10 @@ use holdfast_lsm::Snapshot;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::committer::EngineShared;
 use super::empty_spans::{EmptySpanCache, EmptySpans};
 use super::error::Error;
+use super::{KEYSPACES, keyspace_of};
 use crate::storage::keys::Interval;
 use crate::storage::record::StoredRecord;
 
@@ -21,11 +23,11 @@ use crate::storage::record::StoredRecord;
 /// written before it was requested.
 ///
 /// A snapshot pins memtables, up to [`Options::memtable_bytes`](super::Options::memtable_bytes)
-/// each, and SSTs, even after they are compacted. Hold it for seconds at most, and never across
-/// network calls.
+/// each, and SSTs, even after they are compacted. Only the few Raft snapshots in transit may
+/// hold one for more than seconds. An interval is read in the keyspace of its start.
 #[derive(Clone)]
 pub struct EngineSnapshot {
-    inner: Arc<dyn Snapshot>,
+    keyspaces: Arc<[Arc<dyn Snapshot>; KEYSPACES]>,
     gc_revision: Revision,
     pub(super) failure: watch::Sender<Option<Error>>,
     pub(super) empty_spans: EmptySpans,
@@ -33,21 +35,27 @@ pub struct EngineSnapshot {
 }
 
 impl EngineSnapshot {
-    /// Wraps a snapshot of the latest commit that `cache` has recorded. `gc_revision` must be read
-    /// after `inner` was opened.
-    pub(super) fn new(
-        inner: Arc<dyn Snapshot>,
-        gc_revision: Revision,
-        failure: watch::Sender<Option<Error>>,
-        cache: &Arc<Mutex<EmptySpanCache>>,
-    ) -> Self {
+    /// Opens a snapshot of the latest commit. No commit or ingestion may finish during the call.
+    pub(super) fn new(shared: &EngineShared) -> Self {
         Self {
-            inner,
-            gc_revision,
-            failure,
-            empty_spans: cache.lock().snapshot(),
-            empty_span_cache: cache.clone(),
+            keyspaces: Arc::new(std::array::from_fn(|id| shared.db.snapshot(id))),
+            // Read second, so that it covers all rows that compactions have dropped from those.
+            gc_revision: shared.history.gc_revision(),
+            failure: shared.failure.clone(),
+            empty_spans: shared.empty_spans.lock().snapshot(),
+            empty_span_cache: shared.empty_spans.clone(),
         }
+    }
+
+    /// Returns the keys of an interval, without reading large values.
+    pub(crate) fn keys(
+        &self,
+        Interval { start, end }: &Interval,
+    ) -> impl Iterator<Item = Result<Bytes, Error>> + use<> {
+        let keyspace = &self.keyspaces[keyspace_of(start)];
+        let rows = keyspace.keys((Bound::Included(start), Bound::Excluded(end.max(start))));
+        let failure = self.failure.clone();
+        RowIter { rows, failure }.map(|row| Ok(row?.0))
     }
 
     /// Returns the revision below which this snapshot may lack history rows.
@@ -60,13 +68,13 @@ impl EngineSnapshot {
         if start >= end {
             return Box::new(std::iter::empty());
         }
-        self.inner
+        self.keyspaces[keyspace_of(start)]
             .scan((Bound::Included(start), Bound::Excluded(end)), reverse)
     }
 
     /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let stored = self.inner.get(key);
+        let stored = self.keyspaces[keyspace_of(key)].get(key);
         stored.map_err(|error| super::record_failure(&self.failure, error.into()))
     }
 
@@ -94,8 +102,7 @@ impl EngineSnapshot {
         // The database panics on an inverted interval.
         let end = if end < start { start } else { end };
         RowIter {
-            rows: self
-                .inner
+            rows: self.keyspaces[keyspace_of(start)]
                 .range((Bound::Included(start), Bound::Excluded(end))),
             failure: self.failure.clone(),
         }

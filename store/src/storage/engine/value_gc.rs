@@ -99,13 +99,15 @@ fn read_page(
             continue;
         }
 
-        // An ingestion leaves the index entries of the undo rows that it removes. Deleting the undo
-        // row also deletes its entry.
+        // Deleting an undo row also deletes its index entry. An ingestion can leave an entry
+        // without its row, which the log may yet write.
         let undo_key = format::indexed_undo_key(&entry.key)
             .ok_or_else(|| Corruption::truncated("history key"))?;
-        if let Some(previous) = view.get(undo_key)?
-            && let Some((value_key, _)) = format::owned_value(undo_key, &previous)
-        {
+        let Some(previous) = view.get(undo_key)? else {
+            deletes.delete(&entry.key[..]);
+            continue;
+        };
+        if let Some((value_key, _)) = format::owned_value(undo_key, &previous) {
             deletes.delete(value_key);
         }
         deletes.delete(undo_key);

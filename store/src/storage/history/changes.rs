@@ -15,6 +15,7 @@ use super::read::{self, ReadError};
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{self, EngineSnapshot};
 use crate::storage::keys::{self, Interval};
+use crate::storage::record::Header;
 
 /// Number of buckets and runs after which a call starts no other bucket.
 const MAX_VISITS: usize = 1024;
@@ -49,14 +50,36 @@ pub(crate) fn changes(
         Ok(true)
     };
 
-    if *span.end() == keys::successor(span.start()) {
-        // The undo rows of a single key are already in revision order.
-        let versions = format::versions(span.start(), start.revision, end.last_started());
-        for row in view.rows(&versions) {
-            let (undo_key, value) = row?;
-            let at = cursor(&undo_key)?;
-            if start <= at && at < end && !add(&undo_key, value)? {
-                return Ok(FeedPage { changes, end: at });
+    // The undo rows of a single key are already in revision order. Its creations have none, but
+    // show in the records that follow them.
+    'single_key: {
+        let key = span.start();
+        if *span.end() != keys::successor(key) {
+            break 'single_key;
+        }
+        let newest = view
+            .get(&keys::record(key))?
+            .map(|stored| Ok((None, stored)));
+        let rows = view.rows(&format::versions(key, start.revision, Revision::MAX));
+        for row in rows
+            .map(|row| row.map(|(key, value)| (Some(key), value)))
+            .chain(newest)
+        {
+            let (undo_key, stored) = row?;
+            if stored == format::DISCARDED {
+                break 'single_key;
+            }
+            let creation = creation_of(view, key, &stored, start.revision)?;
+            let creation = creation.map(|undo_key| (undo_key, Bytes::new()));
+            for (undo_key, value) in creation.into_iter().chain(undo_key.zip(Some(stored))) {
+                let at = cursor(&undo_key)?;
+                if at >= end || (at >= start && !add(&undo_key, value)?) {
+                    return Ok(FeedPage {
+                        changes,
+                        end: at.min(end),
+                    });
+                }
+                start = start.max(at.next_position()).min(end.clone());
             }
         }
         return Ok(FeedPage { changes, end });
@@ -77,8 +100,7 @@ pub(crate) fn changes(
                 "another page would repeat the change"
             );
 
-            // An ingestion leaves the index entries of the undo rows that it removes.
-            if let Some(value) = view.get(&undo_key)?
+            if let Some(value) = undo_value(view, &undo_key, &at)?
                 && !add(&undo_key, value)?
             {
                 return Ok(FeedPage { changes, end: at });
@@ -94,6 +116,47 @@ pub(crate) fn changes(
         }
     }
     Ok(FeedPage { changes, end })
+}
+
+/// Returns the undo key of the change that wrote `stored`, if it created the key at `first` or
+/// later.
+fn creation_of(
+    view: &EngineSnapshot,
+    key: &[u8],
+    stored: &[u8],
+    first: Revision,
+) -> Result<Option<Bytes>, engine::Error> {
+    if stored.is_empty() {
+        return Ok(None);
+    }
+    let Header {
+        revision, version, ..
+    } = Header::read(stored)?.0;
+    if version != 1 || revision < first {
+        return Ok(None);
+    }
+    let entries =
+        format::versions(key, revision, revision).prefixed(&format::index_prefix(revision));
+    let entry = view.keys(&entries).next().transpose()?;
+    Ok(entry
+        .filter(|it| format::is_creation(it))
+        .map(|it| it.slice(INDEX_PREFIX_BYTES..)))
+}
+
+/// Returns the value of an indexed undo row, or `None` if this store does not have the change.
+/// Index entries are ingested before the other rows, and are not removed with them.
+fn undo_value(
+    view: &EngineSnapshot,
+    undo_key: &[u8],
+    at: &FeedCursor,
+) -> Result<Option<Bytes>, ReadError> {
+    if !format::is_creation(undo_key) {
+        return Ok(view.get(undo_key)?);
+    }
+    let record = read::record_at(view, &at.key, at.revision, true)?;
+    Ok(record
+        .filter(|it| it.revision == at.revision)
+        .map(|_| Bytes::new()))
 }
 
 /// Finds the first bucket that may have entries after `after` and up to `through`. Returns its last

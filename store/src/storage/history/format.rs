@@ -1,7 +1,7 @@
 //! Encoding of history rows. Performs no I/O.
 //!
 //! ```text
-//! undo row:    0x10 | escaped user key | suffix        →  the previous record, if any
+//! undo row:    0x10 | escaped user key | suffix        →  the previous record
 //! size sample: 0x11 | undo key                         →  weight u64, in bytes
 //! index entry: 0x12 | revision / 1024 u64 | undo key   →  nothing
 //!   in a run:  0x12 | revision / 1024 u64 | 0x20 | revision u64 | position u32 | undo key
@@ -11,7 +11,8 @@
 //!
 //! All keys end with the suffix, so the compaction filter needs no value. The highest bit of the
 //! kind is set if the change is in a [run](super::mark_runs). The next bit is set if the previous
-//! record has a value row, which the undo row then *owns*.
+//! record has a value row, which the undo row then *owns*. The third bit is set if the
+//! change *creates* its key. The undo row would be empty, so only its index entry is stored.
 
 use bytes::Bytes;
 use holdfast_common::types::key::{Key, Span};
@@ -37,7 +38,10 @@ pub(super) const IN_RUN: u8 = 0x80;
 /// The bit of the kind that marks an undo row that owns a value row.
 const OWNS_VALUE: u8 = 0x40;
 
-const FLAGS: u8 = IN_RUN | OWNS_VALUE;
+/// The bit of the kind that marks the put of an absent key.
+const CREATES: u8 = 0x20;
+
+const FLAGS: u8 = IN_RUN | OWNS_VALUE | CREATES;
 
 /// Length of the revision, the position and the kind at the end of every key.
 const SUFFIX_BYTES: usize = 13;
@@ -101,9 +105,13 @@ pub(crate) fn undo_key(
     revision: Revision,
     position: u32,
     kind: UndoKind,
-    owns_value: bool,
+    previous: Option<&StoredRecord>,
 ) -> Bytes {
-    let flags = if owns_value { OWNS_VALUE } else { 0 };
+    let flags = match previous {
+        Some(previous) if previous.is_separate() => OWNS_VALUE,
+        None if kind == UndoKind::Put => CREATES,
+        _ => 0,
+    };
     encode_key(user_key, revision, position, kind as u8 | flags)
 }
 
@@ -111,6 +119,11 @@ pub(crate) fn undo_key(
 pub(crate) fn is_delete(undo_key: &[u8]) -> bool {
     let kind = undo_key.last().map(|kind| kind & !FLAGS);
     kind != Some(UndoKind::Put as u8)
+}
+
+/// Returns true for the undo key and the index key of a change that creates its key.
+pub(crate) fn is_creation(key: &[u8]) -> bool {
+    matches!(key, [UNDO | REVISION_INDEX, .., kind] if kind & CREATES != 0)
 }
 
 /// Returns true for the key of an undo row that owns a value row, and for that of its index entry.
@@ -222,7 +235,8 @@ pub(super) fn index_entries(span: &Span, revision: Revision) -> Interval {
 /// probability is proportional to the size, so the weights add up to an estimate of all rows.
 pub(crate) fn size_sample(undo_key: &[u8], value: &Bytes) -> Option<(Bytes, Bytes)> {
     let owned = owned_value(undo_key, value).map_or(0, |(key, len)| key.len() + len);
-    let bytes = (2 * undo_key.len() + INDEX_PREFIX_BYTES + value.len() + owned) as u64;
+    let rows = if is_creation(undo_key) { 1 } else { 2 };
+    let bytes = (rows * undo_key.len() + INDEX_PREFIX_BYTES + value.len() + owned) as u64;
     (xxh3_64(undo_key) % SAMPLE_BYTES < bytes).then(|| {
         let key = [&[SIZE_SAMPLE], undo_key].concat();
         (key.into(), encode_u64(bytes.max(SAMPLE_BYTES)))

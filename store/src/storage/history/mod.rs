@@ -1,26 +1,24 @@
 //! MVCC history: the earlier versions of records (`docs/internals/history.md`).
 //!
 //! A key's newest version stays in its record. Each change also writes an *undo row* with the
-//! record that it replaced. The data thread derives two more rows from an undo row: its entry in
-//! the *revision index* and, for a few, a *size sample*. Compactions drop all three once they are
-//! below the store's *GC revision*. A large value is not copied: the undo row takes over the
-//! record's value row, and the engine deletes the two together.
+//! record that it replaced, if any. The data thread derives two more rows from an undo row: its
+//! entry in the *revision index* and, for a few, a *size sample*. Compactions drop all three once
+//! they are below the store's *GC revision*. A large value is not copied: the undo row takes over
+//! the record's value row, and the engine deletes the two together.
 //!
 //! # Example
 //! Key `k` is set to "a" at revision 10 and to "b" at 20, deleted at 1030, and set to "c" at 1040:
 //!
 //! ```text
 //! record       k                    "c", revision 1040
-//! undo rows    k, 10, put           empty: the key was absent
-//!              k, 20, put           "a", revision 10
+//! undo rows    k, 20, put           "a", revision 10
 //!              k, 1030, delete      "b", revision 20
-//!              k, 1040, put         empty
 //! index        bucket 0: (k, 10) (k, 20)      bucket 1: (k, 1030) (k, 1040)
 //! ```
 //!
 //! * A read at 1040 or later uses only the record.
 //! * A read at 25 finds that the record is too new. The first undo row after 25 holds "b".
-//! * A read at 1035 finds an empty undo row, so the key was absent.
+//! * A read at 1035 finds no version that is old enough, so the key was absent.
 //! * A watch on a span from 1025 starts at bucket 1 of the index, and visits no unchanged key.
 //! * A GC revision of 25 drops the rows of revisions 10 and 20. The read at 25 needs neither.
 
@@ -40,7 +38,7 @@ use holdfast_common::types::revision::Revision;
 
 pub(crate) use self::changes::{bucket_intervals, changes, next_bucket};
 pub use self::format::{UndoKind, is_below, owned_value};
-pub(crate) use self::read::{ReadError, key_history, record_at};
+pub(crate) use self::read::{ReadError, key_history, owned_values, record_at};
 pub(crate) use self::scan::{DeletedKeys, RevisionCursor};
 pub(crate) use self::size::HistorySize;
 use super::engine::WriteBatch;
@@ -62,9 +60,8 @@ pub fn record_change(
 ) {
     // Copied, because a slice would pin a whole SST block or a separate value.
     let value = previous.map(|record| Bytes::copy_from_slice(&record.disk_form()));
-    let owns_value = previous.is_some_and(StoredRecord::is_separate);
     rows.put(
-        format::undo_key(key.as_bytes(), revision, position, kind, owns_value),
+        format::undo_key(key.as_bytes(), revision, position, kind, previous),
         value.unwrap_or_default(),
     );
 }

@@ -1,14 +1,18 @@
 //! Reads of one key's history from an engine snapshot.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::Record;
+use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
 use holdfast_common::types::revision::Revision;
 
 use super::format::{self, DISCARDED, UndoKey, UndoKind};
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{self, EngineSnapshot};
+use crate::storage::keys;
 use crate::storage::keys::RecordKey;
 use crate::storage::record::Header;
 
@@ -53,16 +57,40 @@ pub(crate) fn record_at(
         .transpose()?)
 }
 
-/// Returns the stored record that the key's first change after `revision` replaced, if any.
+/// Returns the keys of the value rows that the record and the undo rows of `key` own. Blocks.
+pub(crate) fn owned_values(
+    view: &EngineSnapshot,
+    key: &[u8],
+) -> Result<HashSet<Bytes>, engine::Error> {
+    let record_key = keys::record(key);
+    let record = view
+        .get(&record_key)?
+        .map(|stored| Ok((record_key, stored)));
+    let mut owned = HashSet::new();
+    for row in view
+        .rows(&format::versions(key, Revision::ZERO, Revision::MAX))
+        .chain(record)
+    {
+        let (owner, stored) = row?;
+        owned.extend(format::owned_value(&owner, &stored).map(|(key, _)| key));
+    }
+    Ok(owned)
+}
+
+/// Returns the stored record that the key had at `revision`, if a later change has replaced it.
 pub(super) fn replaced_after(
     view: &EngineSnapshot,
     key: &[u8],
     revision: Revision,
 ) -> Result<Option<Bytes>, ReadError> {
     let later = format::versions(key, revision.next(), Revision::MAX);
-    match view.rows(&later).next().transpose()? {
-        Some((undo_key, value)) => previous(&undo_key, value),
-        None => Ok(None),
+    let Some((undo_key, value)) = view.rows(&later).next().transpose()? else {
+        return Ok(None);
+    };
+    match previous(&undo_key, value)? {
+        // A newer record was created after the revision, which leaves no undo row.
+        Some(stored) if Header::read(&stored)?.0.revision <= revision => Ok(Some(stored)),
+        _ => Ok(None),
     }
 }
 
@@ -114,42 +142,50 @@ pub(super) fn read_change(
     })
 }
 
+/// Returns the last change of `key` up to `last`. That is a delete from `compact` on, or a put of
+/// any age, without its position.
+fn last_change(
+    view: &EngineSnapshot,
+    key: &Key,
+    compact: Revision,
+    last: Revision,
+) -> Result<Option<Change>, ReadError> {
+    if let Some(record) = record_at(view, key.as_bytes(), last, false)? {
+        return Ok(Some(Change {
+            key: key.clone(),
+            revision: record.revision,
+            position: 0,
+            kind: ChangeKind::Put(detach(record)),
+            previous: None,
+        }));
+    }
+    let row = view
+        .rows(&format::versions(key.as_bytes(), compact, last))
+        .next_back();
+    row.map(|row| read_change(view, &row?.0, false)).transpose()
+}
+
 /// Returns one page of a key's versions, newest first. Blocks.
 pub(crate) fn key_history(
     view: &EngineSnapshot,
     request: &HistoryRequest,
 ) -> Result<HistoryResponse, ReadError> {
-    let key = request.key.as_bytes();
     let compact = request.compact;
     check_retained(view, compact)?;
     if request.through < compact {
         return Err(ReadError::Compacted(compact));
     }
 
-    let rows = view.rows(&format::versions(key, compact, request.through));
-    let retained = rows.rev().map(|row| read_change(view, &row?.0, false));
-
-    // The version that was current at the compact revision is still readable, although the change
-    // that wrote it is not retained.
-    let oldest = std::iter::once_with(|| -> Result<_, ReadError> {
-        let record =
-            record_at(view, key, compact, false)?.filter(|record| record.revision < compact);
-        Ok(record.map(|record| Change {
-            key: request.key.clone(),
-            revision: record.revision,
-            position: 0,
-            kind: ChangeKind::Put(record),
-            previous: None,
-        }))
-    });
-
     let limit = (request.limit as usize).clamp(1, MAX_SCAN_PAGE_ROWS);
     let max_bytes = (request.max_bytes as usize).clamp(1, MAX_SCAN_PAGE_BYTES);
     let mut changes = Vec::new();
     let mut bytes = 0;
     let mut resume = None;
-    for change in retained.chain(oldest.filter_map(Result::transpose)) {
-        let change = change?;
+    let mut through = Some(request.through);
+    while let Some(last) = through
+        && let Some(change) = last_change(view, &request.key, compact, last)?
+    {
+        through = (change.revision > compact).then(|| change.revision.previous());
         if changes.len() >= limit || bytes >= max_bytes {
             resume = Some(change.revision.max(compact));
             break;

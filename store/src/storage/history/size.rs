@@ -1,6 +1,8 @@
 //! Estimates the size of the retained history from its size samples.
 
-use holdfast_common::types::key::Span;
+use std::collections::BTreeMap;
+
+use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 
 use super::format::{self, UndoKey};
@@ -43,6 +45,19 @@ impl HistorySize {
             by_span,
             by_revision,
         })
+    }
+
+    /// Returns the sampled keys of `span`, with the bytes of history that each stands for. Blocks.
+    pub(crate) fn by_key(view: &EngineSnapshot, span: &Span) -> Result<BTreeMap<Key, u64>, Error> {
+        let mut sizes = BTreeMap::new();
+        for row in view.rows(&keys::size_samples(span)) {
+            let (key, weight) = row?;
+            if !format::is_below(&key, view.gc_revision()) {
+                let size = sizes.entry(UndoKey::decode(&key[1..])?.key).or_default();
+                *size += format::decode_u64(&weight, "size sample")?;
+            }
+        }
+        Ok(sizes)
     }
 
     /// Returns the size of all spans.

@@ -8,6 +8,7 @@ use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest};
 use holdfast_common::proto::kv::{Record, TargetRange};
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
+use holdfast_lsm::ReclaimMode;
 use holdfast_lsm::SEEK_COST;
 use rand::prelude::*;
 use tempfile::TempDir;
@@ -127,7 +128,7 @@ impl Model {
             .await
             .unwrap();
         assert!(self.engine.collect_values(u64::MAX).await.unwrap());
-        assert!(self.engine.reclaim_space().await);
+        assert!(self.engine.reclaim_space(ReclaimMode::Manual).await);
     }
 
     async fn value_rows(&self) -> usize {
@@ -213,8 +214,8 @@ impl Model {
         let expected: Vec<_> = all
             .filter(|change| change.key == key && revisions.contains(&change.revision))
             .map(|change| Change {
-                // Only an undo row has the position.
-                position: change.position * u32::from(change.revision >= compact),
+                // A put is read from its record, which has no position.
+                position: change.position * u32::from(!matches!(change.kind, ChangeKind::Put(_))),
                 previous: None,
                 ..change
             })
@@ -317,10 +318,12 @@ async fn gc_is_durable_and_keeps_rows_at_its_revision() {
     drop(earlier);
     model.engine.close().await;
     model.engine = Engine::open(model.dir.path(), Options::default()).unwrap();
-    assert!(model.engine.reclaim_space().await);
+    assert!(model.engine.reclaim_space(ReclaimMode::Manual).await);
 
     let view = model.view().await;
-    assert_eq!(view.range(&[keys::UNDO], keys::GC_REVISION).count(), 3);
+    for tag in [keys::UNDO, keys::SIZE_SAMPLE, keys::REVISION_INDEX] {
+        assert_eq!(view.rows(&keys::Interval::of_tag(tag)).count(), 1);
+    }
     model.check_changes(&view, &all, Revision(4), Revision(9), 1);
     assert!(
         record_at(&view, b"a", Revision(4), false)
@@ -392,7 +395,10 @@ async fn value_is_deleted_once_its_replacement_is_below_the_gc_revision() {
     // A Raft snapshot can contain such changes too.
     let request = IngestRequest {
         intervals: keys::SPAN_INTERVALS.map(|rows| rows(&all)).into(),
-        rows: Box::new(late.range(&[keys::RECORD], keys::GC_REVISION)),
+        rows: Box::new(
+            (keys::RECORD..=keys::REVISION_INDEX)
+                .flat_map(move |tag| late.rows(&keys::Interval::of_tag(tag))),
+        ),
     };
     model.engine.ingest(request).await.unwrap();
     assert_eq!(model.value_rows().await, 4);
@@ -490,7 +496,7 @@ async fn page_inside_a_run_reads_only_the_entries_of_its_keys() {
     for name in [b"010", b"090"] {
         for kind in [0, format::IN_RUN] {
             let mut undo_key =
-                format::undo_key(name, Revision(5), 0, UndoKind::Delete, false).to_vec();
+                format::undo_key(name, Revision(5), 0, UndoKind::Delete, None).to_vec();
             *undo_key.last_mut().unwrap() = kind;
             batch.put(format::index_key(&undo_key, Revision(5)), Bytes::new());
         }
@@ -558,4 +564,24 @@ fn recent_deletes_do_not_cover_evicted_revisions() {
     }
     assert_eq!(deletes.after(Revision(500), &all), None);
     assert_eq!(deletes.after(Revision(990), &all).unwrap().len(), 10);
+}
+
+/// Destroying a replica, or replacing it with a snapshot, leaves the index entries of creations.
+#[tokio::test]
+async fn stale_index_entry_of_a_creation_is_skipped() {
+    let mut model = Model::new();
+    model.write("a", 5, UndoKind::Put, b"1");
+    model.write("b", 6, UndoKind::Put, b"1");
+    let mut batch = WriteBatch::default();
+    batch.delete(keys::record(b"a"));
+    model.engine.write(batch);
+
+    let page = changes(
+        &model.view().await,
+        &Span::everything(),
+        between(0, 9),
+        1 << 20,
+        PREVIOUS,
+    );
+    assert_eq!(page.map(|page| page.changes.len()).ok(), Some(1));
 }

@@ -124,7 +124,7 @@ impl Host {
         index: u64,
     ) -> Vec<ChecksumPollResult> {
         let rate = self.ctx.consistency_checks.config.bytes_per_second.max(1);
-        let bytes = replica.shared.read().size_bytes + replica.shared.history_bytes();
+        let bytes = replica.shared.read().size_bytes + replica.shared.history_bytes(range);
         let hash_seconds = bytes.saturating_mul(2 + MAX_QUEUED_AHEAD) / rate;
         let deadline = clock::now() + CHECKSUM_TIMEOUT + Duration::from_secs(hash_seconds);
         let requests = range.replicas.iter().map(|member| {

@@ -150,8 +150,8 @@ async fn memtable_size_can_change_on_reopen() {
         append(&mut log, vec![padded_entry(1, 0, 100 << 10)]).await;
         drop(log);
         engine.close().await;
-        let [_, entries] = database.stats();
-        let flushes = entries.ssts.len() + entries.full_memtables;
+        let stats = database.lsm.stats();
+        let flushes = stats.files + stats.full_memtables;
         assert_eq!(flushes > 0, expects_flush, "with {memtable_bytes} bytes");
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use holdfast_common::env::clock;
+use holdfast_lsm::ReclaimMode;
 use openraft::storage::RaftLogStorage;
 
 use super::*;
@@ -17,7 +18,7 @@ async fn compaction_drops_purged_entries() {
     log.purge(id(1, 899)).await.expect("purge");
     assert_eq!(bounds(&log).await, (Some(id(1, 899)), Some(id(1, 999))));
     assert_eq!(read(&log, 0..9999).await, term_index_pairs(1, 900..=999));
-    assert!(engine.reclaim_space().await);
+    assert!(engine.reclaim_space(ReclaimMode::Manual).await);
     assert_eq!(stored_indices(&engine, 1), (900..=999).collect::<Vec<_>>());
     assert_eq!(read(&log, 0..9999).await, term_index_pairs(1, 900..=999));
 }
@@ -37,10 +38,10 @@ async fn entries_are_kept_until_purge_is_durable() {
         .await
         .expect("commit");
     let database = &engine.shared.database;
-    assert_eq!(database.lsm.compact_fully().await, Ok(true));
+    assert_eq!(database.lsm.reclaim(ReclaimMode::Manual).await, Ok(true));
     assert_eq!(stored_indices(&engine, 1), (0..=99).collect::<Vec<_>>());
 
-    assert!(engine.reclaim_space().await);
+    assert!(engine.reclaim_space(ReclaimMode::Manual).await);
     assert_eq!(stored_indices(&engine, 1), (50..=99).collect::<Vec<_>>());
     assert_eq!(read(&log, 0..999).await, term_index_pairs(1, 50..=99));
 }
@@ -95,7 +96,7 @@ async fn recreated_group_sees_no_old_entries() {
     log = group(&engine, 1);
     append_range(&mut log, 5, 0..=1).await;
     database.lsm.flush().expect("flush");
-    assert!(engine.reclaim_space().await);
+    assert!(engine.reclaim_space(ReclaimMode::Manual).await);
     assert_eq!(stored_indices(&engine, 1), [0, 1]);
     drop((log, engine));
 
@@ -120,7 +121,7 @@ async fn filtered_entries_do_not_reappear_after_restart() {
         log.purge(id(1, 9)).await.expect("purge");
         engine.sync().await.expect("sync");
         database.lsm.flush().expect("flush");
-        assert!(engine.reclaim_space().await);
+        assert!(engine.reclaim_space(ReclaimMode::Manual).await);
         engine
             .drop_group(RangeId(1), ReplicaId(1001))
             .await
@@ -158,7 +159,7 @@ async fn purge_beyond_end_survives_restart() {
         read(&log, 0..u64::MAX).await,
         term_index_pairs(4, 1_000_001..=1_000_003)
     );
-    assert!(engine.reclaim_space().await);
+    assert!(engine.reclaim_space(ReclaimMode::Manual).await);
     assert_eq!(
         stored_indices(&engine, 1),
         [1_000_001, 1_000_002, 1_000_003]

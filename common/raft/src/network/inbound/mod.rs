@@ -15,8 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use holdfast_common::proto::raft::{
-    AppendRequest, RaftRejection, Route, SnapshotHeader, TransferRequest, TransferResponse,
-    VoteRequest,
+    AppendRequest, RaftRejection, Route, TransferRequest, TransferResponse, VoteRequest,
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ErrorCode, Reply, Request};
@@ -41,6 +40,8 @@ pub struct MessageLeader {
     pub replica: ReplicaId,
     /// The leader's term.
     pub term: u64,
+    /// See [`AppendRequest::released`]. 0 in a heartbeat.
+    pub released: u64,
 }
 
 /// The transport's view of the Raft groups in this process.
@@ -73,17 +74,13 @@ pub trait RaftGroups<SM: StateMachine>: Send + Sync + 'static {
         None
     }
 
-    /// Checks that the replica can accept this snapshot now. Called when it is offered, and again
-    /// before it is installed.
+    /// Checks that the replica can accept this snapshot now. Called when it is offered, and as the
+    /// `bytes` that have been received grow.
     ///
     /// # Errors
     /// A human-readable reason for the rejection. The leader retries later.
-    fn accept_snapshot(
-        &self,
-        range: RangeId,
-        replica: ReplicaId,
-        header: &SnapshotHeader,
-    ) -> Result<(), String>;
+    fn accept_snapshot(&self, range: RangeId, replica: ReplicaId, bytes: u64)
+    -> Result<(), String>;
 
     /// Checks that the replica can install this fully received file. Called just before
     /// installation, because a failed installation stops the group. May block.
@@ -161,11 +158,12 @@ impl<SM: StateMachine> Inbound<SM> {
         };
         let route = append.route;
         let term = append.term;
+        let released = append.released;
         let append = match convert::from_append(append) {
             Ok(append) => append,
             Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
-        match self.find_follower(route, term) {
+        match self.find_follower(route, term, released) {
             Ok(raft) => appends::submit(raft, append, reply),
             Err(rejection) => reject(self.metrics, reply, rejection),
         }
@@ -232,7 +230,7 @@ impl<SM: StateMachine> Inbound<SM> {
             .map(|heartbeat| {
                 (
                     heartbeat,
-                    self.find_follower(heartbeat.route, heartbeat.term),
+                    self.find_follower(heartbeat.route, heartbeat.term, 0),
                 )
             })
             .collect();
@@ -268,9 +266,13 @@ impl<SM: StateMachine> Inbound<SM> {
     }
 
     /// Looks up the target of a message from the leader of `term`.
-    fn find_follower(&self, route: Route, term: u64) -> ReplicaLookup<SM> {
+    fn find_follower(&self, route: Route, term: u64, released: u64) -> ReplicaLookup<SM> {
         let replica = route.from;
-        let leader = Some(MessageLeader { replica, term });
+        let leader = Some(MessageLeader {
+            replica,
+            term,
+            released,
+        });
         let raft = self.groups.raft(route.range, route.to, leader);
         raft.ok_or(RaftRejection::UnknownReplica)
     }

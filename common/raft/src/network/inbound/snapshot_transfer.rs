@@ -93,7 +93,7 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
             let result = match message {
                 SnapshotMessage::Offer(_) => Ok(()),
                 SnapshotMessage::Chunk(chunk) => self.write_chunk(chunk.offset, chunk.data).await,
-                SnapshotMessage::Install { .. } => self.install().await,
+                SnapshotMessage::Install { len, checksum, .. } => self.install(len, checksum).await,
             };
             respond(reply, &result.clone().map(|()| self.ack()));
             if let Err(failure) = result {
@@ -107,14 +107,11 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
                 self.metrics.snapshots[Direction::Receive][TransferResult::Failed].increment(1);
                 tracing::warn!(?route, %failure, "failed to receive snapshot");
             }
-            // An empty offer only reserves a slot while the sender spools the snapshot.
-            (None, _) if self.header.len == 0 => {}
             (None, TransferPhase::Receiving { received, .. }) => {
                 self.metrics.snapshots[Direction::Receive][TransferResult::Cancelled].increment(1);
                 tracing::info!(
                     ?route,
                     received,
-                    total = self.header.len,
                     "snapshot transfer abandoned by the sender"
                 );
             }
@@ -140,11 +137,15 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         }
 
         let len = data.len() as u64;
-        if data.len() > MAX_CHUNK_BYTES || len > self.header.len - offset {
+        if data.len() > MAX_CHUNK_BYTES {
             return Err(RaftRejection::Snapshot(
-                "chunk exceeds the maximum size or the announced snapshot length".to_owned(),
+                "chunk exceeds the maximum size".to_owned(),
             ));
         }
+        let route = self.header.route;
+        self.groups
+            .accept_snapshot(route.range, route.to, offset + len)
+            .map_err(RaftRejection::Snapshot)?;
 
         staged
             .write(offset, data)
@@ -157,32 +158,31 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
     }
 
     /// Verifies and installs the snapshot. Does nothing if it is incomplete.
-    async fn install(&mut self) -> Result<(), RaftRejection> {
+    async fn install(&mut self, len: u64, expected_checksum: u64) -> Result<(), RaftRejection> {
         let TransferPhase::Receiving { staged, received } = &mut self.phase else {
             return Ok(());
         };
-        if *received != self.header.len {
+        if *received != len {
             return Ok(());
         }
 
         // Check everything before installing, because a failed installation stops the group.
         let checksum = staged
-            .sync_and_checksum()
+            .checksum()
             .await
             .map_err(|error| file_error("cannot be verified", &error))?;
-        if checksum != self.header.checksum {
+        if checksum != expected_checksum {
             return Err(RaftRejection::Snapshot("checksum mismatch".to_owned()));
         }
         // The file is read twice: for the checksum and for installation.
-        self.metrics
-            .record_read(DiskIoKind::Snapshot, 2 * self.header.len);
+        self.metrics.record_read(DiskIoKind::Snapshot, 2 * len);
         self.metrics.snapshot_duration[SnapshotPhase::Receive].record(self.started_at.elapsed());
         let verified_at = clock::now();
 
         // The replica may have been destroyed, or the disk filled, since the offer was accepted.
         let route = self.header.route;
         self.groups
-            .accept_snapshot(route.range, route.to, &self.header)
+            .accept_snapshot(route.range, route.to, len)
             .map_err(RaftRejection::Snapshot)?;
         let groups = self.groups.clone();
         let path = staged.temp_file.path().to_owned();
@@ -208,7 +208,7 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         self.metrics.snapshots[Direction::Receive][TransferResult::Ok].increment(1);
         tracing::info!(
             ?route,
-            bytes = self.header.len,
+            bytes = len,
             last = ?self.header.last,
             "received snapshot"
         );
@@ -223,14 +223,15 @@ impl StagedFile {
         blocking(move || file.write_all_at(&data, offset)).await
     }
 
-    /// Syncs the file and reads it back to compute its checksum. Must be called only once.
-    async fn sync_and_checksum(&mut self) -> io::Result<u64> {
+    /// Reads the file back to compute its checksum. Must be called only once. The file is not
+    /// synced, because a restart deletes it, so it may never have to be written to the disk.
+    async fn checksum(&mut self) -> io::Result<u64> {
         let file = self.open().await?;
         // Close the handle, because the state machine removes the file when it installs it.
         self.file = None;
         let path = self.temp_file.path().to_owned();
         blocking(move || {
-            file.sync_all()?;
+            drop(file);
             Ok(hash_file(&path)?.digest())
         })
         .await

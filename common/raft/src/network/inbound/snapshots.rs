@@ -55,7 +55,9 @@ impl<SM: StateMachine> SnapshotReceiver<SM> {
                 (header.route, header.transfer_id)
             }
             SnapshotMessage::Chunk(chunk) => (chunk.route, chunk.transfer_id),
-            SnapshotMessage::Install { route, transfer_id } => (*route, *transfer_id),
+            SnapshotMessage::Install {
+                route, transfer_id, ..
+            } => (*route, *transfer_id),
         };
 
         let rejection = |reason: &str| RaftRejection::Snapshot(reason.to_owned());
@@ -93,7 +95,7 @@ impl<SM: StateMachine> SnapshotReceiver<SM> {
             .raft(range, to, None)
             .ok_or(RaftRejection::UnknownReplica)?;
         groups
-            .accept_snapshot(range, to, header)
+            .accept_snapshot(range, to, 0)
             .map_err(RaftRejection::Snapshot)?;
 
         // Inherit the slot of the previous transfer, because that one may take a moment to end.

@@ -100,7 +100,9 @@ impl PeerReplica {
         if self.is_paused() {
             return Err(SendFailure::ReplicationPaused);
         }
-        let body = convert::append(self.route, rpc)?.encode();
+        let mut append = convert::append(self.route, rpc)?;
+        append.released = self.group.purge_watermark.released();
+        let body = append.encode();
         let deadline = clock::now() + self.group.shared.timings.response_timeout;
         let len = body.len();
         self.group.shared.metrics.sent[MessageType::Append].increment(1);

@@ -15,18 +15,35 @@ use crate::types::LogId;
 /// up to the watermark ends as if its follower were unreachable. openraft then purges the entries
 /// and sends a snapshot.
 #[derive(Clone, Debug, Default)]
-pub struct PurgeWatermark(Arc<AtomicU64>);
+pub struct PurgeWatermark(Arc<Indices>);
+
+#[derive(Debug, Default)]
+struct Indices {
+    watermark: AtomicU64,
+    released: AtomicU64,
+}
 
 impl PurgeWatermark {
+    /// Records that the leader retains the entries up to `index` for no follower. Its appends carry
+    /// the index, so that a follower that takes over has what the others need, and no more.
+    pub fn release(&self, index: u64) {
+        self.0.released.fetch_max(index, Ordering::Relaxed);
+    }
+
+    /// Returns the highest index that was [released](Self::release).
+    pub fn released(&self) -> u64 {
+        self.0.released.load(Ordering::Relaxed)
+    }
+
     /// Sets the watermark. openraft must already have been asked to purge up to `index`, or it
     /// would restart the same stream.
     pub fn set(&self, index: u64) {
-        self.0.store(index, Ordering::Relaxed);
+        self.0.watermark.store(index, Ordering::Relaxed);
     }
 
     /// Returns true if a follower whose log ends at `matched` lacks entries at or below the
     /// watermark.
     pub(super) fn is_past(&self, matched: Option<LogId>) -> bool {
-        matched.map_or(0, |matched| matched.index) < self.0.load(Ordering::Relaxed)
+        matched.map_or(0, |matched| matched.index) < self.0.watermark.load(Ordering::Relaxed)
     }
 }

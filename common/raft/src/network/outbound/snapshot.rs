@@ -1,18 +1,13 @@
-//! Sends a snapshot: spools it to a file, then streams the file in acknowledged chunks.
-//!
-//! Spooling rewrites the whole range to disk, so the sender first reserves a slot on the receiver
-//! with an empty offer. Otherwise a store that is slow to accept snapshots would make its healthy
-//! peers spool one after another for nothing. TiKV's snapshot precheck does the same.
+//! Sends a snapshot in acknowledged chunks, which are produced as the receiver takes them. The
+//! sender writes nothing to its disk, so a full store can still give its ranges away.
 //!
 //! Each transfer has an ID. If the connection breaks, the sender repeats the offer with that ID and
 //! the receiver returns the offset to resume from. The transfer fails after several consecutive
 //! attempts without progress, or if the receiver rejects the offer. openraft then retries later
 //! with a fresh snapshot.
 
-use std::collections::VecDeque;
-use std::fs::File;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,15 +19,14 @@ use holdfast_common::proto::raft::{
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Call, Lane, Peer};
 use holdfast_common::types::ids::StoreId;
-use holdfast_lsm::file::hash_file;
 use openraft::errors::StreamingError;
+use xxhash_rust::xxh3::Xxh3;
 
 use super::OutboundShared;
 use super::failure::{SendFailure, decode_response};
 use crate::metrics::{Direction, DiskIoKind, MessageType, SnapshotPhase, TransferResult};
 use crate::network::convert;
-use crate::network::staging::{SnapshotStaging, TempFile};
-use crate::types::{Snapshot, SnapshotData, Spool, TypeConfig, Vote};
+use crate::types::{Snapshot, SnapshotData, SnapshotParts, TypeConfig, Vote};
 
 /// Chunk size in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -59,9 +53,7 @@ pub(super) const PAUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(super) enum SnapshotSendError {
     #[error("too many outgoing snapshots")]
     Busy,
-    #[error("cannot write the snapshot file: {0}")]
-    Spool(io::Error),
-    #[error("cannot read the snapshot file: {0}")]
+    #[error("cannot read the snapshot: {0}")]
     Read(io::Error),
     #[error("cannot send a snapshot that was received from another replica")]
     NotLocal,
@@ -95,7 +87,7 @@ pub(super) async fn send(
     snapshot: Snapshot,
 ) -> Result<Vote, SnapshotSendError> {
     let term = convert::leader_term(route, &vote).map_err(SendFailure::from)?;
-    let SnapshotData::Local(spool) = snapshot.snapshot else {
+    let SnapshotData::Local(source) = snapshot.snapshot else {
         return Err(SnapshotSendError::NotLocal);
     };
 
@@ -104,32 +96,19 @@ pub(super) async fn send(
         return Err(SnapshotSendError::Busy);
     };
 
-    // Reserve a slot on the receiver before the expensive spooling.
+    let started = clock::now();
     let mut transfer = OutgoingTransfer {
         shared,
         store,
-        header: convert::snapshot_header(route, term, clock::random_id(), &snapshot.meta, (0, 0)),
+        header: convert::snapshot_header(route, term, clock::random_id(), &snapshot.meta),
         acknowledged: 0,
     };
     transfer.offer(&transfer.peer()?).await?;
-
-    let started = clock::now();
-    let content = SpooledFile::spool(&shared.staging, spool)
-        .await
-        .map_err(SnapshotSendError::Spool)?;
-    shared.metrics.snapshot_duration[SnapshotPhase::Build].record(started.elapsed());
-    // The file was written once and read back for its checksum.
-    shared
-        .metrics
-        .record_write(DiskIoKind::Snapshot, content.len);
-    shared
-        .metrics
-        .record_read(DiskIoKind::Snapshot, content.len);
-
-    let started = clock::now();
-    transfer.header.transfer_id = clock::random_id();
-    (transfer.header.len, transfer.header.checksum) = (content.len, content.checksum);
-    let vote = transfer.run(&content).await?;
+    let mut content = Content {
+        parts: Some(source.parts()),
+        ..Content::default()
+    };
+    let vote = transfer.run(&mut content).await?;
     shared.metrics.snapshot_duration[SnapshotPhase::Send].record(started.elapsed());
     shared.metrics.snapshots[Direction::Send][TransferResult::Ok].increment(1);
     tracing::info!(
@@ -142,48 +121,46 @@ pub(super) async fn send(
     Ok(vote)
 }
 
-/// A snapshot spooled to a file.
-struct SpooledFile {
-    file: Arc<File>,
-    /// Removes the file on drop.
-    _temp_file: TempFile,
+/// The content of a snapshot, as far as it has been produced.
+#[derive(Default)]
+struct Content {
+    /// `None` after the last part, which releases the state that the parts came from.
+    parts: Option<SnapshotParts>,
+    /// The chunks that may have to be sent, by their offsets.
+    chunks: BTreeMap<u64, Bytes>,
     len: u64,
-    checksum: u64,
+    hash: Box<Xxh3>,
 }
 
-impl SpooledFile {
-    async fn spool(staging: &Arc<SnapshotStaging>, spool: Arc<dyn Spool>) -> io::Result<Self> {
-        let temp_file = staging.temp_file("spool");
-        let task = blocking::run(move || {
-            let len = spool.spool(temp_file.path())?;
-            let file = File::open(temp_file.path())?;
-            let actual = file.metadata()?.len();
-            if len != actual {
-                return Err(io::Error::other(format!(
-                    "snapshot file has {actual} bytes, but {len} were written"
-                )));
+impl Content {
+    /// Returns the chunk at `offset`, or `None` at the end.
+    async fn chunk(&mut self, offset: u64) -> io::Result<Option<Bytes>> {
+        if offset == self.len
+            && let Some(mut parts) = self.parts.take()
+        {
+            let read = blocking::run(move || {
+                let mut data = Vec::with_capacity(CHUNK_BYTES);
+                while data.len() < CHUNK_BYTES / 4 * 3 {
+                    let Some(part) = parts.next() else {
+                        return io::Result::Ok((data, None));
+                    };
+                    data.extend_from_slice(&part?);
+                }
+                Ok((data, Some(parts)))
+            });
+            let (data, rest) = read.await??;
+            self.parts = rest;
+            self.hash.update(&data);
+            let data = Bytes::from(data);
+            for chunk in data.chunks(CHUNK_BYTES) {
+                self.chunks.insert(self.len, data.slice_ref(chunk));
+                self.len += chunk.len() as u64;
             }
-            let checksum = hash_file(temp_file.path())?.digest();
-            Ok(Self {
-                file: Arc::new(file),
-                _temp_file: temp_file,
-                len,
-                checksum,
-            })
-        });
-        task.await?
-    }
-
-    /// Reads the chunk at `offset`.
-    async fn read_chunk(&self, offset: u64) -> io::Result<Bytes> {
-        let len = self.len.saturating_sub(offset).min(CHUNK_BYTES as u64) as usize;
-        let file = self.file.clone();
-        let task = blocking::run(move || {
-            let mut chunk = vec![0; len];
-            file.read_exact_at(&mut chunk, offset)?;
-            Ok(Bytes::from(chunk))
-        });
-        task.await?
+        }
+        match self.chunks.get(&offset) {
+            None if offset != self.len => Err(io::Error::other("the receiver has lost its part")),
+            chunk => Ok(chunk.cloned()),
+        }
     }
 }
 
@@ -197,7 +174,7 @@ struct OutgoingTransfer<'s> {
 }
 
 impl OutgoingTransfer<'_> {
-    async fn run(&mut self, content: &SpooledFile) -> Result<Vote, SnapshotSendError> {
+    async fn run(&mut self, content: &mut Content) -> Result<Vote, SnapshotSendError> {
         let mut stalled_attempts = 0;
         loop {
             let acknowledged_before = self.acknowledged;
@@ -230,7 +207,7 @@ impl OutgoingTransfer<'_> {
     }
 
     /// Offers the snapshot, sends the missing chunks and requests installation.
-    async fn attempt(&mut self, content: &SpooledFile) -> Result<Vote, SnapshotSendError> {
+    async fn attempt(&mut self, content: &mut Content) -> Result<Vote, SnapshotSendError> {
         let peer = self.peer()?;
         match self.offer(&peer).await? {
             SnapshotAck::Installed(vote) => return Ok(convert::from_vote(vote)),
@@ -240,7 +217,12 @@ impl OutgoingTransfer<'_> {
 
         let route = self.header.route;
         let transfer_id = self.header.transfer_id;
-        let install = proto::encode(&SnapshotMessage::Install { route, transfer_id });
+        let install = proto::encode(&SnapshotMessage::Install {
+            route,
+            transfer_id,
+            len: content.len,
+            checksum: content.hash.digest(),
+        });
         let deadline = clock::now() + self.shared.timings.response_timeout;
         match self
             .await_response(peer.call(method::RAFT_SNAPSHOT, install, deadline))
@@ -258,17 +240,19 @@ impl OutgoingTransfer<'_> {
     /// chunks in flight.
     async fn send_chunks(
         &mut self,
-        content: &SpooledFile,
+        content: &mut Content,
         peer: &Peer,
     ) -> Result<(), SnapshotSendError> {
         let mut window: VecDeque<(u64, Call)> = VecDeque::with_capacity(MAX_CHUNKS_IN_FLIGHT);
         let mut offset = self.acknowledged;
-        while self.acknowledged < content.len {
-            if window.len() < MAX_CHUNKS_IN_FLIGHT && offset < content.len {
-                let data = content
-                    .read_chunk(offset)
+        while self.acknowledged < content.len || content.parts.is_some() {
+            content.chunks = content.chunks.split_off(&self.acknowledged);
+            if window.len() < MAX_CHUNKS_IN_FLIGHT
+                && let Some(data) = content
+                    .chunk(offset)
                     .await
-                    .map_err(SnapshotSendError::Read)?;
+                    .map_err(SnapshotSendError::Read)?
+            {
                 let metrics = self.shared.metrics;
                 metrics.record_read(DiskIoKind::Snapshot, data.len() as u64);
                 self.shared.staging.rate_limiter.acquire(data.len()).await;

@@ -11,9 +11,7 @@ use dashmap::DashMap;
 use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::raft::{
-    AppendRequest, HeartbeatBatch, SnapshotHeader, SnapshotMessage,
-};
+use holdfast_common::proto::raft::{AppendRequest, HeartbeatBatch, SnapshotMessage};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
     Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Server, ServerConfig, Service,
@@ -109,7 +107,7 @@ impl RaftGroups<MemoryStateMachine> for Host {
         !self.votes_disabled.load(Ordering::SeqCst)
     }
 
-    fn accept_snapshot(&self, _: RangeId, _: ReplicaId, _: &SnapshotHeader) -> Result<(), String> {
+    fn accept_snapshot(&self, _: RangeId, _: ReplicaId, _: u64) -> Result<(), String> {
         if self.rejects_snapshots.load(Ordering::SeqCst) {
             Err("snapshots are disabled".to_owned())
         } else {

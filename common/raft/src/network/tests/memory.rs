@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self};
 use std::ops::RangeBounds;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -16,8 +14,8 @@ use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 
 use crate::types::{
-    Entry, LogId, Payload, Snapshot, SnapshotData, SnapshotMeta, Spool, StoredMembership,
-    TimedApplyResult, TypeConfig, Vote,
+    Entry, LogId, Payload, Snapshot, SnapshotData, SnapshotMeta, SnapshotParts, SnapshotSource,
+    StoredMembership, TimedApplyResult, TypeConfig, Vote,
 };
 
 /// An in-memory Raft log. Clones share it.
@@ -114,7 +112,7 @@ struct StateMachineInner {
     /// Number of snapshots installed.
     installed: u64,
     /// Number of snapshots written to files.
-    spooled: Arc<AtomicU64>,
+    opened: Arc<AtomicU64>,
     /// While true, `apply` waits before each entry.
     is_stalled: bool,
 }
@@ -136,8 +134,8 @@ impl MemoryStateMachine {
     }
 
     /// Returns the number of snapshots written to files.
-    pub(super) fn spooled(&self) -> u64 {
-        self.0.lock().spooled.load(Ordering::SeqCst)
+    pub(super) fn opened(&self) -> u64 {
+        self.0.lock().opened.load(Ordering::SeqCst)
     }
 
     fn snapshot(&self) -> Option<Snapshot> {
@@ -149,26 +147,23 @@ impl MemoryStateMachine {
         };
         Some(Snapshot {
             meta,
-            snapshot: SnapshotData::Local(Arc::new(CommandFile(state.commands, state.spooled))),
+            snapshot: SnapshotData::Local(Arc::new(CommandFile(state.commands, state.opened))),
         })
     }
 }
 
-/// Snapshot content as a file of length-prefixed commands. Counts how often it is spooled.
+/// Snapshot content as a file of length-prefixed commands. Counts how often it is opened.
 struct CommandFile(Vec<Bytes>, Arc<AtomicU64>);
 
-impl Spool for CommandFile {
-    fn spool(&self, path: &Path) -> io::Result<u64> {
+impl SnapshotSource for CommandFile {
+    fn parts(self: Arc<Self>) -> SnapshotParts {
         self.1.fetch_add(1, Ordering::SeqCst);
         let mut content = Vec::new();
         for command in &self.0 {
             content.put_u32(command.len() as u32);
             content.put_slice(command);
         }
-        let mut file = File::create_new(path)?;
-        file.write_all(&content)?;
-        file.sync_all()?;
-        Ok(content.len() as u64)
+        Box::new(std::iter::once(Ok(content.into())))
     }
 }
 

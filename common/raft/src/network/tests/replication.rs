@@ -214,6 +214,7 @@ async fn malformed_messages_are_rejected() {
         members: Vec::new(),
     };
     let invalid_append = AppendRequest {
+        released: 0,
         route,
         term: 9,
         prev: Some(LogId { term: 1, index: 1 }),

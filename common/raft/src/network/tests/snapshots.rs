@@ -117,9 +117,9 @@ async fn rejected_snapshot_is_retried() {
         "a rejected snapshot must not be sent"
     );
     assert_eq!(
-        cluster.process(1).machine(1).spooled(),
+        cluster.process(1).machine(1).opened(),
         0,
-        "a rejected snapshot must not be spooled"
+        "a rejected snapshot must not be opened"
     );
     learner
         .host
@@ -137,6 +137,8 @@ async fn rejected_snapshot_is_retried() {
 struct FakeLeader<'c> {
     cluster: &'c Cluster,
     header: SnapshotHeader,
+    len: u64,
+    checksum: u64,
 }
 
 impl<'c> FakeLeader<'c> {
@@ -158,10 +160,13 @@ impl<'c> FakeLeader<'c> {
             last,
             membership_log_id: None,
             membership,
+        };
+        Self {
+            cluster,
+            header,
             len,
             checksum,
-        };
-        Self { cluster, header }
+        }
     }
 
     /// Retargets the sender at another range.
@@ -207,8 +212,13 @@ impl<'c> FakeLeader<'c> {
         let SnapshotHeader {
             route, transfer_id, ..
         } = self.header;
-        self.send(SnapshotMessage::Install { route, transfer_id })
-            .await
+        self.send(SnapshotMessage::Install {
+            route,
+            transfer_id,
+            len: self.len,
+            checksum: self.checksum,
+        })
+        .await
     }
 }
 
@@ -248,11 +258,16 @@ async fn corrupt_snapshot_is_not_installed() {
 }
 
 #[tokio::test]
-async fn chunk_beyond_the_announced_length_is_rejected() {
+async fn chunk_that_the_host_has_no_room_for_ends_the_transfer() {
     let cluster = Cluster::start(2).await;
     cluster.process(1).create(1).await;
     let sender = FakeLeader::new(&cluster, 7, 2, 0);
     assert_eq!(sender.offer().await, Ok(SnapshotAck::Received(0)));
+    cluster
+        .process(1)
+        .host
+        .rejects_snapshots
+        .store(true, Ordering::SeqCst);
     assert!(matches!(
         sender.chunk(0, b"abc").await,
         Err(RaftRejection::Snapshot(_))
@@ -333,6 +348,11 @@ async fn replacement_offer_inherits_the_receive_slot() {
         rejected.offer().await,
         Err(RaftRejection::Snapshot(_))
     ));
+    cluster
+        .process(1)
+        .host
+        .rejects_snapshots
+        .store(false, Ordering::SeqCst);
     assert_eq!(later.chunk(0, b"abc").await, Ok(SnapshotAck::Received(3)));
     cluster.stop().await;
 }

@@ -581,6 +581,8 @@ async fn split_key_halves_the_bytes() {
         )
     });
     apply_all(&mut machine, entries).await;
+    let without_history = machine.engine.advance_gc_revision(Revision::MAX);
+    without_history.await.unwrap();
     let view = machine.engine.snapshot().await.unwrap();
     let state = machine.state.as_ref().unwrap();
     let middle = crate::storage::split_check::find_middle(&view, &Span::everything())

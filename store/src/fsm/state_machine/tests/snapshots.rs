@@ -6,17 +6,17 @@ use super::*;
 use crate::storage::record_index::{EXPIRY_INDEX, LEASE_INDEX, keys_for_row};
 
 /// Writes the state machine's current snapshot to a file.
-async fn spool_snapshot(
+async fn save_snapshot(
     machine: &mut RangeStateMachine,
     dir: &TempDir,
     name: &str,
 ) -> (SnapshotMeta, std::path::PathBuf) {
     let Snapshot { meta, snapshot } = machine.get_current_snapshot().await.unwrap().unwrap();
-    let SnapshotData::Local(spool) = snapshot else {
+    let SnapshotData::Local(content) = snapshot else {
         panic!("expected a local snapshot")
     };
     let path = dir.path().join(name);
-    let length = spool.spool(&path).unwrap();
+    let length = crate::tests::write_snapshot(content.parts(), &path);
     assert_eq!(std::fs::metadata(&path).unwrap().len(), length);
     (meta, path)
 }
@@ -27,7 +27,7 @@ async fn installed_snapshot_reproduces_the_range() {
     let mut leader = bootstrap(&dirs[0], Arc::default()).await;
     apply_all(&mut leader, workload(6..=60)).await;
     apply_all(&mut leader, [membership(61, &[(11, 1), (12, 2)])]).await;
-    let (meta, path) = spool_snapshot(&mut leader, &dirs[2], "one").await;
+    let (meta, path) = save_snapshot(&mut leader, &dirs[2], "one").await;
     assert_eq!(meta.last_log_id, Some(LogId::new_term_index(1, 61)));
     assert_eq!(snapshot::read_header(&path).unwrap().range, RANGE);
 
@@ -51,7 +51,7 @@ async fn installed_snapshot_reproduces_the_range() {
     assert_same_range(&leader, &follower).await;
     apply_all(&mut leader, workload(71..=90)).await;
     apply_all(&mut leader, [split_two_replicas(91, "key/20")]).await;
-    let (meta, path) = spool_snapshot(&mut leader, &dirs[2], "two").await;
+    let (meta, path) = save_snapshot(&mut leader, &dirs[2], "two").await;
     follower
         .install_snapshot(&meta, SnapshotData::Staged(path))
         .await
@@ -135,11 +135,11 @@ async fn snapshot_is_a_point_in_time_view() {
     apply_all(&mut machine, workload(6..=20)).await;
     let Snapshot { meta, snapshot } = machine.get_current_snapshot().await.unwrap().unwrap();
     apply_all(&mut machine, workload(21..=40)).await;
-    let SnapshotData::Local(spool) = snapshot else {
+    let SnapshotData::Local(content) = snapshot else {
         panic!("expected a local snapshot")
     };
     let path = dirs[1].path().join("snapshot");
-    spool.spool(&path).unwrap();
+    crate::tests::write_snapshot(content.parts(), &path);
     let (header, _) = snapshot::verify(&path).unwrap();
     assert_eq!(header.row.applied, meta.last_log_id);
     assert_eq!(header.row.applied, Some(LogId::new_term_index(1, 20)));
@@ -160,7 +160,7 @@ async fn rejected_snapshot_changes_nothing() {
         RangeStateMachine::open(identity(12, 2), engine(dirs[1].path()), host.clone())
             .await
             .unwrap();
-    let (meta, path) = spool_snapshot(&mut leader, &dirs[2], "good").await;
+    let (meta, path) = save_snapshot(&mut leader, &dirs[2], "good").await;
 
     *host.overlapping.lock() = Some(RangeId(9));
     let error = follower
@@ -192,8 +192,12 @@ async fn rejected_snapshot_changes_nothing() {
         .unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
 
-    assert_eq!(rows(&follower.engine).await, []);
-    // A crash now leaves unreferenced SSTs, which the engine removes on open.
+    let remaining = rows(&follower.engine).await;
+    assert!(
+        remaining.iter().all(|(key, _)| key[0] == keys::INGESTION),
+        "{remaining:?}"
+    );
+    // A crash now leaves that intent and unreferenced SSTs, which the engine removes on open.
     let crash_dir = crash_copy(&follower.engine, dirs[1].path()).await;
     assert_eq!(rows(&engine(crash_dir.path())).await, []);
     follower
@@ -215,7 +219,7 @@ async fn snapshot_install_survives_a_crash() {
     )
     .await
     .unwrap();
-    let (meta, path) = spool_snapshot(&mut leader, &dirs[2], "one").await;
+    let (meta, path) = save_snapshot(&mut leader, &dirs[2], "one").await;
     follower
         .install_snapshot(&meta, SnapshotData::Staged(path))
         .await
@@ -325,7 +329,7 @@ async fn locks_and_decisions_follow_the_range() {
     );
     assert_eq!(reopened.await.unwrap().state, leader.state);
 
-    let (meta, path) = spool_snapshot(&mut leader, &dirs[2], "one").await;
+    let (meta, path) = save_snapshot(&mut leader, &dirs[2], "one").await;
     let mut follower = RangeStateMachine::open(
         identity(12, 2),
         engine(dirs[1].path()),

@@ -129,7 +129,7 @@ async fn run_events(events: Vec<Event>) {
                 model.insert(middle, "ingested".into());
             }
             Event::Flush => assert!(engine.0.shared.db.flush().unwrap()),
-            Event::Compact => assert!(engine.reclaim_space().await),
+            Event::Compact => assert!(engine.reclaim_space(ReclaimMode::Manual).await),
             Event::Open(snapshot, keys, reverse) => {
                 cursors.push(CheckedCursor::new(snapshot.get(&history), keys, reverse));
             }

@@ -561,15 +561,7 @@ async fn prefetched_rows_are_served_from_the_block_cache() {
     engine.close().await;
 
     let engine = open(&dir);
-    let loaded = || {
-        engine
-            .0
-            .shared
-            .sst_stats
-            .lock()
-            .observe(&engine.stats())
-            .blocks_loaded
-    };
+    let loaded = || engine.0.shared.db.take_io().blocks_loaded;
     loaded();
     let (even, odd): (Vec<_>, Vec<_>) = keys.iter().cloned().partition(|key| key[3] % 2 == 0);
     futures::future::join(engine.prefetch(even, true), engine.prefetch(odd, false)).await;
@@ -597,11 +589,12 @@ async fn memtable_size_follows_the_latest_open_options() {
         ]));
         let shared = engine.0.shared.clone();
         engine.close().await;
-        let stats = shared.db.stats(DATA);
-        let written = stats.ssts.len() + stats.full_memtables;
+        let stats = shared.db.stats();
+        let written = stats.files + stats.full_memtables;
         assert_eq!(written > 0, is_flushed, "with {memtable_bytes} bytes");
     }
 }
 
 mod cursor;
+mod large_values;
 mod model;

@@ -15,7 +15,7 @@ enum Event {
     Flush,
     /// Ingests an SST that replaces the rows between two keys with a single row.
     Ingest(u8, u8),
-    /// A full compaction.
+    /// A manual round of reclamation.
     Compact,
     /// Opens a snapshot that stays open for some later events.
     Snapshot,
@@ -88,7 +88,7 @@ async fn run_events(events: Vec<Event>) {
                 model.retain(|key, _| *key < start || *key >= end);
                 model.insert(start, value);
             }
-            Event::Compact => assert!(engine.reclaim_space().await),
+            Event::Compact => assert!(engine.reclaim_space(ReclaimMode::Manual).await),
             Event::Snapshot => {
                 snapshots.push((engine.snapshot().await.unwrap(), model.clone()));
                 if snapshots.len() > 3 {
@@ -129,7 +129,7 @@ async fn replaced_rows_do_not_reappear_after_a_crash() {
         rows: rows(&[("b", "2")]),
     };
     engine.ingest(request).await.unwrap();
-    assert!(engine.reclaim_space().await);
+    assert!(engine.reclaim_space(ReclaimMode::Manual).await);
     let crashed = crash_image(dir.path());
     let snapshot = open(&crashed).snapshot().await.unwrap();
     assert_eq!(

@@ -1,0 +1,69 @@
+//! Locks that let jobs work on different levels of a keyspace in parallel.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use parking_lot::{Condvar, Mutex};
+
+use super::levels::LEVELS;
+
+/// The lock on which levels are in use. A job holds it from its plan until lsm-tree has chosen the
+/// input, and while the output is installed, so that both see the same levels. Its holder must not
+/// wait for a level.
+pub(super) const SHAPE: RangeInclusive<usize> = LEVELS..=LEVELS;
+
+#[derive(Default)]
+pub(super) struct LevelLocks {
+    states: Mutex<[LockState; LEVELS + 1]>,
+    released: Condvar,
+}
+
+#[derive(Default)]
+struct LockState {
+    is_held: bool,
+    waiters: usize,
+}
+
+pub(super) struct LevelGuard {
+    locks: Arc<LevelLocks>,
+    levels: RangeInclusive<usize>,
+}
+
+impl LevelLocks {
+    /// Locks `levels`, unless one is locked or waited for.
+    pub(super) fn try_lock(self: &Arc<Self>, levels: RangeInclusive<usize>) -> Option<LevelGuard> {
+        let states = &mut self.states.lock()[levels.clone()];
+        let is_free = states.iter().all(|it| !it.is_held && it.waiters == 0);
+        is_free.then(|| self.acquire(states, levels))
+    }
+
+    /// Blocks until all `levels` are free, and locks them.
+    pub(super) fn lock(self: &Arc<Self>, levels: RangeInclusive<usize>) -> LevelGuard {
+        let mut states = self.states.lock();
+        levels.clone().for_each(|level| states[level].waiters += 1);
+        while levels.clone().any(|level| states[level].is_held) {
+            self.released.wait(&mut states);
+        }
+        levels.clone().for_each(|level| states[level].waiters -= 1);
+        self.acquire(&mut states[levels.clone()], levels)
+    }
+
+    fn acquire(
+        self: &Arc<Self>,
+        states: &mut [LockState],
+        levels: RangeInclusive<usize>,
+    ) -> LevelGuard {
+        states.iter_mut().for_each(|state| state.is_held = true);
+        let locks = Arc::clone(self);
+        LevelGuard { locks, levels }
+    }
+}
+
+impl Drop for LevelGuard {
+    fn drop(&mut self) {
+        for state in &mut self.locks.states.lock()[self.levels.clone()] {
+            state.is_held = false;
+        }
+        self.locks.released.notify_all();
+    }
+}

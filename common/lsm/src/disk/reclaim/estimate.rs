@@ -1,0 +1,235 @@
+//! Estimates dead data by sampling. It needs no counters, so it also holds after a restart. A wrong
+//! estimate can only waste work or leave space in use.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::iter::Sum;
+
+use fjall::{Result, SeqNo};
+use lsm_tree::table::{Block, BlockHandle, IndexBlock};
+use lsm_tree::{InternalValue, KeyRange, Table};
+
+use crate::disk::blob::BlobPointer;
+use crate::disk::compaction::CompactionControl;
+use crate::disk::keyspace::Keyspace;
+use crate::disk::levels::LAST_LEVEL;
+use crate::disk::version::{Run, Version, search};
+
+/// Most keys, and bytes of keys, that are kept for an SST.
+const SAMPLES: usize = 64;
+const SAMPLE_BYTES: usize = 32 << 10;
+
+/// Entries that are looked up to find the blobs that an SST or a memtable replaces.
+const BLOB_SAMPLES: usize = 256;
+
+/// The size of some files and their dead part, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    pub(super) bytes: u64,
+    pub(super) dead: u64,
+}
+
+impl Usage {
+    pub(super) fn live(self) -> u64 {
+        self.bytes - self.dead
+    }
+
+    pub(super) fn dead_fraction(self) -> f64 {
+        self.dead as f64 / self.bytes.max(1) as f64
+    }
+}
+
+impl Sum for Usage {
+    fn sum<I: Iterator<Item = Self>>(usages: I) -> Self {
+        usages.fold(Self::default(), |sum, usage| Self {
+            bytes: sum.bytes + usage.bytes,
+            dead: sum.dead + usage.dead,
+        })
+    }
+}
+
+pub(super) struct SstUsage {
+    pub(super) id: u64,
+    pub(super) level: usize,
+    pub(super) keys: KeyRange,
+    pub(super) usage: Usage,
+}
+
+/// The last key of a block. A row is the last with a probability that is proportional to its size.
+struct Sample {
+    key: Box<[u8]>,
+    block: BlockHandle,
+    is_dead: bool,
+}
+
+struct SstSamples {
+    samples: Vec<Sample>,
+    /// The version in whose newer SSTs the samples were last looked up, and the SST's level in it.
+    checked: Option<(u64, usize)>,
+}
+
+/// What an estimate looks up, apart from the samples of new SSTs.
+#[derive(Clone, Copy)]
+pub(super) enum Scope<'a> {
+    /// All samples, also in the memtables.
+    Memtables,
+    /// All samples, in the SSTs.
+    Ssts,
+    /// The samples of the SSTs that overlap these keys.
+    Keys(&'a KeyRange),
+}
+
+/// What has been read from the SSTs of a keyspace, by their IDs.
+#[derive(Default)]
+pub(super) struct Estimator {
+    samples: HashMap<u64, SstSamples>,
+    replaced_bytes: HashMap<u64, u64>,
+}
+
+impl Estimator {
+    /// Estimates the rows of each SST that are garbage, are replaced by newer ones, or are
+    /// tombstones in the last level. For known SSTs it mostly reads Bloom filters, and only after a
+    /// change.
+    pub(super) fn ssts(
+        &mut self,
+        keyspace: &Keyspace,
+        control: &CompactionControl,
+        scope: Scope<'_>,
+    ) -> Result<Vec<SstUsage>> {
+        let version = keyspace.version();
+        let mut known = std::mem::take(&mut self.samples);
+        let mut ssts = Vec::new();
+        for (position, run) in version.runs.iter().enumerate() {
+            let (newer, rest) = version.runs.split_at(position);
+            for sst in run.ssts.iter() {
+                control.admit(&mut 0, 0)?;
+                let mut state = match known.remove(&sst.id()) {
+                    Some(state) => state,
+                    None => SstSamples {
+                        samples: read_samples(sst)?,
+                        checked: None,
+                    },
+                };
+                let is_in_scope = match scope {
+                    Scope::Keys(keys) => keys.overlaps_with_key_range(&sst.metadata.key_range),
+                    Scope::Memtables | Scope::Ssts => true,
+                };
+                let has_moved = state.checked.is_none_or(|(_, level)| level != run.level);
+                let checked = Some((version.id, run.level));
+                let is_stale = has_moved || (is_in_scope && state.checked != checked);
+                let has_tombstones =
+                    has_moved && run.level == LAST_LEVEL && sst.tombstone_count() > 0;
+                if is_stale {
+                    state.checked = checked;
+                }
+
+                let mut sampled = Usage::default();
+                for Sample {
+                    key,
+                    block,
+                    is_dead,
+                } in &mut state.samples
+                {
+                    let own = || search(rest, key, SeqNo::MAX);
+                    *is_dead = *is_dead
+                        || keyspace.kind.is_garbage(key)
+                        || (is_stale && search(newer, key, SeqNo::MAX)?.is_some())
+                        || (has_tombstones && own()?.is_some_and(|entry| entry.is_tombstone()));
+                    let mut memtables = version
+                        .memtables()
+                        .filter(|_| matches!(scope, Scope::Memtables));
+                    sampled.bytes += u64::from(block.size());
+                    if *is_dead || memtables.any(|it| it.get(key, SeqNo::MAX).is_some()) {
+                        sampled.dead += u64::from(block.size());
+                    }
+                }
+                self.samples.insert(sst.id(), state);
+
+                let bytes = sst.metadata.file_size;
+                let dead = (bytes as f64 * sampled.dead_fraction()) as u64;
+                ssts.push(SstUsage {
+                    id: sst.id(),
+                    level: run.level,
+                    keys: sst.metadata.key_range.clone(),
+                    usage: Usage { bytes, dead },
+                });
+            }
+        }
+        Ok(ssts)
+    }
+
+    /// Estimates the bytes of the blobs that are dead but not yet counted as such, because no
+    /// compaction has merged their pointers with the entries that replace them.
+    pub(super) fn replaced_blob_bytes(&mut self, version: &Version) -> Result<u64> {
+        let known = std::mem::take(&mut self.replaced_bytes);
+        for (position, run) in version.runs.iter().enumerate() {
+            let older = &version.runs[position + 1..];
+            for sst in run.ssts.iter().filter(|_| !older.is_empty()) {
+                let bytes = match known.get(&sst.id()) {
+                    Some(bytes) => *bytes,
+                    None => replaced_by(sst.scan()?, sst.metadata.item_count as usize, older)?,
+                };
+                self.replaced_bytes.insert(sst.id(), bytes);
+            }
+        }
+
+        let mut bytes = self.replaced_bytes.values().sum();
+        for memtable in version.memtables().filter(|_| !version.runs.is_empty()) {
+            bytes += replaced_by(memtable.iter().map(Ok), memtable.len(), &version.runs)?;
+        }
+        Ok(bytes)
+    }
+}
+
+fn replaced_by(
+    entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
+    count: usize,
+    older: &[Run],
+) -> Result<u64> {
+    // An odd stride does not fall in step with alternating puts and deletes.
+    let stride = (count / BLOB_SAMPLES) | 1;
+    let mut bytes = 0;
+    for (position, entry) in entries.enumerate() {
+        let entry = entry?;
+        if position % stride == 0
+            && let Some(replaced) = search(older, &entry.key.user_key, SeqNo::MAX)?
+        {
+            bytes += BlobPointer::of(&replaced).map_or(0, |pointer| pointer.stored_bytes);
+        }
+    }
+    Ok(bytes * stride as u64)
+}
+
+/// Reads evenly spaced samples from the block index, which is less than 1 % of the SST.
+fn read_samples(sst: &Table) -> Result<Vec<Sample>> {
+    let file = File::open(&*sst.path)?;
+    let read_index = |handle: BlockHandle| -> Result<Vec<Sample>> {
+        let block = Block::from_file(&file, handle, sst.metadata.index_block_compression)?;
+        let index = IndexBlock::new(block);
+        // Index blocks have no prefix compression.
+        let samples = index.iter().map(|item| Sample {
+            key: index.as_slice()[item.end_key.0..item.end_key.1].into(),
+            block: BlockHandle::new(item.offset, item.size),
+            is_dead: false,
+        });
+        Ok(samples.collect())
+    };
+    let thin_out = |samples: Vec<Sample>, stride: usize| samples.into_iter().step_by(stride.max(1));
+
+    let mut samples = read_index(sst.regions.tli)?;
+    if sst.regions.index.is_some() {
+        // Those were the partitions of a two-level index.
+        let stride = samples.len().div_ceil(SAMPLES);
+        for partition in thin_out(std::mem::take(&mut samples), stride) {
+            samples.extend(read_index(partition.block)?);
+        }
+    }
+    let key_bytes: usize = samples.iter().map(|sample| sample.key.len()).sum();
+    let stride = samples
+        .len()
+        .div_ceil(SAMPLES)
+        .max(key_bytes.div_ceil(SAMPLE_BYTES));
+    let mut samples: Vec<_> = thin_out(samples, stride).collect();
+    samples.shrink_to_fit();
+    Ok(samples)
+}

@@ -1,0 +1,255 @@
+//! Space reclamation: frees the dead data that no compaction is about to reach.
+//!
+//! A *round* [estimates](estimate) the dead part of every file, and rewrites the worst files in
+//! *steps*. A step needs space only for the live data of a few SSTs, or for the blob pointers and
+//! the live values of a few blob files. Each step is durable, so an interrupted round loses
+//! nothing.
+
+mod blobs;
+mod estimate;
+mod rewrite;
+
+use std::sync::atomic::Ordering;
+
+use fjall::Result;
+use tokio::sync::oneshot;
+
+pub(super) use self::blobs::Relocation;
+use self::estimate::{Estimator, Scope, SstUsage, Usage};
+pub(super) use self::rewrite::is_padding;
+use super::compaction::{self, Outcome};
+use super::database::FjallShared;
+use super::keyspace::Keyspace;
+use super::level_locks::SHAPE;
+use super::levels::{Compaction, LAST_LEVEL};
+use crate::{KeyspaceKind, ReclaimMode};
+
+/// Level 0 runs from which a round adds no more. On a full disk, level 0 cannot be compacted until
+/// space has been freed, so this is close to the 30 at which commits stall.
+const MAX_L0_RUNS: usize = 24;
+
+/// Due compactions that run between two steps. They move the rows that a step has kept down again.
+const COMPACTIONS_PER_STEP: usize = 4;
+
+/// Serves requests for a round until the database closes or fails.
+pub(super) fn run(shared: &FjallShared) -> Result<()> {
+    let mut estimators: Vec<_> = shared
+        .keyspaces
+        .iter()
+        .map(|_| Estimator::default())
+        .collect();
+    loop {
+        let mut signals = shared.signals.lock();
+        shared.changed.wait_while(&mut signals, |signals| {
+            signals.rounds.is_empty() && !shared.control.is_stopped()
+        });
+        let Some((mode, reply)) = signals.rounds.pop_front() else {
+            return Ok(());
+        };
+        drop(signals);
+
+        // A flush of all keyspaces also frees the older WAL files.
+        let mut had_space = true;
+        if mode == ReclaimMode::Manual || (mode == ReclaimMode::LowSpace && shared.has_old_wal()) {
+            had_space = flush(shared, &shared.keyspaces)?;
+        }
+        for (keyspace, estimator) in shared.keyspaces.iter().zip(&mut estimators) {
+            let mut round = Round {
+                shared,
+                keyspace,
+                estimator,
+                mode,
+                reply: &reply,
+            };
+            had_space &= match keyspace.kind {
+                KeyspaceKind::Blobs => round.reclaim_blobs()?,
+                _ => round.reclaim_ssts()?,
+            };
+            keyspace.clean_up()?;
+            // The compaction threads may have found levels locked.
+            shared.signal(|signals| signals.changes += 1);
+        }
+        let _ = reply.send(had_space);
+    }
+}
+
+/// Flushes, because only a durable write lets a step drop the rows that it replaces.
+fn flush(shared: &FjallShared, keyspaces: &[Keyspace]) -> Result<bool> {
+    let has_few_runs = |keyspace: &Keyspace| keyspace.version().l0_runs < MAX_L0_RUNS;
+    Ok(keyspaces.iter().all(has_few_runs) && shared.flush(keyspaces)?)
+}
+
+/// Returns the dead fraction from which a file is rewritten, given that of its keyspace. A routine
+/// round that `has_started` continues to a lower fraction, so that rounds are infrequent.
+fn threshold(mode: ReclaimMode, keyspace: Usage, has_started: bool) -> f64 {
+    let tolerated = if has_started { 0.1 } else { 1.0 / 6.0 };
+    match mode {
+        ReclaimMode::Routine if keyspace.dead_fraction() < tolerated => 0.5,
+        ReclaimMode::Routine => 0.125,
+        ReclaimMode::LowSpace => 0.03,
+        ReclaimMode::Manual => f64::MIN_POSITIVE,
+    }
+}
+
+/// The part of a round that concerns one keyspace. Its methods return false if they lacked space.
+struct Round<'a> {
+    shared: &'a FjallShared,
+    keyspace: &'a Keyspace,
+    estimator: &'a mut Estimator,
+    mode: ReclaimMode,
+    reply: &'a oneshot::Sender<bool>,
+}
+
+impl Round<'_> {
+    fn is_cancelled(&self) -> bool {
+        self.reply.is_closed() || self.shared.control.is_stopped()
+    }
+
+    /// The fewest bytes that are worth a flush and a step.
+    fn min_gain(&self) -> u64 {
+        match self.mode {
+            ReclaimMode::Routine => self.keyspace.memtable_bytes / 8,
+            ReclaimMode::LowSpace => self.keyspace.memtable_bytes / 64,
+            ReclaimMode::Manual => 0,
+        }
+    }
+
+    fn flush(&self) -> Result<bool> {
+        flush(self.shared, std::slice::from_ref(self.keyspace))
+    }
+
+    /// Estimates the dead data of each SST, and publishes the total.
+    fn survey(&mut self, scope: Scope<'_>) -> Result<(Vec<SstUsage>, Usage)> {
+        let ssts = self
+            .estimator
+            .ssts(self.keyspace, &self.shared.control, scope)?;
+        let total: Usage = ssts.iter().map(|sst| sst.usage).sum();
+        self.keyspace
+            .dead_bytes
+            .store(total.dead, Ordering::Relaxed);
+        Ok((ssts, total))
+    }
+
+    fn reclaim_ssts(&mut self) -> Result<bool> {
+        // An early flush of a log would write entries that are about to become garbage.
+        let flushes = !matches!(self.keyspace.kind, KeyspaceKind::Log(_));
+        let scope = if flushes {
+            Scope::Memtables
+        } else {
+            Scope::Ssts
+        };
+        let (mut candidates, total) = self.survey(scope)?;
+        if self.mode == ReclaimMode::Manual && total.bytes > 0 && self.is_small(total) {
+            let _levels = self.keyspace.locks.lock(0..=LAST_LEVEL);
+            if self.merge_down(0, LAST_LEVEL)? {
+                self.keyspace.dead_bytes.store(0, Ordering::Relaxed);
+                return Ok(true);
+            }
+        }
+
+        let min_fraction = threshold(self.mode, total, false);
+        candidates.retain(|sst| sst.usage.dead_fraction() >= min_fraction);
+        candidates.sort_by(|a, b| b.usage.dead_fraction().total_cmp(&a.usage.dead_fraction()));
+        let mut had_space = true;
+        let gain: u64 = candidates.iter().map(|sst| sst.usage.dead).sum();
+        if gain <= self.min_gain() {
+            return Ok(true);
+        }
+        if flushes && total.dead > self.survey(Scope::Ssts)?.1.dead + gain / 8 {
+            had_space = self.flush()?;
+        }
+
+        for candidate in candidates {
+            if self.is_cancelled() {
+                break;
+            }
+            had_space &= self.reclaim_sst(&candidate, min_fraction)?;
+            for _ in 0..COMPACTIONS_PER_STEP {
+                compaction::compact_due(self.shared, self.keyspace)?;
+            }
+        }
+        self.survey(scope)?;
+        Ok(had_space)
+    }
+
+    /// True if one step can copy the live part of `usage`.
+    fn is_small(&self, usage: Usage) -> bool {
+        usage.live() <= self.keyspace.version().shape.small_bytes() && self.fits(usage)
+    }
+
+    fn fits(&self, usage: Usage) -> bool {
+        usage.live() == 0 || self.shared.control.has_space(usage.live() / 4 * 5)
+    }
+
+    /// Runs the step that frees the dead rows of an SST, if it still exists and that is worthwhile.
+    fn reclaim_sst(&mut self, target: &SstUsage, min_fraction: f64) -> Result<bool> {
+        let (ssts, total) = self.survey(Scope::Keys(&target.keys))?;
+        let min_fraction = min_fraction.max(threshold(self.mode, total, true));
+        let is_due =
+            |sst: &&SstUsage| sst.id == target.id && sst.usage.dead_fraction() >= min_fraction;
+        if !ssts.iter().any(|sst| is_due(&sst)) {
+            return Ok(true);
+        }
+
+        // A compaction may change the SSTs until the levels are locked.
+        let _rewriting = self.shared.rewriting.lock();
+        let _levels = self.keyspace.locks.lock(0..=LAST_LEVEL);
+        self.keyspace.clean_up()?;
+        let (ssts, _) = self.survey(Scope::Keys(&target.keys))?;
+        let Some(target) = ssts.iter().find(is_due) else {
+            return Ok(true);
+        };
+
+        // Merging whole levels also removes tombstones, and leaves the rows in their place.
+        let above = ssts.iter().filter(|sst| sst.level <= target.level);
+        let above: Usage = above.map(|sst| sst.usage).sum();
+        if above.dead_fraction() >= min_fraction
+            && self.is_small(above)
+            && self.merge_down(0, target.level.max(1))?
+        {
+            return Ok(true);
+        }
+
+        // A rewrite includes every SST within the bounds. An SST that spans too many others is left
+        // to the compactions, which keep the upper levels small.
+        let inside = ssts
+            .iter()
+            .filter(|sst| target.keys.contains_range(&sst.keys));
+        let inside: Usage = inside.map(|sst| sst.usage).sum();
+        let max_bytes = target.usage.bytes / 4 * 5 + self.keyspace.version().shape.sst_bytes();
+        if inside.dead_fraction() < min_fraction || inside.bytes > max_bytes {
+            return Ok(true);
+        }
+        let has_room = self.keyspace.version().l0_runs < MAX_L0_RUNS || inside.live() == 0;
+        Ok(
+            has_room
+                && self.fits(inside)
+                && rewrite::run(self.shared, self.keyspace, &target.keys)?,
+        )
+    }
+
+    /// Merges the levels from `from` to `last`, which the caller has locked, into `last`.
+    fn merge_down(&self, mut from: usize, last: usize) -> Result<bool> {
+        while from < last {
+            let shape = self.keyspace.version().shape;
+            let to = shape.next_used(from).min(last);
+            let is_needed =
+                shape.levels[from].ssts > 0 || (to == last && shape.levels[to].ssts > 0);
+            if is_needed && !self.merge(from, to, None)? {
+                return Ok(false);
+            }
+            from = to;
+        }
+        Ok(true)
+    }
+
+    fn merge(&self, from: usize, to: usize, relocation: Option<Relocation>) -> Result<bool> {
+        let guard = self.keyspace.locks.lock(SHAPE);
+        let job = Compaction::Level { from, to };
+        let outcome = compaction::compact(self.shared, self.keyspace, job, guard, relocation)?;
+        if outcome == Outcome::Changed {
+            self.keyspace.count_reclaim_step();
+        }
+        Ok(outcome != Outcome::NoSpace)
+    }
+}

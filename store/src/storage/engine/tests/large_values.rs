@@ -1,0 +1,92 @@
+//! Ingestion of value rows, which are in another keyspace than their owners.
+
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
+
+use super::*;
+use crate::storage::history::{UndoKind, format};
+use crate::storage::record::StoredRecord;
+
+const VALUE: [u8; 2_000] = [7; 2_000];
+
+/// Returns the record of `key` and its value row.
+fn large_rows(key: &str, revision: u64) -> [(Bytes, Bytes); 2] {
+    let record = StoredRecord::created_at(revision, &VALUE).disk_form();
+    let value_key = keys::value_row(key.as_bytes(), Revision(revision));
+    [
+        (keys::record(key.as_bytes()), record),
+        (value_key, VALUE.to_vec().into()),
+    ]
+}
+
+fn replace_all(
+    rows: impl Iterator<Item = Result<(Bytes, Bytes), Error>> + Send + 'static,
+) -> IngestRequest {
+    let intervals =
+        [keys::records, keys::value_rows, keys::undo_rows].map(|rows| rows(&Span::everything()));
+    IngestRequest {
+        intervals: intervals.into(),
+        rows: Box::new(rows),
+    }
+}
+
+async fn value_keys(engine: &Engine) -> Vec<Bytes> {
+    let view = engine.snapshot().await.unwrap();
+    view.keys(&Interval::of_tag(keys::VALUE))
+        .map(Result::unwrap)
+        .collect()
+}
+
+#[tokio::test]
+async fn ingestion_deletes_the_value_rows_that_it_replaces() {
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir);
+    for (key, revision) in [("a", 1), ("a", 2), ("b", 3)] {
+        let rows = large_rows(key, revision);
+        let value_key = rows[1].0.clone();
+        engine
+            .ingest(replace_all(rows.into_iter().map(Ok)))
+            .await
+            .unwrap();
+        assert_eq!(value_keys(&engine).await, [value_key]);
+    }
+}
+
+#[tokio::test]
+async fn restart_deletes_the_value_rows_of_an_interrupted_ingestion() {
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir);
+    let old = large_rows("a", 1);
+    engine
+        .ingest(replace_all(old.clone().into_iter().map(Ok)))
+        .await
+        .unwrap();
+
+    // This leaves the intent. The value row is the one that the next step would have added.
+    let failure = std::iter::once(Err(Error::Closed));
+    engine.ingest(replace_all(failure)).await.unwrap_err();
+    let [_, (key, value)] = large_rows("a", 2);
+    let mut ingestion = engine.0.shared.db.ingest(VALUES).unwrap();
+    ingestion.write(&key, Some(value)).unwrap();
+    ingestion.finish().unwrap();
+
+    let crashed = crash_image(dir.path());
+    assert_eq!(value_keys(&open(&crashed)).await, [old[1].0.clone()]);
+}
+
+#[tokio::test]
+async fn ingestion_keeps_the_values_that_the_history_owns() {
+    let dir = TempDir::new().unwrap();
+    let engine = open(&dir);
+    let [record, value] = large_rows("a", 1);
+    let replaced = StoredRecord::created_at(1, &VALUE);
+    let undo_key = format::undo_key(b"a", Revision(2), 0, UndoKind::Delete, Some(&replaced));
+    let deleted = [value.clone(), (undo_key, replaced.disk_form())];
+    for rows in [[record, value.clone()], deleted] {
+        engine
+            .ingest(replace_all(rows.into_iter().map(Ok)))
+            .await
+            .unwrap();
+        assert_eq!(value_keys(&engine).await, std::slice::from_ref(&value.0));
+    }
+}
