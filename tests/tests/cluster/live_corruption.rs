@@ -1,5 +1,4 @@
-//! Corrupts SSTs while a running store has them open, has some of their blocks cached, and compacts
-//! them in the background.
+//! Corrupts blob files while a running store has them open and has some of their values cached.
 
 use std::io::ErrorKind;
 
@@ -58,7 +57,7 @@ async fn scan_and_verify(client: &Client) -> anyhow::Result<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ssts_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Result<()> {
+async fn blob_files_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions {
         environment: &[("HOLDFAST_SERVER_MEMORY_BYTES", MIN_MEMORY_BYTES)],
         ..ClusterOptions::default().heavy()
@@ -71,15 +70,15 @@ async fn ssts_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Result<(
         .member("server-2")?
         .data_dir
         .context("member has no data directory")?;
-    let sst_dir = dir.join("data/keyspaces/1/tables");
+    let blob_dir = dir.join("data/keyspaces/2/blobs");
     let is_flushed = async || {
-        let sizes = files(&sst_dir)?
+        let sizes = files(&blob_dir)?
             .into_iter()
-            .filter_map(|sst| Some(sst.metadata().ok()?.len()));
+            .filter_map(|file| Some(file.metadata().ok()?.len()));
         Ok(sizes.sum::<u64>() > ROWS * VALUE_BYTES / 2)
     };
     admin
-        .wait_until("rows are flushed to SSTs", MINUTE, is_flushed)
+        .wait_until("values are flushed to blob files", MINUTE, is_flushed)
         .await?;
     ensure!(scan_and_verify(&client).await?, "full scan failed");
 
@@ -93,11 +92,11 @@ async fn ssts_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Result<(
             .post_json(&path, &serde_json::json!({ "to_store": id }))
             .await?;
     }
-    for sst in files(&sst_dir)? {
-        let pages = (0..sst.metadata().map_or(0, |sst| sst.len())).step_by(PAGE as usize);
+    for file in files(&blob_dir)? {
+        let pages = (0..file.metadata().map_or(0, |file| file.len())).step_by(PAGE as usize);
         for offset in pages {
-            match flip_bit(&sst, offset) {
-                // A compaction has just deleted this SST.
+            match flip_bit(&file, offset) {
+                // Reclamation has just deleted this file.
                 Err(error) if is_not_found(&error) => break,
                 result => result?,
             }
