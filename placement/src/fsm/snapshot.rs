@@ -146,7 +146,7 @@ impl StateSnapshot {
 
 impl SnapshotSource for StateSnapshot {
     fn parts(self: Arc<Self>) -> SnapshotParts {
-        Box::new(std::iter::once_with(move || Ok(self.encode().into())))
+        Box::new(std::iter::once_with(move || Ok(self.encode())))
     }
 }
 

@@ -645,3 +645,19 @@ fn dropped_rows_are_not_replayed() {
     let row = open_in(&dir, LARGE, None).get(0, b"garbage");
     assert_eq!(row.expect("read"), None, "the WAL was replayed");
 }
+
+#[test]
+fn a_rewrite_keeps_a_tombstone_whose_value_is_outside_its_bounds() {
+    let (_dir, db) = create(LARGE);
+    flush_version(&db, 1, 1);
+    write(&db, "c", None).expect("commit");
+    assert!(db.flush().expect("flush"));
+
+    let keyspace = &db.shared.keyspaces[0];
+    let newest = keyspace.version().runs[0].ssts[0]
+        .metadata
+        .key_range
+        .clone();
+    assert!(super::reclaim::rewrite::run(&db.shared, keyspace, &newest).expect("rewrite"));
+    assert_eq!(db.get(0, b"c").expect("read"), None, "deleted key returned");
+}

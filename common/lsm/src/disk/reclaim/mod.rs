@@ -7,7 +7,7 @@
 
 mod blobs;
 mod estimate;
-mod rewrite;
+pub(super) mod rewrite;
 
 use std::sync::atomic::Ordering;
 

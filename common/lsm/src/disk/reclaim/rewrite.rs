@@ -28,7 +28,7 @@ pub(in crate::disk) fn is_padding(entry: &InternalValue) -> bool {
 
 /// Rewrites all SSTs inside `bounds`, in a keyspace without blobs whose levels the caller has all
 /// locked. Returns false, and changes nothing, if the disk has too little space.
-pub(super) fn run(
+pub(in crate::disk) fn run(
     shared: &FjallShared,
     keyspace: &Keyspace,
     bounds: &KeyRange,
