@@ -145,6 +145,10 @@ pub trait Database: Send + Sync {
         done
     }
 
+    /// Sets the free disk space that steps of [`reclaim`](Self::reclaim) should stay within, unless
+    /// space is low already.
+    fn set_spare_bytes(&self, _bytes: u64) {}
+
     /// Returns the current state; all zeroes on a simulated disk.
     fn stats(&self) -> Stats {
         Stats::default()
@@ -204,6 +208,10 @@ pub trait Ingestion {
     /// Appends a value, or a tombstone for `None`. Panics unless keys are strictly ascending.
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()>;
 
+    /// Waits for a running step of reclamation, and keeps others from starting. Call it before
+    /// stopping other work for [`finish`](Self::finish).
+    fn prepare(&mut self) {}
+
     /// Makes all commits durable, then adds the SSTs atomically and durably. Commits wait
     /// meanwhile.
     fn finish(self: Box<Self>) -> Result<()>;
@@ -220,7 +228,7 @@ pub struct Stats {
     pub dead_bytes: u64,
     /// Bytes of SSTs that are due to move down one level.
     pub pending_bytes: u64,
-    /// Free bytes that a compaction of level 0 and one of all blob pointers need.
+    /// Free bytes that a compaction of level 0 and a step of blob relocation need.
     pub working_bytes: u64,
     /// Most sorted runs in the level 0 of a keyspace. Commits stall at 30.
     pub l0_runs: usize,

@@ -229,7 +229,7 @@ impl DiskGuard {
         self.free_bytes().saturating_sub(RESERVE_BYTES / 2) / 4
     }
 
-    /// Measures the disk periodically until `shutdown`, and renews the engine's history budget.
+    /// Measures the disk periodically until `shutdown`, and renews the engine's budgets.
     pub(crate) async fn run(
         self: std::sync::Arc<Self>,
         engine: Engine,
@@ -243,6 +243,7 @@ impl DiskGuard {
                 tracing::warn!(%error, "failed to measure disk usage");
             }
             engine.set_history_budget(self.history_budget());
+            engine.set_spare_bytes(self.capacity().available);
         }
     }
 

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{io, mem};
@@ -86,6 +86,8 @@ pub(super) struct FjallShared {
     /// Notified when `signals` or the version of a keyspace changes.
     pub(super) changed: Condvar,
     pub(super) control: Arc<CompactionControl>,
+    /// See [`Database::set_spare_bytes`].
+    pub(super) spare_bytes: AtomicU64,
 }
 
 /// Held to write or sync the WAL and to seal a memtable.
@@ -182,6 +184,7 @@ impl FjallDatabase {
             signals: Mutex::default(),
             changed: Condvar::new(),
             control,
+            spare_bytes: AtomicU64::new(u64::MAX),
         });
 
         // If a thread cannot be spawned, dropping the database stops the others.
@@ -524,7 +527,11 @@ impl Database for FjallDatabase {
             is_in_doubt: false,
         };
         let ssts = keyspace.inner.tree.ingestion()?;
-        Ok(Box::new(FjallIngestion { ssts, job }))
+        Ok(Box::new(FjallIngestion {
+            ssts,
+            job,
+            rewriting: None,
+        }))
     }
 
     fn flush(&self) -> Result<bool> {
@@ -544,6 +551,10 @@ impl Database for FjallDatabase {
                 .extend((!signals.has_failed).then_some((mode, reply)));
         });
         done
+    }
+
+    fn set_spare_bytes(&self, bytes: u64) {
+        self.shared.spare_bytes.store(bytes, Ordering::Relaxed);
     }
 
     fn stats(&self) -> Stats {
@@ -572,6 +583,7 @@ struct FjallIngestion<'a> {
     // Dropped before `job`, which allows its files to be deleted.
     ssts: AnyIngestion<'a>,
     job: IngestionJob<'a>,
+    rewriting: Option<MutexGuard<'a, ()>>,
 }
 
 struct IngestionJob<'a> {
@@ -600,10 +612,20 @@ impl Ingestion for FjallIngestion<'_> {
         Ok(())
     }
 
-    fn finish(self: Box<Self>) -> Result<()> {
-        let Self { ssts, mut job } = *self;
+    fn prepare(&mut self) {
+        let shared = self.job.shared;
+        self.rewriting
+            .get_or_insert_with(|| shared.rewriting.lock());
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<()> {
+        self.prepare();
+        let Self {
+            ssts,
+            mut job,
+            rewriting: _rewriting,
+        } = *self;
         let shared = job.shared;
-        let _rewriting = shared.rewriting.lock();
         let mut writer = shared.admit()?;
         // lsm-tree would flush the memtable itself, without syncing or rotating the WAL.
         if !shared.seal_all(&mut writer, std::slice::from_ref(job.keyspace))? {

@@ -162,7 +162,8 @@ impl Keyspace {
         stats.dead_bytes += self.dead_bytes.load(Ordering::Relaxed).min(version.bytes);
         stats.pending_bytes += shape.pending_bytes();
         stats.working_bytes += match self.kind {
-            KeyspaceKind::Blobs => shape.bytes(),
+            // A step rewrites all pointers and at least one blob file.
+            KeyspaceKind::Blobs => shape.bytes() + version.bytes.min(3 * self.memtable_bytes),
             _ => shape.levels[0].bytes,
         };
         stats.l0_runs = stats.l0_runs.max(version.l0_runs);

@@ -661,3 +661,19 @@ fn a_rewrite_keeps_a_tombstone_whose_value_is_outside_its_bounds() {
     assert!(super::reclaim::rewrite::run(&db.shared, keyspace, &newest).expect("rewrite"));
     assert_eq!(db.get(0, b"c").expect("read"), None, "deleted key returned");
 }
+
+#[test]
+fn tombstones_of_garbage_are_not_rewritten_in_every_round() {
+    let (_dir, db, _) = load(KeyspaceKind::Rows(Some(Arc::new(|key| {
+        key.starts_with(b"g")
+    }))));
+    for index in 0..LOADED {
+        write(&db, &format!("g{}", numbered(index)), None).expect("commit");
+    }
+    assert!(db.flush().expect("flush"));
+    wait_until("a round without work", || {
+        db.take_io();
+        assert_eq!(db.reclaim(ReclaimMode::LowSpace).blocking_recv(), Ok(true));
+        db.take_io().reclaim_steps == 0
+    });
+}

@@ -164,6 +164,7 @@ fn write(
     }
     failpoint::reached(CrashPoint::SnapshotStaged);
 
+    ingestion.prepare();
     let _paused = pause(engine)?;
     // All rows in the intervals are committed and none is being written, so this removes all of
     // them from the overlay.

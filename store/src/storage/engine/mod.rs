@@ -256,6 +256,11 @@ impl Engine {
         is_committed && self.0.shared.db.reclaim(mode).await == Ok(true)
     }
 
+    /// Sets the bytes that reclamation can write without making the store reject puts.
+    pub(crate) fn set_spare_bytes(&self, bytes: u64) {
+        self.0.shared.db.set_spare_bytes(bytes);
+    }
+
     /// Adds the SST and block cache activity since the last call to the metrics.
     pub(crate) fn record_metrics(&self) {
         let activity = self.0.shared.db.take_io();

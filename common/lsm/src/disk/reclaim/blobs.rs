@@ -132,6 +132,9 @@ impl Round<'_> {
         for (from, to) in [(0, LAST_LEVEL - 1), (LAST_LEVEL - 1, LAST_LEVEL)] {
             let _levels = self.keyspace.locks.lock(from..=to);
             let shape = self.keyspace.version().shape;
+            if shape.next_used(from) >= to && shape.levels[from].ssts == 0 {
+                continue;
+            }
             let bytes = shape.levels[from..=to]
                 .iter()
                 .map(|level| level.bytes)
@@ -189,8 +192,16 @@ impl Round<'_> {
     /// Returns the first of `files` whose live values fit in one step. Unless that is a single
     /// file, it leaves half of the free space to the writers.
     fn next_step(&self, version: &Version, files: &[BlobFile]) -> HashSet<u64> {
-        let max_bytes = (version.bytes / STEP_DIVISOR).max(self.keyspace.memtable_bytes);
-        let fits = |bytes| self.shared.control.has_space(version.shape.bytes() + bytes);
+        // Each step rewrites all pointers, which would be most of the work of a smaller one.
+        let pointers = version.shape.bytes();
+        let spare = match self.mode {
+            ReclaimMode::LowSpace => u64::MAX,
+            _ => self.shared.spare_bytes.load(Ordering::Relaxed) / 2,
+        };
+        let max_bytes =
+            (version.bytes / STEP_DIVISOR).min(spare.saturating_sub(pointers).max(pointers));
+        let max_bytes = max_bytes.max(self.keyspace.memtable_bytes);
+        let fits = |bytes| self.shared.control.has_space(pointers + bytes);
         let mut step = HashSet::new();
         let mut bytes = 0;
         for file in files {

@@ -59,13 +59,14 @@ pub(super) struct SstUsage {
 struct Sample {
     key: Box<[u8]>,
     block: BlockHandle,
+    is_tombstone: bool,
     is_dead: bool,
 }
 
 struct SstSamples {
     samples: Vec<Sample>,
-    /// The version in whose newer SSTs the samples were last looked up, and the SST's level in it.
-    checked: Option<(u64, usize)>,
+    /// The version in whose newer SSTs the samples were last looked up.
+    checked: Option<u64>,
 }
 
 /// What an estimate looks up, apart from the samples of new SSTs.
@@ -114,33 +115,37 @@ impl Estimator {
                     Scope::Keys(keys) => keys.overlaps_with_key_range(&sst.metadata.key_range),
                     Scope::Memtables | Scope::Ssts => true,
                 };
-                let has_moved = state.checked.is_none_or(|(_, level)| level != run.level);
-                let checked = Some((version.id, run.level));
-                let is_stale = has_moved || (is_in_scope && state.checked != checked);
-                let has_tombstones =
-                    has_moved && run.level == LAST_LEVEL && sst.tombstone_count() > 0;
+                let is_new = state.checked.is_none();
+                let is_stale = is_new || (is_in_scope && state.checked != Some(version.id));
                 if is_stale {
-                    state.checked = checked;
+                    state.checked = Some(version.id);
                 }
 
                 let mut sampled = Usage::default();
-                for Sample {
-                    key,
-                    block,
-                    is_dead,
-                } in &mut state.samples
-                {
-                    let own = || search(rest, key, SeqNo::MAX);
-                    *is_dead = *is_dead
-                        || keyspace.kind.is_garbage(key)
-                        || (is_stale && search(newer, key, SeqNo::MAX)?.is_some())
-                        || (has_tombstones && own()?.is_some_and(|entry| entry.is_tombstone()));
-                    let mut memtables = version
-                        .memtables()
-                        .filter(|_| matches!(scope, Scope::Memtables));
-                    sampled.bytes += u64::from(block.size());
-                    if *is_dead || memtables.any(|it| it.get(key, SeqNo::MAX).is_some()) {
-                        sampled.dead += u64::from(block.size());
+                for sample in &mut state.samples {
+                    let key = &sample.key;
+                    if is_new && sst.tombstone_count() > 0 {
+                        let own = search(rest, key, SeqNo::MAX)?;
+                        sample.is_tombstone = own.is_some_and(|entry| entry.is_tombstone());
+                    }
+
+                    // Compactions do not apply the garbage filter to tombstones.
+                    let is_dropped = match sample.is_tombstone {
+                        true => run.level == LAST_LEVEL,
+                        false => keyspace.kind.is_garbage(key),
+                    };
+                    sample.is_dead = sample.is_dead
+                        || is_dropped
+                        || (is_stale && search(newer, key, SeqNo::MAX)?.is_some());
+
+                    let is_replaced = matches!(scope, Scope::Memtables)
+                        && version
+                            .memtables()
+                            .any(|it| it.get(key, SeqNo::MAX).is_some());
+                    let bytes = u64::from(sample.block.size());
+                    sampled.bytes += bytes;
+                    if sample.is_dead || is_replaced {
+                        sampled.dead += bytes;
                     }
                 }
                 self.samples.insert(sst.id(), state);
@@ -210,6 +215,7 @@ fn read_samples(sst: &Table) -> Result<Vec<Sample>> {
         let samples = index.iter().map(|item| Sample {
             key: index.as_slice()[item.end_key.0..item.end_key.1].into(),
             block: BlockHandle::new(item.offset, item.size),
+            is_tombstone: false,
             is_dead: false,
         });
         Ok(samples.collect())

@@ -19,7 +19,7 @@ use self::estimate::{Estimator, Scope, SstUsage, Usage};
 pub(super) use self::rewrite::is_padding;
 use super::compaction::{self, Outcome};
 use super::database::FjallShared;
-use super::keyspace::Keyspace;
+use super::keyspace::{Keyspace, STALL_SSTS};
 use super::level_locks::SHAPE;
 use super::levels::{Compaction, LAST_LEVEL};
 use crate::{KeyspaceKind, ReclaimMode};
@@ -75,8 +75,13 @@ pub(super) fn run(shared: &FjallShared) -> Result<()> {
 
 /// Flushes, because only a durable write lets a step drop the rows that it replaces.
 fn flush(shared: &FjallShared, keyspaces: &[Keyspace]) -> Result<bool> {
-    let has_few_runs = |keyspace: &Keyspace| keyspace.version().l0_runs < MAX_L0_RUNS;
-    Ok(keyspaces.iter().all(has_few_runs) && shared.flush(keyspaces)?)
+    Ok(keyspaces.iter().all(has_room_in_l0) && shared.flush(keyspaces)?)
+}
+
+/// True if a round may add an SST to level 0. Copies of different key ranges share one run.
+fn has_room_in_l0(keyspace: &Keyspace) -> bool {
+    let version = keyspace.version();
+    version.l0_runs < MAX_L0_RUNS && version.shape.levels[0].ssts < STALL_SSTS / 2
 }
 
 /// Returns the dead fraction from which a file is rewritten, given that of its keyspace. A routine
@@ -172,9 +177,10 @@ impl Round<'_> {
         Ok(had_space)
     }
 
-    /// True if one step can copy the live part of `usage`.
+    /// True if one step can read all of `usage` and copy its live part.
     fn is_small(&self, usage: Usage) -> bool {
-        usage.live() <= self.keyspace.version().shape.small_bytes() && self.fits(usage)
+        let small_bytes = self.keyspace.version().shape.small_bytes();
+        usage.live() <= small_bytes && usage.bytes <= 4 * small_bytes && self.fits(usage)
     }
 
     fn fits(&self, usage: Usage) -> bool {
@@ -220,7 +226,7 @@ impl Round<'_> {
         if inside.dead_fraction() < min_fraction || inside.bytes > max_bytes {
             return Ok(true);
         }
-        let has_room = self.keyspace.version().l0_runs < MAX_L0_RUNS || inside.live() == 0;
+        let has_room = has_room_in_l0(self.keyspace) || inside.live() == 0;
         Ok(
             has_room
                 && self.fits(inside)
