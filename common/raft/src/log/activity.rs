@@ -1,16 +1,20 @@
 //! The disk activity of one replica's log, to which the Raft transport adapts.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::types::ids::ReplicaId;
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
 /// Maximum pause between a vote and the next campaign, before jitter. It limits the effect of a
 /// single long stall.
 const MAX_ELECTION_PAUSE: Duration = Duration::from_secs(5);
+
+/// A voter that has been asked for its vote, and when, for as long as the request is in flight.
+type VoteRequest = (ReplicaId, Weak<Instant>);
 
 /// Shared between a replica's log and its network. Clones share their state.
 #[derive(Clone, Default)]
@@ -19,6 +23,7 @@ pub struct LogActivity {
     /// stream that is reading entries from one that has nothing to send.
     pub(crate) disk_reads: TaskTracker,
     election_ends: Arc<Mutex<Option<Instant>>>,
+    vote_requests: Arc<Mutex<Vec<VoteRequest>>>,
 }
 
 impl LogActivity {
@@ -31,10 +36,43 @@ impl LogActivity {
         *self.election_ends.lock() = Some(clock::now() + pause);
     }
 
-    /// Returns true if the replica should not campaign yet.
-    pub(crate) fn election_may_be_running(&self) -> bool {
-        self.election_ends
-            .lock()
-            .is_some_and(|end| clock::now() < end)
+    /// Records a vote request to `voter`, which is in flight until the result is dropped.
+    pub(crate) fn record_vote_request(&self, voter: ReplicaId) -> Arc<Instant> {
+        let sent = Arc::new(clock::now());
+        let mut requests = self.vote_requests.lock();
+        requests.retain(|(_, sent)| sent.strong_count() > 0);
+        requests.push((voter, Arc::downgrade(&sent)));
+        sent
+    }
+
+    /// Returns true if the replica should not ask `voter` to support another campaign yet.
+    ///
+    /// A voter whose disk is slower than the candidate's may still be saving its vote. If it could
+    /// grant a pre-vote meanwhile, each of its votes would arrive one term too late.
+    pub(crate) fn election_may_be_running(&self, voter: ReplicaId) -> bool {
+        let is_recent = |sent: Arc<Instant>| sent.elapsed() < 2 * MAX_ELECTION_PAUSE;
+        let requests = self.vote_requests.lock();
+        let mut to_voter = requests.iter().filter(|(to, _)| *to == voter);
+        to_voter.any(|(_, sent)| sent.upgrade().is_some_and(is_recent))
+            || self
+                .election_ends
+                .lock()
+                .is_some_and(|end| clock::now() < end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn unanswered_vote_request_holds_back_only_that_voters_pre_vote() {
+        let activity = LogActivity::default();
+        let [slow, other] = [ReplicaId(1), ReplicaId(2)];
+        let request = activity.record_vote_request(slow);
+        assert!(activity.election_may_be_running(slow));
+        assert!(!activity.election_may_be_running(other));
+        drop(request);
+        assert!(!activity.election_may_be_running(slow));
     }
 }

@@ -270,6 +270,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         // The response waits for the voter's disk, and counts for as long as the election runs.
         let ttl = self.group.shared.timings.response_timeout;
+        let _in_flight = self.group.log.record_vote_request(self.route.to);
         self.request_vote(&rpc, false, ttl).await
     }
 
@@ -284,7 +285,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         if shared.campaigns_last.load(Ordering::Relaxed) {
             clock::sleep(2 * shared.timings.election_max).await;
         }
-        if self.group.log.election_may_be_running() {
+        if self.group.log.election_may_be_running(self.route.to) {
             return Err(Unreachable::new(&SendFailure::ElectionRunning).into());
         }
         self.request_vote(&rpc, true, option.soft_ttl()).await
