@@ -238,6 +238,12 @@ impl<M: Machines> DegradedTest<'_, M> {
 
     async fn check_leads_nothing(&self, server: usize, store: u64) -> anyhow::Result<()> {
         let admin = self.admins[server].clone().waiting_for_elections();
+        // An idle connection may lead to a process that has lost power since.
+        let responds = async || Ok(admin.ranges().await.is_ok());
+        admin
+            .wait_until("the admin API responds", MAX_OUTAGE, responds)
+            .await?;
+
         let mut ranges = admin.ranges().await?;
         ranges.push(admin.system_range().await?);
         ranges.retain(|range| range.leader_store == Some(store));
