@@ -173,7 +173,8 @@ faults *args:
 # Needs root, loop devices and the Debian packages e2fsprogs and xfsprogs.
 [doc("Check the LSM against a model, with a power loss and a full disk at each step")]
 disk-faults rounds="2":
-    cargo test --workspace --test model -- --disk-faults={{rounds}}
+    # A mount namespace that another program creates would keep a shared mount alive.
+    unshare --mount cargo test --workspace --test model -- --disk-faults={{rounds}}
 
 # Run the deterministic simulation: `just sim --seeds 2000`, or `just sim --seed 7 --log info`
 sim *args:
