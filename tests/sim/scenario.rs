@@ -280,6 +280,8 @@ impl Scenario {
 
     /// Stops rebalancing and records the final ranges and stores.
     async fn record_final_state(&self, admin: &Admin) -> anyhow::Result<()> {
+        // The placement leader may still be moving away from the last fault.
+        let admin = admin.clone().waiting_for_elections();
         admin.disable_schedulers().await?;
         let ranges = admin.wait_settled(3, Duration::from_secs(30)).await?;
         let stores = admin.store_names().await?;

@@ -96,7 +96,7 @@ impl Admin {
     }
 
     /// Makes requests wait for a placement leader, as after the loss of a server.
-    pub(crate) fn waiting_for_elections(mut self) -> Self {
+    pub fn waiting_for_elections(mut self) -> Self {
         self.election_timeout = Duration::from_secs(30);
         self
     }
