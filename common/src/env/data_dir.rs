@@ -2,6 +2,7 @@
 //! that holds the lock on its `LOCK` file.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -58,8 +59,11 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
 /// Directory that a file system creates at its mount point. It may be readable only by root.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// Returns the total size in bytes of all files under `dir`. Files deleted during the scan count as
-/// zero. Blocks the calling thread.
+/// Extension of the WAL files, which are created as sparse files of 64 MiB.
+const WAL_EXTENSION: &str = "jnl";
+
+/// Returns the total size in bytes of all files under `dir`, without the unwritten part of WAL
+/// files. Files deleted during the scan count as zero. Blocks the calling thread.
 ///
 /// # Errors
 /// Fails if a directory or a file's metadata cannot be read.
@@ -78,6 +82,9 @@ pub fn size(dir: &Path) -> io::Result<u64> {
             }
             match entry.metadata() {
                 Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
+                Ok(metadata) if entry.path().extension() == Some(WAL_EXTENSION.as_ref()) => {
+                    total += metadata.len().min(metadata.blocks() * 512);
+                }
                 Ok(metadata) => total += metadata.len(),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
@@ -108,6 +115,14 @@ pub fn replace_file(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_unwritten_part_of_a_wal_file_has_no_size() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let wal = File::create(dir.path().join("0.jnl")).expect("create");
+        wal.set_len(64 << 20).expect("extend");
+        assert!(size(dir.path()).expect("measure") < 1 << 20);
+    }
 
     #[test]
     fn lock_is_exclusive() {
