@@ -10,6 +10,7 @@
 use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -62,6 +63,19 @@ impl BlobPointer {
 
     /// Reads and verifies the value of `key`. The caller must pin a version that has the file.
     pub(super) fn read(&self, tree: &AnyTree, key: &[u8]) -> Result<Bytes> {
+        // The library's errors cannot name a file.
+        self.read_and_verify(tree, key).inspect_err(|error| {
+            let file = self.path(tree);
+            tracing::error!(%error, file = %file.display(), "failed to read a value");
+        })
+    }
+
+    fn path(&self, tree: &AnyTree) -> PathBuf {
+        let dir = tree.tree_config().path.join(BLOB_DIR);
+        dir.join(self.file.to_string())
+    }
+
+    fn read_and_verify(&self, tree: &AnyTree, key: &[u8]) -> Result<Bytes> {
         let value_start = HEADER_BYTES + key.len();
         let mut blob = vec![0; value_start + self.stored_bytes as usize];
         match self.open(tree)?.read_exact_at(&mut blob, self.offset) {
@@ -88,8 +102,7 @@ impl BlobPointer {
         if let Some(file) = open_files.and_then(|files| files.access_for_blob_file(&id)) {
             return Ok(file);
         }
-        let path = config.path.join(BLOB_DIR).join(self.file.to_string());
-        let file = Arc::new(File::open(path)?);
+        let file = Arc::new(File::open(self.path(tree))?);
         open_files.inspect(|files| files.insert_for_blob_file(id, Arc::clone(&file)));
         Ok(file)
     }
