@@ -53,8 +53,8 @@ pub(crate) enum StoreCommand {
     },
     /// Free the disk space of deleted and overwritten data now
     ///
-    /// Rewrites all data of the store, which needs free space for a copy of its live data and can
-    /// throttle heavy writes. Compact one store at a time.
+    /// Rewrites the files that contain dead data, a few at a time, while the store serves. It needs
+    /// little free space. An interrupted command does not stop it.
     Compact {
         /// Store name or ID
         store: String,

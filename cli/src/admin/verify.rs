@@ -31,7 +31,7 @@ pub(super) async fn run(dir: &Path, output: OutputFormat) -> CliResult {
         .map_or_else(|| "-".to_owned(), |id| id.to_string());
     let counts = [
         ("store ID", store),
-        ("SSTs", report.ssts.to_string()),
+        ("SSTs and blob files", report.ssts.to_string()),
         ("ranges", report.ranges.to_string()),
         ("Raft logs", report.logs.to_string()),
         ("log entries", report.entries.to_string()),
@@ -58,8 +58,8 @@ pub(super) async fn run(dir: &Path, output: OutputFormat) -> CliResult {
     Err(CliError::new(
         ExitKind::Corrupt,
         format!(
-            "{} is corrupt: {}. Move the directory aside and start again with an empty one, which \
-             is rebuilt from the other stores",
+            "{} is corrupt: {}. If other stores have its replicas, move the directory aside and \
+             start again with an empty one. Otherwise restore a backup",
             dir.display(),
             report.corruptions.join("; ")
         ),

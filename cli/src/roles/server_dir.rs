@@ -134,7 +134,7 @@ fn print_preview(survivor: &Survivor) -> CliResult {
     for name in names {
         output::line(format!("gives up: {name}, whose data can never rejoin"))?;
     }
-    output::line(POSSIBLE_LOSSES)
+    output::multiline(POSSIBLE_LOSSES)
 }
 
 fn refusal(reason: impl ToString) -> CliError {
