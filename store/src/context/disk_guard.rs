@@ -27,8 +27,9 @@ use tokio_util::sync::CancellationToken;
 use crate::metrics::METRICS;
 use crate::storage::engine::Engine;
 
-/// Interval between disk usage measurements.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Bounds of the interval between disk usage measurements.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 const RESERVE_FILE: &str = "RESERVE";
 
@@ -42,6 +43,17 @@ const REFUSAL_TIME: Duration = Duration::from_secs(600);
 /// that is more than a quarter of the `total` file system.
 fn default_reserve(bytes: u64, total: u64) -> u64 {
     (bytes / 50).max((total / 4).min(1 << 30))
+}
+
+/// Returns the largest memtable for a disk with this default reserve. Flushes of all memtables must
+/// fit in the reserve, or the store could not delete its WAL files or reclaim any space.
+pub(crate) fn max_memtable_bytes(reserve: u64) -> u64 {
+    (reserve / 16).max(1 << 20)
+}
+
+/// Returns an interval in which writing 512 MiB per second uses half of this default reserve.
+fn check_interval(reserve: u64) -> Duration {
+    Duration::from_millis(reserve >> 20).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
 }
 
 /// Returns the reserve of the store in `dir`, if none is configured. Blocks.
@@ -125,6 +137,7 @@ impl DiskLimits {
 pub(crate) struct DiskGuard {
     dir: PathBuf,
     limits: DiskLimits,
+    check_interval: Duration,
     shortfall: AtomicU64,
     almost_full: AtomicBool,
     free_bytes: AtomicU64,
@@ -144,6 +157,7 @@ impl DiskGuard {
         let guard = Self {
             dir: dir.to_owned(),
             limits,
+            check_interval: check_interval(measure_reserve(dir)?),
             shortfall: AtomicU64::new(0),
             almost_full: AtomicBool::new(false),
             free_bytes: AtomicU64::new(0),
@@ -235,7 +249,7 @@ impl DiskGuard {
         engine: Engine,
         shutdown: CancellationToken,
     ) {
-        let mut ticks = clock::every(CHECK_INTERVAL);
+        let mut ticks = clock::every(self.check_interval);
         while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
             let guard = self.clone();
             let result = blocking::run(move || guard.refresh()).await;
@@ -518,6 +532,18 @@ mod tests {
             "others use most of the disk"
         );
         assert_eq!(reserve(1_000, 1_000), 250);
+    }
+
+    #[test]
+    fn a_small_disk_gets_small_memtables_and_frequent_checks() {
+        let scaled = |disk_mib: u64| {
+            let reserve = default_reserve(disk_mib << 20, disk_mib << 20);
+            let memtable_mib = max_memtable_bytes(reserve) >> 20;
+            (memtable_mib, check_interval(reserve).as_millis())
+        };
+        assert_eq!(scaled(256), (4, 100));
+        assert_eq!(scaled(4_096), (64, 1_024));
+        assert_eq!(scaled(800_000), (1_000, 2_000));
     }
 
     #[test]

@@ -448,6 +448,11 @@ async fn open_storage(
             quarantine::verify_files(&dir)?;
         }
 
+        let default_reserve = disk_guard::measure_reserve(&dir).map_err(io_error(dir.display()))?;
+        let max_memtable_bytes = disk_guard::max_memtable_bytes(default_reserve);
+        engine_options.memtable_bytes = engine_options.memtable_bytes.min(max_memtable_bytes);
+        log_options.memtable_bytes = log_options.memtable_bytes.min(max_memtable_bytes);
+
         let (engine, log) = blocking::join(
             || Engine::open(&dir.join("data"), engine_options),
             || LogEngine::open(&dir.join("raft"), log_options),
@@ -456,7 +461,7 @@ async fn open_storage(
         let engine = engine?;
 
         let reserve = match reserve {
-            0 => disk_guard::measure_reserve(&dir).map_err(io_error(dir.display()))?,
+            0 => default_reserve,
             bytes => bytes,
         };
         let limits = DiskLimits::new(reserve, soft_limit);

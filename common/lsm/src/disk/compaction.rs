@@ -87,8 +87,19 @@ impl CompactionControl {
     /// True if writing `bytes` beside the running flushes leaves enough free space, or if the file
     /// system does not report it.
     pub(super) fn has_space(&self, bytes: u64) -> bool {
+        self.leaves_free(bytes, self.min_free_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Like [`Self::has_space`], but a flush that `frees_wal` may use most of the WAL's space. Old
+    /// WAL files could otherwise keep the disk too full for the flush that deletes them.
+    pub(super) fn has_space_to_flush(&self, bytes: u64, frees_wal: bool) -> bool {
+        let min_free = self.min_free_bytes.load(Ordering::Relaxed);
+        self.leaves_free(bytes, if frees_wal { min_free / 8 } else { min_free })
+    }
+
+    fn leaves_free(&self, bytes: u64, min_free: u64) -> bool {
         let needed = bytes + self.flushing_bytes.load(Ordering::Relaxed);
-        let needed = needed.saturating_add(self.min_free_bytes.load(Ordering::Relaxed));
+        let needed = needed.saturating_add(min_free);
         let disk = rustix::fs::statvfs(&self.dir).ok();
         disk.is_none_or(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= needed)
     }

@@ -338,7 +338,8 @@ impl FjallShared {
     /// previous flush is still running or the SST may not fit on the disk: a failed flush is fatal.
     fn seal(&self, writer: &mut WalWriter, keyspace: &Keyspace) -> Result<bool> {
         let active = Arc::clone(&keyspace.version().active);
-        if keyspace.is_flushing() || active.is_empty() || !self.control.has_space(0) {
+        let fits = |bytes| self.control.has_space_to_flush(bytes, self.has_old_wal());
+        if keyspace.is_flushing() || active.is_empty() || !fits(0) {
             return Ok(!keyspace.is_flushing() && active.is_empty());
         }
 
@@ -349,7 +350,7 @@ impl FjallShared {
             garbage.extend(values.filter(|row| is_garbage(&row.key().user_key)));
         }
         let garbage_bytes: usize = garbage.iter().map(|row| row.value().len()).sum();
-        if !self.control.has_space(active.size() - garbage_bytes as u64) {
+        if !fits(active.size() - garbage_bytes as u64) {
             return Ok(false);
         }
         for row in garbage {

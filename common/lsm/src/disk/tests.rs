@@ -402,8 +402,8 @@ fn an_abandoned_ingestion_leaves_no_files() {
     assert_version(&*db.snapshot(0), 2);
 }
 
-#[test]
-fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
+/// A database with a "fast" and a "slow" keyspace, and memtables of 16 MiB.
+fn two_keyspaces() -> (TempDir, FjallDatabase) {
     let dir = tempfile::tempdir().expect("create a temp directory");
     let options = Options {
         keyspaces: vec![
@@ -415,11 +415,38 @@ fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
         compression: false,
     };
     let db = FjallDatabase::open(dir.path(), &options).expect("open");
-    let change = |keyspace, bytes| KeyspaceWrite {
+    (dir, db)
+}
+
+fn change(keyspace: KeyspaceId, bytes: usize) -> KeyspaceWrite {
+    KeyspaceWrite {
         keyspace,
         key: "a".into(),
         value: Some(vec![1; bytes].into()),
-    };
+    }
+}
+
+#[test]
+fn a_flush_that_deletes_a_wal_file_may_use_the_space_of_the_wal() {
+    let (dir, db) = two_keyspaces();
+    db.commit(vec![change(0, 64 * MIB), change(1, 1)])
+        .expect("commit");
+    db.await_flushes().expect("flush");
+    assert!(db.shared.has_old_wal());
+
+    let disk = rustix::fs::statvfs(dir.path()).expect("statvfs");
+    let min_free = &db.shared.control.min_free_bytes;
+    min_free.store(3 * disk.f_bavail * disk.f_frsize, Ordering::Relaxed);
+    assert!(db.flush().expect("flush"));
+    wait_until("the WAL file to be deleted", || !db.shared.has_old_wal());
+
+    db.commit(vec![change(1, 1)]).expect("commit");
+    assert!(!db.flush().expect("no failure"));
+}
+
+#[test]
+fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
+    let (dir, db) = two_keyspaces();
     // A WAL file is rotated at 64 MB, so this fills more than two. Memtables are flushed because
     // they are full, and then early, as reclamation and ingestions do.
     for bytes in [16 * MIB, 15 * MIB] {

@@ -87,6 +87,8 @@ impl Round<'_> {
         let min_gain = min_gain.max(self.min_gain());
         let is_manual = self.mode == ReclaimMode::Manual && version.bytes > 0;
         drop(version);
+
+        // The first call publishes the counted dead bytes, to which the estimate is added.
         self.drop_dead_files()?;
         self.keyspace
             .dead_bytes
@@ -167,7 +169,7 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Returns the files to rewrite, worst first.
+    /// Returns the files to rewrite: those with the most dead data, then any excess of small ones.
     fn worst_files(&self, min_gain: u64, has_started: bool) -> Vec<BlobFile> {
         let version = self.keyspace.version();
         let all = version.blob_files.values();

@@ -96,7 +96,8 @@ fn threshold(mode: ReclaimMode, keyspace: Usage, has_started: bool) -> f64 {
     }
 }
 
-/// The part of a round that concerns one keyspace. Its methods return false if they lacked space.
+/// The part of a round that concerns one keyspace. Its methods return false if they lacked space on
+/// the disk or in level 0.
 struct Round<'a> {
     shared: &'a FjallShared,
     keyspace: &'a Keyspace,
