@@ -1,6 +1,7 @@
 //! For each operator step: the command to send to a store, and the conditions under which the step
 //! is done or has failed.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use holdfast_common::proto::placement::{Step, VoterChange};
@@ -273,8 +274,8 @@ pub fn change_voters_command(
     Some((leader.store, Step::TransferLeader { range, to }))
 }
 
-/// Picks the leader for after `leaving` is removed: the remaining voter with the least lag on a
-/// store that is up.
+/// Picks the leader for after `leaving` is removed: the remaining voter with the least lag on the
+/// fittest store that is up. The leader refuses a transfer to a less fit one.
 fn pick_successor(
     descriptor: &Descriptor,
     leaving: &[ReplicaId],
@@ -283,10 +284,11 @@ fn pick_successor(
     let voters = descriptor.staying_voters();
     let remaining = voters.filter(|voter| !leaving.contains(&voter.id));
     let healthy = remaining.filter(|replica| view.store_health(replica.store) == StoreHealth::Up);
-    let lag = |replica: &&Replica| {
+    let rank = |replica: &&Replica| {
+        let fitness = Reverse(view.fitness(replica.store));
         let progress = view.progress(descriptor.id, replica.id);
         let lag = progress.filter(|it| it.live).and_then(|it| it.lag_entries);
-        (lag.unwrap_or(u64::MAX), replica.id)
+        (fitness, lag.unwrap_or(u64::MAX), replica.id)
     };
-    healthy.min_by_key(lag).map(|replica| replica.id)
+    healthy.min_by_key(rank).map(|replica| replica.id)
 }

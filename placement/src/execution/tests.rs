@@ -6,6 +6,7 @@ use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::Role;
 
+use crate::cluster::links::Process;
 use crate::cluster::view::StoreHealth;
 use crate::execution::{OperatorProgress, check_progress};
 use crate::fsm::command::Command;
@@ -407,6 +408,31 @@ fn advance_and_end_are_idempotent() {
         });
     }
     assert_eq!(cluster.operator(id).status.name(), "cancelled");
+}
+
+#[test]
+fn removed_leader_does_not_transfer_to_an_unfit_store() {
+    for (unfit, fit) in [(2, 3), (3, 2)] {
+        let mut cluster = replicated_cluster();
+        for client in [1, 4] {
+            let [client, server] = [client, unfit].map(|id| Process::Store(StoreId(id)));
+            cluster.reports.links.record(client, server, cluster.now);
+        }
+
+        let range = cluster.state.map.get(RangeId(1)).unwrap();
+        let on = |store| range.replica_on(StoreId(store)).unwrap().id;
+        let change = VoterChange {
+            from: Vec::new(),
+            promote: Vec::new(),
+            remove: vec![on(1)],
+        };
+        let command = super::step::change_voters_command(range.id, &change, &cluster.view());
+        let (range, to) = (range.id, on(fit));
+        assert_eq!(
+            command,
+            Some((StoreId(1), Step::TransferLeader { range, to }))
+        );
+    }
 }
 
 #[test]
