@@ -192,6 +192,10 @@ impl<M: Machines> DegradedTest<'_, M> {
                 .sum::<anyhow::Result<u64>>()
         };
 
+        // A range whose session table has overflowed rejects the first writes of an idle router,
+        // after it has replicated them.
+        client.put("0-burst-0", "").await?;
+
         let before = sent()?;
         let puts = (0..8).map(|number| {
             let path = format!("/v1/kv/0-burst-{number}?timeout_ms=28000");
