@@ -90,8 +90,8 @@ impl CompactionControl {
         self.leaves_free(bytes, self.min_free_bytes.load(Ordering::Relaxed))
     }
 
-    /// Like [`Self::has_space`], but a flush that `frees_wal` may use most of the WAL's space. Old
-    /// WAL files could otherwise keep the disk too full for the flush that deletes them.
+    /// Like [`Self::has_space`], but a flush that helps to delete an old WAL file may use most of
+    /// [`MIN_FREE_BYTES`]. That file could otherwise keep the disk too full for the flush.
     pub(super) fn has_space_to_flush(&self, bytes: u64, frees_wal: bool) -> bool {
         let min_free = self.min_free_bytes.load(Ordering::Relaxed);
         self.leaves_free(bytes, if frees_wal { min_free / 8 } else { min_free })

@@ -88,7 +88,7 @@ impl Round<'_> {
         let is_manual = self.mode == ReclaimMode::Manual && version.bytes > 0;
         drop(version);
 
-        // The first call publishes the counted dead bytes, to which the estimate is added.
+        // `drop_dead_files` overwrites `dead_bytes`, so the estimate is added afterwards.
         self.drop_dead_files()?;
         self.keyspace
             .dead_bytes
