@@ -114,7 +114,12 @@ async fn stores_are_added_and_removed_under_load() -> anyhow::Result<()> {
     let (status, store) = admin.post("/v1/stores/1/decommission?wait=true").await?;
     ensure!(status == 200 && store["state"] == "removed", "{store}");
     let (status, store) = admin.post("/v1/stores/2/resume").await?;
-    ensure!(status == 200 && store["state"] == "up", "{store}");
+    ensure!(status == 200 && store["drain"].is_null(), "{store}");
+
+    // The removed server may have led the placement driver. Its successor lists a store as suspect
+    // until the first heartbeat.
+    let is_up = async || Ok(admin.get("/v1/stores/2").await?["state"] == "up");
+    admin.wait_until("store 2 is up", minute, is_up).await?;
 
     let history = writers.stop().await?;
     history.verify_no_failures(&client).await?;
