@@ -27,7 +27,7 @@ pub enum Error {
     /// A file is missing or damaged.
     #[error("{0}")]
     Corrupt(String),
-    /// The caller stopped a backup before it was complete.
+    /// The caller stopped a backup or a restore before it was complete.
     #[error("interrupted: run the command again to resume")]
     Interrupted,
     /// The restore of this revision failed after its first write. Repeating it resumes it.

@@ -31,11 +31,12 @@ pub const CHECKPOINT: &str = "CHECKPOINT";
 pub(crate) const MANIFESTS: &str = "manifests";
 pub(crate) const DATA: &str = "data";
 
-const HEADER: &[u8] = b"HFBACKUP\x02";
-const HEADER_V1: &[u8] = b"HFBACKUP\x01";
+const MAGIC: &[u8] = b"HFBACKUP";
+const VERSION: u8 = 3;
 
-/// The encoded defaults of the fields that version 2 appended to [`Latest`] and [`Manifest`].
-const DEFAULTS_AFTER_V1: [u8; 4] = [0; 4];
+/// The encoded defaults of the fields that versions 2 and 3 appended to [`Latest`] and
+/// [`Manifest`].
+const APPENDED_DEFAULTS: [u8; 5] = [0; 5];
 
 /// Maximum size of a file, before and after compression.
 pub(crate) const MAX_FILE_BYTES: usize = 1 << 30;
@@ -80,7 +81,7 @@ pub struct Latest {
 /// The contents of a manifest's chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// All rows, in key order.
+    /// All rows at the revision of the scan, in key order. See [`Manifest::changes`].
     Full,
     /// Every change since the previous manifest. Those of one key are in revision order.
     Incremental,
@@ -128,6 +129,9 @@ pub struct Manifest {
     pub scope: Scope,
     /// The history that the entries belong to. Without it, no increment may follow.
     pub origin: Option<Origin>,
+    /// The chunks of the increments that were saved while a full backup was scanning. They bring
+    /// its `chunks` from the revision of the scan to `end`.
+    pub changes: Vec<Chunk>,
 }
 
 /// The evidence with which a later backup rules out a rollback.
@@ -146,12 +150,14 @@ impl Manifest {
         self.chunks.iter().map(|chunk| u64::from(chunk.rows)).sum()
     }
 
-    /// Returns the data files that were written for this manifest.
+    /// Returns the data files, except those that it shares with earlier manifests of its base. The
+    /// names of a full backup's chunks can have earlier sequence numbers than its own.
     pub fn own_files(&self) -> impl Iterator<Item = DataFile> {
-        let files = self.chunks.iter().map(|chunk| chunk.file);
-        files
-            .chain(self.metadata.files())
-            .filter(|file| file.sequence == self.sequence)
+        let chunks = self.chunks.iter().chain(&self.changes);
+        let metadata = self.metadata.files();
+        chunks
+            .map(|chunk| chunk.file)
+            .chain(metadata.filter(|file| file.sequence == self.sequence))
     }
 
     /// Returns the total size of [`Self::own_files`].
@@ -219,7 +225,8 @@ pub struct DataFile {
 }
 
 impl DataFile {
-    /// Refers to the encoded `contents`, written for manifest number `sequence`.
+    /// Refers to the encoded `contents`. `sequence` is the number of the next manifest when the
+    /// backup began.
     pub fn new(sequence: u64, contents: &[u8]) -> Self {
         Self {
             sequence,
@@ -347,7 +354,7 @@ pub(crate) fn damaged(name: &str, reason: impl fmt::Display) -> Error {
 /// Encodes a file. Fails if [`decode`] would reject its size.
 pub fn encode(value: &impl Serialize) -> anyhow::Result<Bytes> {
     let body = postcard::to_stdvec(value)?;
-    let mut file = [HEADER, &lz4_flex::compress_prepend_size(&body)].concat();
+    let mut file = [MAGIC, &[VERSION], &lz4_flex::compress_prepend_size(&body)].concat();
     file.extend_from_slice(&xxh3_64(&file).to_le_bytes());
     anyhow::ensure!(
         body.len().max(file.len()) <= MAX_FILE_BYTES,
@@ -362,10 +369,10 @@ pub fn decode<T: DeserializeOwned>(name: &str, file: &[u8]) -> Result<T> {
         .split_last_chunk()
         .filter(|(contents, checksum)| xxh3_64(contents) == u64::from_le_bytes(**checksum))
         .ok_or_else(|| damaged(name, "truncated or corrupt: checksum mismatch"))?;
-    let (compressed, defaults) = [(HEADER, &[][..]), (HEADER_V1, &DEFAULTS_AFTER_V1[..])]
-        .into_iter()
-        .find_map(|(header, defaults)| Some((contents.strip_prefix(header)?, defaults)))
-        .ok_or_else(|| damaged(name, "unsupported format: use the version that wrote it"))?;
+    let Some([version @ 1..=VERSION, compressed @ ..]) = contents.strip_prefix(MAGIC) else {
+        let reason = "unsupported format: use the version that wrote it";
+        return Err(damaged(name, reason));
+    };
 
     // LZ4 compresses at most 255 to 1.
     let limit = compressed.len().saturating_mul(255).min(MAX_FILE_BYTES);
@@ -375,7 +382,9 @@ pub fn decode<T: DeserializeOwned>(name: &str, file: &[u8]) -> Result<T> {
         .and_then(|(size, block)| lz4_flex::decompress(block, size).ok())
         .and_then(|mut body| {
             // Postcard ignores the defaults that a type does not need.
-            body.extend_from_slice(defaults);
+            if *version < VERSION {
+                body.extend(APPENDED_DEFAULTS);
+            }
             postcard::from_bytes(&body).ok()
         })
         .ok_or_else(|| damaged(name, "malformed contents"))

@@ -48,7 +48,7 @@ impl Report {
         observer: &dyn Observer,
     ) -> Result<Self> {
         let mut report = Self::default();
-        let mut progress = Progress::new(observer, "checking", 0);
+        let progress = Progress::new(observer.start_transfer("checking", 0), 0);
         report.record(catalog.require_latest())?;
         report.record(catalog.storage.read::<u64>(OLDEST).await)?;
         let mut previous = None::<Manifest>;

@@ -1,5 +1,6 @@
 //! Progress reports and the rate limit of a transfer.
 
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
@@ -13,50 +14,54 @@ pub trait Observer {
     /// token that a restore creates.
     fn note(&self, message: String);
 
-    /// Starts a pass over the data. The returned function receives the total rows and bytes so far,
-    /// possibly for every row, and is dropped when the pass ends.
-    fn start_transfer(&self, label: &'static str) -> Box<dyn FnMut(u64, u64)>;
+    /// Starts a pass over about `rows` rows, or an unknown number if that is 0. The returned
+    /// function receives the total rows and bytes so far, possibly for every row, and is dropped
+    /// when the pass ends.
+    fn start_transfer(&self, label: &'static str, rows: u64) -> Box<dyn FnMut(u64, u64)>;
 
     /// Starts a pre-split. The returned function receives the number of completed steps.
     fn start_presplit(&self, steps: u64) -> Box<dyn FnMut(u64)>;
 }
 
-/// Counts, reports and paces a transfer.
+/// Counts, reports and paces a transfer. Its concurrent streams share the rate limit.
 pub(crate) struct Progress {
-    report: Box<dyn FnMut(u64, u64)>,
+    report: RefCell<Report>,
     bytes_per_second: u64,
-    rows: u64,
-    bytes: u64,
+    rows: Cell<u64>,
+    bytes: Cell<u64>,
     /// The time at which the bytes counted so far would have been transferred at the rate limit.
-    allowed_at: Instant,
+    allowed_at: Cell<Instant>,
 }
 
+type Report = Box<dyn FnMut(u64, u64)>;
+
 impl Progress {
-    /// Starts a transfer. A rate of 0 is unlimited.
-    pub(crate) fn new(observer: &dyn Observer, label: &'static str, bytes_per_second: u64) -> Self {
+    /// Starts a transfer that calls `report`. A rate of 0 is unlimited.
+    pub(crate) fn new(report: Report, bytes_per_second: u64) -> Self {
         Self {
-            report: observer.start_transfer(label),
+            report: RefCell::new(report),
             bytes_per_second,
-            rows: 0,
-            bytes: 0,
-            allowed_at: Instant::now(),
+            rows: Cell::new(0),
+            bytes: Cell::new(0),
+            allowed_at: Cell::new(Instant::now()),
         }
     }
 
     /// Counts transferred data, and waits as long as the rate limit requires.
-    pub(crate) async fn advance(&mut self, rows: u64, bytes: u64) {
-        self.rows += rows;
-        self.bytes += bytes;
-        (self.report)(self.rows, self.bytes);
+    pub(crate) async fn advance(&self, rows: u64, bytes: u64) {
+        self.rows.set(self.rows.get() + rows);
+        self.bytes.set(self.bytes.get() + bytes);
+        (self.report.borrow_mut())(self.rows.get(), self.bytes.get());
 
         let now = Instant::now();
         if let Some(nanos) = bytes
             .saturating_mul(1_000_000_000)
             .checked_div(self.bytes_per_second)
         {
-            self.allowed_at = self.allowed_at.max(now) + Duration::from_nanos(nanos);
-            if self.allowed_at > now + BURST {
-                sleep_until(self.allowed_at - BURST).await;
+            let allowed_at = self.allowed_at.get().max(now) + Duration::from_nanos(nanos);
+            self.allowed_at.set(allowed_at);
+            if allowed_at > now + BURST {
+                sleep_until(allowed_at - BURST).await;
             }
         }
     }

@@ -1,12 +1,8 @@
 //! Deletes old backups. This changes no file that a running backup uses, so it needs no lock.
 
-use futures::{StreamExt, TryStreamExt, stream};
-
 use crate::catalog::Catalog;
 use crate::error::Result;
-use crate::format::{Base, DATA, MANIFESTS, OLDEST};
-
-const CONCURRENT_DELETES: usize = 16;
+use crate::format::{Base, MANIFESTS, OLDEST};
 
 /// Returns the oldest full backup to keep, so that at least `keep` remain and every time from
 /// `cutoff_ms` on stays restorable. `bases` is sorted newest first.
@@ -23,23 +19,21 @@ pub fn oldest_to_keep(bases: &[Base], keep: usize, cutoff_ms: u64) -> Option<Bas
 pub async fn delete_before(catalog: &Catalog, first: u64, dry_run: bool) -> Result<(usize, u64)> {
     let storage = &catalog.storage;
     let select = |sequence, name: &str, size| (sequence < first).then(|| (name.to_owned(), size));
-    let mut files = storage.list(DATA, select).await?;
+
+    // The full backup shares files with the increments that were saved during its scan.
+    let kept = [catalog.manifest(first).await?];
+    let mut files = storage.unused_data(0..first, &kept).await?;
     files.extend(storage.list(MANIFESTS, select).await?);
 
     let has_work = first > catalog.first || !files.is_empty();
     if has_work {
-        storage
-            .check(catalog.manifest(first).await?.own_files())
-            .await?;
+        storage.check(kept[0].own_files()).await?;
     }
 
     if has_work && !dry_run {
         // Readers ignore older files from here on, so an interruption leaves no visible damage.
         storage.write(OLDEST, &first).await?;
-        stream::iter(&files)
-            .map(Ok)
-            .try_for_each_concurrent(CONCURRENT_DELETES, |(name, _)| storage.delete(name))
-            .await?;
+        storage.delete_all(&files).await?;
     }
     Ok((files.len(), files.iter().map(|(_, size)| size).sum()))
 }

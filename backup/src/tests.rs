@@ -1,5 +1,6 @@
 //! Tests of backup locations in memory. `tests/tests/cluster/backup.rs` covers `create`.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::os::unix::fs::MetadataExt;
@@ -7,14 +8,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use holdfast_client::Record;
+use holdfast_client::{Record, ScanItem};
 use holdfast_common::types::key::Span;
 use object_store::memory::InMemory;
 use object_store::{ObjectStore, ObjectStoreExt};
+use tokio::sync::{Barrier, Notify};
 use tokio::time::Instant;
 
 use self::Failure::{Corrupt, InvalidInput, PreconditionFailed};
 use crate::catalog::{Catalog, RestorePoint, Target};
+use crate::cluster::restore::{KeyCounts, for_each_batch};
 use crate::cluster::source;
 use crate::cluster::state::State;
 use crate::error::{Error, Result};
@@ -25,7 +28,7 @@ use crate::prune;
 use crate::scope::Scope;
 use crate::snapshot::SnapshotWriter;
 use crate::storage::Storage;
-use crate::writer::Writer;
+use crate::writer::{CHUNK_BYTES, Writer};
 
 /// An observer that ignores everything.
 pub(crate) struct Silent;
@@ -33,7 +36,7 @@ pub(crate) struct Silent;
 impl Observer for Silent {
     fn note(&self, _: String) {}
 
-    fn start_transfer(&self, _: &'static str) -> Box<dyn FnMut(u64, u64)> {
+    fn start_transfer(&self, _: &'static str, _: u64) -> Box<dyn FnMut(u64, u64)> {
         Box::new(|_, _| {})
     }
 
@@ -199,11 +202,131 @@ async fn state_equals_the_rows_at_its_revision() -> Result {
         for span in [Span::everything(), part.clone()] {
             let mut expected = rows_at(revision);
             expected.retain(|(key, _)| span.contains(key));
-            let state = State::read(&point, span).await?;
-            let rows = state.rows().map_ok(|row| (row.key, row.record));
+            let state = State::read(&point, span.clone()).await?;
+            let rows = state.rows(span).map_ok(|row| (row.key, row.record));
             assert_eq!(rows.try_collect::<Vec<_>>().await?, expected, "{revision}");
         }
     }
+    Ok(())
+}
+
+/// Returns the state of four keys that fill a chunk each. Two are only in an increment.
+async fn large_state() -> Result<State> {
+    let storage = Storage::remote(InMemory::new());
+    let mut writer = open(&storage).await?;
+    for (kind, end, keys) in [
+        (Kind::Full, 1, ["a", "c"]),
+        (Kind::Incremental, 2, ["b", "d"]),
+    ] {
+        let metadata = Metadata {
+            config: writer.write_documents(kind, &[]).await?,
+            leases: Vec::new(),
+        };
+        for key in keys {
+            let mut record = change(end).into_row().1.unwrap();
+            record.value = vec![0; CHUNK_BYTES + 1_000].into();
+            writer.push(Entry::put(key.into(), record)).await?;
+        }
+        let manifest = writer.manifest(kind, at(end), metadata);
+        writer.commit(manifest).await?;
+    }
+    let point = resolve(&storage, Target::Latest).await?;
+    State::read(&point, Span::everything()).await
+}
+
+fn restored(rows: &[ScanItem]) -> Result<KeyCounts> {
+    Ok(KeyCounts {
+        restored: rows.len() as u64,
+        ..KeyCounts::default()
+    })
+}
+
+#[tokio::test]
+async fn restore_loads_all_spans_at_once() -> Result {
+    let state = large_state().await?;
+    assert_eq!(state.split_keys(32), ["b", "c", "d"]);
+    assert_eq!(state.split_keys(2), ["c"]);
+    assert_eq!((state.split_keys(1).len(), state.max_rows()), (0, 4));
+
+    // No batch can finish until all have begun.
+    let (barrier, keys) = (Barrier::new(4), RefCell::new(Vec::new()));
+    let load = async |rows: Vec<ScanItem>| {
+        barrier.wait().await;
+        keys.borrow_mut().extend(rows.iter().map(|it| it.key[0]));
+        restored(&rows)
+    };
+    let progress = Progress::new(Box::new(|_, _| {}), 0);
+    assert_eq!(
+        for_each_batch(&state, 32, progress, load).await?.restored,
+        4
+    );
+    keys.borrow_mut().sort();
+    assert_eq!(keys.into_inner(), b"abcd");
+    Ok(())
+}
+
+#[tokio::test]
+async fn rejected_batch_is_repeated_only_while_others_succeed() -> Result {
+    let state = large_state().await?;
+    for rejections in [1, 9] {
+        // The other three batches succeed during the first attempt of `a`.
+        let (barrier, succeeded) = (Barrier::new(4), Notify::new());
+        let (attempts, others) = (Cell::new(0), Cell::new(0));
+        let load = async |rows: Vec<ScanItem>| {
+            if rows[0].key != "a" {
+                barrier.wait().await;
+                others.set(others.get() + 1);
+                succeeded.notify_one();
+                return restored(&rows);
+            }
+            attempts.set(attempts.get() + 1);
+            if attempts.get() == 1 {
+                barrier.wait().await;
+            }
+            while others.get() < 3 {
+                succeeded.notified().await;
+            }
+            match attempts.get() > rejections {
+                true => restored(&rows),
+                false => Err(Error::Unavailable("overloaded".into())),
+            }
+        };
+        let progress = Progress::new(Box::new(|_, _| {}), 0);
+        let result = for_each_batch(&state, 32, progress, load).await;
+        assert_eq!((result.is_ok(), attempts.get()), (rejections == 1, 2));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn checkpoint_outlasts_increments_but_no_other_backup() -> Result {
+    for kind in [Kind::Incremental, Kind::Differential, Kind::Full] {
+        let storage = fill(InMemory::new()).await?;
+        let mut writer = open(&storage).await?;
+        let metadata = writer.last.clone().unwrap().metadata;
+        let scan = writer.manifest(Kind::Full, at(30), metadata);
+        storage.write(format::CHECKPOINT, &scan).await?;
+        append(&mut writer, Kind::Incremental, 33).await?;
+        append(&mut writer, kind, 36).await?;
+
+        let is_offered = writer.checkpoint(false).await?.is_some();
+        assert_eq!(is_offered, kind != Kind::Full);
+        let increments = writer.increments_since(&scan).await.ok();
+        let expected = (kind == Kind::Incremental).then_some(2);
+        assert_eq!(increments.map(|it| it.len()), expected);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn writer_removes_the_partial_files_of_a_killed_one() -> Result {
+    let directory = tempfile::tempdir()?;
+    let storage = Storage::open(directory.path().to_str().unwrap(), true)?;
+    let names = ["LATEST#1", "manifests/0000000001#2", "LATEST", "notes#1"];
+    let paths = names.map(|name| directory.path().join(name));
+    paths.iter().try_for_each(|path| std::fs::write(path, ""))?;
+    storage.with_lock(async { Ok(()) }).await?;
+    assert_eq!(paths.map(|path| path.exists()), [false, false, true, true]);
     Ok(())
 }
 
@@ -458,7 +581,7 @@ async fn timeline_has_each_revision_shortly_after_its_time() -> Result {
 #[tokio::test(start_paused = true)]
 async fn rate_limit_paces_a_transfer() {
     let started = Instant::now();
-    let mut progress = Progress::new(&Silent, "test", 1_000);
+    let progress = Progress::new(Box::new(|_, _| {}), 1_000);
     for _ in 0..550 {
         progress.advance(1, 10).await;
     }

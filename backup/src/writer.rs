@@ -1,19 +1,61 @@
 //! Appends backups to a location: data files first, then the manifest, then `LATEST`.
 
 use bytes::Bytes;
+use futures::TryStreamExt;
 use holdfast_common::env::{blocking, clock};
 
 use crate::catalog::{Catalog, Target, if_intact};
 use crate::error::{Error, Result};
 use crate::format::{
     self, Base, CHECKPOINT, Chunk, DataFile, Entry, Kind, LATEST, Latest, Manifest, Metadata,
-    Position, manifest_name,
+    Position, damaged, manifest_name,
 };
 use crate::scope::Scope;
 use crate::storage::Storage;
 
 /// Size in bytes at which the writer flushes its buffered entries as a chunk.
-const CHUNK_BYTES: usize = 4 << 20;
+pub(crate) const CHUNK_BYTES: usize = 4 << 20;
+
+/// The entries of the next chunk.
+#[derive(Default)]
+pub(crate) struct ChunkBuffer {
+    entries: Vec<Entry>,
+    bytes: usize,
+}
+
+impl ChunkBuffer {
+    /// Adds an entry. Returns true if the buffer must now be flushed.
+    pub(crate) fn push(&mut self, entry: Entry) -> bool {
+        self.bytes += size_of::<Entry>() + entry.size();
+        self.entries.push(entry);
+        self.bytes >= CHUNK_BYTES
+    }
+
+    /// Writes the entries, if there are any, to a file that is named after `sequence`.
+    pub(crate) async fn flush(
+        &mut self,
+        storage: &Storage,
+        sequence: u64,
+    ) -> Result<Option<Chunk>> {
+        let entries = std::mem::take(self).entries;
+        // A key can share its buffer with a whole page, which the manifest must not keep.
+        let keys = || entries.iter().map(|entry| &entry.key[..]);
+        let bounds = [keys().min(), keys().max()].map(|key| key.map(Bytes::copy_from_slice));
+        let [Some(min_key), Some(max_key)] = bounds else {
+            return Ok(None);
+        };
+
+        let rows = entries.len() as u32;
+        let encoded = blocking::run(move || format::encode(&entries)).await;
+        let contents = encoded.map_err(anyhow::Error::from)??;
+        Ok(Some(Chunk {
+            file: storage.put_data(sequence, contents).await?,
+            rows,
+            min_key,
+            max_key,
+        }))
+    }
+}
 
 /// The writer of a location. After an error, it must be opened again.
 pub struct Writer {
@@ -24,8 +66,7 @@ pub struct Writer {
     pub last: Option<Manifest>,
     /// The chunks of the next manifest.
     pub chunks: Vec<Chunk>,
-    entries: Vec<Entry>,
-    buffered_bytes: usize,
+    buffer: ChunkBuffer,
 }
 
 impl Writer {
@@ -76,8 +117,7 @@ impl Writer {
             latest,
             last,
             chunks: Vec::new(),
-            entries: Vec::new(),
-            buffered_bytes: 0,
+            buffer: ChunkBuffer::default(),
         })
     }
 
@@ -129,6 +169,7 @@ impl Writer {
             metadata,
             scope: self.latest.scope.clone(),
             origin: None,
+            changes: Vec::new(),
         }
     }
 
@@ -140,21 +181,13 @@ impl Writer {
             .map(|previous| previous.metadata.files());
         match previous.and_then(|mut files| files.find(|file| file.matches(&contents))) {
             Some(file) => Ok(file),
-            None => self.put(contents).await,
+            None => self.storage.put_data(self.next_sequence(), contents).await,
         }
-    }
-
-    async fn put(&self, contents: Bytes) -> Result<DataFile> {
-        let file = DataFile::new(self.next_sequence(), &contents);
-        self.storage.put(&file.name(), contents).await?;
-        Ok(file)
     }
 
     /// Adds an entry to the next manifest.
     pub async fn push(&mut self, entry: Entry) -> Result {
-        self.buffered_bytes += size_of::<Entry>() + entry.size();
-        self.entries.push(entry);
-        if self.buffered_bytes >= CHUNK_BYTES {
+        if self.buffer.push(entry) {
             self.flush().await?;
         }
         Ok(())
@@ -162,45 +195,50 @@ impl Writer {
 
     /// Writes the buffered entries as a chunk.
     pub async fn flush(&mut self) -> Result {
-        let entries = std::mem::take(&mut self.entries);
-        self.buffered_bytes = 0;
-        // A key can share its buffer with a whole page, which the manifest must not keep.
-        let keys = || entries.iter().map(|entry| &entry.key[..]);
-        let bounds = [keys().min(), keys().max()].map(|key| key.map(Bytes::copy_from_slice));
-        if let [Some(min_key), Some(max_key)] = bounds {
-            let rows = entries.len() as u32;
-            let encoded = blocking::run(move || format::encode(&entries)).await;
-            let file = self.put(encoded.map_err(anyhow::Error::from)??).await?;
-            self.chunks.push(Chunk {
-                file,
-                rows,
-                min_key,
-                max_key,
-            });
-        }
+        let sequence = self.next_sequence();
+        let chunk = self.buffer.flush(&self.storage, sequence).await?;
+        self.chunks.extend(chunk);
         Ok(())
-    }
-
-    /// Replaces the entries of the next manifest with `chunks`.
-    pub fn reset(&mut self, chunks: Vec<Chunk>) {
-        (self.chunks, self.entries, self.buffered_bytes) = (chunks, Vec::new(), 0);
     }
 
     /// Returns the scan that an earlier writer did not finish. If the caller needs a `full`
     /// backup, ignores a differential one, which may depend on damaged files.
     pub async fn checkpoint(&self, full: bool) -> Result<Option<Manifest>> {
         let checkpoint = if_intact(self.storage.read::<Manifest>(CHECKPOINT).await)?.flatten();
+        // Increments may have been committed since the scan began, but no full backup.
+        let next = self.next_sequence();
+        let base = self.last.as_ref().map(|last| last.base.sequence);
+        let first = base.map_or(next, |base| base.saturating_add(1));
         Ok(checkpoint.filter(|manifest| {
-            (manifest.id, manifest.sequence) == (self.latest.id, self.next_sequence())
+            manifest.id == self.latest.id
                 && manifest.scope == self.latest.scope
-                && (manifest.kind == Kind::Full || (!full && self.last.is_some()))
+                && match manifest.kind {
+                    Kind::Full => (first..=next).contains(&manifest.sequence),
+                    _ => manifest.sequence == next && !full && self.last.is_some(),
+                }
         }))
+    }
+
+    /// Returns the manifests that were committed since `scan` began. Fails unless they have every
+    /// change after its revision.
+    pub async fn increments_since(&self, scan: &Manifest) -> Result<Vec<Manifest>> {
+        let catalog = Catalog::load(self.storage.clone()).await?;
+        let manifests = catalog.manifests(scan.sequence..self.next_sequence());
+        let manifests: Vec<Manifest> = manifests.try_collect().await?;
+        let mut revision = scan.end.revision;
+        for manifest in &manifests {
+            if (manifest.kind, manifest.start.revision) != (Kind::Incremental, revision) {
+                return Err(damaged(CHECKPOINT, "the later backups do not continue it"));
+            }
+            revision = manifest.end.revision;
+        }
+        Ok(manifests)
     }
 
     /// Completes `manifest` with the entries that were pushed.
     pub async fn commit(&mut self, mut manifest: Manifest) -> Result<&Manifest> {
         self.flush().await?;
-        manifest.chunks = std::mem::take(&mut self.chunks);
+        manifest.chunks.append(&mut self.chunks);
         self.storage
             .write_new(&manifest_name(manifest.sequence), &manifest)
             .await?;

@@ -7,6 +7,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
+use tokio::runtime::Runtime;
 
 use crate::admin::placement::PlacementCommand;
 use crate::admin::router::RouterCommand;
@@ -196,7 +197,8 @@ pub(crate) fn run(cli: Cli) -> CliResult {
             None => roles::router::run(args.role),
         },
         Command::Kv(command) => run_client(kv::run(command)),
-        Command::Backup(command) => run_client(backup::run(command)),
+        // Several threads encode and decode the rows.
+        Command::Backup(command) => Runtime::new()?.block_on(backup::run(command)),
         Command::Lease(command) => run_client(lease::run(command)),
         Command::Range(command) => run_client(admin::range::run(command)),
         Command::Operator(command) => run_client(admin::operator::run(command)),

@@ -108,7 +108,7 @@ struct Silent;
 impl Observer for Silent {
     fn note(&self, _: String) {}
 
-    fn start_transfer(&self, _: &'static str) -> Box<dyn FnMut(u64, u64)> {
+    fn start_transfer(&self, _: &'static str, _: u64) -> Box<dyn FnMut(u64, u64)> {
         Box::new(|_, _| {})
     }
 

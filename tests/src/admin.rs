@@ -206,7 +206,7 @@ impl Admin {
         let mut keys = Vec::from_iter(keys.iter().map(|key| key.as_bytes().to_vec()));
         keys.sort_unstable();
         let client = AdminClient::new(&self.base, &ClientOptions::default())?;
-        let failed = client.presplit(&keys, false, |_| ()).await?;
+        let failed = client.presplit(&keys, false, true, |_| ()).await?;
         ensure!(failed.is_empty(), "{failed:?}");
         Ok(())
     }

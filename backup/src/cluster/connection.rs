@@ -36,7 +36,8 @@ impl Cluster {
         self.observer.note(message.into());
     }
 
-    pub(super) fn progress(&self, label: &'static str, bytes_per_second: u64) -> Progress {
-        Progress::new(&*self.observer, label, bytes_per_second)
+    /// Starts a transfer of about `rows` rows (0 is unknown), at up to `rate` bytes per second.
+    pub(super) fn progress(&self, label: &'static str, rows: u64, rate: u64) -> Progress {
+        Progress::new(self.observer.start_transfer(label, rows), rate)
     }
 }

@@ -4,19 +4,21 @@
 //! error it starts again from the files in the location, exactly as a new process would after a
 //! crash.
 //!
+//! A continuous backup keeps saving increments while a full backup scans. The full backup is then
+//! committed after them, at their last revision, and lists their chunks as its changes.
+//!
 //! Revisions can repeat after a rollback of all disks. Every manifest therefore has a mark, and an
 //! increment follows it only if the cluster still has that mark. Otherwise a scan does. If all
 //! stores have restarted, the cluster must also still have the saved keys.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::stream::Peekable;
 use futures::{StreamExt, TryStreamExt, future, stream};
 use holdfast_client::admin::range::RangeHealth;
-use holdfast_client::{ChangeKind, Scan, ScanItem, Watch, WatchResponse, WatchStream};
+use holdfast_client::{ChangeKind, ScanItem, Watch, WatchResponse, WatchStream};
 use holdfast_common::proto::sequencer::MAX_HOLD_TTL_MS;
 use holdfast_common::text::escape;
 use holdfast_common::types::key::Span;
@@ -25,14 +27,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::connection::Cluster;
 use super::join::join;
+use super::scan::{Scanner, scan_of, span_in_scope};
 use super::source::{Lineage, Source};
 use super::state::State;
 use crate::catalog::{Catalog, Target, if_intact};
 use crate::error::{Error, Result};
-use crate::format::{CHECKPOINT, Entry, Kind, Manifest, Position};
+use crate::format::{CHECKPOINT, Chunk, Entry, Kind, Manifest, Position};
 use crate::progress::Progress;
 use crate::scope::Scope;
-use crate::storage::Storage;
+use crate::storage::{CONCURRENT_READS, Storage};
 use crate::writer::Writer;
 
 /// Number of chunks after which a long increment is committed, to keep its progress.
@@ -91,6 +94,8 @@ pub async fn run(
         storage: Storage::open(location, true)?,
         source: Source::connect(cluster, options.resume_window).await?,
         needs_full: Cell::new(options.full),
+        scan_revision: Cell::new(None),
+        has_scanned: Cell::new(false),
         failing_since: Cell::new(None),
         timeline_changes: Cell::new(0),
         cluster,
@@ -116,6 +121,10 @@ struct Backup<'a> {
     storage: Storage,
     /// True until the full backup that [`Options::full`] requests is complete.
     needs_full: Cell<bool>,
+    /// The revision of the unfinished scan. The hold must not pass it.
+    scan_revision: Cell<Option<u64>>,
+    /// True once this process has written a checkpoint. A retry need not check its files again.
+    has_scanned: Cell<bool>,
     /// Time of the first failure since anything was saved.
     failing_since: Cell<Option<Instant>>,
     /// Number of times that [`Error::TimelineChanged`] occurred since anything was saved.
@@ -161,11 +170,6 @@ impl Backup<'_> {
 
     /// Names the ranges that the backup cannot read, and the flag that omits each.
     async fn note_unavailable_ranges(&self) {
-        let decode = |text: Option<String>, base64: Option<String>| {
-            holdfast_client::admin::key::decode(&text?, base64.as_deref())
-                .ok()
-                .map(Bytes::from)
-        };
         let ranges = self
             .cluster
             .admin
@@ -175,10 +179,7 @@ impl Backup<'_> {
         let parts = self.options.scope.spans();
         for range in ranges.into_iter().flatten() {
             if range.state == RangeHealth::NoLeader
-                && let Some(start) = decode(range.span.start, range.span.start_base64)
-                && let Some(end) = decode(range.span.end, range.span.end_base64)
-                && let Ok(span) = Span::new(start, end)
-                && parts.iter().any(|part| part.intersection(&span).is_some())
+                && let Some(span) = span_in_scope(&range, &parts)
             {
                 // The operator may paste the bounds into a shell.
                 let [start, end] =
@@ -207,15 +208,14 @@ impl Backup<'_> {
         self.resume(writer).await?;
 
         loop {
+            self.scan_revision.set(None);
             let Some((kind, end)) = self.save_until_scan(writer).await? else {
                 return Ok(());
             };
 
             // The scan reads one revision, which must not be compacted before it ends.
-            self.source
-                .hold(writer.latest.id, end.revision)
-                .await
-                .map_err(hold_error)?;
+            self.scan_revision.set(Some(end.revision));
+            self.hold(writer, end.revision).await.map_err(hold_error)?;
             let metadata = self.source.write_metadata(writer, kind, false).await?;
             let manifest = writer.manifest(kind, end, metadata);
             self.save_scan(writer, manifest).await?;
@@ -225,13 +225,19 @@ impl Backup<'_> {
         }
     }
 
+    /// Holds the history from `revision` on, or from that of an unfinished scan.
+    async fn hold(&self, writer: &Writer, revision: u64) -> Result<(), holdfast_client::Error> {
+        let revision = self.scan_revision.get().unwrap_or(revision);
+        self.source.hold(writer.latest.id, revision).await
+    }
+
     /// Saves increments for as long as possible. Returns the kind and the position of the scan that
     /// must follow, or `None` if the backup is finished.
     async fn save_until_scan(&self, writer: &mut Writer) -> Result<Option<(Kind, Position)>> {
         let obstacle = match self.check_lineage(writer).await? {
             Lineage::Broken(obstacle) => obstacle,
             Lineage::Unverified => "the last backup cannot be compared with the cluster",
-            Lineage::Intact => match self.save_increments(writer).await {
+            Lineage::Intact => match self.save_increments(writer, &self.options.stop).await {
                 Err(Error::Client(error)) if error.is_compacted() => {
                     self.source.confirm_reads().await?;
                     "the history is compacted"
@@ -267,7 +273,7 @@ impl Backup<'_> {
         let (Lineage::Unverified, Some(last)) = (lineage, &writer.last) else {
             return Ok(lineage);
         };
-        match self.has_saved_keys(last).await {
+        match self.has_saved_keys(writer, last).await {
             Ok(true) => Ok(Lineage::Intact),
             Ok(false) => self.source.on_rollback(last).await,
             Err(Error::Client(error)) if error.is_compacted() => Ok(lineage),
@@ -278,10 +284,10 @@ impl Backup<'_> {
 
     /// Returns true if the cluster and the location have the same keys, with the same revisions, at
     /// the end of the `last` manifest.
-    async fn has_saved_keys(&self, last: &Manifest) -> Result<bool> {
+    async fn has_saved_keys(&self, writer: &Writer, last: &Manifest) -> Result<bool> {
         let revision = last.end.revision;
-        self.source.hold(last.id, revision).await?;
-        let saved = self.saved_state(Span::everything()).await?;
+        self.hold(writer, revision).await?;
+        let saved = self.saved_state().await?;
         let live = stream::iter(self.options.scope.spans())
             .flat_map(|part| {
                 self.cluster
@@ -290,9 +296,13 @@ impl Backup<'_> {
             })
             .map_err(Error::from);
         let pair = |item: ScanItem| (item.key, item.record.revision);
-        let mut rows = pin!(join(saved.rows().map_ok(pair), live.map_ok(pair)));
+        let old = saved.rows(Span::everything());
+        let mut rows = pin!(join(old.map_ok(pair), live.map_ok(pair)));
 
-        let mut progress = self.cluster.progress("comparing", self.options.rate_limit);
+        let rate_limit = self.options.rate_limit;
+        let progress = self
+            .cluster
+            .progress("comparing", saved.max_rows(), rate_limit);
         while let Some((key, saved, live)) = rows.try_next().await? {
             if saved != live {
                 return Ok(false);
@@ -302,9 +312,9 @@ impl Backup<'_> {
         Ok(true)
     }
 
-    async fn saved_state(&self, span: Span) -> Result<State> {
+    async fn saved_state(&self) -> Result<State> {
         let catalog = Catalog::load(self.storage.clone()).await?;
-        State::read(&catalog.resolve(Target::Latest).await?, span).await
+        State::read(&catalog.resolve(Target::Latest).await?, Span::everything()).await
     }
 
     /// Updates the cluster's backup age. A partial backup must not silence the alert on that age.
@@ -337,7 +347,8 @@ impl Backup<'_> {
 
         let revision = manifest.end.revision;
         let name = format!("the {} backup at revision {revision}", manifest.kind.name());
-        let Some(obstacle) = self.prepare_resume(&manifest).await? else {
+        self.scan_revision.set(Some(revision));
+        let Some(obstacle) = self.prepare_resume(writer, &manifest).await? else {
             self.cluster
                 .note(format!("resuming {name} after {} rows", manifest.rows()));
             return self.save_scan(writer, manifest).await;
@@ -348,107 +359,156 @@ impl Backup<'_> {
     }
 
     /// Holds the revision of an interrupted scan, or returns the reason why it cannot be finished.
-    async fn prepare_resume(&self, manifest: &Manifest) -> Result<Option<&'static str>> {
+    async fn prepare_resume(
+        &self,
+        writer: &Writer,
+        manifest: &Manifest,
+    ) -> Result<Option<&'static str>> {
         match self.source.begin_reads(Some(manifest)).await? {
             Lineage::Intact => {}
             Lineage::Unverified => return Ok(Some("all stores may have restarted")),
             Lineage::Broken(obstacle) => return Ok(Some(obstacle)),
         }
-        match self.source.hold(manifest.id, manifest.end.revision).await {
+        match self.hold(writer, manifest.end.revision).await {
             Err(error) if error.is_compacted() => return Ok(Some("that revision is compacted")),
             result => result?,
         }
-        let intact = if_intact(self.storage.check(manifest.own_files()).await)?;
-        Ok(intact.is_none().then_some("one of its files is damaged"))
+
+        let damaged = Ok(Some("a file that it needs is damaged"));
+        let Some(increments) = if_intact(writer.increments_since(manifest).await)? else {
+            return damaged;
+        };
+        let changes = increments.iter().flat_map(|it| &it.chunks);
+        let files = changes.map(|it| it.file).chain(manifest.metadata.files());
+        if !self.has_scanned.get() && if_intact(self.storage.check(files).await)?.is_none() {
+            return damaged;
+        }
+
+        if self.has_increments(writer, manifest)
+            && self.check_lineage(writer).await? != Lineage::Intact
+        {
+            return Ok(Some("the increments cannot continue"));
+        }
+        Ok(None)
     }
 
-    /// Scans the keys after those that `manifest` already has, and commits it.
-    async fn save_scan(&self, writer: &mut Writer, mut manifest: Manifest) -> Result {
-        let copied = self
-            .options
-            .stop
-            .run_until_cancelled(self.copy_rows(writer, &mut manifest))
-            .await;
-        match copied.ok_or(Error::Interrupted)? {
-            Ok(()) => {}
+    /// Returns true if increments are saved during `scan`. That needs earlier backups which reach
+    /// its revision. Once there is such an increment, the scan cannot be committed without more.
+    fn has_increments(&self, writer: &Writer, scan: &Manifest) -> bool {
+        writer.last.as_ref().is_some_and(|last| {
+            last.end.revision >= scan.end.revision
+                && (self.options.follow || last.sequence >= scan.sequence)
+        })
+    }
+
+    /// Scans the keys that `manifest` lacks, and commits it.
+    async fn save_scan(&self, writer: &mut Writer, manifest: Manifest) -> Result {
+        // However the scan ends, it must not cancel an increment that is being committed.
+        let has_increments = self.has_increments(writer, &manifest);
+        let stop = &self.options.stop;
+        let scan_ended = stop.child_token();
+        let scan = async {
+            let result = stop.run_until_cancelled(self.copy_rows(manifest)).await;
+            scan_ended.cancel();
+            Ok::<_, Error>(result.unwrap_or(Err(Error::Interrupted)))
+        };
+        let increments = async {
+            if has_increments {
+                self.save_increments(writer, &scan_ended).await?;
+            }
+            Ok::<_, Error>(())
+        };
+
+        let joined = future::try_join(Box::pin(scan), Box::pin(increments)).await;
+        match joined.and_then(|(scanned, ())| scanned) {
+            Ok(manifest) => self.commit_scan(writer, manifest).await,
             Err(Error::Corrupt(error)) => {
                 let message = format!("{error}; use --full to start a new full backup");
-                return Err(Error::Corrupt(message));
+                Err(Error::Corrupt(message))
             }
             // A store whose disk is full discards history despite the hold.
             Err(Error::Client(error)) if error.is_compacted() => {
                 self.storage.delete(CHECKPOINT).await?;
                 let message = "the backup's revision was compacted: check the stores' free disk \
                     space, and run the command again";
-                return Err(Error::PreconditionFailed(message.into()));
+                Err(Error::PreconditionFailed(message.into()))
             }
-            Err(error) => return Err(error),
+            Err(error) => Err(error),
         }
-
-        let end = manifest.end;
-        self.commit(writer, manifest).await?;
-        self.storage.delete(CHECKPOINT).await?;
-        self.report(end, self.options.follow).await;
-        Ok(())
     }
 
     /// Scans the cluster and writes all rows for a full backup. For a differential backup, writes
     /// only the changes from the latest restore point.
-    async fn copy_rows(&self, writer: &mut Writer, manifest: &mut Manifest) -> Result {
-        writer.reset(manifest.chunks.clone());
-        let after = manifest
-            .chunks
-            .last()
-            .map(|chunk| chunk.max_key.clone())
-            .unwrap_or_default();
-
-        let span = Span::new(after.clone(), Bytes::new()).map_err(anyhow::Error::from)?;
-        let parts = self.options.scope.spans().into_iter();
-        let parts = Vec::from_iter(parts.filter_map(|part| part.intersection(&span)));
+    async fn copy_rows(&self, mut manifest: Manifest) -> Result<Manifest> {
+        // The keys of a damaged chunk are scanned again.
+        if !self.has_scanned.get() {
+            let check = |chunk: Chunk| async move {
+                let contents = if_intact(self.storage.read_checked(chunk.file).await)?;
+                Ok::<_, Error>(contents.map(|_| chunk))
+            };
+            let checked = stream::iter(manifest.chunks).map(check);
+            let intact = checked.buffer_unordered(CONCURRENT_READS);
+            manifest.chunks = intact.try_filter_map(future::ok).try_collect().await?;
+        }
 
         let mut saved = None;
         if manifest.kind == Kind::Differential {
-            saved = Some(self.saved_state(span).await?);
+            saved = Some(self.saved_state().await?);
         }
-        let pair = |item: ScanItem| (item.key, item.record);
-        let old = stream::iter(&saved).flat_map(|state| state.rows());
-        let revision = manifest.end.revision;
-        let new = stream::iter(parts)
-            .flat_map(|part| self.cluster.client.scan(scan_of(&part).at(revision)))
-            .map_err(Error::from);
-        let mut rows = pin!(join(old.map_ok(pair), new.map_ok(pair)));
+        let on_checkpoint = || {
+            self.has_scanned.set(true);
+            self.record_progress();
+        };
+        let scanner = Scanner {
+            cluster: self.cluster,
+            source: &self.source,
+            storage: &self.storage,
+            saved,
+            checkpointed: Cell::new(manifest.chunks.len()),
+            manifest: RefCell::new(manifest),
+            checkpoint_lock: Default::default(),
+            on_checkpoint: &on_checkpoint,
+        };
+        scanner.run(self.options.rate_limit).await
+    }
 
-        let mut progress = self.cluster.progress("scanning", self.options.rate_limit);
-        while let Some((key, old, new)) = rows.try_next().await? {
-            // A resumed scan starts at the last key that the checkpoint already has.
-            let is_saved = old == new || key == after;
-            let entry = match new {
-                Some(record) => Entry::put(key, record),
-                None => Entry::delete(key, manifest.end.revision),
+    /// Commits a finished scan after the increments that were saved during it.
+    async fn commit_scan(&self, writer: &mut Writer, mut manifest: Manifest) -> Result {
+        let first = manifest.sequence;
+        let mut manifests = writer.increments_since(&manifest).await?;
+        if !manifests.is_empty() {
+            let kind = Kind::Full;
+            let metadata = self.source.write_metadata(writer, kind, false).await?;
+            manifest = Manifest {
+                chunks: manifest.chunks,
+                changes: manifests.iter().flat_map(|it| it.chunks.clone()).collect(),
+                ..writer.manifest(kind, writer.latest.position, metadata)
             };
-            progress.advance(1, entry.size() as u64).await;
-            if !is_saved {
-                writer.push(entry).await?;
-            }
-
-            // A checkpoint lists all chunks, so a large backup writes one less often.
-            if writer.chunks.len() > manifest.chunks.len() + manifest.chunks.len() / 64 {
-                manifest.chunks.clone_from(&writer.chunks);
-                manifest.origin = Some(self.source.confirm_reads().await?);
-                self.storage.write(CHECKPOINT, &*manifest).await?;
-                self.record_progress();
-            }
         }
-        Ok(())
+
+        let (end, sequences) = (manifest.end, first..manifest.sequence.saturating_add(1));
+        self.commit(writer, manifest).await?;
+        self.storage.delete(CHECKPOINT).await?;
+        self.report(end, self.options.follow).await;
+
+        // Interrupted attempts leave chunks that reached no checkpoint.
+        manifests.extend(writer.last.clone());
+        let unused = self.storage.unused_data(sequences, &manifests).await?;
+        self.storage.delete_all(&unused).await
     }
 
     /// Saves changes until the backup is finished, or returns the position at which a full backup
-    /// is due. That is the end of the last increment, so every revision stays restorable.
-    async fn save_increments(&self, writer: &mut Writer) -> Result<Option<Position>> {
+    /// is due. That is the end of the last increment, so every revision stays restorable. During a
+    /// scan, it continues until one increment after `until` is cancelled.
+    async fn save_increments(
+        &self,
+        writer: &mut Writer,
+        until: &CancellationToken,
+    ) -> Result<Option<Position>> {
         let Some(revision) = writer.last.as_ref().map(|last| last.end.revision) else {
             return Ok(Some(self.source.position().await?));
         };
-        self.source.hold(writer.latest.id, revision).await?;
+        self.hold(writer, revision).await?;
         let mut watches = Vec::new();
         for span in self.options.scope.spans() {
             let watch = Watch::from(scan_of(&span))
@@ -461,30 +521,29 @@ impl Backup<'_> {
             watches,
             idle_timeout: self.cluster.timeout + WATCH_PROGRESS_INTERVAL,
             progress: (!self.options.follow)
-                .then(|| self.cluster.progress("changes", self.options.rate_limit)),
+                .then(|| self.cluster.progress("changes", 0, self.options.rate_limit)),
         };
 
         loop {
             // Check this before reading the position, so that the last increment includes every
             // write that was acknowledged before the request to stop.
             let is_stopping = self.options.stop.is_cancelled();
+            let is_last = until.is_cancelled();
             let next_increment = sleep(self.options.interval);
             let end = self.source.position().await?;
             self.save_through(writer, &mut feed, end).await?;
 
             let continues = self.options.follow && !is_stopping;
             self.report(end, continues).await;
-            if !self.options.stop.is_cancelled() && self.is_full_due(writer, end) {
+            let is_scanning = self.scan_revision.get().is_some();
+            if !is_scanning && !until.is_cancelled() && self.is_full_due(writer, end) {
                 return Ok(Some(end));
             }
-            if !continues {
+            if is_last || !(continues || is_scanning) {
                 return Ok(None);
             }
-            feed.copy_until(
-                writer,
-                self.options.stop.run_until_cancelled(next_increment),
-            )
-            .await?;
+            feed.copy_until(writer, until.run_until_cancelled(next_increment))
+                .await?;
         }
     }
 
@@ -508,7 +567,8 @@ impl Backup<'_> {
             self.source.confirm_reads().await?;
             writer.confirm(end).await?;
             self.record_progress();
-            if !self.options.follow && !self.needs_full.get() {
+            if !self.options.follow && !self.needs_full.get() && self.scan_revision.get().is_none()
+            {
                 (self.options.on_saved)(end, None)?;
             }
             return Ok(());
@@ -524,7 +584,7 @@ impl Backup<'_> {
                 let mut manifest = writer.manifest(kind, sample, metadata.clone());
                 manifest.timeline = std::mem::take(&mut timeline);
                 self.commit(writer, manifest).await?;
-                self.source.hold(writer.latest.id, sample.revision).await?;
+                self.hold(writer, sample.revision).await?;
             } else {
                 timeline.push(sample);
             }
@@ -541,11 +601,6 @@ impl Backup<'_> {
         }
         Ok((self.options.on_saved)(manifest.end, Some(manifest))?)
     }
-}
-
-fn scan_of(span: &Span) -> Scan {
-    let bound = |key: &Bytes| (!key.is_empty()).then(|| key.clone());
-    Scan::all().bounds(bound(span.start()), bound(span.end()))
 }
 
 /// The watches of a scope, which are copied to a writer in whole revisions.
@@ -613,7 +668,7 @@ impl ChangeFeed {
                         Entry::delete(change.key, revision)
                     }
                 };
-                if let Some(progress) = &mut self.progress {
+                if let Some(progress) = &self.progress {
                     progress.advance(1, entry.size() as u64).await;
                 }
                 writer.push(entry).await?;

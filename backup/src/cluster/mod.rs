@@ -3,6 +3,8 @@
 pub(crate) mod connection;
 pub mod create;
 mod join;
+mod parallel;
 pub mod restore;
+mod scan;
 pub(crate) mod source;
 pub(crate) mod state;

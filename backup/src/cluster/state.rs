@@ -3,53 +3,72 @@
 //! The changes since the full backup go into a temporary database, which keeps the last one of each
 //! key. The reader merges that database with the sorted chunks of the full backup.
 
-use std::fs::Permissions;
+use std::fs::{self, File, Permissions};
+use std::ops::Bound;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use anyhow::Context;
+use bytes::Bytes;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use futures::stream::LocalBoxStream;
 use futures::{StreamExt, TryStreamExt, future, stream};
 use holdfast_client::ScanItem;
+use holdfast_common::env::blocking;
 use holdfast_common::types::key::{Key, Span};
 use tempfile::TempDir;
 
 use super::join::join;
 use crate::catalog::RestorePoint;
 use crate::error::{Error, Result};
-use crate::format::{self, DataFile, Entry};
+use crate::format::{self, Chunk, Entry};
 use crate::storage::{CONCURRENT_READS, Storage};
+use crate::writer::CHUNK_BYTES;
 
 /// Size of the temporary database's cache and of each of its write buffers.
 const BUFFER_BYTES: u64 = 8 << 20;
 
 const TEMPORARY_ERROR: &str = "cannot use the temporary directory (TMPDIR)";
 
+/// Prefix of the temporary directory's name, and the name of the database in it.
+const TEMPORARY_PREFIX: &str = "holdfast-backup-";
+const DATABASE: &str = "sorted-changes";
+
 /// The rows of a span at a restore point.
 pub(crate) struct State {
     storage: Storage,
-    span: Span,
-    /// The chunks of the full backup that overlap the span.
-    full: Vec<DataFile>,
+    pub(crate) span: Span,
+    /// The chunks of the full backup that overlap the span, in key order.
+    full: Vec<Chunk>,
     changes: Changes,
+    /// Runs of rows from the full backup and from the changes, sorted by their first key.
+    blocks: Vec<Block>,
+}
+
+/// The first key and the approximate size of about one chunk of rows.
+struct Block {
+    key: Bytes,
+    rows: u64,
+    bytes: u64,
 }
 
 impl State {
-    /// Reads the changes to `span` into a temporary database.
+    /// Reads the changes to `span` into a temporary database. Reads no chunk of the full backup.
     pub(crate) async fn read(point: &RestorePoint, span: Span) -> Result<Self> {
-        let mut files = point.manifests().map(|manifest| {
-            let chunks = manifest.chunks.iter().filter(|chunk| chunk.overlaps(&span));
-            chunks.map(|chunk| chunk.file)
-        });
-        let state = Self {
+        let base = point.earlier.first().unwrap_or(&point.last);
+        let overlaps = |chunk: &&Chunk| chunk.overlaps(&span);
+        let later = point.manifests().skip(1).flat_map(|it| &it.chunks);
+        let files = base.changes.iter().chain(later).filter(overlaps);
+        let mut state = Self {
             storage: point.storage.clone(),
             span: span.clone(),
-            full: files.next().into_iter().flatten().collect(),
+            full: base.chunks.iter().filter(overlaps).cloned().collect(),
             changes: Changes::create().context(TEMPORARY_ERROR)?,
+            blocks: Vec::new(),
         };
 
         // The chunks are applied in order, so the last change of each key replaces the others.
-        let mut chunks = stream::iter(files.flatten())
+        let mut chunks = stream::iter(files.map(|chunk| chunk.file))
             .map(|file| async move { (file, point.storage.read_checked(file).await) })
             .buffered(CONCURRENT_READS);
         while let Some((file, contents)) = chunks.next().await {
@@ -57,17 +76,56 @@ impl State {
             entries.retain(|entry| entry.revision <= point.revision && span.contains(&entry.key));
             state.changes.apply(entries).await?;
         }
+
+        // A manifest has only the compressed size of a chunk. LZ4 compresses at most 255 to 1.
+        state.blocks = state.changes.blocks().await?;
+        state.blocks.extend(state.full.iter().map(|chunk| Block {
+            key: chunk.min_key.clone(),
+            rows: chunk.rows.into(),
+            bytes: (255 * u64::from(chunk.file.bytes)).min(CHUNK_BYTES as u64),
+        }));
+        state.blocks.sort_by_key(|block| block.key.clone());
         Ok(state)
     }
 
-    /// Streams the rows in key order. Each call reads the full backup again.
-    pub(crate) fn rows(&self) -> LocalBoxStream<'_, Result<ScanItem>> {
-        let full = stream::iter(&self.full)
-            .then(|file| self.storage.read_data::<Entry>(*file))
+    /// Returns an upper bound on the number of rows.
+    pub(crate) fn max_rows(&self) -> u64 {
+        self.blocks.iter().map(|block| block.rows).sum()
+    }
+
+    /// Returns the approximate size of the rows.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.blocks.iter().map(|block| block.bytes).sum()
+    }
+
+    /// Returns ascending keys inside the span that divide it into up to `parts` of similar size,
+    /// each of at least about one chunk.
+    pub(crate) fn split_keys(&self, parts: u64) -> Vec<Bytes> {
+        let part_bytes = self.bytes().div_ceil(parts).max(CHUNK_BYTES as u64);
+        let mut keys = Vec::new();
+        let mut offset = 0;
+        for Block { key, bytes, .. } in &self.blocks {
+            let is_due = offset / part_bytes > keys.len() as u64;
+            if is_due && key > keys.last().unwrap_or(self.span.start()) {
+                keys.push(key.clone());
+            }
+            offset += bytes;
+        }
+        keys
+    }
+
+    /// Streams the rows of `span`, which must be within the state's own, in key order. Each call
+    /// reads those chunks of the full backup again.
+    pub(crate) fn rows(&self, span: Span) -> LocalBoxStream<'_, Result<ScanItem>> {
+        let first = self.full.partition_point(|it| it.max_key < *span.start());
+        let chunks = self.full[first..].iter();
+        let chunks = Vec::from_iter(chunks.take_while(|chunk| chunk.overlaps(&span)));
+        let changes = stream::iter(self.changes.entries(&span));
+        let full = stream::iter(chunks)
+            .then(|chunk| self.storage.read_data::<Entry>(chunk.file))
             .map_ok(|entries| stream::iter(entries).map(Ok::<_, Error>))
             .try_flatten()
-            .try_filter(|entry| future::ready(self.span.contains(&entry.key)));
-        let changes = stream::iter(self.changes.entries());
+            .try_filter(move |entry| future::ready(span.contains(&entry.key)));
         join(
             full.map_ok(Entry::into_row),
             changes.map_ok(Entry::into_row),
@@ -89,15 +147,21 @@ struct Changes {
     keyspace: Keyspace,
     _database: Database,
     _directory: TempDir,
+    /// Marks the directory as in use.
+    _lock: File,
 }
 
 impl Changes {
     fn create() -> anyhow::Result<Self> {
+        remove_abandoned(&std::env::temp_dir());
         let directory = tempfile::Builder::new()
-            .prefix("holdfast-backup-")
+            .prefix(TEMPORARY_PREFIX)
             .permissions(Permissions::from_mode(0o700))
             .tempdir()?;
-        let database = Database::builder(directory.path())
+        let lock = File::open(directory.path())?;
+        // Where a directory cannot be locked, no other process can lock and remove it either.
+        let _ = lock.try_lock();
+        let database = Database::builder(directory.path().join(DATABASE))
             .cache_size(BUFFER_BYTES)
             .worker_threads(2)
             .open()?;
@@ -108,6 +172,7 @@ impl Changes {
             keyspace: database.keyspace("changes", || options)?,
             _database: database,
             _directory: directory,
+            _lock: lock,
         })
     }
 
@@ -120,13 +185,78 @@ impl Changes {
                 .insert(&key[..], &postcard::to_stdvec(&entry)?[..])
                 .context(TEMPORARY_ERROR)
         };
-        tokio::task::spawn_blocking(|| entries.into_iter().try_for_each(insert)).await?
+        blocking::run(|| entries.into_iter().try_for_each(insert)).await?
     }
 
-    fn entries(&self) -> impl Iterator<Item = Result<Entry>> {
-        self.keyspace.iter().map(|row| {
+    async fn blocks(&self) -> anyhow::Result<Vec<Block>> {
+        let keyspace = self.keyspace.clone();
+        let read = move || {
+            let mut blocks = Vec::<Block>::new();
+            for row in keyspace.iter() {
+                let (key, entry) = row.into_inner().context(TEMPORARY_ERROR)?;
+                let bytes = (size_of::<Entry>() + entry.len()) as u64;
+                match blocks.last_mut() {
+                    Some(last) if last.bytes < CHUNK_BYTES as u64 => {
+                        last.rows += 1;
+                        last.bytes += bytes;
+                    }
+                    _ => blocks.push(Block {
+                        key: Bytes::copy_from_slice(&key),
+                        rows: 1,
+                        bytes,
+                    }),
+                }
+            }
+            Ok(blocks)
+        };
+        blocking::run(read).await?
+    }
+
+    fn entries(&self, span: &Span) -> impl Iterator<Item = Result<Entry>> + use<> {
+        let bound = |key: &Bytes| (!key.is_empty()).then(|| key.to_vec());
+        let start = bound(span.start()).map_or(Bound::Unbounded, Bound::Included);
+        let end = bound(span.end()).map_or(Bound::Unbounded, Bound::Excluded);
+        self.keyspace.range::<Vec<u8>, _>((start, end)).map(|row| {
             let value = row.value().context(TEMPORARY_ERROR)?;
             Ok(postcard::from_bytes(&value).context(TEMPORARY_ERROR)?)
         })
+    }
+}
+
+/// Removes the temporary directories of killed commands. A directory gets its database only after
+/// it is locked. One that remains only takes space, so errors are ignored.
+fn remove_abandoned(parent: &Path) {
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(TEMPORARY_PREFIX)
+            && path.join(DATABASE).is_dir()
+            && File::open(&path).is_ok_and(|directory| directory.try_lock().is_ok())
+        {
+            let _ = fs::remove_dir_all(path);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_abandoned_directories_are_removed() -> Result {
+        let parent = tempfile::tempdir()?;
+        let path = |name: &str| parent.path().join(format!("{TEMPORARY_PREFIX}{name}"));
+        let names = ["killed", "running", "location"];
+        for (name, contents) in names.into_iter().zip([DATABASE, DATABASE, format::DATA]) {
+            fs::create_dir_all(path(name).join(contents))?;
+        }
+        let lock = File::open(path("running"))?;
+        lock.lock()?;
+
+        remove_abandoned(parent.path());
+        assert_eq!(names.map(|name| path(name).exists()), [false, true, true]);
+        Ok(())
     }
 }

@@ -3,7 +3,8 @@
 //! The lock only rejects a second writer early. Safety does not depend on it, because a manifest is
 //! created only if its number is free.
 
-use std::fs::{File, TryLockError};
+use std::fs::{self, File, TryLockError};
+use std::path::Path;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -11,6 +12,7 @@ use tokio::time::sleep;
 
 use super::Storage;
 use crate::error::{Error, Result};
+use crate::format::{CHECKPOINT, DATA, LATEST, MANIFESTS, sequence_of};
 
 /// A file with the writer's random ID and a number that changes with each heartbeat.
 const LOCK: &str = "LOCK";
@@ -20,10 +22,13 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 impl Storage {
     /// Runs `work` as the only writer.
     pub async fn with_lock(&self, work: impl Future<Output = Result>) -> Result {
-        if let Some(directory) = &self.directory {
-            let directory = File::open(directory)?;
+        if let Some(path) = &self.directory {
+            let directory = File::open(path)?;
             match directory.try_lock() {
-                Ok(()) => return work.await,
+                Ok(()) => {
+                    remove_partial_files(path);
+                    return work.await;
+                }
                 Err(TryLockError::WouldBlock) => return Err(other_writer()),
                 // Some network file systems cannot lock a directory.
                 Err(TryLockError::Error(_)) => {}
@@ -62,6 +67,22 @@ impl Storage {
                 Ok(Some((other, _))) if other != owner => return,
                 Ok(_) => drop(self.write(LOCK, &(owner, clock::random_id())).await),
                 Err(_) => {}
+            }
+        }
+    }
+}
+
+/// Removes the files that a killed writer was writing. `object_store` names them `NAME#NUMBER`, and
+/// omits them from lists. A file that remains only takes space, so errors are ignored.
+fn remove_partial_files(location: &Path) {
+    for directory in ["", DATA, MANIFESTS] {
+        let entries = fs::read_dir(location.join(directory));
+        for entry in entries.into_iter().flatten().flatten() {
+            let name = Path::new(directory).join(entry.file_name());
+            if let Some((name, _)) = name.to_string_lossy().split_once('#')
+                && (matches!(name, CHECKPOINT | LATEST) || sequence_of(name).is_some())
+            {
+                let _ = fs::remove_file(entry.path());
             }
         }
     }

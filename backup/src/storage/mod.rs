@@ -4,7 +4,9 @@ pub(crate) mod archive;
 mod lock;
 mod s3;
 
+use std::collections::HashSet;
 use std::fs::{DirBuilder, File};
+use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,10 +23,12 @@ use serde::de::DeserializeOwned;
 
 use self::archive::Archive;
 use crate::error::{Error, Result};
-use crate::format::{self, DATA, DataFile, MANIFESTS, MAX_FILE_BYTES, damaged};
+use crate::format::{self, DATA, DataFile, MANIFESTS, MAX_FILE_BYTES, Manifest, damaged};
 
 /// Number of data files that a command reads at once.
 pub(crate) const CONCURRENT_READS: usize = 4;
+
+const CONCURRENT_DELETES: usize = 16;
 
 /// A backup location. Writes are atomic and durable.
 #[derive(Clone)]
@@ -181,6 +185,13 @@ impl Storage {
         Ok(())
     }
 
+    /// Writes an encoded data file that is named after `sequence`.
+    pub(crate) async fn put_data(&self, sequence: u64, contents: Bytes) -> Result<DataFile> {
+        let file = DataFile::new(sequence, &contents);
+        self.put(&file.name(), contents).await?;
+        Ok(file)
+    }
+
     /// Creates a file. Fails if another writer has created it.
     pub async fn write_new(&self, name: &str, value: &impl Serialize) -> Result {
         let path = name.into();
@@ -206,6 +217,29 @@ impl Storage {
             Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Deletes the files of a list of names and sizes.
+    pub(crate) async fn delete_all(&self, files: &[(String, u64)]) -> Result {
+        stream::iter(files)
+            .map(Ok)
+            .try_for_each_concurrent(CONCURRENT_DELETES, |(name, _)| self.delete(name))
+            .await
+    }
+
+    /// Returns the name and size of each data file that is named after one of the `sequences`, but
+    /// belongs to none of the `kept` manifests.
+    pub(crate) async fn unused_data(
+        &self,
+        sequences: Range<u64>,
+        kept: &[Manifest],
+    ) -> Result<Vec<(String, u64)>> {
+        let used = kept.iter().flat_map(Manifest::own_files);
+        let used: HashSet<String> = used.map(DataFile::name).collect();
+        let select = |sequence, name: &str, size| {
+            (sequences.contains(&sequence) && !used.contains(name)).then(|| (name.to_owned(), size))
+        };
+        self.list(DATA, select).await
     }
 
     /// Lists the manifests or the data files in no particular order. `select` receives the sequence

@@ -34,7 +34,7 @@ pub(crate) struct PresplitArgs {
     scatter: bool,
 }
 
-/// Splits at every key and waits for completion.
+/// Splits at every key. With `--no-wait`, returns once the last operators have started.
 pub(super) async fn split(args: &PresplitArgs, change: &ChangeArgs) -> CliResult {
     let mut keys = Vec::from_iter(args.keys.iter().map(|key| key.as_bytes().to_vec()));
     if let Some(file) = &args.file {
@@ -48,14 +48,12 @@ pub(super) async fn split(args: &PresplitArgs, change: &ChangeArgs) -> CliResult
     keys.sort_unstable();
     keys.dedup();
 
-    if change.no_wait {
-        output::note("--no-wait has no effect with --key or --file: this command runs the splits");
-    }
-
     let api = change.admin.api()?;
     let bar = output::progress_bar(keys.len() as u64 * if args.scatter { 2 } else { 1 });
     let progress = move |done| bar.set_position(done);
-    let failed = api.presplit(&keys, args.scatter, progress).await?;
+    let failed = api
+        .presplit(&keys, args.scatter, !change.no_wait, progress)
+        .await?;
 
     let summary = json!({"keys": keys.len(), "failed": failed});
     let text = format!("{} keys, {} failures", keys.len(), failed.len());

@@ -4,12 +4,14 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
 use clap::Args;
+use holdfast_backup::Error;
 use holdfast_backup::catalog::{Catalog, Target};
 use holdfast_backup::restore::{AccessSource, OnConflict, Restore, RestoreSummary};
 
 use super::{ClusterArgs, parse_rate, parse_time};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
+use crate::signals::StopSignals;
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
@@ -65,9 +67,17 @@ pub(super) async fn run(args: RestoreArgs) -> CliResult {
         _ => OnConflict::Fail,
     };
 
-    let summary = match &args.prefix {
-        Some(prefix) => restore.prefix(prefix.as_bytes(), on_conflict).await?,
-        None => restore.whole(access).await?,
+    // Handle the signals, so that the restore is dropped and removes its temporary files.
+    let mut signals = StopSignals::install()?;
+    let work = async {
+        match &args.prefix {
+            Some(prefix) => restore.prefix(prefix.as_bytes(), on_conflict).await,
+            None => restore.whole(access).await,
+        }
+    };
+    let summary = tokio::select! {
+        summary = Box::pin(work) => summary?,
+        () = signals.next() => return Err(Error::Interrupted.into()),
     };
 
     output::summary(args.output, &summary, describe(&summary))?;

@@ -30,7 +30,8 @@ enum Step<'a> {
 
 impl AdminClient {
     /// Splits at any number of sorted `keys`, and optionally scatters the ranges that start at
-    /// them. Reports the number of completed splits and scatters to `progress`.
+    /// them. Reports the number of completed splits and scatters to `progress`. Unless
+    /// `wait` is set, returns once the last operators have started.
     ///
     /// Stops early if splits or scatters keep failing for a minute, and returns their messages.
     ///
@@ -41,6 +42,7 @@ impl AdminClient {
         &self,
         keys: &[Vec<u8>],
         scatter: bool,
+        wait: bool,
         mut progress: impl FnMut(u64),
     ) -> Result<Vec<String>, Error> {
         // Report a wrong address now, instead of after the retries.
@@ -55,10 +57,14 @@ impl AdminClient {
 
         let mut done = 0;
         let mut failed = Vec::new();
-        for round in rounds {
+        let count = rounds.len();
+        for (number, round) in (1..).zip(rounds) {
+            // Each round needs the ranges of the previous one.
+            let wait = wait || number < count;
+
             // Results are taken in order, so that new steps cannot starve one that is backing off
             // at the `max_operators` limit.
-            let steps = Vec::from_iter(round.into_iter().map(|step| self.retry_step(step)));
+            let steps = Vec::from_iter(round.into_iter().map(|step| self.retry_step(step, wait)));
             let mut results = stream::iter(steps).buffered(CONCURRENCY);
             while failed.len() < CONCURRENCY
                 && let Some(result) = results.next().await
@@ -77,11 +83,11 @@ impl AdminClient {
         Ok(failed)
     }
 
-    async fn retry_step(&self, step: Step<'_>) -> Result<(), Error> {
+    async fn retry_step(&self, step: Step<'_>, wait: bool) -> Result<(), Error> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         let mut backoff = INITIAL_BACKOFF;
         loop {
-            match Box::pin(self.try_step(step)).await {
+            match Box::pin(self.try_step(step, wait)).await {
                 Err(error) if is_retryable(&error) && Instant::now() < deadline => {}
                 result => return result,
             }
@@ -90,22 +96,20 @@ impl AdminClient {
         }
     }
 
-    async fn try_step(&self, step: Step<'_>) -> Result<(), Error> {
+    async fn try_step(&self, step: Step<'_>, wait: bool) -> Result<(), Error> {
         let unknown = || Error::Unavailable("a new range is not in the range map yet".to_owned());
         match step {
             Step::Split(key) => {
                 if self.starts_range(key).await? {
                     return Ok(());
                 }
-                self.wait_done(self.split_at(key).await?).await?;
-                self.starts_range(key)
-                    .await?
-                    .then_some(())
-                    .ok_or_else(unknown)
+                self.finish(self.split_at(key).await?, wait).await?;
+                let is_done = !wait || self.starts_range(key).await?;
+                is_done.then_some(()).ok_or_else(unknown)
             }
             Step::Scatter(key) => {
                 let range = self.range_of(key).await?.ok_or_else(unknown)?;
-                self.wait_done(self.scatter(range.id).await?).await
+                self.finish(self.scatter(range.id).await?, wait).await
             }
         }
     }
@@ -117,10 +121,12 @@ impl AdminClient {
         }))
     }
 
-    /// Waits for an operator, and returns a conflict if it has failed or was cancelled.
-    async fn wait_done(&self, operator: Operator) -> Result<(), Error> {
-        let operator = self.wait(operator).await?;
-        if operator.state == OperatorState::Done {
+    /// Optionally waits for an operator. Returns a conflict if it has failed or was cancelled.
+    async fn finish(&self, mut operator: Operator, wait: bool) -> Result<(), Error> {
+        if wait {
+            operator = self.wait(operator).await?;
+        }
+        if matches!(operator.state, OperatorState::Done | OperatorState::Running) {
             return Ok(());
         }
         let reason = operator.reason.unwrap_or_default();
@@ -188,7 +194,7 @@ mod tests {
         replies.push(range_from("m"));
         let member = MockRouter::start(replies).await;
         let admin = AdminClient::new(&member.address, &ClientOptions::default())?;
-        let result = admin.presplit(&[b"m".to_vec()], false, |_| ()).await;
+        let result = admin.presplit(&[b"m".to_vec()], false, true, |_| ()).await;
 
         let requests = member.requests();
         let splits = requests.iter().filter(|it| it.starts_with("POST"));

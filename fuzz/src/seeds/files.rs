@@ -48,7 +48,7 @@ pub(super) fn seeds() -> Vec<Seed> {
         Seed::new("import", name, InputBuilder::new(flags).rest(contents))
     };
     let mut seeds = vec![
-        Seed::new("backup", "location", location(2)),
+        Seed::new("backup", "location", location(3)),
         Seed::new("backup", "version-1", location(1)),
         Seed::new(
             "backup",
@@ -116,6 +116,7 @@ fn location(version: u8) -> Vec<u8> {
             },
             scope: latest.scope.clone(),
             origin: None,
+            changes: Vec::new(),
         }));
     }
     input.rest(&[])
@@ -123,7 +124,7 @@ fn location(version: u8) -> Vec<u8> {
 
 fn archive() -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
-    for (name, contents) in backup::files(&location(2)) {
+    for (name, contents) in backup::files(&location(3)) {
         let mut header = tar::Header::new_ustar();
         header.set_size(contents.len() as u64);
         builder

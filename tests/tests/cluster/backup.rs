@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures::TryStreamExt;
-use holdfast_backup::format::{Entry, Kind};
+use holdfast_backup::catalog::{Catalog, Target};
+use holdfast_backup::format::{CHECKPOINT, Entry, Kind, Manifest};
 use holdfast_backup::scope::Scope;
 use holdfast_backup::storage::Storage;
 use holdfast_backup::writer::Writer;
@@ -133,6 +134,113 @@ async fn backup_continues_across_compactions() -> Result<()> {
     cluster.assert_no_errors()
 }
 
+fn location(cluster: &Cluster) -> Result<Storage> {
+    let path = cluster.dir().join("backup");
+    Ok(Storage::open(&path.to_string_lossy(), true)?)
+}
+
+/// Waits until a scan has saved a chunk that starts at `key`, and returns its checkpoint.
+async fn await_chunk(cluster: &Cluster, key: &str) -> Result<Manifest> {
+    let storage = location(cluster)?;
+    let is_saved = async || {
+        let checkpoint = storage.read::<Manifest>(CHECKPOINT).await?;
+        Ok(checkpoint.is_some_and(|it| it.chunks.iter().any(|chunk| chunk.min_key == key)))
+    };
+    cluster
+        .admin()
+        .wait_until("the chunk is saved", TIMEOUT, is_saved)
+        .await?;
+    storage.read(CHECKPOINT).await?.context("no checkpoint")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn increments_continue_during_a_full_backup_that_is_resumed() -> Result<()> {
+    let cluster = &start_cluster(ClusterOptions::servers(1)).await?;
+    let client = &Client::new(cluster.client().url())?;
+    cluster.admin().disable_schedulers().await?;
+    client.put("k/big", vec![7; 4 << 20]).await?;
+    for key in ["k/changed", "k/deleted", "k/same"] {
+        client.put(key, "1").await?;
+    }
+    backup(cluster, "create", 0).await?;
+
+    // The first key fills a chunk, and the rate limit then stops the scan for weeks.
+    let args = "create --full --follow --interval 100ms --rate-limit 1";
+    let mut follower = command(cluster, args)?.spawn()?;
+    await_chunk(cluster, "k/big").await?;
+    client.delete("k/deleted").await?;
+    let revision = client.put("k/changed", "2").await?.revision;
+    let latest = async || {
+        let catalog = Catalog::load(location(cluster)?).await?;
+        anyhow::Ok(catalog.resolve(Target::Latest).await?)
+    };
+    let is_saved = async || Ok(latest().await?.revision >= revision);
+    cluster
+        .admin()
+        .wait_until("an increment is saved", TIMEOUT, is_saved)
+        .await?;
+    ensure!(latest().await?.last.base.sequence == 1, "the scan ended");
+    follower.kill().await?;
+
+    client.put("k/new", "3").await?;
+    ensure!(!compact(cluster, client).await?, "the scan has no hold");
+    let text = backup(cluster, "create", 0).await?;
+    ensure!(text.contains("resuming the full backup"), "{text}");
+
+    // The new full backup needs files that are named after the pruned manifests.
+    backup(cluster, "prune --keep 1", 0).await?;
+    backup(cluster, "verify", 0).await?;
+    let point = latest().await?;
+    let full = point.manifests().next().context("no manifest")?;
+    ensure!(full.rows() == 4 && !full.changes.is_empty(), "{full:?}");
+    restore_undoes_deletes(cluster, client).await?;
+
+    // Without its history, a scan starts again, and the chunk that it had saved is removed.
+    backup(cluster, "create", 0).await?;
+    let mut killed = command(cluster, "create --full --rate-limit 1")?.spawn()?;
+    let abandoned = await_chunk(cluster, "k/big").await?;
+    killed.kill().await?;
+    let revision = client.put("k/big", "small").await?.revision;
+    client.discard_history(revision).await?;
+    let text = backup(cluster, "create --full", 0).await?;
+    ensure!(text.contains("starting again"), "{text}");
+    let chunk = abandoned.chunks[0].file;
+    ensure!(location(cluster)?.read_checked(chunk).await.is_err());
+    restore_undoes_deletes(cluster, client).await?;
+    cluster.assert_no_errors()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ranges_are_scanned_independently_at_one_revision() -> Result<()> {
+    let cluster = &start_cluster(ClusterOptions::servers(1)).await?;
+    let client = &Client::new(cluster.client().url())?;
+    lose_middle_range(cluster, client).await?;
+
+    // The last range is saved while the one before it is unavailable.
+    let mut killed = command(cluster, "create")?.spawn()?;
+    let revision = await_chunk(cluster, "n").await?.end.revision;
+    killed.kill().await?;
+    cluster.start_member("store-2").await?;
+    for key in ["m", "m2", "n", "z"] {
+        client.put(key, "2").await?;
+    }
+    let text = backup(cluster, "create", 0).await?;
+    ensure!(text.contains("resuming the full backup"), "{text}");
+
+    let catalog = Catalog::load(location(cluster)?).await?;
+    let full = catalog.manifest(1).await?;
+    let mut saved = Vec::new();
+    for chunk in &full.chunks {
+        let entries = catalog.storage.read_data::<Entry>(chunk.file).await?;
+        saved.extend(entries.into_iter().map(Entry::into_row));
+    }
+    let rows = client.scan(Scan::all().at(revision));
+    let rows = rows.map_ok(|row| (row.key, Some(row.record)));
+    assert_eq!(saved, rows.try_collect::<Vec<_>>().await?);
+    ensure!(saved.len() == 3 && full.end.revision == revision);
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_does_not_combine_two_histories() -> Result<()> {
     let cluster = &start_cluster(ClusterOptions::servers(1)).await?;
@@ -189,7 +297,7 @@ async fn backup_does_not_combine_two_histories() -> Result<()> {
 /// Saves a delete that the cluster lacks, as if a store had lost it but the sequencer had kept the
 /// later mark. Real snapshots have that effect only if they are taken within milliseconds.
 async fn save_lost_delete(cluster: &Cluster, client: &Client) -> Result<()> {
-    let storage = Storage::open(&cluster.dir().join("backup").to_string_lossy(), false)?;
+    let storage = location(cluster)?;
     let id = client.status().await?.cluster;
     let mut writer = Writer::open(storage, &id, &Scope::default(), false).await?;
     let last = writer.last.clone().context("no backup")?;
@@ -208,21 +316,7 @@ async fn partial_backup_does_not_need_a_lost_range() -> Result<()> {
     let cluster = &start_cluster(options).await?;
     let admin = cluster.admin();
     let client = &Client::new(cluster.client().url())?;
-    admin.disable_schedulers().await?;
-    admin
-        .configure(json!({"replication_factor": 1, "schedulers": {"repair": false}}))
-        .await?;
-    for key in ["a", "m", "n"] {
-        client.put(key, "1").await?;
-        admin.split(key).await?;
-    }
-    cluster.add_store("store-2").await?;
-    let lost = admin.range_of("m").await?.id;
-    let has_moved = async || Ok(admin.move_replica(lost, 1, 2).await.is_ok());
-    admin
-        .wait_until("the range has moved", TIMEOUT, has_moved)
-        .await?;
-    cluster.kill("store-2")?;
+    lose_middle_range(cluster, client).await?;
 
     for kind in ["full", "differential", "incremental"] {
         for prefix in ["b", "z"] {
@@ -268,6 +362,27 @@ async fn partial_backup_does_not_need_a_lost_range() -> Result<()> {
     }
     let restored = Client::new(target.client().url())?;
     ensure!(restored.count(Scan::all()).await?.keys == 8);
+    Ok(())
+}
+
+/// Gives each of the keys `a`, `m` and `n` a range, and kills `store-2`, the only one that has `m`.
+async fn lose_middle_range(cluster: &Cluster, client: &Client) -> Result<()> {
+    let admin = cluster.admin();
+    admin.disable_schedulers().await?;
+    admin
+        .configure(json!({"replication_factor": 1, "schedulers": {"repair": false}}))
+        .await?;
+    for key in ["a", "m", "n"] {
+        client.put(key, "1").await?;
+        admin.split(key).await?;
+    }
+    cluster.add_store("store-2").await?;
+    let lost = admin.range_of("m").await?.id;
+    let has_moved = async || Ok(admin.move_replica(lost, 1, 2).await.is_ok());
+    admin
+        .wait_until("the range has moved", TIMEOUT, has_moved)
+        .await?;
+    cluster.kill("store-2")?;
     Ok(())
 }
 

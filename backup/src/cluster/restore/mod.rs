@@ -13,25 +13,20 @@ mod prefix;
 mod splits;
 mod whole;
 
+use std::cell::Cell;
 use std::pin::pin;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_client::{Client, Record, Scan, ScanItem};
-use holdfast_common::types::limits::MAX_BATCH_OPS;
 use serde::Serialize;
 
 use super::connection::Cluster;
+use super::parallel::{cut, next_batch, row_bytes};
+use super::state::State;
 use crate::catalog::{Catalog, Target};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::progress::Progress;
-
-/// Size from which a batch takes no more rows. With one more row of the maximum size, its base64
-/// form is still within the router's body limit.
-const BATCH_BYTES: usize = 512 << 10;
-
-/// Maximum number of batches in flight.
-const CONCURRENT_BATCHES: usize = 4;
 
 /// The users, roles and tokens that a whole restore brings back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +97,18 @@ pub struct KeyCounts {
     pub conflicts: u64,
 }
 
+impl KeyCounts {
+    fn plus(self, other: Self) -> Self {
+        Self {
+            restored: self.restored + other.restored,
+            existing: self.existing + other.existing,
+            expired: self.expired + other.expired,
+            lease_ended: self.lease_ended + other.lease_ended,
+            conflicts: self.conflicts + other.conflicts,
+        }
+    }
+}
+
 /// The result of a restore.
 #[derive(Serialize)]
 pub struct RestoreSummary {
@@ -125,51 +132,50 @@ async fn has_keys(client: &Client, scan: Scan) -> Result<bool> {
     Ok(scan.try_next().await?.is_some())
 }
 
-fn row_bytes(row: &ScanItem) -> usize {
-    row.key.len() + row.record.value.len()
-}
-
 fn is_expired(record: &Record, now_ms: u64) -> bool {
     record.expires_ms.is_some_and(|ms| ms <= now_ms)
 }
 
-/// Calls `process` on concurrent batches of `rows`, and adds up the results.
-async fn for_each_batch(
-    rows: impl Stream<Item = Result<ScanItem>> + Unpin,
+/// Divides `state` into up to `streams` spans of similar size, and calls `process` on the batches
+/// of all spans concurrently, so that they load different ranges. Adds up the results.
+///
+/// `process` must be safe to repeat. The client backs off and retries until its timeout, but in an
+/// overloaded cluster one batch can wait longer. It is repeated while other batches succeed.
+pub(crate) async fn for_each_batch(
+    state: &State,
+    streams: u64,
     progress: Progress,
     process: impl AsyncFn(Vec<ScanItem>) -> Result<KeyCounts>,
 ) -> Result<KeyCounts> {
-    let batches = stream::try_unfold(
-        (rows.fuse(), progress),
-        |(mut rows, mut progress)| async move {
-            let mut batch = Vec::new();
-            let mut bytes = 0;
-            while batch.len() < MAX_BATCH_OPS
-                && bytes < BATCH_BYTES
-                && let Some(row) = rows.try_next().await?
-            {
-                bytes += row_bytes(&row);
-                batch.push(row);
+    let total = Cell::new(KeyCounts::default());
+    let load = async |span| -> Result {
+        let mut rows = state.rows(span).fuse();
+        loop {
+            let batch = next_batch(&mut rows).await?;
+            if batch.is_empty() {
+                return Ok(());
             }
+            let bytes: usize = batch.iter().map(row_bytes).sum();
             progress.advance(batch.len() as u64, bytes as u64).await;
-            Ok::<_, Error>((!batch.is_empty()).then_some((batch, (rows, progress))))
-        },
-    );
 
-    let mut results = pin!(
-        batches
-            .map_ok(|batch| process(batch))
-            .try_buffer_unordered(CONCURRENT_BATCHES)
-    );
-    let mut total = KeyCounts::default();
-    while let Some(counts) = results.try_next().await? {
-        total.restored += counts.restored;
-        total.existing += counts.existing;
-        total.expired += counts.expired;
-        total.lease_ended += counts.lease_ended;
-        total.conflicts += counts.conflicts;
-    }
-    Ok(total)
+            let counts = loop {
+                let before = total.get();
+                match process(batch.clone()).await {
+                    Err(error) if error.is_transient() && total.get() != before => {}
+                    result => break result?,
+                }
+            };
+            total.set(total.get().plus(counts));
+        }
+    };
+
+    let keys = state.split_keys(streams).into_iter();
+    let holes = Vec::from_iter(keys.map(|key| (key.clone(), key)));
+    stream::iter(cut(state.span.clone(), &holes))
+        .map(Ok)
+        .try_for_each_concurrent(None, load)
+        .await?;
+    Ok(total.get())
 }
 
 /// Compares each of the sorted `rows` with its record in the cluster, which is the second argument

@@ -3,7 +3,6 @@
 use std::cell::OnceCell;
 use std::convert::identity;
 
-use futures::TryStreamExt;
 use holdfast_client::{
     Client, Condition, Operation, OperationResult, PutBuilder, Record, Scan, ScanItem,
 };
@@ -11,15 +10,19 @@ use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::text::escape;
 use holdfast_common::types::key::Span;
 
-use super::splits::SplitPlan;
+use super::splits::presplit;
 use super::{
     KeyCounts, OnConflict, Restore, RestoreSummary, compare_with_cluster, for_each_batch, has_keys,
-    is_expired, row_bytes,
+    is_expired,
 };
 use crate::catalog::Target;
 use crate::cluster::connection::Cluster;
 use crate::cluster::state::State;
 use crate::error::{Error, Result};
+
+/// Number of spans that are loaded at once. Each takes one of the router's scans, which the clients
+/// of a live cluster need too.
+const STREAMS: u64 = 8;
 
 pub(super) async fn restore(
     restore: &Restore,
@@ -42,16 +45,19 @@ pub(super) async fn restore(
     // Look for conflicts in a separate pass, so that a rejected restore has written nothing.
     if !has_keys(client, Scan::prefix(prefix.to_vec())).await? {
         if is_admin {
-            presplit(cluster, &state).await?;
+            let split_bytes = cluster.admin.config().await?.split_bytes;
+            if let Err(error) = presplit(cluster, &state, split_bytes, STREAMS).await {
+                cluster.note(format!("warning: restoring without a pre-split: {error}"));
+            }
         }
     } else if on_conflict == OnConflict::Fail {
         check_conflicts(cluster, &state).await?;
     }
 
-    let progress = cluster.progress("restoring", restore.rate_limit);
+    let progress = cluster.progress("restoring", state.max_rows(), restore.rate_limit);
     let overwrite = on_conflict == OnConflict::Overwrite;
     let write = async |rows| write_batch(client, rows, overwrite).await;
-    let keys = for_each_batch(state.rows(), progress, write)
+    let keys = for_each_batch(&state, STREAMS, progress, write)
         .await
         .map_err(|error| Error::Unfinished(point.revision, error.into()))?;
 
@@ -86,22 +92,6 @@ async fn has_admin_access(cluster: &Cluster) -> Result<bool> {
         )),
         Err(_) => Ok(false),
     }
-}
-
-/// Splits and scatters the ranges of an empty prefix.
-async fn presplit(cluster: &Cluster, state: &State) -> Result {
-    let split_bytes = cluster.admin.config().await?.split_bytes;
-    let mut plan = SplitPlan::default();
-    let mut rows = state.rows();
-    let mut progress = cluster.progress("reading", 0);
-    while let Some(row) = rows.try_next().await? {
-        plan.add(&row, split_bytes);
-        progress.advance(1, row_bytes(&row) as u64).await;
-    }
-    if let Err(error) = plan.execute(cluster).await {
-        cluster.note(format!("warning: restoring without a pre-split: {error}"));
-    }
-    Ok(())
 }
 
 /// Returns true if `live` needs no restore. A put cannot reproduce the exact expiry time.
@@ -145,7 +135,8 @@ async fn check_conflicts(cluster: &Cluster, state: &State) -> Result {
         }
         Ok(counts)
     };
-    let counts = for_each_batch(state.rows(), cluster.progress("comparing", 0), check).await?;
+    let progress = cluster.progress("comparing", state.max_rows(), 0);
+    let counts = for_each_batch(state, STREAMS, progress, check).await?;
 
     let Some(key) = example.get() else {
         return Ok(());

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytesize::ByteSize;
-use futures::TryStreamExt;
 use holdfast_client::admin::backup::Restore as RestoreRecord;
 use holdfast_client::{Client, IngestLease, Scan, ScanItem};
 use holdfast_common::env::clock;
@@ -14,15 +13,18 @@ use holdfast_common::types::limits::MAX_BATCH_OPS;
 use holdfast_common::types::revision::Revision;
 
 use super::config::{SavedConfig, require_auth};
-use super::splits::SplitPlan;
+use super::splits::presplit;
 use super::{
     AccessSource, KeyCounts, Restore, RestoreSummary, compare_with_cluster, for_each_batch,
-    has_keys, is_expired, row_bytes,
+    has_keys, is_expired,
 };
 use crate::catalog::{RestorePoint, Target};
+use crate::cluster::parallel::spawn_request;
 use crate::cluster::state::State;
 use crate::error::{Error, Result};
-use crate::progress::Progress;
+
+/// Number of spans that are loaded at once. Each holds one chunk in memory.
+const STREAMS: u64 = 32;
 
 /// Upper bound on a cluster's long-term average use of revisions, including those that elections
 /// skip. At this rate, a cluster reaches [`LUA_EXACT_LIMIT`] after six years.
@@ -55,6 +57,7 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
     // attempt.
     let resumed = recorded.and_then(|record| record.revision.parse().ok().map(Target::Revision));
     let target = restore.target.or(resumed).unwrap_or(Target::Latest);
+    cluster.note("checking the backup's files");
     let point = restore.catalog.resolve_verified(target).await?;
     let scope = &point.last.scope;
     if scope.is_partial() {
@@ -66,7 +69,7 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
     };
     let config = SavedConfig::read(restore, target, &point, access).await?;
     let state = State::read(&point, Span::everything()).await?;
-    let mut plan = LoadPlan::read(&point, &state, &config, cluster.progress("reading", 0)).await?;
+    let mut leases = point.leases().await?;
 
     // Check the cluster again, because reading the backup can take hours.
     let status = cluster.admin.restore_status().await?;
@@ -75,10 +78,10 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
     let is_new = status.restore.is_none();
     let action = if is_new { "starting" } else { "resuming" };
     let revision = point.revision;
-    let keys = plan.keys;
-    let size = ByteSize(plan.bytes).display().iec();
+    let keys = state.max_rows();
+    let size = ByteSize(state.bytes()).display().iec();
     cluster.note(format!(
-        "{action} the restore of revision {revision} ({}): {keys} keys, {size:.2}",
+        "{action} the restore of revision {revision} ({}): up to {keys} keys, about {size:.0}",
         format_ms(point.time_ms)
     ));
 
@@ -94,7 +97,7 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
         // The cluster ingests only records whose revision does not exceed the compact revision.
         discard_history(client, &point, &config).await?;
         let owners = config.apply(cluster, &admin).await?;
-        for lease in plan.leases.values_mut() {
+        for lease in leases.values_mut() {
             lease.owner = lease.owner.and_then(|old| owners.get(&old).copied());
         }
 
@@ -108,11 +111,11 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
 
         // Scattering ranges that have data would only cost time.
         if !has_data {
-            plan.splits.execute(cluster).await?;
+            presplit(cluster, &state, config.split_bytes(), STREAMS).await?;
         }
-        let progress = cluster.progress("restoring", restore.rate_limit);
-        let load = async |rows| load_batch(client, rows, &plan.leases, has_data).await;
-        let keys = for_each_batch(state.rows(), progress, load).await?;
+        let progress = cluster.progress("restoring", keys, restore.rate_limit);
+        let load = async |rows| load_batch(client, rows, &leases, has_data).await;
+        let keys = for_each_batch(&state, STREAMS, progress, load).await?;
 
         // The bound has grown during the load.
         if discard_history(client, &point, &config).await? >= LUA_EXACT_LIMIT {
@@ -120,7 +123,7 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
         }
 
         // Send all leases, because the batches had only those with keys.
-        for leases in Vec::from_iter(plan.leases.into_values()).chunks(MAX_BATCH_OPS) {
+        for leases in Vec::from_iter(leases.into_values()).chunks(MAX_BATCH_OPS) {
             client.ingest(&[], leases).await?;
         }
 
@@ -204,53 +207,16 @@ async fn discard_history(
     Ok(client.discard_history(bound).await?)
 }
 
-/// The results of a first pass over the backup.
-#[derive(Default)]
-struct LoadPlan {
-    keys: u64,
-    bytes: u64,
-    splits: SplitPlan,
-    leases: BTreeMap<u64, IngestLease>,
-}
-
-impl LoadPlan {
-    async fn read(
-        point: &RestorePoint,
-        state: &State,
-        config: &SavedConfig,
-        mut progress: Progress,
-    ) -> Result<Self> {
-        let mut plan = Self {
-            leases: point.leases().await?,
-            ..Self::default()
-        };
-        let split_bytes = config.split_bytes();
-        let mut rows = state.rows();
-        while let Some(row) = rows.try_next().await? {
-            plan.add(&row, split_bytes);
-            progress.advance(1, row_bytes(&row) as u64).await;
-        }
-        Ok(plan)
-    }
-
-    fn add(&mut self, row: &ScanItem, split_bytes: u64) {
-        self.splits.add(row, split_bytes);
-        self.keys += 1;
-        self.bytes += row_bytes(row) as u64;
-        if let Some(id) = row.record.lease {
-            self.leases
-                .entry(id)
-                .or_insert(unowned_lease(id, UNLISTED_LEASE_TTL));
-        }
-    }
-}
-
-fn unowned_lease(id: u64, ttl: u64) -> IngestLease {
-    IngestLease {
+/// Returns the leases of `rows`, including those that no manifest lists.
+fn leases_of(rows: &[ScanItem], listed: &BTreeMap<u64, IngestLease>) -> Vec<IngestLease> {
+    let unlisted = |id| IngestLease {
         id,
-        ttl,
+        ttl: UNLISTED_LEASE_TTL,
         owner: None,
-    }
+    };
+    let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| row.record.lease));
+    let lease = |id| listed.get(&id).copied().unwrap_or(unlisted(id));
+    ids.into_iter().map(lease).collect()
 }
 
 /// Ingests the unexpired `rows`. If `has_data`, skips those that an earlier attempt has loaded.
@@ -280,10 +246,9 @@ async fn load_batch(
         counts.existing = (total - rows.len()) as u64;
     }
 
-    let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| row.record.lease));
-    let leases = Vec::from_iter(ids.iter().filter_map(|id| leases.get(id).copied()));
-    counts.conflicts = client.ingest(&rows, &leases).await?;
-    counts.restored = (rows.len() as u64).saturating_sub(counts.conflicts);
+    let (client, leases, sent) = (client.clone(), leases_of(&rows, leases), rows.len() as u64);
+    counts.conflicts = spawn_request(async move { client.ingest(&rows, &leases).await }).await?;
+    counts.restored = sent.saturating_sub(counts.conflicts);
     Ok(counts)
 }
 
@@ -326,25 +291,25 @@ mod tests {
     }
 
     #[test]
-    fn plan_splits_by_size_and_adds_unlisted_leases() {
-        let mut plan = LoadPlan::default();
-        plan.leases.insert(1, unowned_lease(1, 5));
-        for (key, lease) in [("a", 1), ("b", 2), ("c", 1), ("d", 2), ("e", 1)] {
-            let record = Record {
-                value: vec![0; 1_000].into(),
+    fn batch_brings_each_listed_or_unlisted_lease_once() {
+        let rows = [Some(1), Some(2), None, Some(1)].map(|lease| ScanItem {
+            key: "k".into(),
+            record: Record {
+                value: "v".into(),
                 revision: 1,
                 create_revision: 1,
                 version: 1,
                 expires_ms: None,
-                lease: Some(lease),
-            };
-            let key = key.into();
-            plan.add(&ScanItem { key, record }, 4_000);
-        }
-        assert_eq!(plan.splits.keys, [b"c", b"e"]);
-        assert_eq!(
-            [1, 2].map(|id| plan.leases[&id].ttl),
-            [5, UNLISTED_LEASE_TTL]
-        );
+                lease,
+            },
+        });
+        let lease = |id, ttl| IngestLease {
+            id,
+            ttl,
+            owner: None,
+        };
+        let listed = BTreeMap::from([(1, lease(1, 5)), (3, lease(3, 5))]);
+        let expected = [lease(1, 5), lease(2, UNLISTED_LEASE_TTL)];
+        assert_eq!(leases_of(&rows, &listed), expected);
     }
 }

@@ -2,11 +2,12 @@
 //!
 //! A thread reads the [`input`], splits it into records ([`parse`]) and takes a key and a value
 //! from each ([`fields`]). The [`writer`] sends the rows in concurrent batches, and [`repeats`]
-//! finds the keys that have several rows.
+//! finds the keys that have several rows. A large sorted file is read in several [`parts`] at once.
 
 mod fields;
 mod input;
 mod parse;
+mod parts;
 mod repeats;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -25,8 +26,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use self::parse::{ParseArgs, Sink};
+use self::parts::KeyOrder;
 use self::repeats::{SeenKeys, Superseded, Totals};
-use self::writer::{Counts, Writer};
+use self::writer::{Counts, SharedSink, Writer};
 use super::etcd::{self, EtcdArgs};
 use super::file_format::FileFormat;
 use crate::args::ConnectionArgs;
@@ -46,6 +48,9 @@ pub(crate) struct ImportArgs {
     /// Skip the rows whose key already exists
     #[arg(long, conflicts_with = "from_etcd")]
     if_absent: bool,
+    /// Continue an interrupted import of a file: skip the rows that are already written
+    #[arg(long, conflicts_with_all = ["from_etcd", "if_absent"])]
+    resume: bool,
     /// Maximum number of concurrent batches from a file
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=64))]
     concurrency: u16,
@@ -71,8 +76,17 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     parser.format = parser.format.or(FileFormat::from_name(&file, None));
     // A pipe can be read only once, so it is verified while its rows are written.
     let is_file = file != Path::new("-") && file.is_file();
-    let verified = is_file.then(|| verify(&file, &parser, &prefix)).transpose();
-    let verified = verified.map_err(|error| failure(&Counts::default(), &error))?;
+    if args.resume && !is_file {
+        return Err(CliError::usage("--resume needs a file, not a pipe"));
+    }
+    let mut order = KeyOrder::default();
+    let verified = is_file
+        .then(|| verify(&file, &parser, &prefix, &mut order))
+        .transpose();
+    let verified = verified.map_err(|error| failure(&Counts::default(), &error, true))?;
+    let parts = verified
+        .as_ref()
+        .map_or(1, |(totals, _)| order.parts(*totals));
     let progress = if let Some((Totals { rows, keys }, _)) = verified {
         let template = "{bar:40} {human_pos}/{human_len} rows, {per_sec:0}, ETA {eta}";
         ProgressBar::new(if args.if_absent { rows } else { keys }).with_style(style(template))
@@ -81,7 +95,12 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     };
 
     let source = open(&file)?;
-    let read = move |sink: Sink<'_>| {
+    let read = move |sink: SharedSink<'_>| {
+        if let Some((totals, _)) = verified.as_ref().filter(|_| parts > 1) {
+            let read = |sink: Sink<'_>| parser.read(open(&file)?, &prefix, sink);
+            return Ok((*totals, parts::read_all(totals.rows, parts, read, sink)?));
+        }
+
         let mut verified = verified;
         let mut seen = SeenKeys::default();
         let may_be_truncated = parser.read(source, &prefix, &mut |position, row| {
@@ -99,11 +118,18 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
         let (totals, _) = verified.map_or_else(|| seen.finish(), Ok)?;
         Ok((totals, may_be_truncated))
     };
-    let writer = Writer::new(client, args.if_absent, args.conn.timeout, progress);
+    let writer = Writer::new(
+        client,
+        args.if_absent,
+        args.resume,
+        args.conn.timeout,
+        progress,
+    );
     let (counts, result) = writer.run(args.concurrency, read).await;
 
     for (count, rows) in [
         (counts.existing, "rows whose key already exists"),
+        (counts.unchanged, "rows that were already written"),
         (counts.expired, "expired rows"),
         (counts.without_lease, "rows whose lease does not exist"),
     ] {
@@ -113,7 +139,7 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     }
 
     let (Totals { rows, keys }, may_be_truncated) =
-        result.map_err(|error| failure(&counts, &error))?;
+        result.map_err(|error| failure(&counts, &error, parts == 1))?;
     let written = counts.written;
     let seconds = (clock::now() - started).as_secs_f64();
     let rate = written as f64 / seconds;
@@ -146,6 +172,7 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
             "repeated": repeated,
             "written": written,
             "existing": counts.existing,
+            "unchanged": counts.unchanged,
             "expired": counts.expired,
             "without_lease": counts.without_lease,
         }))?;
@@ -154,12 +181,19 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
 }
 
 /// Parses a whole file without writing anything.
-fn verify(file: &Path, parser: &ParseArgs, prefix: &[u8]) -> CliResult<(Totals, Superseded)> {
+fn verify(
+    file: &Path,
+    parser: &ParseArgs,
+    prefix: &[u8],
+    order: &mut KeyOrder,
+) -> CliResult<(Totals, Superseded)> {
     let style = style("{bar:40} {bytes}/{total_bytes} verified, ETA {eta}");
     let progress = ProgressBar::new(file.metadata()?.len()).with_style(style);
     let mut seen = SeenKeys::default();
     parser.read(progress.wrap_read(open(file)?), prefix, &mut |_, row| {
-        seen.add(&row.key)
+        seen.add(&row.key)?;
+        order.add(row);
+        Ok(())
     })?;
     progress.finish_and_clear();
     Ok(seen.finish()?)
@@ -167,13 +201,13 @@ fn verify(file: &Path, parser: &ParseArgs, prefix: &[u8]) -> CliResult<(Totals, 
 
 /// Adds the number of written rows to the error of the first row that failed. Once any row may have
 /// been written, the import cannot report `Unavailable`, which means that nothing was applied.
-fn failure(counts: &Counts, error: &CliError) -> CliError {
+fn failure(counts: &Counts, error: &CliError, is_in_order: bool) -> CliError {
     let mut message = format!("import failed, {} rows written", counts.written);
     if counts.unknown > 0 {
         message += &format!(" and possibly {} more", counts.unknown);
     }
     message += &format!(": {error}");
-    if counts.written > 0 {
+    if counts.written > 0 && is_in_order {
         message += "; all earlier rows were processed";
     }
     match error.kind() {

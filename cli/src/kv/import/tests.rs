@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::io::{Cursor, Write};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Barrier, Mutex};
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -172,8 +172,8 @@ fn truncated_arrays_and_gzip_files_are_rejected() {
     }
 }
 
-/// A router that serves batches of puts. A value of `always N` or `once N` is rejected with status
-/// `N`, and a value of `invalid` fails its whole batch.
+/// A router that serves batches of puts and gets. A value of `always N` or `once N` is rejected
+/// with status `N`, and a value of `invalid` fails its whole batch. Every get returns `old`.
 #[derive(Default)]
 struct MockRouter {
     /// The last put that was applied to each key.
@@ -192,6 +192,13 @@ impl MockRouter {
         let mut results = Vec::new();
         let mut blocked = HashSet::new();
         for put in body["ops"].as_array().unwrap().iter().map(|op| &op["put"]) {
+            if put.is_null() {
+                results.push(json!({
+                    "status": 200, "value": "old", "revision": "7", "create_revision": "7",
+                    "version": 1,
+                }));
+                continue;
+            }
             let key = put["key"].as_str().unwrap().to_owned();
             let status = match put["value"].as_str().unwrap().split_once(' ') {
                 _ if blocked.contains(&key) => 503,
@@ -276,6 +283,70 @@ async fn failed_import_writes_all_earlier_rows_and_reports_the_count() {
         assert!(error.starts_with(&expected), "{error}");
         assert!((1..1_500).all(|line: u32| puts.contains_key(&line.to_string())));
     }
+}
+
+#[tokio::test]
+async fn resumed_import_writes_only_the_rows_that_differ() {
+    let rows = json!([
+        {"key": "same", "value": "old"},
+        {"key": "changed", "value": "new"},
+        {"key": "leased", "value": "old", "lease": "7"},
+        {"key": "passing", "value": "old", "expires_ms": clock::wall_ms() + 3_600_000},
+    ]);
+    let (result, puts) = import("--resume", &rows.to_string()).await;
+    result.unwrap();
+    assert!(puts.len() == 3 && !puts.contains_key("same"), "{puts:?}");
+}
+
+#[test]
+fn only_large_sorted_files_without_repeats_have_several_parts() {
+    let parts = |rows: u64, keys, key: fn(u64) -> u64| {
+        let mut order = KeyOrder::default();
+        for row in 0..rows {
+            order.add(crate::kv::rows::RawRow {
+                key: key(row).to_be_bytes().into(),
+                value: vec![0; 1_000],
+                ..Default::default()
+            });
+        }
+        order.parts(Totals { rows, keys })
+    };
+    assert_eq!(parts(1_000, 1_000, |row| row), 8);
+    assert_eq!(parts(1_000, 1_000, |row| !row), 8);
+    assert_eq!(parts(1_000, 1_000, u64::reverse_bits), 1);
+    assert_eq!(parts(1_000, 999, |row| row.max(1)), 1);
+    assert_eq!([0, 10].map(|rows| parts(rows, rows, |row| row)), [1, 1]);
+}
+
+#[test]
+fn parts_are_read_at_once_and_have_each_row_once() {
+    let text = String::from_iter((0..10).map(|key| format!("{key}\tv\n")));
+    let parser = args("-").parse;
+    let read = |sink: Sink<'_>| parser.read(Cursor::new(text.clone()), b"", sink);
+
+    // No part can continue until all have begun.
+    let (barrier, keys) = (Barrier::new(3), Mutex::new(Vec::new()));
+    let result = parts::read_all(10, 3, read, &|_, row| {
+        keys.lock().unwrap().push(row.key[0]);
+        if b"036".contains(&row.key[0]) {
+            barrier.wait();
+        }
+        Ok(())
+    });
+    assert!(result.unwrap(), "the file has no checksum");
+    let mut keys = keys.into_inner().unwrap();
+    keys[..3].sort();
+    keys[3..].sort();
+    assert_eq!(keys, b"0361245789");
+}
+
+#[tokio::test]
+async fn sorted_file_is_imported_completely_despite_overload() {
+    let mut lines = Vec::from_iter((0..1_000).map(|key| format!("{key:04}\t{key:0200}")));
+    lines[500] = "0500\tonce 429".to_owned();
+    let (result, puts) = import("", &lines.join("\n")).await;
+    result.unwrap();
+    assert_eq!(puts.len(), 1_000);
 }
 
 #[tokio::test]

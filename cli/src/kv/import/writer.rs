@@ -4,8 +4,8 @@
 //! router keeps the order of a key's writes within a batch, so rows with the same key are written
 //! in input order. A batch holds whatever is queued, so rows from a slow pipe are not delayed.
 //!
-//! After a row fails, the writer finishes the earlier rows and drops the later ones that it has not
-//! sent. The error therefore names the position up to which the input was processed.
+//! After a row fails, the writer finishes the earlier rows that are queued, and drops the later
+//! ones. With one reader, the error therefore names the position up to which the input is written.
 
 use std::cell::RefCell;
 use std::hash::{BuildHasher, RandomState};
@@ -23,8 +23,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::input::Position;
-use super::parse::Sink;
 use crate::exit::{CliError, CliResult, ExitKind};
+use crate::kv::rows::RawRow;
 
 /// Maximum size of the keys and values in a batch of several rows.
 const BATCH_BYTES: usize = 1 << 20;
@@ -39,6 +39,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum TTL that a router accepts (100 years).
 pub(super) const MAX_TTL_SECONDS: u64 = 100 * 365 * 24 * 60 * 60;
 
+/// Queues a row, and blocks while the writer is busy. Several threads may call it.
+pub(super) type SharedSink<'a> = &'a (dyn Fn(Position, RawRow) -> anyhow::Result<()> + Sync);
+
 /// Number of rows with each outcome.
 #[derive(Default)]
 pub(super) struct Counts {
@@ -46,6 +49,8 @@ pub(super) struct Counts {
     /// Rows that may have been written.
     pub(super) unknown: u64,
     pub(super) existing: u64,
+    /// Rows that a resumed import found in the cluster.
+    pub(super) unchanged: u64,
     pub(super) expired: u64,
     pub(super) without_lease: u64,
     /// True if any attempt had an unknown outcome, and so may take effect after later writes.
@@ -140,6 +145,8 @@ impl Outcomes {
 pub(super) struct Writer {
     client: Client,
     if_absent: bool,
+    /// Skip the rows that the cluster already has. The keys must then be distinct.
+    resume: bool,
     /// Time without progress after which rejected rows are no longer retried.
     timeout: Duration,
     progress: ProgressBar,
@@ -151,12 +158,14 @@ impl Writer {
     pub(super) fn new(
         client: Client,
         if_absent: bool,
+        resume: bool,
         timeout: Duration,
         progress: ProgressBar,
     ) -> Self {
         Self {
             client,
             if_absent,
+            resume,
             timeout,
             progress,
             outcomes: RefCell::default(),
@@ -169,7 +178,7 @@ impl Writer {
     pub(super) async fn run<T: Send + 'static>(
         self,
         concurrency: u16,
-        read: impl FnOnce(Sink<'_>) -> CliResult<T> + Send + 'static,
+        read: impl FnOnce(SharedSink<'_>) -> CliResult<T> + Send + 'static,
     ) -> (Counts, CliResult<T>) {
         let (senders, queues): (Vec<_>, Vec<_>) = (0..concurrency)
             .map(|_| mpsc::channel::<PendingRow>(MAX_BATCH_OPS))
@@ -180,7 +189,7 @@ impl Writer {
         let reader = std::thread::spawn(move || {
             let hasher = RandomState::new();
             let buffer = Arc::new(Semaphore::new(BUFFER_BYTES));
-            read(&mut |position, row| {
+            read(&|position, row| {
                 let sender = &senders[hasher.hash_one(&row.key) as usize % senders.len()];
                 let bytes = u32::try_from(row.key.len() + row.value.len())?;
                 Ok(sender.blocking_send(PendingRow {
@@ -223,11 +232,34 @@ impl Writer {
             if rows.is_empty() {
                 return;
             }
+            if self.resume {
+                self.skip_written(&mut rows).await;
+            }
             self.write(rows).await;
             if self.outcomes.borrow().failure.is_some() {
                 self.failed.cancel();
             }
         }
+    }
+
+    /// Removes the rows that an earlier import has written. A row that cannot be read is written
+    /// again, and so is one with a TTL, whose expiry time a put does not reproduce exactly.
+    async fn skip_written(&self, rows: &mut Vec<PendingRow>) {
+        let gets = Vec::from_iter(rows.iter().map(|row| Operation::get(row.key.clone())));
+        let results = self.client.batch_without_idempotency_key(&gets).await;
+        let mut results = results.into_iter().flat_map(|(results, _)| results);
+        let before = rows.len();
+        rows.retain(|row| match results.next() {
+            Some(OperationResult::Read(Some(live))) => {
+                live.value != row.value
+                    || live.lease != row.lease
+                    || live.expires_ms.or(row.expires_ms).is_some()
+            }
+            _ => true,
+        });
+        let skipped = (before - rows.len()) as u64;
+        self.outcomes.borrow_mut().counts.unchanged += skipped;
+        self.progress.inc(skipped);
     }
 
     /// Sends batches until every row has been written or skipped, or follows a failure.
