@@ -21,6 +21,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/compat"))
 
 import growth  # noqa: E402
+import isolation  # noqa: E402
 import scorecard  # noqa: E402
 import tools  # noqa: E402
 from harness import HOLDFAST, Sandbox, bench_key, command, cpu_seconds, init, wait_for  # noqa: E402
@@ -244,6 +245,8 @@ def run_row(systems, name, options):
 def main():
     if sys.argv[1:2] == ["growth"]:
         return growth.main(sys.argv[2:])
+    if sys.argv[1:2] == ["isolation"]:
+        return isolation.main(sys.argv[2:])
     options = parse_arguments()
     init()
     with contextlib.ExitStack() as stack:

@@ -1,15 +1,18 @@
 """Measures how the costs of one server grow with its data: `just compare growth`.
 
 16 clients write directories of 50 incompressible values through the etcd API. Each eighth of the
-load includes the background work that follows it. Holdfast is then killed and restarted. Finally,
-it loses a fifth of its keys and half of its ranges under 200 puts per second, and must give the
-space back. Needs root, for a cgroup, and twice the size of the data in TMPDIR.
+load includes the background work that follows it. The keys are then counted, and Holdfast is
+killed and restarted. Finally, it loses a fifth of its keys and half of its ranges under 200 puts
+per second, and must give the space back. Needs root, for a cgroup, and twice the size of the data
+in TMPDIR.
 """
 
 import argparse
+import base64
 import json
 import os
 import re
+import statistics
 import time
 from pathlib import Path
 
@@ -109,6 +112,29 @@ def load(cluster, options):
     return parts
 
 
+def count(cluster):
+    """Returns the seconds of the first count of all keys, and the medians for a count and for a
+    page of ten keys. Before each, a key is created in each of 160 parts of the key space."""
+
+    def call(method, **fields):
+        for name in fields.keys() & {"key", "range_end"}:
+            fields[name] = base64.b64encode(fields[name].encode()).decode()
+        return http_post(f"{cluster.urls[0]}/v3/kv/{method}", fields)
+
+    def seconds(**options):
+        for part in range(160):
+            call("put", key=f"/big/{part // 16}/{part % 16:x}/{time.monotonic_ns()}")
+        started = time.monotonic()
+        call("range", key="/big/", range_end="/big0", **options)
+        return time.monotonic() - started
+
+    return {
+        "first count": seconds(count_only=True),
+        "count": statistics.median(seconds(count_only=True) for _ in range(3)),
+        "page": statistics.median(seconds(limit=10) for _ in range(3)),
+    }
+
+
 def restart(cluster):
     """Returns the seconds from a start after `kill -9` until the first write."""
     server = cluster.processes[0]
@@ -173,7 +199,8 @@ def measure(system, options):
         if system == "etcd":
             program = options.etcd or tools.install("etcd-latest") / "etcd"
             flags = [f"--quota-backend-bytes={1 << 40}", "--log-level=error"]
-            return {"load": load(Etcd(sandbox, *flags, program=program, wrapper=wrapper), options)}
+            cluster = Etcd(sandbox, *flags, program=program, wrapper=wrapper)
+            return {"load": load(cluster, options), "count_seconds": count(cluster)}
 
         environment = {"HOLDFAST_SERVER_MEMTABLE_BYTES": str(options.memtable_kib << 10)}
         cluster = Holdfast(sandbox, size=1, wrapper=wrapper, environment=environment)
@@ -181,7 +208,8 @@ def measure(system, options):
         if mib := options.split_mib:
             settings.update(split_bytes=mib << 20, merge_bytes=mib << 17)
         cluster.admin("config", "PATCH", settings)
-        results = {"load": load(cluster, options), "restart_seconds": restart(cluster)}
+        results = {"load": load(cluster, options), "count_seconds": count(cluster)}
+        results["restart_seconds"] = restart(cluster)
         log(f"first write {results['restart_seconds']:.1f} s after a restart")
         if options.reclaim_seconds:
             results["reclaim"] = reclaim(cluster, options)
@@ -204,3 +232,9 @@ def main(arguments):
     for system, result in results.items():
         for number, part in enumerate(result["load"], 1):
             print(f"| {system} | {number} | {render_row(part)} |")
+
+    print("\n| System | First count (s) | Count (s) | Page of ten keys (s) |")
+    print("| --- " * 4 + "|")
+    for system, result in results.items():
+        cells = (f"{seconds:.3f}" for seconds in result["count_seconds"].values())
+        print(f"| {system} | {' | '.join(cells)} |")

@@ -25,6 +25,7 @@ fn write_request() -> WriteRequest {
             range: RangeId(7),
             bounds: 3,
         },
+        origin: Default::default(),
         session: SessionId(42),
         sequence: 1_000_000,
         finished_below: 999_900,

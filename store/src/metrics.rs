@@ -151,8 +151,7 @@ declare_metrics! {
         /// Steps of space reclamation, each of which has rewritten a few files of the data engine.
         reclaim_steps: Counter = "holdfast_engine_reclaim_steps_total",
 
-        /// Time that flow control delayed a write while the engine was behind. Counts only delayed
-        /// writes.
+        /// Time that a write waited for admission. Counts only the writes that waited.
         write_delay: Histogram = "holdfast_engine_write_delay_seconds",
 
         /// Lookups in the cache of recently written rows and in the SST block cache.

@@ -12,6 +12,7 @@ use super::txn::{
 use crate::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use crate::types::key::{Key, Span};
 use crate::types::limits::MAX_LOCK_SPANS;
+use crate::types::principal::PrincipalId;
 use crate::types::range::Descriptor;
 use crate::types::revision::Revision;
 
@@ -370,6 +371,30 @@ pub enum ReadPath {
     Stale,
 }
 
+/// The source of a write. A store that is the bottleneck shares its capacity equally between users,
+/// and then between each user's connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// A client's request.
+    Client {
+        /// The client's user.
+        user: PrincipalId,
+        /// A hash of the client's address and port.
+        connection: u32,
+    },
+    /// Work that never waits for clients, such as the expiry of a lease. The sender bounds it.
+    System,
+}
+
+impl Default for Origin {
+    fn default() -> Self {
+        Self::Client {
+            user: PrincipalId::Anonymous,
+            connection: 0,
+        }
+    }
+}
+
 /// A write within a session. It is identified by `(session, sequence)` and applied at most once,
 /// however often it is sent.
 ///
@@ -379,6 +404,8 @@ pub enum ReadPath {
 pub struct WriteRequest {
     /// The range expected to own the key.
     pub target: TargetRange,
+    /// The source of the write. It affects only when the write is admitted.
+    pub origin: Origin,
     /// The session of the sending process.
     pub session: SessionId,
     /// The sequence number, unique within the session.
@@ -497,7 +524,7 @@ pub struct CountRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CountResponse {
     /// The number of keys before `resume_key`.
-    pub count: u32,
+    pub count: u64,
     /// Set if the store reached its work limit: the start of the part that it has not counted.
     pub resume_key: Option<Bytes>,
 }

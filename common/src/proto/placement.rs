@@ -294,8 +294,8 @@ pub struct Capacity {
 /// A store's use of its resources, averaged over a few seconds. Percentages are 0 to 100.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Utilization {
-    /// CPU time of the store relative to its allowance, or the busy time of its worker threads if
-    /// that is higher.
+    /// CPU time of the store relative to its allowance, or the busy time of its worker threads, its
+    /// log writer or its data writer if that is higher.
     pub cpu_percent: u8,
     /// Share of the time in which writes were queued for the disk or limited by flow control.
     pub disk_percent: u8,
@@ -403,6 +403,9 @@ pub struct LoadSplit {
     pub left_percent: u8,
     /// Percentage of requests that touch only keys at or after `at`.
     pub right_percent: u8,
+    /// Ascending keys that divide the load into three or more parts, each about one store's fair
+    /// share. Empty if there are no such keys.
+    pub quantiles: Vec<Key>,
 }
 
 /// A key that receives a large share of a range's requests.
@@ -436,7 +439,8 @@ pub struct StoreHeartbeatResponse {
     pub interval_ms: u64,
     /// Pending steps for ranges led by this store, in order.
     pub steps: Vec<Step>,
-    /// Load above which a leader samples request keys, in units per second (see [`Load`]).
+    /// [Leader load](Load::leader_units) above which request keys are sampled, in units per second.
+    /// It is [a fixed fraction](crate::types::load::SAMPLING_RATIO) of a store's fair share.
     pub sample_threshold: u64,
     /// Rate limit for all replica data that the store sends to move replicas, in bytes per second.
     pub move_bytes_per_second: u64,

@@ -16,6 +16,8 @@ pub struct StoreStatus {
     pub is_low: bool,
     /// Its disk is lower still, so that it should receive entries only if a quorum needs it.
     pub is_almost_full: bool,
+    /// Its compactions are so far behind that it should receive entries only if a quorum needs it.
+    pub is_write_stalled: bool,
     /// It is shutting down.
     pub is_stopping: bool,
 }

@@ -16,6 +16,10 @@ const WRITE_UNITS: u64 = 2;
 /// Number of bytes that cost one unit.
 pub const UNIT_BYTES: u64 = 4 << 10;
 
+/// A leader samples keys once its [leader load](Load::leader_units) exceeds this fraction of the
+/// mean per store. It is half of what a split requires.
+pub const SAMPLING_RATIO: f64 = 0.2;
+
 /// Returns the cost in units of `reads` reads totaling `bytes` bytes.
 pub fn read_units(reads: u64, bytes: u64) -> u64 {
     reads * READ_UNITS + bytes / UNIT_BYTES
@@ -76,6 +80,16 @@ impl Load {
             + self.writes * WRITE_UNITS as f64
             + self.bytes() / UNIT_BYTES as f64
     }
+
+    /// Returns the part of the load that every replica has: about half the cost of the writes.
+    pub fn replica_units(&self) -> f64 {
+        (self.writes * WRITE_UNITS as f64 + self.written_bytes / UNIT_BYTES as f64) / 2.0
+    }
+
+    /// Returns the rest of the load, which moves with the leader.
+    pub fn leader_units(&self) -> f64 {
+        self.units() - self.replica_units()
+    }
 }
 
 #[cfg(test)]
@@ -92,6 +106,7 @@ mod tests {
         };
         let counted = read_units(10, 40_960) + write_units(5, 4_096);
         assert_eq!((load.units(), counted), (31.0, 31));
+        assert_eq!((load.replica_units(), load.leader_units()), (5.5, 25.5));
         assert_eq!(load.operations(), 15.0);
     }
 }

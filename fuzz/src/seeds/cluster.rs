@@ -180,6 +180,7 @@ pub(super) fn heartbeat(sequence: u64) -> StoreHeartbeat {
             at: key("c"),
             left_percent: 40,
             right_percent: 55,
+            quantiles: vec![key("b"), key("d")],
         }),
         key: Some(HotKey {
             key: key("d"),

@@ -106,6 +106,7 @@ const TARGET: TargetRange = TargetRange {
 pub(super) fn write(condition: Condition, mutation: Mutation) -> WriteRequest {
     WriteRequest {
         target: TARGET,
+        origin: Default::default(),
         session: SessionId(9),
         sequence: 300,
         finished_below: 290,

@@ -446,7 +446,7 @@ fn placement_commands() -> Vec<PlacementCommand> {
             now_ms: 2,
         },
         PlacementCommand::UpdateRanges(vec![observed]),
-        start(OperatorKind::Split { at: Some(key("c")) }),
+        start(OperatorKind::Split { at: vec![key("c")] }),
         start(OperatorKind::AddReplica { to: StoreId(1) }),
         PlacementCommand::SetStoreIntent {
             store: StoreId(1),

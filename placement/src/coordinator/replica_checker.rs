@@ -431,7 +431,7 @@ mod tests {
     #[test]
     fn leftover_of_merged_range_is_destroyed() {
         let mut cluster = replicated_cluster();
-        let at = Some(Key::new("m").unwrap());
+        let at = vec![Key::new("m").unwrap()];
         cluster.start(1, OperatorKind::Split { at }).unwrap();
         cluster.run();
         let (left, right) = (RangeId(1), RangeId(5));
@@ -481,7 +481,7 @@ mod tests {
 
         // The merged range is split again at the same key. The left replica ends there again, but
         // is past the merge.
-        let at = Some(Key::new("m").unwrap());
+        let at = vec![Key::new("m").unwrap()];
         cluster.start(1, OperatorKind::Split { at }).unwrap();
         cluster.run();
         let after = vec![report_on_third(left, &cluster), before[1].clone()];
@@ -493,7 +493,7 @@ mod tests {
     #[test]
     fn replica_created_after_merge_is_destroyed() {
         let mut cluster = replicated_cluster();
-        let at = Some(Key::new("m").unwrap());
+        let at = vec![Key::new("m").unwrap()];
         cluster.start(1, OperatorKind::Split { at }).unwrap();
         cluster.run();
         let id = cluster

@@ -212,7 +212,7 @@ fn operators_do_not_wait_for_stopped_stores() {
         (transfer(), &[2], true, "store-2 has stopped"),
         (MOVE_2_TO_4, &[4], false, "store-4 has stopped"),
         (
-            OperatorKind::Split { at: None },
+            OperatorKind::Split { at: Vec::new() },
             &[2, 3],
             false,
             "no quorum",
@@ -256,7 +256,7 @@ fn split_is_done_when_both_halves_are_reported() {
         .start(
             1,
             OperatorKind::Split {
-                at: Some(Key::new("g").unwrap()),
+                at: vec![Key::new("g").unwrap()],
             },
         )
         .unwrap();
@@ -269,7 +269,7 @@ fn split_is_done_when_both_halves_are_reported() {
 #[test]
 fn split_fails_when_bounds_changed() {
     let mut cluster = replicated_cluster();
-    let at = Some(Key::new("g").unwrap());
+    let at = vec![Key::new("g").unwrap()];
     let id = cluster.start(1, OperatorKind::Split { at }).unwrap();
     cluster.stores.range_mut(RangeId(1)).descriptor.epoch.bounds += 1;
     cluster.run();
@@ -284,7 +284,7 @@ fn split_at_range_start_is_rejected() {
         .start(
             1,
             OperatorKind::Split {
-                at: Some(Key::new("g").unwrap()),
+                at: vec![Key::new("g").unwrap()],
             },
         )
         .unwrap();
@@ -292,7 +292,7 @@ fn split_at_range_start_is_rejected() {
     let result = cluster.start(
         5,
         OperatorKind::Split {
-            at: Some(Key::new("g").unwrap()),
+            at: vec![Key::new("g").unwrap()],
         },
     );
     assert!(matches!(result, Err(PlanError::Conflict(_))), "{result:?}");
@@ -473,7 +473,7 @@ fn removed_leader_transfers_to_least_lagging_voter() {
 /// and 4.
 fn misaligned_neighbors() -> MockCluster {
     let mut cluster = replicated_cluster();
-    let at = Some(Key::new("m").unwrap());
+    let at = vec![Key::new("m").unwrap()];
     cluster.start(1, OperatorKind::Split { at }).unwrap();
     cluster.run();
     let (from, to) = (StoreId(2), StoreId(4));
@@ -513,7 +513,7 @@ fn merge_colocates_replicas_first() {
 #[test]
 fn operator_fails_if_its_range_was_already_merged() {
     let mut cluster = misaligned_neighbors();
-    let at = Some(Key::new("t").unwrap());
+    let at = vec![Key::new("t").unwrap()];
     let id = cluster.start(5, OperatorKind::Split { at }).unwrap();
 
     let mut merged = cluster.state.map.get(RangeId(1)).unwrap().clone();
@@ -530,7 +530,7 @@ fn operator_fails_if_its_range_was_already_merged() {
 #[test]
 fn merge_requires_adjacency_and_locks_both_ranges() {
     let mut cluster = misaligned_neighbors();
-    let at = Some(Key::new("t").unwrap());
+    let at = vec![Key::new("t").unwrap()];
     cluster.start(5, OperatorKind::Split { at }).unwrap();
     cluster.run();
     let last = cluster.state.map.iter().last().unwrap().id;

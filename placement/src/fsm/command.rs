@@ -972,7 +972,7 @@ mod tests {
     #[test]
     fn ids_are_never_reused() {
         let mut cluster = MockCluster::new(&["a"]);
-        let split = || OperatorKind::Split { at: None };
+        let split = || OperatorKind::Split { at: Vec::new() };
         let replica = ReplicaId(cluster.state.next_ids.range_or_replica + 1);
         let cancelled = cluster.start(1, split()).unwrap();
         assert!(cluster.operator(cancelled).involves_replica(replica));
@@ -1041,7 +1041,7 @@ mod tests {
             .start(1, OperatorKind::AddReplica { to: StoreId(2) })
             .unwrap();
         assert_eq!(
-            cluster.start(9, OperatorKind::Split { at: None }),
+            cluster.start(9, OperatorKind::Split { at: Vec::new() }),
             Err(PlanError::TooManyOperators(1))
         );
     }
@@ -1053,7 +1053,7 @@ mod tests {
         let range = cluster.state.map.get(RangeId(1)).unwrap().clone();
         cluster.start(1, recovery(&range)).unwrap();
         let error = cluster
-            .start(1, OperatorKind::Split { at: None })
+            .start(1, OperatorKind::Split { at: Vec::new() })
             .unwrap_err();
         assert!(
             matches!(error, PlanError::RangeBusy(..)),
@@ -1066,7 +1066,7 @@ mod tests {
         let mut cluster = MockCluster::new(&["a"]);
         let intent = OperatorIntent {
             range: RangeId(1),
-            kind: OperatorKind::Split { at: None },
+            kind: OperatorKind::Split { at: Vec::new() },
             source: "test".into(),
             reason: "requested by the test".into(),
         };
@@ -1086,7 +1086,7 @@ mod tests {
         for (settings_version, running) in [(4, 0), (5, 1)] {
             let intent = OperatorIntent {
                 range: RangeId(1),
-                kind: OperatorKind::Split { at: None },
+                kind: OperatorKind::Split { at: Vec::new() },
                 source: "test".into(),
                 reason: String::new(),
             };
@@ -1103,7 +1103,9 @@ mod tests {
     fn state_and_commands_round_trip() {
         let mut cluster = MockCluster::new(&["a", "b"]);
         cluster.replicate(&[2]);
-        cluster.start(1, OperatorKind::Split { at: None }).unwrap();
+        cluster
+            .start(1, OperatorKind::Split { at: Vec::new() })
+            .unwrap();
         let state: ClusterState = proto::decode(&proto::encode(&cluster.state)).unwrap();
         assert_eq!(state, cluster.state);
         let command = Command::RegisterStore {

@@ -110,10 +110,10 @@ pub enum OperatorKind {
         /// The store that creates it.
         on: StoreId,
     },
-    /// Splits the range at a key, or at the middle of its data.
+    /// Splits the range at some keys, or at the middle of its data.
     Split {
-        /// Start key of the right half, or `None` to split at the middle.
-        at: Option<Key>,
+        /// Ascending start keys of the new ranges, or none to split at the middle.
+        at: Vec<Key>,
     },
     /// Replaces the voter on one store with a voter on another.
     MoveReplica {
@@ -213,7 +213,7 @@ impl OperatorKind {
 
         match self {
             Self::CreateFirst { on } => change.on_store = Some(on.0),
-            Self::Split { at } => (change.key, change.key_base64) = split_key(at.as_ref()),
+            Self::Split { at } => (change.key, change.key_base64) = split_key(at.first()),
             Self::MoveReplica { from, to } => {
                 change.from_store = Some(from.0);
                 change.to_store = Some(to.0);

@@ -977,7 +977,7 @@ mod tests {
     #[test]
     fn span_of_an_unapplied_merge_is_kept() {
         let mut cluster = five_stores();
-        let at = Some(Key::new("m").unwrap());
+        let at = vec![Key::new("m").unwrap()];
         cluster.start(1, OperatorKind::Split { at }).unwrap();
         cluster.run();
         // The survivor's log ends with the merge below, which it has not applied.
@@ -1013,7 +1013,7 @@ mod tests {
             leader_stats: None,
             ..cluster.stores.report(replica, left)
         };
-        let at = Some(Key::new("m").unwrap());
+        let at = vec![Key::new("m").unwrap()];
         cluster.start(left.0, OperatorKind::Split { at }).unwrap();
         cluster.run();
         let right = cluster.state.map.iter().last().unwrap().id;
@@ -1046,7 +1046,7 @@ mod tests {
     #[test]
     fn operator_ends_if_the_range_is_recovered_with_its_neighbor() {
         let mut cluster = five_stores();
-        let at = Some(Key::new("m").unwrap());
+        let at = vec![Key::new("m").unwrap()];
         cluster.start(1, OperatorKind::Split { at }).unwrap();
         cluster.run();
         take_down(&mut cluster, &[2, 3]);

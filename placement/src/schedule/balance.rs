@@ -15,7 +15,8 @@
 //! small constant, so that empty ranges are spread too. A move is made only if the source remains
 //! at least as heavy as the target, and if the two differ by more than 5% of the mean. Every move
 //! thus narrows the gap, the next pass cannot undo it, and a balanced cluster stays unchanged. The
-//! leader replica of a hot range is not moved while the `hot` scheduler spreads load.
+//! leader replica of a hot range is not moved while the `hot` scheduler spreads load, and its other
+//! replicas move only to stores with less load.
 //!
 //! No move leaves its target nearly full. Moves for disk space never go to a fuller store. Moves
 //! for bytes never go to a fuller store that is already at a third of its capacity. See
@@ -68,6 +69,7 @@ struct BalancePlan<'a> {
     view: &'a ClusterView<'a>,
     weights: BTreeMap<StoreId, u64>,
     space: ProjectedSpace,
+    store_loads: StoreLoads,
     classes: BTreeMap<StoreId, StoreClass<'a>>,
     /// The ranges that can be moved off each store, heaviest first.
     movable: BTreeMap<StoreId, Vec<(u64, &'a Descriptor)>>,
@@ -151,6 +153,7 @@ impl<'a> BalancePlan<'a> {
             classes: classes.collect(),
             weights,
             space,
+            store_loads,
             movable,
             skewed,
             zone_moves: 0,
@@ -328,7 +331,10 @@ impl<'a> BalancePlan<'a> {
         max_weight: u64,
     ) -> Option<(u64, &'a Descriptor)> {
         let fits = |(weight, range): &&(u64, &Descriptor)| {
-            *weight <= max_weight && self.can_move(range, from, to)
+            let units = || range_load(range.id, self.view).replica_units();
+            *weight <= max_weight
+                && self.can_move(range, from, to)
+                && self.store_loads.can_move_replica(from, to, units())
         };
         let first = ranges.iter().find(fits)?;
         let heavy_enough = |(weight, _): &&(u64, &Descriptor)| *weight >= first.0 / 2;
@@ -363,6 +369,8 @@ impl<'a> BalancePlan<'a> {
 
         // Later choices in this pass must see the move, or they would all go to the same store.
         self.moved.insert(range.id);
+        let units = range_load(range.id, self.view).replica_units();
+        self.store_loads.apply_move(from, to, units);
         self.space
             .apply_move(from, to, self.view.replica_bytes(range.id));
         if let Some(store_weight) = self.weights.get_mut(&from) {
@@ -385,8 +393,8 @@ fn source_stores(
     store_loads: &StoreLoads,
     view: &ClusterView<'_>,
 ) -> Vec<StoreId> {
-    let is_hot =
-        store_loads.is_significant(range_load(range.id, view)) && range.voters().count() > 1;
+    let is_hot = store_loads.is_significant(range_load(range.id, view).leader_units())
+        && range.voters().count() > 1;
     let leader = view.leader_store(range.id);
     let stays =
         |store: StoreId| (is_hot || is_pinned) && leader == Some(store) && !view.is_full(store);

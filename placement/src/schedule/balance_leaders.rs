@@ -67,7 +67,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         {
             *counts.entry(from).or_default() -= 1;
             *counts.entry(to).or_default() += 1;
-            store_loads.apply_move(from, to, range_load(range.id, view));
+            store_loads.apply_move(from, to, range_load(range.id, view).leader_units());
             chosen.insert(range.id);
             proposals.push(preference_proposal(range, from, to, view));
         }
@@ -82,7 +82,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         && let Some(proposal) = best_transfer(&counts, &store_loads, &led_ranges, &chosen, view)
     {
         let (from, to) = proposal.1;
-        store_loads.apply_move(from, to, range_load(proposal.0.range, view));
+        store_loads.apply_move(from, to, range_load(proposal.0.range, view).leader_units());
         *counts.entry(from).or_default() -= 1;
         *counts.entry(to).or_default() += 1;
         chosen.insert(proposal.0.range);
@@ -150,7 +150,7 @@ fn best_transfer(
         let choices = ranges
             .filter(|range| !chosen.contains(&range.id))
             .filter_map(|range| {
-                let units = range_load(range.id, view);
+                let units = range_load(range.id, view).leader_units();
                 let stores = leader_candidates(range, view).into_iter().filter(|to| {
                     store_loads.can_accept_leader(*to, units, view)
                         && !view.is_full(*to)

@@ -270,7 +270,7 @@ mod tests {
         for at in ["g", "p", "t"] {
             let range = cluster.state.map.find(at.as_bytes()).unwrap().id.0;
             let kind = OperatorKind::Split {
-                at: Some(holdfast_common::types::key::Key::new(at).unwrap()),
+                at: vec![holdfast_common::types::key::Key::new(at).unwrap()],
             };
             cluster.start(range, kind).unwrap();
             cluster.run();
@@ -347,7 +347,7 @@ mod tests {
         let mut pass = SchedulerPass::default();
         assert!(controller.run_next(&mut pass, &cluster.view()));
         cluster
-            .start(other.0, OperatorKind::Split { at: None })
+            .start(other.0, OperatorKind::Split { at: Vec::new() })
             .unwrap();
         while controller.run_next(&mut pass, &cluster.view()) {}
         let reason = pass.reviewed[0].result.as_ref().unwrap_err();
@@ -389,7 +389,7 @@ mod tests {
         assert_eq!(ranges, [large[1], large[0]]);
         assert_eq!(
             reviewed[0].result.as_ref().unwrap().kind,
-            OperatorKind::Split { at: None }
+            OperatorKind::Split { at: Vec::new() }
         );
     }
 
@@ -428,7 +428,7 @@ mod tests {
             let at = holdfast_common::types::key::Key::new(format!("{at:02}")).unwrap();
             let range = cluster.state.map.find(at.as_bytes()).unwrap().id.0;
             cluster
-                .start(range, OperatorKind::Split { at: Some(at) })
+                .start(range, OperatorKind::Split { at: vec![at] })
                 .unwrap();
             cluster.run();
         }

@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
-use holdfast_common::types::load::Load;
 use holdfast_common::types::range::Descriptor;
 
 use super::selector::{PinnedLeaders, leader_candidates, measured_stores, preference_rank};
@@ -44,7 +43,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     if ranges.is_empty() {
         return Vec::new();
     }
-    ranges.sort_by_cached_key(|range| std::cmp::Reverse(range_load(range.id, view) as u64));
+    ranges.sort_by_cached_key(|range| std::cmp::Reverse(range_load(range.id, view).units() as u64));
 
     let loads = current_store_loads(view);
     let measured = measured_stores(view);
@@ -56,7 +55,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         let gathered = gathered.entry(to).or_default();
         let added = added.entry(to).or_insert(0.0);
         let [source, target] = [from, to].map(|store| view.reports.utilization(store));
-        let cost = source.own() * leader_share(view.reports.load(range.id)?, *loads.get(&from)?);
+        let share = view.reports.load(range.id)?.leader_units() / loads.get(&from)?.max(1.0);
+        let cost = source.own() * share;
 
         // A transfer within a CPU pool adds no work to it. If the pool is the bottleneck, the
         // target's share of it does not matter either.
@@ -122,12 +122,4 @@ fn closer_store(
             && preference_rank(range, *to, view) <= preference_rank(range, from, view)
     });
     closer.min_by_key(|to| (distance(*to), *to))
-}
-
-/// Estimates the share of a store's work that moves with one of its leaders. A follower already
-/// does about half the work of a write.
-fn leader_share(mut load: Load, store_units: f64) -> f64 {
-    load.writes /= 2.0;
-    load.written_bytes /= 2.0;
-    load.units() / store_units.max(1.0)
 }

@@ -51,7 +51,7 @@ const MIN_EXCESS_FRACTION: f64 = 0.1;
 const MIN_COMBINED_FRACTION: f64 = 0.5;
 
 /// After a change, the source must exceed the target's previous load by at least this fraction of
-/// the mean.
+/// the fair share.
 const MARGIN_RATIO: f64 = 0.1;
 
 /// See [`Propose`](super::Propose).
@@ -114,6 +114,7 @@ pub(super) fn stuck_stores(view: &ClusterView<'_>) -> BTreeSet<StoreId> {
 /// A candidate change that relieves an overloaded store.
 struct HotSolution<'a> {
     range: &'a Descriptor,
+    /// The range's leader load.
     units: f64,
     /// The store that will lead the range.
     to: StoreId,
@@ -128,7 +129,7 @@ type PeakAfter<'a> = &'a dyn Fn(f64, StoreId) -> Option<f64>;
 struct HotPlan<'a> {
     view: &'a ClusterView<'a>,
     store_loads: StoreLoads,
-    /// The ranges with non-negligible load, by projected leader store.
+    /// The ranges with non-negligible leader load, by projected leader store.
     led_ranges: BTreeMap<StoreId, Vec<(f64, &'a Descriptor)>>,
     /// The ranges that this pass or an administrator has already placed.
     chosen: BTreeSet<RangeId>,
@@ -140,7 +141,7 @@ impl<'a> HotPlan<'a> {
         let mut led_ranges: BTreeMap<StoreId, Vec<(f64, &Descriptor)>> = BTreeMap::new();
         if store_loads.is_worth_balancing() {
             for range in view.state.map.iter() {
-                let units = range_load(range.id, view);
+                let units = range_load(range.id, view).leader_units();
                 if let Some(leader) =
                     projected_leader(range, view).filter(|_| store_loads.is_above_noise(units))
                 {
@@ -224,8 +225,9 @@ impl<'a> HotPlan<'a> {
         from: StoreId,
         load: f64,
     ) -> impl Iterator<Item = (f64, &'a Descriptor)> {
-        let excess = load - self.store_loads.mean();
         let led_ranges = self.led_ranges.get(&from).into_iter().flatten().copied();
+        let led_total: f64 = led_ranges.clone().map(|(units, _)| units).sum();
+        let excess = led_total.min(load - self.store_loads.mean());
         let threshold = MIN_EXCESS_FRACTION * excess;
         let small_total: f64 = led_ranges
             .clone()
@@ -250,8 +252,9 @@ impl<'a> HotPlan<'a> {
     /// `None` if that does not narrow the gap enough.
     fn peak_load_after(&self, load: f64, units: f64, to: StoreId) -> Option<f64> {
         let target_load = self.store_loads.get(to)?;
-        let is_closer = load - units - target_load >= MARGIN_RATIO * self.store_loads.mean();
-        (is_closer && target_load < self.store_loads.mean())
+        let is_closer = load - units - target_load >= MARGIN_RATIO * self.store_loads.fair_share();
+        let headroom = self.store_loads.mean() - target_load;
+        (is_closer && self.store_loads.is_above_noise(headroom))
             .then(|| (load - units).max(target_load + units))
     }
 
@@ -299,7 +302,7 @@ impl<'a> HotPlan<'a> {
         let solutions = healthy.flat_map(|(units, range)| {
             self.view.candidates(range).filter_map(move |store| {
                 let to = store.id;
-                let peak_load = peak_after(units, to)?;
+                let peak_load = peak_after(range_load(range.id, self.view).units(), to)?;
                 if self.view.is_penalized(to)
                     || self.gap(from, to) < MARGIN_PERCENT
                     || !self.is_target(range, from, to)
@@ -323,8 +326,8 @@ impl<'a> HotPlan<'a> {
         best(solutions)
     }
 
-    /// Returns the store whose replica moves to `to` without reducing zone spread: the follower's
-    /// store with the most replicas, or else the leader's.
+    /// Returns the store whose replica moves to `to` without reducing zone spread or load balance:
+    /// the follower's store with the most replicas, or else the leader's.
     fn replica_to_replace(
         &self,
         range: &Descriptor,
@@ -332,7 +335,9 @@ impl<'a> HotPlan<'a> {
         to: StoreId,
     ) -> Option<StoreId> {
         let stores = range.staying_voters().map(|voter| voter.store);
+        let units = range_load(range.id, self.view).replica_units();
         stores
+            .filter(|from| self.store_loads.can_move_replica(*from, to, units))
             .filter(|from| zone_gain(range, *from, to, self.view).is_some())
             .max_by_key(|store| (*store != leader, self.view.replica_count(*store), *store))
     }
@@ -364,6 +369,12 @@ impl<'a> HotPlan<'a> {
         self.chosen.insert(solution.range.id);
         self.store_loads
             .apply_move(from, solution.to, solution.units);
+        if let OperatorKind::Scatter { moves, .. } = &solution.change {
+            let units = range_load(solution.range.id, self.view).replica_units();
+            for ReplicaMove { from, to } in moves {
+                self.store_loads.apply_move(*from, *to, units);
+            }
+        }
         proposal
     }
 

@@ -338,7 +338,9 @@ mod tests {
     fn emptier_store_is_preferred_among_equal_zones() {
         let mut cluster = MockCluster::new(&["a", "b", "b"]);
         cluster.replicate(&[2]);
-        cluster.start(1, OperatorKind::Split { at: None }).unwrap();
+        cluster
+            .start(1, OperatorKind::Split { at: Vec::new() })
+            .unwrap();
         cluster.run();
         let scores = |cluster: &MockCluster| super::propose(&cluster.view()).remove(0).scores;
         assert_eq!(
@@ -571,7 +573,9 @@ mod tests {
     fn learner_blocking_a_repair_gets_its_priority() {
         let mut cluster = MockCluster::new(&["a", "b", "c"]);
         cluster.replicate(&[2]);
-        cluster.start(1, OperatorKind::Split { at: None }).unwrap();
+        cluster
+            .start(1, OperatorKind::Split { at: Vec::new() })
+            .unwrap();
         cluster.run();
         cluster.state.next_ids.range_or_replica += 1;
         let stray = Replica {

@@ -43,7 +43,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
 /// split concurrently.
 fn split(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
     let keys: Vec<_> = view.state.rules.split_keys(&range.span).collect();
-    let at = Some(keys.get(keys.len() / 2).copied()?.clone());
+    let at = vec![keys.get(keys.len() / 2).copied()?.clone()];
     let reason = "a placement rule starts or ends inside the range".to_owned();
     let change = OperatorKind::Split { at };
     Some(Proposal::new(range, change, reason, Vec::new()))

@@ -134,7 +134,7 @@ mod tests {
             let at = Key::new(format!("{number:04}").into_bytes()).unwrap();
             let last = cluster.state.map.iter().last().unwrap().id;
             cluster
-                .start(last.0, OperatorKind::Split { at: Some(at) })
+                .start(last.0, OperatorKind::Split { at: vec![at] })
                 .unwrap();
             cluster.run();
         }

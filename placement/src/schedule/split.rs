@@ -31,7 +31,12 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
             true => format!("size of {size} bytes exceeds split_bytes ({limit})"),
             false => format!("{keys} keys exceed the limit of {max_keys}"),
         };
-        Proposal::new(range, OperatorKind::Split { at: None }, reason, Vec::new())
+        Proposal::new(
+            range,
+            OperatorKind::Split { at: Vec::new() },
+            reason,
+            Vec::new(),
+        )
     });
     limit_proposals(proposals, view)
 }

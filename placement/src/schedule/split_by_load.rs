@@ -1,8 +1,11 @@
-//! The `split_by_load` scheduler: splits hot ranges at a key that halves their load.
+//! The `split_by_load` scheduler: splits hot ranges at keys that divide their load.
 //!
 //! A split costs batching, so it must help in one of two ways. Either the range has too much load
 //! to move from its overloaded store to one with headroom. Or it spends most of the time applying
 //! writes, which is serial, while its store could do more in parallel.
+//!
+//! A store at its limit hides how much demand there is. Its range is then split into the stores'
+//! fair shares at once, which `hot` and `balance` scatter. Any other range is halved.
 //!
 //! The load must be sustained, and the leader must have found a key that really divides the
 //! requests. If a single key receives the load, the scheduler only reports that key.
@@ -10,6 +13,7 @@
 use std::collections::BTreeSet;
 
 use holdfast_common::proto::placement::HotSpot;
+use holdfast_common::types::load::SAMPLING_RATIO;
 
 use super::store_load::StoreLoads;
 use super::{Proposal, hot, limit_proposals};
@@ -17,9 +21,12 @@ use crate::cluster::load_history::BUSY_PERCENT;
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
-/// A range with more than this fraction of the mean store load is too hot to balance. Ranges at or
+/// A range with more than this fraction of a store's fair share is too hot to balance. Ranges at or
 /// below it can always be placed so that no store exceeds 1.4 times the mean.
-pub(super) const MAX_RANGE_LOAD_RATIO: f64 = 0.4;
+const MAX_RANGE_LOAD_RATIO: f64 = 2.0 * SAMPLING_RATIO;
+
+/// A store is at its limit above this utilization, in percent.
+const LIMIT_PERCENT: f64 = 90.0;
 
 /// A range that spends this share of the time applying writes is close to its limit.
 const BUSY_APPLY_PERCENT: u8 = 70;
@@ -50,34 +57,30 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         let used = view.reports.utilization(leader.store).total();
         let overload = apply_bottleneck(stats.apply_percent, used).or_else(|| {
             let store = leader.store;
-            let ratio = store_loads.ratio_to_mean(load.units());
+            let ratio = load.leader_units() / store_loads.fair_share();
             let is_too_hot = stuck.contains(&store) && ratio > MAX_RANGE_LOAD_RATIO;
             is_too_hot.then(|| {
                 format!(
                     "store {store} is {used}% utilized and this range accounts for {ratio:.2}x \
-                     the mean store load",
+                     a store's fair share",
                     store = view.state.store_name(store)
                 )
             })
         });
         if let Some(overload) = overload.filter(|_| is_sustained && hot_spot.is_conclusive) {
-            hot_ranges.push((load.units(), range.id, hot_spot, overload));
-        }
-    }
-
-    hot_ranges.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-    let proposals = hot_ranges
-        .into_iter()
-        .map(|(_, range, hot_spot, overload)| {
-            let (change, detail) = choose_split(hot_spot);
-            Proposal {
-                range,
+            let (change, detail) = choose_split(hot_spot, used > LIMIT_PERCENT);
+            let proposal = Proposal {
+                range: range.id,
                 change,
                 reason: format!("{overload}; {detail}"),
                 scores: store_loads.scores(),
-            }
-        });
-    limit_proposals(proposals, view)
+            };
+            hot_ranges.push((load.units(), proposal));
+        }
+    }
+
+    hot_ranges.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.range.cmp(&b.1.range)));
+    limit_proposals(hot_ranges.into_iter().map(|(_, proposal)| proposal), view)
 }
 
 /// Returns a description if a range is limited by its apply time and not by its store.
@@ -87,15 +90,20 @@ fn apply_bottleneck(apply_percent: u8, store_percent: f64) -> Option<String> {
 }
 
 /// Returns the split to propose, if any, and a description of the load distribution.
-fn choose_split(hot_spot: &HotSpot) -> (Option<OperatorKind>, String) {
+fn choose_split(hot_spot: &HotSpot, is_at_limit: bool) -> (Option<OperatorKind>, String) {
     match (&hot_spot.split, &hot_spot.key) {
+        (Some(split), _) if is_at_limit && !split.quantiles.is_empty() => {
+            let at = split.quantiles.clone();
+            let detail = format!("its load divides into {} parts", at.len() + 1);
+            (Some(OperatorKind::Split { at }), detail)
+        }
         (Some(split), _) => {
             let (left, right) = (split.left_percent, split.right_percent);
             let detail = format!(
                 "{left}% of the load is before \"{}\" and {right}% after",
                 split.at
             );
-            let at = Some(split.at.clone());
+            let at = vec![split.at.clone()];
             (Some(OperatorKind::Split { at }), detail)
         }
         (None, Some(hot_key)) => {

@@ -1,22 +1,22 @@
-//! Store load: the total load of the ranges that a store leads, projected to when the running
-//! operators are done. Performs no I/O.
+//! Store load: the work of a store's replicas, of its leaders and of the sequencer, projected to
+//! when the running operators are done. Performs no I/O.
 //!
 //! Utilization decides whether load moves at all. Load, in units per second
 //! (`common::types::load`), then apportions a store's work to its ranges. Decisions show it
-//! relative to the mean, and `holdfast_placement_store_score` exports it.
-//! Follower work is not included: reads go to leaders, and the cost of writes on followers is
-//! balanced along with the replicas.
+//! relative to the mean. Only the leaders' part moves without data, so thresholds are fractions of
+//! its mean, the *fair share*.
 //!
 //! Three schedulers use it without undoing each other's work. `hot` moves load only off
 //! *overloaded* stores, and each of its changes narrows the gap between two stores.
 //! `balance_leaders` moves a leader only to a store that stays well below overload
-//! ([`StoreLoads::can_accept_leader`]). `balance` does not move the leader replica of a hot range.
-//! Leader counts and bytes are thus balanced within the slack that load leaves, and an overloaded
-//! store only ever loses load.
+//! ([`StoreLoads::can_accept_leader`]). `balance` does not move the leader replica of a hot range,
+//! and widens no gap with another one ([`StoreLoads::can_move_replica`]). Leader counts and bytes
+//! are thus balanced within the slack that load leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::load::{Load, SAMPLING_RATIO};
 use holdfast_common::types::range::Descriptor;
 
 use super::StoreScore;
@@ -28,19 +28,16 @@ use crate::operator::OperatorKind;
 /// Rates below this many units per second are too noisy to compare or to sample.
 const MIN_LOAD: f64 = 10.0;
 
-/// A leader samples keys above this fraction of the mean, which is half of what a split requires.
-const SAMPLING_RATIO: f64 = super::split_by_load::MAX_RANGE_LOAD_RATIO / 2.0;
+/// A store is overloaded if it exceeds the mean by this fraction of the fair share.
+const OVERLOAD_RATIO: f64 = 0.15;
 
-/// A store is overloaded above this multiple of the mean.
-const OVERLOAD_RATIO: f64 = 1.15;
+/// Leaders moved for other reasons than load may raise a store this far above the mean.
+const ADMISSION_RATIO: f64 = 0.08;
 
-/// Leaders moved for other reasons than load may raise a store to this multiple of the mean.
-const ADMISSION_RATIO: f64 = 1.08;
-
-/// The leader of a range with more than this fraction of the mean is left in place.
+/// A load above this fraction of the fair share restricts the balancing of bytes.
 const SIGNIFICANT_RATIO: f64 = 0.02;
 
-/// A range with less than this fraction of the mean can go to any store.
+/// A load below this fraction of the fair share can go to any store.
 const NEGLIGIBLE_RATIO: f64 = 0.001;
 
 /// Projected loads of the stores that take part in balancing.
@@ -50,6 +47,7 @@ pub(super) struct StoreLoads {
     /// Stores that lead a range whose load is not known yet.
     unmeasured: BTreeSet<StoreId>,
     mean: f64,
+    fair_share: f64,
     is_spreading: bool,
 }
 
@@ -58,38 +56,57 @@ impl StoreLoads {
     pub(super) fn new(view: &ClusterView<'_>) -> Self {
         let mut loads: BTreeMap<StoreId, f64> = schedulable_stores(view);
         let mut unmeasured = BTreeSet::new();
-        let mut total = 0.0;
-        for range in view.state.map.iter() {
+        let (mut total, mut leader_total) = (0.0, 0.0);
+        let mut add = |store, units: f64| {
+            total += units;
+            loads.entry(store).and_modify(|sum| *sum += units);
+        };
+        for range in view.state.map.iter_with_system() {
             let Some(leader) = projected_leader(range, view) else {
                 continue;
             };
-            match view.reports.load(range.id) {
-                Some(load) => {
-                    total += load.units();
-                    if let Some(sum) = loads.get_mut(&leader) {
-                        *sum += load.units();
-                    }
-                }
-                None => drop(unmeasured.insert(leader)),
+            let load = view.reports.load(range.id);
+            if range.span.is_system() {
+                add(leader, load.unwrap_or_default().units());
+                continue;
+            }
+            let Some(load) = load else {
+                unmeasured.insert(leader);
+                continue;
+            };
+
+            leader_total += load.leader_units();
+            add(leader, load.leader_units());
+            let running = view.operator_on(range.id);
+            let projected = running.map(|operator| operator.resulting_descriptor(range));
+            for replica in &projected.as_ref().unwrap_or(range).replicas {
+                add(replica.store, load.replica_units());
             }
         }
-        let mean = total / as_f64(loads.len().max(1));
+
+        let stores = as_f64(loads.len().max(1));
         Self {
             loads,
             unmeasured,
-            mean,
+            mean: total / stores,
+            fair_share: leader_total / stores,
             is_spreading: view.reports.history.is_spreading(),
         }
     }
 
     /// Returns true if the cluster is spreading, and has enough load and stores for that.
     pub(super) fn is_worth_balancing(&self) -> bool {
-        self.is_spreading && self.mean >= MIN_LOAD && self.loads.len() > 1
+        self.is_spreading && self.fair_share >= MIN_LOAD && self.loads.len() > 1
     }
 
     /// Returns the mean store load.
     pub(super) fn mean(&self) -> f64 {
         self.mean
+    }
+
+    /// Returns the mean leader load per store.
+    pub(super) fn fair_share(&self) -> f64 {
+        self.fair_share
     }
 
     /// Returns a store's load, or `None` if it is unknown or the store takes no part in balancing.
@@ -105,19 +122,19 @@ impl StoreLoads {
             return Vec::new();
         }
         let mut overloaded = Vec::from_iter(self.loads.clone());
-        overloaded.retain(|(_, load)| *load > OVERLOAD_RATIO * self.mean);
+        overloaded.retain(|(_, load)| *load > self.mean + OVERLOAD_RATIO * self.fair_share);
         overloaded.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
         overloaded
     }
 
     /// Returns true if a range has enough load that moving it makes a difference.
     pub(super) fn is_above_noise(&self, units: f64) -> bool {
-        units > NEGLIGIBLE_RATIO * self.mean
+        units > NEGLIGIBLE_RATIO * self.fair_share
     }
 
     /// Returns true if a range has so much load that its leader should stay in place.
     pub(super) fn is_significant(&self, units: f64) -> bool {
-        self.is_spreading && units > SIGNIFICANT_RATIO * self.mean
+        self.is_spreading && units > SIGNIFICANT_RATIO * self.fair_share
     }
 
     /// Returns true if a store can receive a leader with this load for a reason other than load
@@ -130,9 +147,15 @@ impl StoreLoads {
     ) -> bool {
         let load = self.loads.get(&store).copied().unwrap_or(0.0);
         !self.is_spreading
-            || units <= NEGLIGIBLE_RATIO * self.mean
-            || (load + units <= ADMISSION_RATIO * self.mean
+            || !self.is_above_noise(units)
+            || (load + units <= self.mean + ADMISSION_RATIO * self.fair_share
                 && view.reports.utilization(store).own() < QUIET_PERCENT)
+    }
+
+    /// Returns true unless moving a replica with this load would widen the gap between two stores.
+    pub(super) fn can_move_replica(&self, from: StoreId, to: StoreId, units: f64) -> bool {
+        let load = |store| self.loads.get(&store).copied().unwrap_or(0.0);
+        !self.is_significant(units) || !self.is_above_noise(load(to) + units - load(from))
     }
 
     /// Accounts for a chosen move.
@@ -156,9 +179,9 @@ impl StoreLoads {
     }
 }
 
-/// Returns a range's load in units per second, or zero if it is unknown.
-pub(super) fn range_load(range: RangeId, view: &ClusterView<'_>) -> f64 {
-    view.reports.load(range).map_or(0.0, |load| load.units())
+/// Returns a range's load, or zero if it is unknown.
+pub(super) fn range_load(range: RangeId, view: &ClusterView<'_>) -> Load {
+    view.reports.load(range).unwrap_or_default()
 }
 
 /// Returns the store that will lead a range after its running operator.
@@ -174,18 +197,18 @@ pub(super) fn projected_leader(range: &Descriptor, view: &ClusterView<'_>) -> Op
     }
 }
 
-/// Returns the load, in units per second, above which range leaders should sample keys.
+/// Returns the leader load, in units per second, above which leaders should sample keys.
 pub fn sampling_threshold(view: &ClusterView<'_>) -> u64 {
     // Rates are well below 2⁵³.
-    (StoreLoads::new(view).mean() * SAMPLING_RATIO).max(MIN_LOAD) as u64
+    (StoreLoads::new(view).fair_share * SAMPLING_RATIO).max(MIN_LOAD) as u64
 }
 
-/// Returns the current load of each store, in units per second.
+/// Returns the current load of the ranges that each store leads, in units per second.
 pub fn current_store_loads(view: &ClusterView<'_>) -> BTreeMap<StoreId, f64> {
     let mut loads = BTreeMap::new();
     for range in view.state.map.iter() {
         if let Some(leader) = view.leader(range.id) {
-            *loads.entry(leader.store).or_insert(0.0) += range_load(range.id, view);
+            *loads.entry(leader.store).or_insert(0.0) += range_load(range.id, view).units();
         }
     }
     loads

@@ -171,7 +171,7 @@ impl ChaosTest {
             // Limit the number of ranges to keep the test fast.
             AdminRequest::Split(_) if ranges.len() >= 5 => return,
             AdminRequest::Split(at) => OperatorKind::Split {
-                at: Some(Key::new(vec![*at]).unwrap()),
+                at: vec![Key::new(vec![*at]).unwrap()],
             },
             AdminRequest::Move(from, to) => OperatorKind::MoveReplica {
                 from: replicas[from.index(replicas.len())].store,

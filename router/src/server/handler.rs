@@ -14,7 +14,7 @@ use crate::api::transport::body::Body;
 use crate::api::transport::incoming_body::IncomingBody;
 use crate::api::transport::timeout_io::ConnState;
 use crate::cluster::diagnostics::timeline;
-use crate::cluster::dispatch::progress;
+use crate::cluster::dispatch::{origin, progress};
 use crate::problem::Problem;
 
 /// Serves a request that arrived at `started`. Not an `async fn`, whose future would store the
@@ -30,7 +30,7 @@ pub(super) fn serve<'a>(
     let charge = conn_state.slot.begin_request(&head, body_bytes);
     let response_guard = (conn_state.begin_request(), charge);
     let mut ctx = RequestContext::new(service, head, body, conn_state, started);
-    progress::scope(started, async move {
+    let request = async move {
         let timeline = ctx.recording.as_ref().map(|it| it.timeline.clone());
         let result = timeline::scope(timeline, dispatch(&mut ctx, conn_state)).await;
         ctx.drain_small_body().await;
@@ -38,7 +38,8 @@ pub(super) fn serve<'a>(
         // flight until it is written.
         ctx.finish(result, conn_state)
             .map(|body| body.with_guard(response_guard))
-    })
+    };
+    progress::scope(started, origin::scope(Default::default(), request))
 }
 
 async fn dispatch(

@@ -41,6 +41,18 @@ async fn new_leader_is_found_through_hint() {
 }
 
 #[tokio::test]
+async fn writes_name_their_connection() {
+    let (cluster, router, mut first) = start().await;
+    let mut second = router.client().await;
+    first.put("/v1/kv/a", b"v").await;
+    first.put("/v1/kv/b", b"v").await;
+    second.put("/v1/kv/a", b"v").await;
+    let origins = Vec::from_iter(cluster.state.lock().writes.iter().map(|it| it.origin));
+    assert_eq!(origins[0], origins[1]);
+    assert_ne!(origins[0], origins[2]);
+}
+
+#[tokio::test]
 async fn write_is_not_resent_to_a_slow_leader() {
     let (cluster, _router, mut client) = start().await;
     let gate = tokio_util::sync::CancellationToken::new();

@@ -518,7 +518,7 @@ impl MockStoreService {
         self.check_epoch_and_leader(state, request.target, &request.span, consistency)?;
         let rows = state.rows_in(&request.span, consistency)?;
         Ok(kv::CountResponse {
-            count: rows.len().min(state.page_rows) as u32,
+            count: rows.len().min(state.page_rows) as u64,
             resume_key: rows.keys().nth(state.page_rows).cloned(),
         })
     }

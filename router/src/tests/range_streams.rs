@@ -1,12 +1,18 @@
 //! Tests of etcd's `RangeStream`, and of the store calls that a Range needs.
 
+use std::collections::HashSet;
+
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use holdfast_common::types::revision::Revision;
-use holdfast_grpc::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
+use holdfast_grpc::etcdserverpb::request_op::Request as Op;
+use holdfast_grpc::etcdserverpb::response_op::Response as OpResponse;
+use holdfast_grpc::etcdserverpb::{
+    Compare, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest, TxnResponse,
+};
 use prost::Message;
 use tonic::Code;
 
-use super::cross_range_txn::start_split_at;
+use super::cross_range_txn::{start_split_at, wait_until};
 use super::grpc::{self, Client, frame};
 use super::memory::start_with_mib;
 use super::slow_readers::connect_with_window;
@@ -141,19 +147,73 @@ async fn page_with_count_takes_one_store_call() {
 
 #[tokio::test]
 async fn later_pages_do_not_count_again() {
-    let (cluster, router, _) = start_split_at(&["row/090"], Limits::default()).await;
-    load(&cluster, 100, 1);
-    cluster.state.lock().requests = 0;
+    for path in [RANGE, RANGE_STREAM] {
+        let (cluster, router, _) = start_split_at(&["row/090"], Limits::default()).await;
+        load(&cluster, 100, 1);
+        cluster.state.lock().requests = 0;
+        let client = connect_with_window(&router, 1 << 16).await;
+        for (key, count, store_calls) in
+            [("row/", 100, 2), ("row/009\0", 90, 3), ("row/019\0", 80, 4)]
+        {
+            let request = RangeRequest {
+                key: key.into(),
+                limit: 10,
+                ..all_rows()
+            };
+            let page = read(&client, path, &request).await;
+            assert_eq!(page.map(|it| it.count), Ok(count));
+            assert_eq!(cluster.state.lock().requests, store_calls, "{path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn reads_of_a_transaction_run_concurrently() {
+    let (cluster, router, _) = start().await;
+    load(&cluster, 3, 1);
     let client = connect_with_window(&router, 1 << 16).await;
-    for (key, count, store_calls) in [("row/", 100, 2), ("row/009\0", 90, 3), ("row/019\0", 80, 4)]
-    {
-        let request = RangeRequest {
+    let starts = ["row/000", "row/001", "row/002"];
+    let success = starts.map(|key| RequestOp {
+        request: Some(Op::RequestRange(RangeRequest {
             key: key.into(),
-            limit: 10,
             ..all_rows()
+        })),
+    });
+    // Each holds, because its span has no key.
+    let compare = starts.map(|key| Compare {
+        key: format!("{key}a").into(),
+        range_end: format!("{key}b").into(),
+        ..Compare::default()
+    });
+
+    for compare in [Vec::new(), compare.to_vec()] {
+        let gate = CancellationToken::new();
+        cluster.state.lock().gate = Some(gate.clone());
+        cluster.state.lock().scanned.clear();
+        let txn = TxnRequest {
+            compare,
+            success: success.to_vec(),
+            ..TxnRequest::default()
         };
-        let page = read(&client, RANGE, &request).await;
-        assert_eq!(page.map(|it| it.count), Ok(count));
-        assert_eq!(cluster.state.lock().requests, store_calls);
+
+        // The stores respond only once they have received three different reads.
+        let open_gate = async {
+            wait_until(&cluster, |state| {
+                HashSet::<_>::from_iter(&state.scanned).len() == 3
+            })
+            .await;
+            gate.cancel();
+        };
+        let body = frame(&txn.encode_to_vec());
+        let request = grpc::send(&client, "etcdserverpb.KV/Txn", &[], body);
+        let (response, ()) = tokio::join!(request, open_gate);
+
+        let (messages, status) = grpc::messages_of::<TxnResponse>(response).await;
+        assert_eq!(status.code(), Code::Ok, "{status}");
+        let counts = messages[0].responses.iter().map(|op| match &op.response {
+            Some(OpResponse::ResponseRange(range)) => range.count,
+            other => panic!("expected the response to a range, got {other:?}"),
+        });
+        assert_eq!(Vec::from_iter(counts), [3, 2, 1]);
     }
 }

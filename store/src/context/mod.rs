@@ -14,7 +14,7 @@ pub(crate) mod range_index;
 pub(crate) mod store_status;
 pub(crate) mod write_limits;
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ use self::hibernation::HibernateContext;
 use self::lease_config::LeaseConfig;
 use self::range_index::RangeIndex;
 use self::store_status::StoreStatuses;
-use self::write_limits::{MemoryQuota, QueueLimits};
+use self::write_limits::QueueLimits;
 use crate::fsm::change_feed::Subscriptions;
 use crate::storage::engine::Engine;
 
@@ -83,13 +83,11 @@ pub(crate) struct StoreContext {
     pub dirty_ranges: DirtySet,
     /// Limits on the pending requests of one replica.
     pub queue_limits: QueueLimits,
-    /// Memory budget for pending and in-flight writes, across all replicas.
-    pub write_budget: MemoryQuota,
     /// Stops the process when its state can no longer be trusted.
     pub fatal: FatalSignal,
     /// Cancelled when the store is removed from the cluster and must stop serving.
     pub removed: CancellationToken,
-    /// Rate-limits writes while flushes or compactions fall behind.
+    /// Admission control for writes and incoming snapshots.
     pub flow: FlowControl,
     /// Held by the scan that may skip a long run of absent keys.
     pub long_scan_mutex: Mutex<()>,
@@ -101,6 +99,8 @@ pub(crate) struct StoreContext {
     pub locks_blocking_expiry: parking_lot::Mutex<Vec<LockInfo>>,
     /// Time of the first write that a leader on this store has attempted since one last committed.
     pub uncommitted_since: parking_lot::Mutex<Option<Instant>>,
+    /// Number of entries of writes that this store's leaders have sealed but not completed.
+    pub entries_in_flight: AtomicUsize,
     /// Permits for reads of history on blocking threads.
     pub history_reads: Arc<Semaphore>,
     /// Permits for key counts. A count also takes a `history_reads` permit, so this lower limit

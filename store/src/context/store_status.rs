@@ -53,13 +53,13 @@ impl StoreStatuses {
             .unwrap_or_default()
     }
 
-    /// Returns the peers whose disks are almost full.
-    pub(crate) fn almost_full_peers(&self) -> BTreeSet<StoreId> {
+    /// Returns the peers that should receive entries only if a quorum needs them.
+    pub(crate) fn peers_to_pause(&self) -> BTreeSet<StoreId> {
         let peers = self.peers.lock();
-        let full = peers
+        let to_pause = peers
             .iter()
-            .filter(|(_, (status, _))| status.is_almost_full);
-        full.map(|(store, _)| *store).collect()
+            .filter(|(_, (status, _))| status.is_almost_full || status.is_write_stalled);
+        to_pause.map(|(store, _)| *store).collect()
     }
 }
 
@@ -79,6 +79,6 @@ mod tests {
         statuses.record(StoreId(2), full, start);
         statuses.record(StoreId(2), full, start + STATUS_TTL / 2);
         statuses.expire(start + STATUS_TTL);
-        assert_eq!(statuses.almost_full_peers(), [StoreId(2)].into());
+        assert_eq!(statuses.peers_to_pause(), [StoreId(2)].into());
     }
 }

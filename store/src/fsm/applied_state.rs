@@ -10,8 +10,9 @@ use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 use holdfast_raft::types::LogId;
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
+use super::key_counts::KeyCounts;
 use super::sequencer::SequencerState;
 use super::state::{MergeState, RangeState};
 use super::transactions::LockTable;
@@ -23,6 +24,7 @@ pub struct SharedAppliedState(Arc<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     state: RwLock<AppliedState>,
+    key_counts: Mutex<KeyCounts>,
     log_bytes: AtomicU64,
     /// The version of the bounds for which the history was measured, and its bytes.
     history: RwLock<(u64, u64)>,
@@ -116,6 +118,11 @@ impl SharedAppliedState {
         self.0.state.read()
     }
 
+    /// Locks the exact key counts. The guard blocks apply.
+    pub(crate) fn key_counts(&self) -> MutexGuard<'_, KeyCounts> {
+        self.0.key_counts.lock()
+    }
+
     /// Returns a copy of the current state.
     pub fn get(&self) -> AppliedState {
         self.0.state.read().clone()
@@ -191,6 +198,7 @@ impl SharedAppliedState {
     /// Replaces the state after loading it from disk.
     pub(crate) fn set(&self, state: AppliedState) {
         self.record_unpublished(state.last_revision);
+        self.key_counts().reset(state.last_revision);
         *self.0.state.write() = state;
     }
 

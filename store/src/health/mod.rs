@@ -2,7 +2,7 @@
 //!
 //! A store broadcasts its problems to its peers. While it is unfit to lead, it transfers its
 //! leaders to fitter stores and campaigns last. Leaders pause replication to a store that is almost
-//! full, unless the quorum needs it.
+//! full or in a write stall, unless the quorum needs it.
 
 mod slow_disk;
 
@@ -32,7 +32,7 @@ const MAX_TRANSFERS_PER_TICK: usize = 64;
 pub(crate) struct HealthMonitor {
     slow_disk: SlowDiskDetector,
     status: StoreStatus,
-    almost_full_peers: BTreeSet<StoreId>,
+    peers_to_pause: BTreeSet<StoreId>,
 }
 
 impl HealthMonitor {
@@ -70,28 +70,28 @@ impl HealthMonitor {
         }
 
         if is_full_scan {
-            self.pause_full_followers(host, now);
+            self.pause_followers(host, now);
         }
     }
 
-    fn pause_full_followers(&mut self, host: &Host, now: Instant) {
-        let full = host.ctx.statuses.almost_full_peers();
-        if full != self.almost_full_peers {
-            let stores = Vec::from_iter(full.iter().map(|id| host.ctx.addresses.label(*id)));
+    fn pause_followers(&mut self, host: &Host, now: Instant) {
+        let peers = host.ctx.statuses.peers_to_pause();
+        if peers != self.peers_to_pause {
+            let stores = Vec::from_iter(peers.iter().map(|id| host.ctx.addresses.label(*id)));
             tracing::warn!(
                 ?stores,
-                "set of peer stores with almost full disks changed; replication to them is paused \
-                 unless needed for a quorum"
+                "set of peer stores with almost full disks or write stalls changed; replication to \
+                 them is paused unless needed for a quorum"
             );
         }
 
         // Runs once more after the set becomes empty, to resume replication.
-        if !full.is_empty() || !self.almost_full_peers.is_empty() {
+        if !peers.is_empty() || !self.peers_to_pause.is_empty() {
             for replica in host.replicas().iter() {
-                replica.check_disk_full_peers(&full, now);
+                replica.check_paused_peers(&peers, now);
             }
         }
-        self.almost_full_peers = full;
+        self.peers_to_pause = peers;
     }
 }
 

@@ -5,6 +5,8 @@
 //! seconds. The same holds after a full cluster restart. So the [failure
 //! detector](super::failure_detector) processes a limited number per pass, and a range that a
 //! client is waiting for [skips the queue](crate::replica::leadership::wake::expedite).
+//!
+//! All limits are per worker thread of the runtime, so they scale with the machine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +60,8 @@ pub(super) fn run_pass(host: &Host, campaign_limit: usize, now: Instant) -> usiz
         |replica: &&Arc<Replica>| !replica.is_hibernated() && replica.is_leader();
     let leaders = replicas.iter().filter(is_active_leader).count();
     let mut wake_budget = 0..host.ctx.hibernation.active_replicas.wake_budget(leaders);
-    let mut campaign_budget = 0..campaign_limit;
+    let threads = tokio::runtime::Handle::current().metrics().num_workers();
+    let mut campaign_budget = 0..campaign_limit * threads;
     tasks.sort_by_cached_key(|(replica, tasks)| {
         // The system range goes first, because all writes depend on it.
         let key = tasks.sort_key(replica.range, replica.campaign_attempts());
@@ -68,7 +71,7 @@ pub(super) fn run_pass(host: &Host, campaign_limit: usize, now: Instant) -> usiz
         true => wake_budget.next().is_some(),
         false => campaign_budget.next().is_some(),
     });
-    tasks.truncate(MAX_WAKES_PER_PASS);
+    tasks.truncate(MAX_WAKES_PER_PASS * threads);
     tasks
         .iter()
         .for_each(|(replica, tasks)| execute(replica, *tasks, now));

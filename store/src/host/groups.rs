@@ -3,7 +3,9 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::BoxFuture;
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_raft::network::{MessageLeader, RaftGroups};
@@ -14,6 +16,10 @@ use tokio::sync::Notify;
 use super::Host;
 use crate::fsm::snapshot;
 use crate::fsm::state_machine::RangeStateMachine;
+
+/// Maximum time that a chunk of a snapshot waits for admission. It then proceeds, so that a range
+/// is repaired even during a write stall.
+const MAX_CHUNK_DELAY: Duration = Duration::from_millis(500);
 
 impl RaftGroups<RangeStateMachine> for Host {
     fn raft(
@@ -67,6 +73,15 @@ impl RaftGroups<RangeStateMachine> for Host {
             return Err("the disk has too little free space for it".to_owned());
         }
         Ok(())
+    }
+
+    fn admit_chunk(&self, bytes: usize) -> BoxFuture<'static, ()> {
+        let permit = self.ctx.flow.offer(None, bytes, 0);
+        Box::pin(async move {
+            if let Some(mut permit) = permit {
+                permit.wait(clock::now() + MAX_CHUNK_DELAY).await;
+            }
+        })
     }
 
     fn accept_file(&self, range: RangeId, replica: ReplicaId, file: &Path) -> Result<(), String> {

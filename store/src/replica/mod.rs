@@ -7,13 +7,13 @@
 //! path](crate::replica::write)); reads bypass it ([read path](crate::replica::read)).
 
 pub(crate) mod admission;
-mod disk_full_peers;
 mod dispatch;
 mod epoch_check;
 pub(crate) mod leadership;
 pub(crate) mod load;
 pub(crate) mod log_retention;
 mod monitor;
+mod paused_peers;
 pub(crate) mod read;
 pub(crate) mod split_fence;
 pub(crate) mod write;
@@ -120,6 +120,8 @@ pub(crate) struct Replica {
     paused_followers: PausedFollowers,
     /// True if the range has no quorum without stores whose disks are almost full.
     quorum_disk_full: AtomicBool,
+    /// True if the quorum needs a follower whose store is in a write stall.
+    quorum_stalled: AtomicBool,
     purge_watermark: PurgeWatermark,
     fortification: Arc<Fortification>,
     fortifiers: Fortifiers,
@@ -163,6 +165,7 @@ impl Replica {
             heartbeat_gate: group.heartbeat_gate,
             paused_followers: group.paused_followers,
             quorum_disk_full: AtomicBool::new(false),
+            quorum_stalled: AtomicBool::new(false),
             purge_watermark: group.purge_watermark,
             fortification: group.fortification,
             fortifiers: Fortifiers::default(),

@@ -78,6 +78,8 @@ impl Sequencer {
             METRICS.record_sequencer_response(&request, &response);
             return reply.send(proto::encode(&response));
         };
+        // A remote call costs about as much as a read, and counts toward this store's load.
+        replica.load.record_read(&[], &[], 0);
         let mut response = self.clone().respond(replica, request).boxed();
         if let Some(response) = (&mut response).now_or_never() {
             return reply.send(proto::encode(&response));

@@ -15,6 +15,15 @@ use serde::{Deserialize, Serialize};
 use super::memory;
 use super::memory::{MIN_BYTES, MemoryBudget};
 use crate::context::consistency_check::ConsistencyCheckConfig;
+use crate::placement::utilization;
+
+/// Returns the default election timeout of a store that may use `cores`.
+///
+/// A flush and a compaction take most of a small CPU quota, whatever the threads' priorities. Raft
+/// messages then wait so long that a busy store would lose all its leases at once.
+fn default_election_max_ms(cores: f64) -> u64 {
+    (750.0 * (0.25 / cores).clamp(1.0, 4.0)) as u64
+}
 
 /// Store settings. Unknown settings are rejected; omitted settings take their defaults.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -48,7 +57,8 @@ pub struct Config {
     /// Maximum election timeout, in milliseconds; also the duration of the leader lease. A leader
     /// whose store stops responding is replaced as soon as its lease expires. Any other failed
     /// leader is replaced within twice this value (1.5 s by default). The heartbeat interval is a
-    /// fifth of it, and the minimum election timeout three fifths. At least 100.
+    /// fifth of it, and the minimum election timeout three fifths. At least 100, or 0 for 750,
+    /// which grows up to 3,000 under a CPU quota of less than a quarter of a core.
     pub raft_election_max_ms: u64,
     /// If the store's data is corrupt, move it to `quarantine-<time>` in the data directory and
     /// join as a new store, provided that the placement driver confirms that no range still needs
@@ -120,7 +130,7 @@ impl Default for Config {
             tls_cert: None,
             tls_key: None,
             raft_timings: None,
-            raft_election_max_ms: 750,
+            raft_election_max_ms: 0,
             hibernate_after_ms: 5_000,
             hibernate_max_active_replicas: 256,
             hibernate_renewed_leases: 16,
@@ -201,7 +211,10 @@ impl Config {
 
     /// Returns the Raft timings.
     pub(crate) fn timings(&self) -> RaftTimings {
-        let election_max = Duration::from_millis(self.raft_election_max_ms);
+        let election_max = Duration::from_millis(match self.raft_election_max_ms {
+            0 => default_election_max_ms(utilization::cpu_allowance()),
+            configured => configured,
+        });
         self.raft_timings.clone().unwrap_or(RaftTimings {
             heartbeat: election_max / 5,
             election_min: election_max * 3 / 5,
@@ -246,7 +259,7 @@ impl Config {
             }
         }
 
-        if self.raft_election_max_ms < 100 {
+        if (1..100).contains(&self.raft_election_max_ms) {
             return Err(ConfigError::ElectionTimeout(self.raft_election_max_ms));
         }
         if self.consistency_check_bytes_per_second == 0 {
@@ -366,7 +379,11 @@ mod tests {
 
     #[test]
     fn timings_follow_from_the_election_timeout() {
+        let defaults = [64.0, 0.25, 0.125, 0.01].map(default_election_max_ms);
+        assert_eq!(defaults, [750, 750, 1_500, 3_000]);
+
         let mut config = valid();
+        config.raft_election_max_ms = 750;
         assert_eq!(config.timings().heartbeat.as_millis(), 150);
         assert_eq!(config.timings().election_min.as_millis(), 450);
 

@@ -42,7 +42,7 @@ use crate::context::hibernation::store_support::StoreSupport;
 use crate::context::hibernation::suspend::SuspendDetector;
 use crate::context::lease_config::LeaseConfig;
 use crate::context::range_index::RangeIndex;
-use crate::context::write_limits::{MemoryQuota, QueueLimits};
+use crate::context::write_limits::QueueLimits;
 use crate::context::{
     FatalSignal, MAX_HISTORY_READS, SCAN_CURSORS_PER_WORKER, StoreContext, disk_guard,
 };
@@ -207,14 +207,14 @@ impl Store {
             statuses: Default::default(),
             dirty_ranges: DirtySet::default(),
             queue_limits: QueueLimits::PER_RANGE,
-            write_budget: MemoryQuota::new(pending_writes),
             fatal: FatalSignal::default(),
             removed: CancellationToken::new(),
-            flow: FlowControl::new(engine.memtable_bytes()),
+            flow: FlowControl::new(workers, pending_writes, engine.memtable_bytes()),
             history_reads: Arc::new(tokio::sync::Semaphore::new(MAX_HISTORY_READS)),
             count_reads: tokio::sync::Semaphore::new(MAX_HISTORY_READS / 2),
             locks_blocking_expiry: Default::default(),
             uncommitted_since: Default::default(),
+            entries_in_flight: Default::default(),
             long_scan_mutex: Default::default(),
             scan_cursors: tokio::sync::Semaphore::new(SCAN_CURSORS_PER_WORKER * workers),
             manual_compaction: Default::default(),

@@ -1,62 +1,89 @@
-//! Tests for write flow control.
+//! Tests for admission control and for the backpressure of followers.
 
 use futures::future::join_all;
 use holdfast_common::env::clock;
-use holdfast_common::proto::kv::Error;
+use holdfast_common::proto::kv::{Error, Origin, WriteRequest};
+use holdfast_common::proto::store_status::StoreStatus;
 
-use super::{Cluster, eventually, key};
+use super::{Cluster, FIRST, eventually, key};
 use crate::context::flow::WriteLimit;
 
-/// Sends a burst of writes to a store limited to ten per second, and checks that exactly the
-/// acknowledged ones are applied. Returns true if any was rejected, which means that half a
-/// second's worth were delayed.
-async fn burst_has_rejections(cluster: &Cluster) -> bool {
+#[tokio::test]
+async fn writes_that_wait_for_admission_are_applied() {
+    let cluster = Cluster::with_first_range(1).await;
+    cluster.write("a", "first").await;
     let (address, target) = cluster.target(&key("a")).unwrap();
-    let value = "v".repeat(1_000);
-    let burst_id = clock::random_id();
-    let names: Vec<_> = (0..16)
-        .map(|number| format!("{burst_id}-{number}"))
-        .collect();
-    let requests: Vec<_> = names
-        .iter()
-        .map(|name| cluster.put(target, name, &value))
-        .collect();
-    cluster
-        .store(1)
-        .host
-        .ctx
-        .flow
-        .set_limit(WriteLimit::Rate(10_000));
-    let outcomes = join_all(
-        requests
-            .iter()
-            .map(|request| cluster.try_write(&address, request)),
-    )
-    .await;
 
-    for (name, outcome) in names.iter().zip(&outcomes) {
-        assert!(
-            matches!(outcome, Ok(_) | Err(Error::Busy { .. })),
-            "{outcome:?}"
-        );
-        assert_eq!(
-            cluster.read(name).await,
-            outcome.is_ok().then(|| value.clone())
-        );
+    // The burst is larger than the window, and arrives during a write stall.
+    let value = "v".repeat(200_000);
+    let names = Vec::from_iter((0..16).map(|number| format!("key-{number}")));
+    let requests = Vec::from_iter(names.iter().map(|name| cluster.put(target, name, &value)));
+    let flow = &cluster.store(1).host.ctx.flow;
+    flow.set_limit(WriteLimit::Stopped);
+    let outcomes = join_all(requests.iter().map(|it| cluster.try_write(&address, it))).await;
+
+    // On a slow machine, some may wait too long.
+    assert!(outcomes.iter().any(Result::is_ok), "{outcomes:?}");
+    for (name, outcome) in names.iter().zip(outcomes) {
+        match outcome {
+            Ok(_) => assert_eq!(cluster.read(name).await.as_ref(), Some(&value)),
+            Err(Error::Busy { .. }) => assert_eq!(cluster.read(name).await, None),
+            Err(error) => assert!(matches!(error, Error::OutcomeUnknown | Error::NotReady(_))),
+        }
     }
-    let applied = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
-    assert!(applied >= 4, "{outcomes:?}");
-    applied < outcomes.len()
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
-async fn delayed_writes_apply_and_rejected_writes_do_not() {
-    let cluster = Cluster::with_first_range(1).await;
+async fn stalled_follower_is_paused_and_a_stalled_quorum_rejects_clients() {
+    let cluster = Cluster::with_first_range(3).await;
     cluster.write("a", "first").await;
-    // The limit lasts only until the next flow control tick, which may come before the writes.
-    eventually("rate-limited writes", || async {
-        burst_has_rejections(&cluster).await.then_some(())
+
+    // Makes the leader believe that some of its followers are in a write stall. Returns the number
+    // of paused followers, and the results of a client's write and of the system's.
+    let write_with_stalled = async |count: usize| {
+        let leader = cluster.await_leader(FIRST).await;
+        let host = &cluster.store(leader).host;
+        for (index, follower) in cluster.others(leader).into_iter().enumerate() {
+            let status = StoreStatus {
+                is_write_stalled: index < count,
+                ..StoreStatus::default()
+            };
+            let store = cluster.store(follower).host.ctx.store;
+            host.ctx.statuses.record(store, status, clock::now());
+        }
+
+        let (address, target) = cluster.target(&key("a"))?;
+        let mut results = Vec::new();
+        for origin in [Origin::default(), Origin::System] {
+            let request = WriteRequest {
+                origin,
+                ..cluster.put(target, "a", "value")
+            };
+            results.push(cluster.try_write(&address, &request).await);
+        }
+        let replica = host.replica(FIRST)?;
+        let peers = replica.peers().into_iter();
+        let paused = peers.filter(|peer| replica.is_replication_paused(peer.replica));
+        Some((paused.count(), results))
+    };
+
+    eventually("a paused follower", || async {
+        let (paused, results) = write_with_stalled(1).await?;
+        matches!((paused, &results[..]), (1, [Ok(_), Ok(_)])).then_some(())
     })
     .await;
+    eventually("backpressure", || async {
+        let (paused, results) = write_with_stalled(2).await?;
+        let is_expected = matches!(results[..], [Err(Error::Busy { .. }), Ok(_)]);
+        (paused == 0 && is_expected).then_some(())
+    })
+    .await;
+    eventually("the end of the backpressure", || async {
+        let (paused, results) = write_with_stalled(0).await?;
+        matches!((paused, &results[..]), (0, [Ok(_), Ok(_)])).then_some(())
+    })
+    .await;
+    cluster.await_same_applied(&[1, 2, 3]).await;
     cluster.stop_all().await;
 }

@@ -4,6 +4,7 @@
 //! The sequencer runs on an additional store, which stays up when others stop or are isolated.
 
 mod consistency_check;
+mod counts;
 mod dead_data;
 mod disk_full;
 mod expiry;
@@ -493,6 +494,7 @@ impl Cluster {
             session: SessionId(1),
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
             finished_below: 0,
+            origin: Default::default(),
             known_revision: None,
             key: key(name),
             condition: Condition::None,

@@ -274,6 +274,7 @@ impl RunningStore {
             session: SessionId(1),
             sequence,
             finished_below: 0,
+            origin: Default::default(),
             known_revision: None,
             key: Key::new(name.to_owned()).unwrap(),
             condition: Condition::None,

@@ -11,6 +11,7 @@ use holdfast_common::telemetry::scoped::GaugeGuard;
 use holdfast_common::types::ids::StoreId;
 use tokio_util::sync::CancellationToken;
 
+use crate::context::flow::STOP_L0_RUNS;
 use crate::context::hibernation::liveness::LivenessStatus;
 use crate::health::HealthMonitor;
 use crate::host::Host;
@@ -120,6 +121,8 @@ async fn gc_raft_logs(replicas: &[Arc<Replica>], share: Option<u64>, now: Instan
 fn update_flow_control(host: &Host, now: Instant) {
     let pressure = host.ctx.engine.pressure();
     host.ctx.flow.tick(&pressure, now);
+    let statuses = &host.ctx.statuses;
+    statuses.update_local(|status| status.is_write_stalled = pressure.l0_runs >= STOP_L0_RUNS);
     let stats = host.ctx.engine.stats();
     host.ctx.disk.reserve_for_compaction(stats.working_bytes);
     METRICS.dead_bytes.set(stats.dead_bytes as f64);

@@ -75,6 +75,13 @@ pub(super) fn page(response: &HttpResponse) -> Option<Page> {
     })
 }
 
+/// Parses a count, which is `None` if the router's timeout expired before its end.
+pub(super) fn count(response: &HttpResponse) -> Option<Option<u64>> {
+    let body = json(response)?;
+    let count = body["count"].as_u64()?;
+    Some(body["next_cursor"].is_null().then_some(count))
+}
+
 /// The response to a transaction.
 pub(super) struct TxnResponse {
     pub(super) succeeded: bool,

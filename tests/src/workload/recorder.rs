@@ -259,10 +259,44 @@ impl Recorder {
     /// Scans a span page by page, as of `revision` or as of now. Returns the records.
     pub async fn scan(
         &mut self,
+        span: KeySpan,
+        reverse: bool,
+        revision: Option<u64>,
+    ) -> Option<Vec<Record>> {
+        Some(self.scan_and_count(span, reverse, revision).await?.0)
+    }
+
+    /// Checks the counts of a span against a scan at the same revision.
+    pub(super) async fn check_count(&mut self, span: KeySpan, revision: Option<u64>) -> Option<()> {
+        let current =
+            |response: &HttpResponse| parse::revision(&parse::json(response)?["revision"]);
+        let revision = match revision {
+            Some(revision) => revision,
+            None => self.fetch("/v1/revision", None, current).await?,
+        };
+        let (from, to) = (escape(&span.from), escape(&span.to));
+        let path = format!("/v1/kv?count=true&start={from}&end={to}&revision={revision}");
+
+        // A concurrent restore adds keys to past revisions. Otherwise all three are equal.
+        let before = self.fetch(&path, Some(revision), parse::count).await??;
+        let (_, rows) = self.scan_and_count(span, false, Some(revision)).await?;
+        let after = self.fetch(&path, Some(revision), parse::count).await??;
+        if !(before..=after).contains(&rows) {
+            self.report(format!(
+                "{path}: counted {before} and {after}, but scanned {rows}"
+            ));
+        }
+        Some(())
+    }
+
+    /// Like [`scan`](Self::scan), and also returns the number of rows of all histories.
+    async fn scan_and_count(
+        &mut self,
         mut span: KeySpan,
         reverse: bool,
         mut revision: Option<u64>,
-    ) -> Option<Vec<Record>> {
+    ) -> Option<(Vec<Record>, u64)> {
+        let mut rows = 0;
         let (from, to) = (escape(&span.from), escape(&span.to));
         let mut query = format!("start={from}&end={to}&reverse={reverse}");
         query.extend(revision.map(|revision| format!("&revision={revision}")));
@@ -291,6 +325,7 @@ impl Recorder {
             if reverse {
                 page.rows.reverse();
             }
+            rows += page.rows.len() as u64;
             page.rows.retain(|(key, _)| self.shared.includes(key));
             records.extend(page.rows.iter().map(|(_, record)| record.clone()));
             let snapshot = Snapshot {
@@ -303,7 +338,7 @@ impl Recorder {
             self.shared.lock().history.snapshots.push(snapshot);
             match page.next_cursor {
                 Some(cursor) => query = format!("cursor={cursor}"),
-                None => return Some(records),
+                None => return Some((records, rows)),
             }
         }
     }

@@ -44,11 +44,12 @@ impl Worker {
                     let keys = self.choose_registers().map(|(key, _)| key);
                     self.recorder.get_many(keys.into()).await;
                 }
-                93..97 => {
+                93..95 => {
                     if let Some(revision) = self.old_revision() {
                         self.recorder.get_at(&key, revision).await;
                     }
                 }
+                95..97 => self.check_count().await,
                 97 => self.recorder.key_history(&key).await,
                 _ => self.scan().await,
             }
@@ -156,8 +157,19 @@ impl Worker {
         }
     }
 
-    /// Scans one key prefix, several, or the whole key space, now or at an old revision.
     async fn scan(&mut self) {
+        let (span, revision) = self.choose_snapshot();
+        let reverse = self.rng.random_bool(0.3);
+        self.recorder.scan(span, reverse, revision).await;
+    }
+
+    async fn check_count(&mut self) {
+        let (span, revision) = self.choose_snapshot();
+        self.recorder.check_count(span, revision).await;
+    }
+
+    /// Chooses one key prefix, several, or the whole key space, now or at an old revision.
+    fn choose_snapshot(&mut self) -> (KeySpan, Option<u64>) {
         let first = self.rng.random_range(0..KEY_PREFIXES.len());
         let span = match self.rng.random_range(0..6) {
             0 => KeySpan::default(),
@@ -168,8 +180,6 @@ impl Worker {
             ),
         };
         let revision = self.old_revision().filter(|_| self.rng.random_bool(0.5));
-        self.recorder
-            .scan(span, self.rng.random_bool(0.3), revision)
-            .await;
+        (span, revision)
     }
 }

@@ -88,6 +88,7 @@ pub(crate) async fn split(
             ));
         }
     };
+    let at = Vec::from_iter(at);
     start_and_respond(&ctx, range, OperatorKind::Split { at }, wait).await
 }
 

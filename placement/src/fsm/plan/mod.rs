@@ -36,7 +36,7 @@ pub fn plan(
         OperatorKind::Split { .. } | OperatorKind::Merge { .. } if state.map.is_system(range) => {
             Err(PlanError::SystemRange(range))
         }
-        OperatorKind::Split { at } => split(idle()?, at.as_ref(), ids),
+        OperatorKind::Split { at } => split(idle()?, at, ids),
         OperatorKind::MoveReplica { from, to } => {
             move_replica(state, &mut idle()?.clone(), *from, *to, ids)
         }
@@ -70,31 +70,37 @@ fn voter_on(state: &ClusterState, range: &Descriptor, on: StoreId) -> Result<Rep
     voter.ok_or_else(|| Conflict(format!("range {id} has no voter on store {name}")))
 }
 
+/// Plans one step per key, from right to left, so that every step splits the operator's own range.
 fn split(
     range: &Descriptor,
-    at: Option<&Key>,
+    keys: &[Key],
     ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
-    if let Some(key) = at
-        && range.span.split_at(key).is_none()
-    {
-        return Err(Conflict(format!(
-            "cannot split range {} {} at {key}: the key is its start key or lies outside it",
-            range.id, range.span
-        )));
+    let mut span = range.span.clone();
+    for key in keys.iter().rev() {
+        (span, _) = span.split_at(key).ok_or_else(|| {
+            Conflict(format!(
+                "cannot split range {} {span} at {key}: the key is its start key or lies outside \
+                 it",
+                range.id
+            ))
+        })?;
     }
-    let right = RangeId(ids.allocate());
-    let replicas = range
-        .replicas
-        .iter()
-        .map(|replica| (replica.store, ReplicaId(ids.allocate())))
-        .collect();
-    Ok(vec![OperatorStep::Split {
-        bounds: range.epoch.bounds,
-        at: at.cloned(),
-        right,
-        replicas,
-    }])
+
+    let middle = keys.is_empty().then_some(None);
+    let points = keys.iter().rev().cloned().map(Some).chain(middle);
+    let steps = points.zip(range.epoch.bounds..).map(|(at, bounds)| {
+        let right = RangeId(ids.allocate());
+        let replicas = range.replicas.iter();
+        let replicas = replicas.map(|replica| (replica.store, ReplicaId(ids.allocate())));
+        OperatorStep::Split {
+            bounds,
+            at,
+            right,
+            replicas: replicas.collect(),
+        }
+    });
+    Ok(steps.collect())
 }
 
 /// Plans the move of a voter, and updates `range` to its result.

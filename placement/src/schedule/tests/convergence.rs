@@ -48,7 +48,7 @@ pub(super) fn build_cluster(zones: &[&str], ranges: usize, added_zones: &[&str])
         let at = Key::new(format!("{number:04}").into_bytes()).unwrap();
         let last = cluster.state.map.iter().last().unwrap().id;
         cluster
-            .start(last.0, OperatorKind::Split { at: Some(at) })
+            .start(last.0, OperatorKind::Split { at: vec![at] })
             .unwrap();
         cluster.run();
     }

@@ -1,6 +1,7 @@
 //! Tests of when leaders gather and when load spreads, with all schedulers on a mock cluster.
 
 use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::key::Key;
 
 use super::convergence::{leader_counts, replica_counts};
 use super::hot::{assert_converged, key, run_schedulers};
@@ -9,6 +10,7 @@ use crate::fsm::command::Command;
 use crate::operator::{FIRST_RANGE, OperatorIntent, OperatorKind, SYSTEM_RANGE, source};
 use crate::schedule::gather_leaders;
 use crate::schedule::gather_leaders::MAX_GATHERED;
+use crate::schedule::store_load::StoreLoads;
 use crate::tests::mock_cluster::MockCluster;
 
 const KEYS: usize = 360;
@@ -19,7 +21,7 @@ fn presplit(zones: &[&str], ranges: usize) -> MockCluster {
     let mut cluster = MockCluster::with_sequencer(zones);
     cluster.state.settings.schedulers.merge = false;
     for i in (1..ranges).rev() {
-        let at = Some(key(&format!("{:03}", i * KEYS / ranges)));
+        let at = vec![key(&format!("{:03}", i * KEYS / ranges))];
         request(
             &mut cluster,
             "test",
@@ -109,6 +111,78 @@ fn one_range_spreads_over_nine_stores_and_merges_afterwards() {
     cluster.state.settings.merge_after_ms = 10_000;
     run_load(&mut cluster, 0.1, 400);
     assert_eq!(cluster.state.map.iter().count(), 1);
+}
+
+#[test]
+fn store_at_its_limit_splits_its_range_for_all_stores_at_once() {
+    let mut cluster = presplit(&["a"; 9], 1);
+    run_load(&mut cluster, 4.2, 0);
+    let started = run_schedulers(&mut cluster, 150);
+    let at = Vec::from_iter((1..9).map(|part| key(&format!("{:03}", part * KEYS / 9))));
+    assert_eq!(started[0].2, OperatorKind::Split { at });
+
+    let used = cluster
+        .reports
+        .stores()
+        .map(|(_, it)| it.utilization.cpu_percent);
+    let used = Vec::from_iter(used);
+    assert!(
+        used.iter().all(|percent| (40..100).contains(percent)),
+        "{used:?}"
+    );
+}
+
+#[test]
+fn store_load_includes_followers_and_the_sequencer() {
+    let mut cluster = presplit(&["a"; 3], 1);
+    cluster.stores.traffic.reads = [(key("k"), 100.0)].into();
+    cluster.stores.traffic.sequencer_calls = 7.0;
+    (0..10).for_each(|_| cluster.heartbeats());
+    let loads = StoreLoads::new(&cluster.view());
+    let loads = [1, 2, 3].map(|store| loads.get(StoreId(store)));
+    assert_eq!(loads, [307.0, 100.0, 100.0].map(Some));
+}
+
+#[test]
+fn ascending_keys_with_a_rolling_delete_do_not_pile_up() {
+    const RECORD_BYTES: u64 = 16 << 20;
+    const RETAINED: usize = 320;
+
+    let mut cluster = presplit(&["a"; 5], 1);
+    cluster.state.settings.schedulers.merge = true;
+    cluster.state.settings.merge_after_ms = 40_000;
+    for round in 0..4 * RETAINED {
+        // The writer saturates the store that leads the last range.
+        let stores = &mut cluster.stores;
+        let newest = key(&format!("{round:05}"));
+        stores.records.insert(newest.clone());
+        stores.traffic.reads = [(newest, CAPACITY)].into();
+        if round >= RETAINED {
+            let oldest = stores.records.pop_first().unwrap();
+            stores.traffic.reads.insert(oldest, CAPACITY / 20.0);
+        }
+        for range in stores.ranges.values_mut() {
+            let is_inside = |key: &&Key| range.descriptor.span.contains(key.as_bytes());
+            let records = stores.records.iter().filter(is_inside).count();
+            range.size_bytes = records as u64 * RECORD_BYTES;
+        }
+        cluster.now += 2_000;
+        cluster.heartbeats();
+
+        // The records fill 20 ranges. Emptied ones wait for ten minutes, in which ten more appear.
+        // Without merges, there would be 80.
+        let ranges = cluster.state.map.iter().count();
+        assert!(ranges <= 50, "{ranges} ranges in round {round}");
+        let mean = RETAINED as u64 * RECORD_BYTES * 3 / 5;
+        for (store, report) in cluster.reports.stores() {
+            let used = report.capacity.used;
+            assert!(
+                used <= mean * 3 / 2,
+                "store {store} has {used} bytes in round {round}"
+            );
+        }
+        run_schedulers(&mut cluster, 1);
+    }
 }
 
 #[test]

@@ -38,6 +38,8 @@ pub(crate) struct MockStores {
     pub(crate) split_errors: VecDeque<StepError>,
     /// Size of a record. At 0, ranges report no keys.
     pub(crate) record_bytes: u64,
+    /// Equally large records, if a test tracks them. A split without a key takes their median.
+    pub(crate) records: BTreeSet<Key>,
     /// The simulated load.
     pub(crate) traffic: MockTraffic,
     /// Bytes that each store could fill if it were empty. Defaults to the whole disk.
@@ -113,7 +115,10 @@ impl MockStores {
                 .size_bytes
                 .checked_div(self.record_bytes)
                 .unwrap_or(0),
-            reads_per_second: self.traffic.reads_of(mock_range),
+            reads_per_second: match mock_range.descriptor.span.is_system() {
+                true => self.traffic.sequencer_calls,
+                false => self.traffic.reads_of(mock_range),
+            },
             writes_per_second: self.traffic.reads_of(mock_range) * self.traffic.writes_per_read,
             peers: self.peers(mock_range, replica),
             read_bytes_per_second: 0.0,
@@ -449,8 +454,15 @@ impl MockStores {
         right: RangeId,
         ids: &[(StoreId, ReplicaId)],
     ) {
-        let left = self.range_mut(range);
+        let span = &self.ranges[&range].descriptor.span;
+        let records = Vec::from_iter(
+            self.records
+                .iter()
+                .filter(|key| span.contains(key.as_bytes())),
+        );
+        let at = at.or_else(|| records.get(records.len() / 2).copied().cloned());
         let at = at.unwrap_or_else(|| Key::new("m").unwrap());
+        let left = self.range_mut(range);
         let members: BTreeSet<StoreId> = left
             .descriptor
             .replicas

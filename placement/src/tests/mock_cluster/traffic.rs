@@ -17,6 +17,8 @@ const WARM_UP_HEARTBEATS: u32 = 5;
 pub(crate) struct MockTraffic {
     /// Reads per second, by key.
     pub(crate) reads: BTreeMap<Key, f64>,
+    /// Remote calls per second to the sequencer.
+    pub(crate) sequencer_calls: f64,
     /// Number of writes that accompany each read.
     pub(crate) writes_per_read: f64,
     /// Reads per second that fully utilize a leader's store. A store without an entry is idle.
@@ -109,6 +111,18 @@ impl MockTraffic {
             left += reads;
         }
         let larger_side = |left: f64| left.max(total - left);
+        let shares = total / self.reads.values().sum::<f64>() * self.capacity.len() as f64;
+        let parts = shares.round() as u32;
+        let quantiles = (1..parts).filter_map(|part| {
+            let goal = total * f64::from(part) / f64::from(parts);
+            let (_, key) = splits.iter().find(|(left, _)| *left >= goal - 1e-6)?;
+            Some((*key).clone())
+        });
+        let mut quantiles = Vec::from_iter(quantiles);
+        quantiles.dedup();
+        if quantiles.len() < 2 {
+            quantiles.clear();
+        }
         let split = splits
             .into_iter()
             .min_by(|a, b| larger_side(a.0).total_cmp(&larger_side(b.0)))?;
@@ -122,6 +136,7 @@ impl MockTraffic {
                 at: split.1.clone(),
                 left_percent: percent(split.0),
                 right_percent: percent(total - split.0),
+                quantiles,
             }),
             key: (hottest.1 >= 0.5 * total).then(|| HotKey {
                 key: hottest.0.clone(),

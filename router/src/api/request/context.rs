@@ -24,7 +24,7 @@ use crate::api::transport::upload::{BodyReadLimits, ReceivedBody, Upload};
 use crate::auth::authorizer::AuthError;
 use crate::auth::quota::QuotaGuard;
 use crate::cluster::diagnostics::Recording;
-use crate::cluster::dispatch::progress;
+use crate::cluster::dispatch::{origin, progress};
 use crate::metrics::RequestMetricsGuard;
 use crate::problem::{Problem, ProblemCode};
 
@@ -149,6 +149,7 @@ impl<'a> RequestContext<'a> {
                 conn_state.slot.assign(principal.id());
                 self.response_memory.assign(principal.id());
                 (self.requester.principal, self.quota_guard) = (principal, quota_guard);
+                origin::set(self.origin());
                 Ok(())
             }
             Err(error) => {

@@ -1,10 +1,11 @@
 //! Authorization, the audit log and resource reservations for the client of a request. Each
 //! decision is made here, before anything is sent to a store.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use holdfast_common::proto::kv::Condition;
+use holdfast_common::proto::kv::{Condition, Origin};
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTarget, Principal, count_decision, key_tag,
 };
@@ -40,6 +41,15 @@ pub(crate) struct Requester {
 }
 
 impl Requester {
+    /// Returns the origin of the request's writes.
+    pub(crate) fn origin(&self) -> Origin {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        Origin::Client {
+            user: self.principal.id(),
+            connection: hasher.hash_one(self.remote_addr) as u32,
+        }
+    }
+
     /// Returns the principal's share of a resource.
     pub(crate) fn share(&self, budget: &Budget) -> Budget {
         budget.share(self.principal.id())

@@ -3,6 +3,7 @@
 
 pub(crate) mod hold;
 pub(crate) mod lease_call;
+pub(crate) mod origin;
 pub(crate) mod progress;
 pub(crate) mod retry;
 pub(crate) mod revisions;

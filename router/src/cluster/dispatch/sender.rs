@@ -36,6 +36,10 @@ use crate::cluster::routing::range_cache::CachedRoute;
 use crate::metrics::{CacheLookup, RouterMetrics};
 use crate::problem::{Problem, ProblemCode};
 
+/// Maximum number of sequencer clients. The sequencer's load grows with the number of clients, but
+/// a worker that uses another's pays for two thread wake-ups, which a small machine would notice.
+const MAX_SEQUENCER_CLIENTS: usize = 2;
+
 /// An operation on one range, which can be re-encoded for whichever range currently holds its keys.
 pub(crate) trait Operation {
     /// The store's response type.
@@ -164,8 +168,9 @@ pub(crate) struct RequestSender {
     pub routing: Arc<RoutingTable>,
     /// Index of the worker whose connections are used.
     worker: usize,
-    /// This worker's sequencer client.
+    /// The one of `sequencers` that this worker uses.
     pub sequencer: SequencerClient,
+    sequencers: Arc<[SequencerClient]>,
     pub(super) known_revisions: Arc<KnownRevisions>,
     pub sessions: Arc<SessionPool>,
     on_lock_conflict: LockConflictHandler,
@@ -184,8 +189,10 @@ impl RequestSender {
         attempt_timeout: Duration,
         on_lock_conflict: LockConflictHandler,
     ) -> Self {
+        let sequencers = routing.sequencer_clients(MAX_SEQUENCER_CLIENTS);
         Self {
-            sequencer: routing.sequencer_client(0),
+            sequencer: sequencers[0].clone(),
+            sequencers,
             known_revisions: Arc::default(),
             routing,
             worker: 0,
@@ -202,7 +209,7 @@ impl RequestSender {
     pub(crate) fn for_worker(&self, worker: usize) -> Self {
         Self {
             worker,
-            sequencer: self.routing.sequencer_client(worker),
+            sequencer: self.sequencers[worker % self.sequencers.len()].clone(),
             next_replica: Arc::default(),
             ..self.clone()
         }

@@ -135,11 +135,14 @@ impl RoutingTable {
         }
     }
 
-    /// Creates a sequencer client that uses the given worker's connections.
-    pub(crate) fn sequencer_client(self: &Arc<Self>, worker: usize) -> SequencerClient {
-        let table = self.clone();
-        let addresses = move || table.state.read().sequencer_addresses();
-        SequencerClient::new(self.clients[worker].clone(), addresses)
+    /// Creates a sequencer client on each of the first `count` workers.
+    pub(crate) fn sequencer_clients(self: &Arc<Self>, count: usize) -> Arc<[SequencerClient]> {
+        let clients = self.clients.iter().take(count).map(|client| {
+            let table = self.clone();
+            let addresses = move || table.state.read().sequencer_addresses();
+            SequencerClient::new(client.clone(), addresses)
+        });
+        clients.collect()
     }
 
     /// Returns true if at least one route is known.

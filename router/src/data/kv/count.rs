@@ -85,7 +85,7 @@ impl CountOp {
     async fn run(&mut self, sender: &RequestSender, deadline: Instant) -> Result<(), RequestError> {
         loop {
             let response = sender.send(self, deadline).await?;
-            self.count += u64::from(response.count);
+            self.count += response.count;
             let rest = match response.resume_key {
                 Some(start) => Span::new(start, self.remaining.end().clone()).ok(),
                 None => remaining_span(&self.remaining, &self.requested, false),

@@ -12,6 +12,7 @@ use holdfast_common::types::ids::{LeaseId, RangeId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
+use crate::cluster::dispatch::origin;
 use crate::cluster::dispatch::sender::{Operation, RequestSender};
 use crate::cluster::dispatch::sessions::SequenceGuard;
 use crate::cluster::routing::directory::{ReplicaSelector, RouteKey};
@@ -168,6 +169,7 @@ impl<'a> WriteOp<'a> {
         let id = guard.id;
         WriteRequest {
             target: route.target(),
+            origin: origin::current(),
             session: id.session,
             sequence: id.sequence,
             finished_below: id.finished_below,

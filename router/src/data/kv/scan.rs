@@ -178,7 +178,7 @@ impl Scanner {
         }
 
         if let Some(rest) = response.rest.take() {
-            (self.counted, response.resume_key) = (Some(rest.count.into()), rest.resume_key);
+            (self.counted, response.resume_key) = (Some(rest.count), rest.resume_key);
         }
         self.staleness_ms = self.staleness_ms.max(response.staleness_ms);
         self.remaining = page.remaining_after(&response);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{
-    Action, ActionKind, Condition, KeysResponse, Mutation, Txn, WriteOutcome,
+    Action, ActionKind, Condition, KeysResponse, Mutation, Origin, Txn, WriteOutcome,
 };
 use holdfast_common::proto::lease::{Lease, LeaseState, Op};
 use holdfast_common::proto::txn::AttachedLeases;
@@ -21,6 +21,7 @@ use holdfast_common::types::span_set::SpanSet;
 use tokio::task::JoinSet;
 
 use crate::cluster::dispatch::lease_call::{LeaseCall, only_lease};
+use crate::cluster::dispatch::origin;
 use crate::cluster::dispatch::retry::{AttemptFailure, restart_backoff};
 use crate::cluster::dispatch::sender::RequestError;
 use crate::data::kv::key_list::KeyLister;
@@ -71,8 +72,8 @@ pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
             let sender = sender.clone();
             tasks.spawn(async move {
                 let deadline = clock::now() + MAX_DEADLINE;
-                let result = try_clean_up(&sender, id, BACKGROUND_RANGE_WAIT, deadline).await;
-                if let Err(error) = found(result) {
+                let clean_up = try_clean_up(&sender, id, BACKGROUND_RANGE_WAIT, deadline);
+                if let Err(error) = found(origin::scope(Origin::System, clean_up).await) {
                     tracing::warn!(lease = %id, %error, "cannot delete the keys of an ended lease; \
                         will retry");
                 }

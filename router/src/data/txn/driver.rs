@@ -15,8 +15,9 @@ use tokio_util::sync::CancellationToken;
 use super::finish::{CLEANUP_TIMEOUT, Unfinished};
 use super::lock_resolver::resolve_txn;
 use super::requests::back_off;
-use super::sender::{TxnSender, schedule_cleanup};
+use super::sender::{TxnSender, forget_in_batch, schedule_cleanup};
 use crate::cluster::diagnostics::timeline;
+use crate::cluster::dispatch::origin;
 use crate::cluster::dispatch::retry::AttemptFailure;
 use crate::cluster::dispatch::sender::RequestError;
 use crate::metrics::{CrossRangeTxnResult, RejectionReason};
@@ -124,7 +125,7 @@ pub(super) fn spawn<T: Send + 'static, E: From<RequestError> + Send + 'static>(
 
     // The permit also covers the cleanup, which bounds that work and makes a shutdown wait for it.
     let (result_tx, result_rx) = oneshot::channel();
-    tokio::spawn(timeline::inherit(async move {
+    let task = timeline::inherit(async move {
         let _permit = permit;
         let result = driver.run_attempts(&mut protocol).await;
         driver.record(match result {
@@ -134,7 +135,8 @@ pub(super) fn spawn<T: Send + 'static, E: From<RequestError> + Send + 'static>(
         let _guard = protocol.into_cleanup_guard();
         let _ = result_tx.send(result);
         driver.wait_for_cleanup().await;
-    }));
+    });
+    tokio::spawn(origin::scope(origin::current(), task));
 
     Ok(async move {
         let _cancel_on_drop = cancel_on_drop;
@@ -197,6 +199,8 @@ impl Driver {
         self.cleanup_tasks.spawn(async move {
             if !work.finish(&sender, &anchor).await {
                 schedule_cleanup(&sender, id, anchor, locked);
+            } else if work.has_decision() {
+                forget_in_batch(sender, id, anchor).await;
             }
         });
     }

@@ -82,8 +82,12 @@ impl Unfinished {
         }
     }
 
-    /// Finishes all ranges, and then asks the anchor range to delete the decision. Returns false if
-    /// a key may still be locked.
+    /// Returns true if the anchor range keeps a decision, as it does for pending writes.
+    pub(super) fn has_decision(&self) -> bool {
+        !self.writes.is_empty() || !self.span_deletes.is_empty()
+    }
+
+    /// Finishes all ranges. Returns false if a key may still be locked.
     pub(super) async fn finish(&self, sender: &RequestSender, anchor: &Key) -> bool {
         let concurrency = match self.span_deletes.is_empty() {
             true => MAX_CONCURRENT_RANGES,
@@ -94,16 +98,6 @@ impl Unfinished {
         if let Some(error) = results.into_iter().find_map(Result::err) {
             tracing::debug!(%anchor, %error, "cannot finish a transaction; keys stay locked for now");
             return false;
-        }
-
-        // The anchor range keeps a decision only if there were pending writes.
-        if !self.writes.is_empty() || !self.span_deletes.is_empty() {
-            failpoint::reached(CrashPoint::TxnFinished);
-            let mut forget = AnchorOp(anchor.clone(), TxnStep::Forget(self.id));
-            let deadline = clock::now() + CLEANUP_TIMEOUT;
-            if let Err(error) = send_despite_overload(sender, &mut forget, deadline).await {
-                tracing::debug!(%error, "cannot delete the decision of a finished transaction");
-            }
         }
         true
     }
@@ -183,6 +177,16 @@ impl Unfinished {
             rest = span.after(&op.requested);
         }
         Ok(())
+    }
+}
+
+/// Asks the anchor range to delete the decision of a transaction that is finished in all ranges.
+pub(super) async fn forget(sender: &RequestSender, id: TxnId, anchor: Key) {
+    failpoint::reached(CrashPoint::TxnFinished);
+    let mut request = AnchorOp(anchor, TxnStep::Forget(id));
+    let deadline = clock::now() + CLEANUP_TIMEOUT;
+    if let Err(error) = send_despite_overload(sender, &mut request, deadline).await {
+        tracing::debug!(%error, "cannot delete the decision of a finished transaction");
     }
 }
 

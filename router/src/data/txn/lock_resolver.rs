@@ -19,7 +19,7 @@ use holdfast_common::proto::txn::{LockInfo, TxnId, TxnStep};
 use holdfast_common::types::key::{Key, Span};
 use parking_lot::Mutex;
 
-use super::finish::Unfinished;
+use super::finish::{Unfinished, forget};
 use super::requests::{AnchorOp, send_despite_overload};
 use crate::cluster::dispatch::sender::{LockConflictHandler, RequestSender};
 use crate::metrics::LockResolution;
@@ -115,6 +115,9 @@ pub(super) async fn resolve_txn(
     let work = Unfinished::new(id, pending, locked, None);
     let is_resolved = work.finish(sender, anchor).await;
     if is_resolved {
+        if work.has_decision() {
+            forget(sender, id, anchor.clone()).await;
+        }
         sender.metrics.locks_resolved[outcome].increment(1);
     }
     is_resolved

@@ -15,6 +15,7 @@ use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Key;
 
 use super::context::TxnContext;
+use crate::cluster::dispatch::origin;
 use crate::cluster::dispatch::retry::restart_backoff;
 use crate::cluster::dispatch::sender::{INVALID_RESPONSE, Operation, RequestError, RequestSender};
 use crate::cluster::routing::directory::RouteKey;
@@ -217,6 +218,7 @@ impl Operation for AnchorOp {
 pub(super) fn sessionless_request(route: &CachedRoute, key: &Key, step: TxnStep) -> WriteRequest {
     WriteRequest {
         target: route.target(),
+        origin: origin::current(),
         session: SessionId::NONE,
         sequence: 0,
         finished_below: 0,

@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
@@ -10,10 +11,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
 
 use super::clock::TxnClock;
-use super::finish::CLEANUP_TIMEOUT;
+use super::finish::{CLEANUP_TIMEOUT, forget};
 use super::latches::Latches;
 use super::lock_order::ContentionTracker;
 use super::lock_resolver::resolve_txn;
+use super::snapshot::SuccessStreak;
 use crate::cluster::dispatch::sender::RequestSender;
 
 /// Maximum number of the router's own transactions with a deferred cleanup, and the number of
@@ -27,6 +29,9 @@ const MAX_CLEANUP_RETRIES: u32 = 6;
 /// Maximum number of in-flight cross-range transactions, including those whose clients have
 /// disconnected.
 pub(crate) const MAX_IN_FLIGHT_TXNS: u32 = 4_096;
+
+/// Interval at which the decisions of finished transactions are deleted, in milliseconds.
+const FORGET_INTERVAL_MS: u64 = 100;
 
 /// A [`RequestSender`] that can also coordinate transactions.
 #[derive(Clone)]
@@ -45,6 +50,7 @@ impl TxnSender {
             in_flight_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_TXNS as usize)),
             cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
             contention: ContentionTracker::default(),
+            successes: SuccessStreak::default(),
             latches: Latches::default(),
             revocation_permits: Semaphore::new(MAX_REVOKING_KEYS),
         });
@@ -69,12 +75,13 @@ impl Deref for TxnSender {
 
 /// The state of the transactions that this router coordinates.
 pub(crate) struct TxnManager {
-    /// Tasks that outlive their requests and may still start transactions.
+    /// Tasks that outlive their requests and may still write.
     pub detached_tasks: TaskTracker,
     clock: TxnClock,
     in_flight_permits: Arc<Semaphore>,
     cleanup_permits: Arc<Semaphore>,
     pub(super) contention: ContentionTracker,
+    pub(super) successes: SuccessStreak,
     pub latches: Latches,
     /// One permit for each of [`MAX_REVOKING_KEYS`].
     pub revocation_permits: Semaphore,
@@ -107,6 +114,22 @@ impl TxnManager {
             .acquire_many(MAX_IN_FLIGHT_TXNS)
             .await;
     }
+}
+
+/// Deletes a finished transaction's decision at the end of the current interval. No request waits
+/// for that, and the deletions that reach a range together share a Raft entry.
+pub(super) async fn forget_in_batch(sender: TxnSender, id: TxnId, anchor: Key) {
+    // At the limit and during a shutdown, the transaction's own permit covers the request.
+    let tasks = sender.manager.detached_tasks.clone();
+    if tasks.is_closed() || tasks.len() >= MAX_IN_FLIGHT_TXNS as usize {
+        return forget(&sender, id, anchor).await;
+    }
+
+    let delay_ms = FORGET_INTERVAL_MS - clock::wall_ms() % FORGET_INTERVAL_MS;
+    tasks.spawn(async move {
+        clock::sleep(Duration::from_millis(delay_ms)).await;
+        forget(&sender, id, anchor).await;
+    });
 }
 
 /// Retries the cleanup of one of this router's transactions in the background, after a range was

@@ -23,16 +23,16 @@ const TARGET_L0_RUNS: f64 = 13.0;
 const HALVING_L0_RUNS: f64 = 16.0;
 /// Number of L0 runs from which the limit ramps down to zero, so that writes don't stop abruptly.
 const RAMP_DOWN_L0_RUNS: usize = 22;
-/// Number of L0 runs at which all writes are rejected. Engine commits stall at 30, and followers on
-/// this store keep applying writes.
-const STOP_L0_RUNS: usize = 26;
+/// Number of L0 runs at which writes stop, and other stores pause replication to this one. Engine
+/// commits stall at 30.
+pub(crate) const STOP_L0_RUNS: usize = 26;
 
 /// Limit as a multiple of the recent rate once no compaction is pending. With no limit, the waiting
 /// writers would immediately fill more memtables than the next compaction can handle, and then wait
 /// even longer for it.
 const RECOVERY_FACTOR: f64 = 4.0;
 
-/// Number of immutable memtables at which writes are rate-limited and, below, rejected. Engine
+/// Number of immutable memtables at which writes are rate-limited and, below, stopped. Engine
 /// commits stall at four.
 const SLOWDOWN_MEMTABLES: usize = 2;
 const STOP_MEMTABLES: usize = 3;
@@ -56,7 +56,7 @@ pub(crate) enum WriteLimit {
     None,
     /// Limit in bytes per second. Greater than 0.
     Rate(u64),
-    /// Write stall: all writes are rejected.
+    /// Write stall: writes wait.
     Stopped,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct WriteStats {
     pub bytes: u64,
     /// Length of the interval.
     pub elapsed: Duration,
-    /// True if any write was delayed or rejected.
+    /// True if any write was delayed.
     pub throttled: bool,
 }
 

@@ -1,165 +1,191 @@
-//! Write flow control: rate-limits writes before they are proposed while flushes or compactions
-//! fall behind.
+//! Admission control: when a store is the bottleneck, the writes that cause the backlog wait.
 //!
 //! Backpressure is applied before the Raft log, where a write can still be rejected and delays only
-//! itself. A write stall after the log would also block reads and whole ranges. It therefore covers
-//! only the ranges that this store leads. The [`controller`] sets the rate, and
-//! [`FlowControl`] admits writes at that rate in arrival order ([ADR
-//! 17](../../../../docs/adr/0017-write-flow-control.md)).
+//! its own connection. A write stall after the log would also block reads and whole ranges. The
+//! [`queue`] divides the capacity among clients and incoming snapshots, and the [`controller`]
+//! limits the rate while flushes or compactions fall behind
+//! ([ADR 17](../../../../docs/adr/0017-write-flow-control.md)).
 
 mod controller;
+mod queue;
+mod round_robin;
 
 use std::mem;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::Arc;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::kv::Origin;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
-pub(crate) use self::controller::WriteLimit;
 use self::controller::{FlowController, WriteStats};
+pub(crate) use self::controller::{STOP_L0_RUNS, WriteLimit};
+use self::queue::{AdmissionQueue, Ticket};
 use crate::metrics::METRICS;
 use crate::storage::engine::EnginePressure;
 
-/// Maximum time a write is delayed. Well below the router's attempt timeout.
-const MAX_DELAY: Duration = Duration::from_millis(500);
+/// Cost of each key of a write, in addition to the write's bytes.
+const KEY_COST: usize = 512;
 
-/// Maximum time that one write, however large, delays the next.
-const MAX_WRITE_COST: Duration = Duration::from_secs(1);
+/// Size of the window for each worker thread. A thread applies that much in some tens of
+/// milliseconds, which is the delay that a backlog adds to other writes.
+const WINDOW_PER_WORKER: usize = 1 << 20;
 
-/// Unused capacity accumulates for up to this long. Writes arrive in bursts and should not be
-/// delayed while their average rate is below the limit.
-const BURST_WINDOW: Duration = Duration::from_millis(200);
+/// The window does not grow beyond this many threads, because the disk is then the limit.
+const MAX_WINDOW_WORKERS: usize = 8;
 
-/// Admission decision: when a write may be proposed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WriteAdmission {
-    /// Propose immediately.
-    Now,
-    /// Propose at this time.
-    At(Instant),
-    /// The delay would be too long. The write consumed no capacity.
-    Rejected,
-}
-
-/// Store-wide write rate limiter.
-#[derive(Debug)]
-pub(crate) struct FlowControl {
-    /// Bytes admitted since the last tick.
-    admitted_bytes: AtomicU64,
-    /// True while a limit is in effect. Lets writes skip the lock in the common case.
-    is_limited: AtomicBool,
-    state: Mutex<WriteRateLimiter>,
-}
+/// The admission control of a store. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct FlowControl(Arc<Mutex<FlowState>>);
 
 #[derive(Debug)]
-struct WriteRateLimiter {
+struct FlowState {
+    queue: AdmissionQueue,
     controller: FlowController,
     last_tick: Instant,
-    limit: WriteLimit,
-    /// Time at which the capacity of all admitted writes has been used up.
-    next_slot: Instant,
-    /// True if a write was delayed or rejected since the last tick.
-    throttled: bool,
+    /// Bytes of all writes between their arrival and their response.
+    memory: usize,
+    memory_limit: usize,
+}
+
+/// A write's memory and, once it is admitted, its part of the window. Both are released on drop.
+#[derive(Debug)]
+pub(crate) struct WritePermit {
+    flow: FlowControl,
+    bytes: usize,
+    ticket: Result<Ticket, oneshot::Receiver<Ticket>>,
 }
 
 impl FlowControl {
-    /// Creates a limiter with no initial limit, for an engine with the given memtable size.
-    pub(crate) fn new(memtable_bytes: u64) -> Self {
+    /// Creates the admission control for `workers` threads, with a limit in bytes on the memory of
+    /// pending writes.
+    pub(crate) fn new(workers: usize, memory_limit: usize, memtable_bytes: u64) -> Self {
         let now = clock::now();
-        Self {
-            admitted_bytes: AtomicU64::new(0),
-            is_limited: AtomicBool::new(false),
-            state: Mutex::new(WriteRateLimiter {
-                controller: FlowController::new(memtable_bytes),
-                last_tick: now,
-                limit: WriteLimit::None,
-                next_slot: now,
-                throttled: false,
-            }),
-        }
+        let window = WINDOW_PER_WORKER * workers.min(MAX_WINDOW_WORKERS);
+        Self(Arc::new(Mutex::new(FlowState {
+            queue: AdmissionQueue::new(window, now),
+            controller: FlowController::new(memtable_bytes),
+            last_tick: now,
+            memory: 0,
+            memory_limit,
+        })))
     }
 
-    /// Recomputes the limit. Querying the engine takes its locks, so writes use the limit from the
-    /// last tick.
+    /// Recomputes the rate limit. Querying the engine takes its locks, so writes use the limit from
+    /// the last tick.
     pub(crate) fn tick(&self, pressure: &EnginePressure, now: Instant) {
-        let mut state = self.state.lock();
+        let mut state = self.0.lock();
         let stats = WriteStats {
-            bytes: self.admitted_bytes.swap(0, Ordering::Relaxed),
+            bytes: mem::take(&mut state.queue.admitted),
             elapsed: now.saturating_duration_since(mem::replace(&mut state.last_tick, now)),
-            throttled: mem::take(&mut state.throttled),
+            throttled: mem::take(&mut state.queue.throttled),
         };
-        let before = state.limit;
         let limit = state.controller.update(pressure, stats);
+        let before = mem::replace(&mut state.queue.limit, limit);
+        state.queue.throttled = limit == WriteLimit::Stopped;
+        state.queue.tick(now);
         drop(state);
-        self.set_limit(limit);
+
         if limit == WriteLimit::Stopped && before != limit {
             for cause in controller::stall_causes(pressure) {
                 METRICS.write_stalls[cause].increment(1);
             }
-            tracing::warn!(?pressure, "write stall: rejecting writes");
+            tracing::warn!(?pressure, "write stall: writes wait for the engine");
         }
     }
 
-    /// Sets the limit until the next [`tick`](Self::tick).
+    /// Sets the rate limit until the next [`tick`](Self::tick).
+    #[cfg(test)]
     pub(crate) fn set_limit(&self, limit: WriteLimit) {
-        self.state.lock().limit = limit;
-        self.is_limited
-            .store(limit != WriteLimit::None, Ordering::Relaxed);
+        self.0.lock().queue.limit = limit;
     }
 
-    /// Returns true if writes are rate-limited or stopped.
-    pub(crate) fn is_limited(&self) -> bool {
-        self.is_limited.load(Ordering::Relaxed)
+    /// Returns the rate limit.
+    pub(crate) fn limit(&self) -> WriteLimit {
+        self.0.lock().queue.limit
     }
 
-    /// Returns true if all writes are being rejected.
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.state.lock().limit == WriteLimit::Stopped
-    }
-
-    /// Decides when a write of `bytes` that has just arrived may be proposed. Rejects it if that
-    /// would not be before `deadline`.
-    pub(crate) fn admit(
+    /// Admits or queues a write of `bytes` to `keys` keys. `origin` is `None` for background work.
+    ///
+    /// Returns `None` if there is no memory for it. The last quarter of the memory is for light
+    /// clients, and a write of any size fits while no other is pending.
+    pub(crate) fn offer(
         &self,
+        origin: Option<Origin>,
         bytes: usize,
-        arrived: Instant,
-        deadline: Option<Instant>,
-    ) -> WriteAdmission {
-        let mut admission = WriteAdmission::Now;
-        if self.is_limited.load(Ordering::Relaxed) {
-            let mut state = self.state.lock();
-            admission = state.admit(bytes, arrived, deadline);
-            state.throttled |= admission != WriteAdmission::Now;
+        keys: usize,
+    ) -> Option<WritePermit> {
+        let cost = bytes + keys * KEY_COST;
+        let now = clock::now();
+        let mut state = self.0.lock();
+
+        // Background work has its own bounds on memory.
+        let bytes = origin.map_or(0, |_| bytes);
+        let quarters = 3 + usize::from(state.queue.is_light(origin, cost));
+        if bytes > 0 && state.memory > 0 && state.memory + bytes > state.memory_limit / 4 * quarters
+        {
+            return None;
         }
-        if admission != WriteAdmission::Rejected {
-            self.admitted_bytes
-                .fetch_add(bytes as u64, Ordering::Relaxed);
-        }
-        admission
+
+        state.memory += bytes;
+        Some(WritePermit {
+            flow: self.clone(),
+            bytes,
+            ticket: state.queue.offer(origin, cost, now),
+        })
     }
 }
 
-impl WriteRateLimiter {
-    fn admit(&mut self, bytes: usize, now: Instant, deadline: Option<Instant>) -> WriteAdmission {
-        let rate = match self.limit {
-            WriteLimit::None => return WriteAdmission::Now,
-            WriteLimit::Rate(rate) => rate.max(1),
-            WriteLimit::Stopped => return WriteAdmission::Rejected,
-        };
-        let slot = self
-            .next_slot
-            .max(now.checked_sub(BURST_WINDOW).unwrap_or(now));
-        if slot > now + MAX_DELAY || deadline.is_some_and(|deadline| deadline <= slot) {
-            return WriteAdmission::Rejected;
+impl WritePermit {
+    /// Returns true if the write must [`wait`](Self::wait).
+    pub(crate) fn is_delayed(&self) -> bool {
+        !matches!(self.ticket, Ok(ticket) if ticket.not_before.is_none())
+    }
+
+    /// Waits until the write may proceed. Returns false if that is not before `deadline`.
+    pub(crate) async fn wait(&mut self, deadline: Instant) -> bool {
+        if let Err(receiver) = &mut self.ticket
+            && let Ok(Ok(ticket)) = clock::timeout_at(deadline, receiver).await
+        {
+            self.ticket = Ok(ticket);
         }
-        self.next_slot =
-            slot + Duration::from_secs_f64(bytes as f64 / rate as f64).min(MAX_WRITE_COST);
-        if slot > now {
-            WriteAdmission::At(slot)
-        } else {
-            WriteAdmission::Now
+        match self.ticket.as_ref().map(|ticket| ticket.not_before) {
+            Ok(None) => true,
+            Ok(Some(time)) if time <= deadline => {
+                clock::sleep_until(time).await;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Releases the write's part of the window early, because it waits for something else.
+    pub(crate) fn leave_window(&mut self) {
+        if let Ok(ticket) = &mut self.ticket {
+            self.flow.0.lock().queue.release(ticket, clock::now());
+        }
+    }
+
+    /// Reserves `bytes` more memory. Returns false if that would exceed the limit.
+    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
+        let mut state = self.flow.0.lock();
+        let fits = state.memory + bytes <= state.memory_limit;
+        if fits {
+            state.memory += bytes;
+            self.bytes += bytes;
+        }
+        fits
+    }
+}
+
+impl Drop for WritePermit {
+    fn drop(&mut self) {
+        let now = clock::now();
+        let mut state = self.flow.0.lock();
+        state.memory -= self.bytes;
+        if let Ok(ticket) = &mut self.ticket {
+            state.queue.release(ticket, now);
         }
     }
 }
@@ -168,82 +194,34 @@ impl WriteRateLimiter {
 mod tests {
     use super::*;
 
-    const fn ms(millis: u64) -> Duration {
-        Duration::from_millis(millis)
-    }
-
-    /// Returns a limiter at 8,000 bytes per second and a time at which it has been idle for a
-    /// minute.
-    fn rate_limited() -> (FlowControl, Instant) {
-        let flow = FlowControl::new(1 << 20);
-        flow.set_limit(WriteLimit::Rate(8_000));
-        (flow, clock::now() + Duration::from_secs(60))
-    }
+    const LIMIT: usize = 400_000;
 
     #[test]
-    fn burst_is_admitted_then_delayed_then_rejected() {
-        let (flow, now) = rate_limited();
-        let admissions = [(); 8].map(|()| flow.admit(1_000, now, None));
-        let at = |millis| WriteAdmission::At(now + ms(millis));
-        let rejected = WriteAdmission::Rejected;
-        assert_eq!(
-            admissions,
-            [
-                WriteAdmission::Now,
-                WriteAdmission::Now,
-                at(50),
-                at(175),
-                at(300),
-                at(425),
-                rejected,
-                rejected
-            ]
-        );
-        assert_eq!(flow.admit(1_000, now + ms(100), None), at(550));
-        assert_eq!(flow.admitted_bytes.load(Ordering::Relaxed), 7_000);
+    fn large_writes_leave_memory_for_light_clients() {
+        let flow = FlowControl::new(1, LIMIT, 1 << 20);
+        let offer = |bytes| flow.offer(Some(Origin::default()), bytes, 1);
+        let mut bulk = offer(LIMIT / 4 * 3).expect("memory is free");
+        assert!(offer(50_000).is_none() && offer(1_000).is_some());
+        assert!(bulk.try_grow(LIMIT / 4) && !bulk.try_grow(1));
+        assert!(offer(1_000).is_none());
+        drop(bulk);
+        assert!(offer(10 * LIMIT).is_some(), "any size fits unused memory");
     }
 
-    #[test]
-    fn write_rejected_by_deadline_consumes_no_capacity() {
-        let (flow, now) = rate_limited();
-        assert_eq!(flow.admit(4_000, now, None), WriteAdmission::Now);
-        assert_eq!(
-            flow.admit(1_000, now, Some(now + ms(300))),
-            WriteAdmission::Rejected
-        );
-        assert_eq!(
-            flow.admit(1_000, now, Some(now + ms(301))),
-            WriteAdmission::At(now + ms(300))
-        );
-    }
-
-    #[test]
-    fn large_write_delays_others_at_most_one_second() {
-        let (flow, now) = rate_limited();
-        assert_eq!(flow.admit(1 << 20, now, None), WriteAdmission::Now);
-        assert_eq!(flow.admit(1, now, None), WriteAdmission::Rejected);
-        assert_eq!(
-            flow.admit(1, now + MAX_WRITE_COST, None),
-            WriteAdmission::Now
-        );
-    }
-
-    #[test]
-    fn writes_are_rejected_during_write_stall() {
-        let (flow, now) = rate_limited();
-        let with_l0_runs = |l0_runs| EnginePressure {
-            l0_runs,
-            ..EnginePressure::default()
+    #[tokio::test]
+    async fn write_waits_for_the_end_of_a_write_stall() {
+        let flow = FlowControl::new(1, LIMIT, 1 << 20);
+        let tick = |l0_runs| {
+            let pressure = EnginePressure {
+                l0_runs,
+                ..EnginePressure::default()
+            };
+            flow.tick(&pressure, clock::now());
         };
-        flow.tick(&with_l0_runs(29), now);
-        assert!(flow.is_stopped() && flow.admit(1, now, None) == WriteAdmission::Rejected);
-        flow.tick(&with_l0_runs(0), now);
-        assert!(!flow.is_stopped() && flow.is_limited.load(Ordering::Relaxed));
-        // No write was throttled since the previous tick.
-        flow.tick(&with_l0_runs(0), now);
-        assert_eq!(
-            [(); 3].map(|()| flow.admit(1 << 20, now, None)),
-            [WriteAdmission::Now; 3]
-        );
+        tick(STOP_L0_RUNS);
+        let mut permit = flow.offer(Some(Origin::default()), 100_000, 1).unwrap();
+        assert!(permit.is_delayed() && !permit.wait(clock::now()).await);
+        tick(0);
+        assert!(permit.wait(clock::now()).await);
     }
 }

@@ -231,6 +231,7 @@ impl From<WriteRequest> for Write {
     fn from(request: WriteRequest) -> Self {
         let WriteRequest {
             target: _,
+            origin: _,
             session,
             sequence,
             finished_below,

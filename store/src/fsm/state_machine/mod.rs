@@ -363,6 +363,9 @@ impl RangeStateMachine {
         if cfg!(debug_assertions) {
             invariants::check_changes(state, &applied.rows);
         }
+        self.shared
+            .key_counts()
+            .apply(&applied.rows, state.last_revision);
 
         // Do this before updating the applied state. Otherwise a watch could resolve these
         // revisions and read a buffer that lacks their changes.
@@ -511,6 +514,7 @@ impl RangeStateMachine {
 
         // The source may have had its leader elsewhere, so watches must read its changes from disk.
         self.shared.record_unpublished(source.last_revision);
+        self.shared.key_counts().reset(source.last_revision);
         self.write_and_publish(log_id, applied.rows)?;
         failpoint::reached(CrashPoint::MergeCommitted);
         self.host.after_merge(commit.source);

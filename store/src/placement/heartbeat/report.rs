@@ -8,7 +8,7 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::{HotSpot, LeaderStats, ReplicaReport};
 use holdfast_common::types::ids::{IdHash, ReplicaId};
-use holdfast_common::types::load::Load;
+use holdfast_common::types::load::{Load, SAMPLING_RATIO};
 use holdfast_common::types::range::Descriptor;
 
 use super::rates::LoadRates;
@@ -17,7 +17,7 @@ use crate::replica::Replica;
 use crate::replica::load::{LoadTotals, analyze_sample};
 
 /// Approximate number of requests sampled per second on a hot range.
-const SAMPLES_PER_SECOND: f64 = 25.0;
+const SAMPLES_PER_SECOND: f64 = 100.0;
 
 /// Sampling continues until the load falls below this fraction of the threshold that started it.
 const SAMPLING_HYSTERESIS: f64 = 0.8;
@@ -44,6 +44,8 @@ struct ReplicaLoadState {
     bounds: u64,
     /// How long the range has been hot enough to be sampled.
     hot_for: Option<Duration>,
+    /// The range's load as a multiple of a store's fair share.
+    shares: usize,
 }
 
 impl ReplicaLoadState {
@@ -54,23 +56,24 @@ impl ReplicaLoadState {
             is_leader,
             bounds,
             hot_for: None,
+            shares: 0,
         }
     }
 
     /// Starts, adjusts or stops request sampling according to the current load.
     fn update_sampling(&mut self, replica: &Replica, sample_above: u64, elapsed: Duration) {
-        let load = self.rates.load().units();
+        let load = self.rates.load().leader_units();
         let threshold = sample_above as f64;
+        self.shares = (load * SAMPLING_RATIO / threshold).round() as usize;
         let is_busy = match self.hot_for {
             None => load >= threshold,
             Some(_) => load >= threshold * SAMPLING_HYSTERESIS,
         };
         let is_busy = is_busy || self.rates.apply_percent() >= SAMPLING_APPLY_PERCENT;
-        if self.is_leader && self.rates.is_measured() && is_busy {
+        if self.is_leader && self.rates.is_measured() && is_busy && !replica.is_system() {
             self.hot_for = Some(self.hot_for.map_or(Duration::ZERO, |busy| busy + elapsed));
-            replica
-                .load
-                .sample_every((load / SAMPLES_PER_SECOND) as u64);
+            let stride = self.rates.load().units() / SAMPLES_PER_SECOND;
+            replica.load.sample_every(stride as u64);
         } else if self.hot_for.take().is_some() {
             replica.load.stop_sampling();
         }
@@ -84,6 +87,7 @@ impl ReplicaLoadState {
             &replica.load.sample(),
             &descriptor.span,
             seconds,
+            self.shares,
         )))
     }
 }

@@ -58,6 +58,7 @@ fn cpu_is_relative_to_the_allowance_and_the_worker_threads() {
                 process_seconds: process * seconds,
                 other_roles_seconds: router * seconds,
                 worker_seconds: worker * seconds,
+                writer_seconds: [0.0, 0.25 * seconds * f64::from(cores > 8.0)],
                 pool: Some(CpuPool {
                     id: 1,
                     cores,
@@ -77,16 +78,18 @@ fn cpu_is_relative_to_the_allowance_and_the_worker_threads() {
     );
     assert_eq!(percents(2.0, 0.5, 0.3, 2.0, 0.0), (30, 100), "shared host");
     assert_eq!(percents(2.0, 1.8, 0.1, 1.8, 1.4), (20, 90), "busy router");
+    assert_eq!(percents(16.0, 1.6, 0.1, 1.6, 0.0), (25, 10), "data writer");
 }
 
 #[test]
-fn other_roles_are_recognized_by_thread_name() {
+fn thread_has_a_name_and_its_user_and_system_time() {
     let tasks = tempfile::tempdir().unwrap();
-    for name in ["router", "router-2", "placement", "store", "raft-log"] {
-        let dir = tasks.path().join(name);
-        fs::create_dir(&dir).unwrap();
-        let stat = format!("7 ({name}) S 1 7 7 0 -1 64 9 9 9 9 150 50 9 9 20");
-        fs::write(dir.join("stat"), stat).unwrap();
-    }
-    assert_eq!(other_roles_seconds(tasks.path()), 6.0);
+    let dir = tasks.path().join("7");
+    fs::create_dir(&dir).unwrap();
+    fs::write(
+        dir.join("stat"),
+        "7 (raft-log) S 1 7 7 0 -1 64 9 9 9 9 150 50 9 9 20",
+    )
+    .unwrap();
+    assert_eq!(thread_seconds(tasks.path()), [("raft-log".to_owned(), 2.0)]);
 }

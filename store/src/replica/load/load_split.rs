@@ -1,11 +1,14 @@
-//! Load-based splitting: finds the split key that halves a sample of requests, and detects a single
-//! hot key. Performs no I/O.
+//! Load-based splitting: finds the keys that divide a sample of requests, and detects a single hot
+//! key. Performs no I/O.
 //!
 //! A split key puts each request on the left, on the right or, if it touches keys on both sides,
 //! across. A request across costs both ranges. The busier range thus gets its own side plus all
 //! requests across, and the best split key minimizes that load. A split is worthwhile only if this
 //! is clearly less than the total. That never holds for a single hot key, whose requests all fall
 //! on one side.
+//!
+//! Keys must divide both the older and the newer half of the sample. With ascending keys, the load
+//! has already moved past any sampled key, and each split would only leave another idle range.
 
 use std::collections::HashMap;
 
@@ -27,12 +30,25 @@ const MAX_BUSIER_PERCENT: usize = 70;
 /// Minimum share of requests, in percent, for a key to count as hot.
 const HOT_KEY_PERCENT: usize = 50;
 
-/// Analyzes a sample of requests to a range that covers `span` and has been hot for `for_seconds`.
-pub(crate) fn analyze_sample(sample: &[KeyBounds], span: &Span, for_seconds: u32) -> HotSpot {
+/// Maximum number of parts of one split. Each scans the range, and parts that turn out to be
+/// unnecessary cost batching until they merge.
+const MAX_PARTS: usize = 16;
+
+/// Minimum number of sampled requests per part.
+const MIN_PART_SAMPLES: usize = 32;
+
+/// Analyzes a sample of requests, oldest first, to a range that covers `span`. The range has been
+/// hot for `for_seconds`, and has the fair share of load of `shares` stores.
+pub(crate) fn analyze_sample(
+    sample: &[KeyBounds],
+    span: &Span,
+    for_seconds: u32,
+    shares: usize,
+) -> HotSpot {
     let is_conclusive = sample.len() >= MIN_SAMPLES;
     let top = if is_conclusive { top_key(sample) } else { None };
     let split = if is_conclusive {
-        best_split(sample, top.as_ref().map(|(key, _)| key), span)
+        best_split(sample, top.as_ref().map(|(key, _)| key), span, shares)
     } else {
         None
     };
@@ -64,7 +80,12 @@ fn top_key(sample: &[KeyBounds]) -> Option<(Bytes, usize)> {
     Some((top.0.clone(), top.1))
 }
 
-fn best_split(sample: &[KeyBounds], top: Option<&Bytes>, span: &Span) -> Option<LoadSplit> {
+fn best_split(
+    sample: &[KeyBounds],
+    top: Option<&Bytes>,
+    span: &Span,
+    shares: usize,
+) -> Option<LoadSplit> {
     let mut firsts: Vec<&[u8]> = sample.iter().map(|(first, _)| first.as_ref()).collect();
     let mut lasts: Vec<&[u8]> = sample.iter().map(|(_, last)| last.as_ref()).collect();
     firsts.sort_unstable();
@@ -94,20 +115,47 @@ fn best_split(sample: &[KeyBounds], top: Option<&Bytes>, span: &Span) -> Option<
 
     let (busier, _, candidate, left, right) = splits.min()?;
     let is_worth_it = percent(busier, sample.len()) <= MAX_BUSIER_PERCENT;
-    is_worth_it.then_some(())?;
+    (is_worth_it && divides_both_halves(sample, &[candidate])).then_some(())?;
 
-    let mut at = Key::new(Bytes::copy_from_slice(candidate)).ok()?;
-    if candidate.len() > MAX_AUTO_SPLIT_KEY_BYTES {
+    let parts = shares.min(MAX_PARTS).min(sample.len() / MIN_PART_SAMPLES);
+    let mut quantiles = Vec::from_iter((1..parts).map(|part| firsts[part * firsts.len() / parts]));
+    quantiles.dedup();
+    quantiles.retain(inside);
+    if quantiles.len() < 2 || !divides_both_halves(sample, &quantiles) {
+        quantiles.clear();
+    }
+
+    let split_key = |candidate: &[u8]| {
+        let at = Key::new(Bytes::copy_from_slice(candidate)).ok()?;
+        if candidate.len() <= MAX_AUTO_SPLIT_KEY_BYTES {
+            return Some(at);
+        }
         let sampled = firsts.iter().chain(&lasts).copied();
         let before = sampled
             .filter(|key| *key < candidate)
             .chain([&span.start()[..]]);
-        at = shortest_separator(before.max()?, &at);
-    }
+        Some(shortest_separator(before.max()?, &at))
+    };
     Some(LoadSplit {
-        at,
+        at: split_key(candidate)?,
         left_percent: to_u8(percent(left, sample.len())),
         right_percent: to_u8(percent(right, sample.len())),
+        quantiles: quantiles.into_iter().filter_map(split_key).collect(),
+    })
+}
+
+/// Returns true if each part between the ascending `keys` gets at least half of an even share, of
+/// both the older and the newer requests. Requests across a key count for no part.
+fn divides_both_halves(sample: &[KeyBounds], keys: &[&[u8]]) -> bool {
+    let part_of = |key: &Bytes| keys.partition_point(|start| *start <= &key[..]);
+    sample.chunks(sample.len().div_ceil(2)).all(|half| {
+        let mut counts = vec![0; keys.len() + 1];
+        for (first, last) in half {
+            counts[part_of(first)] += usize::from(part_of(first) == part_of(last));
+        }
+        counts
+            .iter()
+            .all(|count| 2 * count * counts.len() >= half.len())
     })
 }
 
@@ -133,7 +181,7 @@ mod tests {
     }
 
     fn analyze(sample: &[KeyBounds]) -> HotSpot {
-        analyze_sample(sample, &Span::everything(), 1)
+        analyze_sample(sample, &Span::everything(), 1, 2)
     }
 
     #[test]
@@ -149,6 +197,33 @@ mod tests {
             ("050".into(), 50, 50)
         );
         assert!(hot_spot.key.is_none() && hot_spot.is_conclusive);
+    }
+
+    fn quantiles(sample: &[KeyBounds], shares: usize) -> Vec<String> {
+        let split = analyze_sample(sample, &Span::everything(), 1, shares).split;
+        Vec::from_iter(split.unwrap().quantiles.iter().map(Key::to_string))
+    }
+
+    #[test]
+    fn load_of_several_stores_is_divided_at_quantiles() {
+        let sample = points((0..1_000).map(|i| format!("{:03}", i % 100)));
+        assert_eq!(quantiles(&sample, 4), ["025", "050", "075"]);
+        assert_eq!(quantiles(&sample, 2), [""; 0]);
+        assert_eq!(quantiles(&sample, usize::MAX).len() + 1, MAX_PARTS);
+        assert_eq!(
+            quantiles(&sample[..200], 9).len() + 1,
+            200 / MIN_PART_SAMPLES
+        );
+    }
+
+    #[test]
+    fn ascending_keys_are_split_only_from_a_rolling_delete() {
+        let ascending = points((0..1_000).map(|i| format!("{i:04}")));
+        assert_eq!(analyze(&ascending).split, None);
+
+        let rolling = points((0..1_000).map(|i| format!("{:04}", i % 2 * 5_000 + i)));
+        assert_eq!(analyze(&rolling).split.unwrap().at.to_string(), "5001");
+        assert_eq!(quantiles(&rolling, 8), [""; 0]);
     }
 
     #[test]
@@ -199,12 +274,12 @@ mod tests {
             None,
             "every scan would hit both ranges"
         );
-        let mut apart = scans(100, "a", "f");
-        apart.extend(scans(100, "n", "z"));
+        let twice = |half: Vec<KeyBounds>| [half.clone(), half].concat();
+        let apart = twice([scans(50, "a", "f"), scans(50, "n", "z")].concat());
         assert_eq!(analyze(&apart).split.unwrap().at.to_string(), "n");
-        let mut mixed = scans(40, "a", "z");
-        mixed.extend(points((0..160).map(|i| format!("k{i:03}"))));
-        let split = analyze(&mixed).split.unwrap();
+        let mut mixed = scans(20, "a", "z");
+        mixed.extend(points((0..80).map(|i| format!("k{i:03}"))));
+        let split = analyze(&twice(mixed)).split.unwrap();
         assert_eq!(
             (split.left_percent, split.right_percent),
             (40, 40),
@@ -218,7 +293,7 @@ mod tests {
         // The preceding key is either a sampled key or the range's start key.
         for (start, at) in [("", "05"), ("05", "050")] {
             let span = Span::new(start, "").unwrap();
-            let split = analyze_sample(&sample, &span, 1).split.unwrap();
+            let split = analyze_sample(&sample, &span, 1, 2).split.unwrap();
             assert_eq!((split.at, split.left_percent), (Key::new(at).unwrap(), 50));
         }
     }
@@ -234,6 +309,6 @@ mod tests {
         let span = Span::new("b", "d").unwrap();
         // The sample may still contain requests from before a split.
         let keys = (0..200).map(|i| ["a", "b", "e"][i % 3].to_owned());
-        assert_eq!(analyze_sample(&points(keys), &span, 1).split, None);
+        assert_eq!(analyze_sample(&points(keys), &span, 1, 2).split, None);
     }
 }

@@ -10,7 +10,7 @@ use holdfast_common::types::load::{read_units, write_units};
 use parking_lot::Mutex;
 
 /// Maximum number of requests in a sample. The oldest are evicted first.
-const MAX_REQUESTS: usize = 256;
+const MAX_REQUESTS: usize = 1_024;
 
 /// Maximum total key bytes in a sample.
 const MAX_KEY_BYTES: usize = 128 * 1024;
@@ -239,8 +239,8 @@ mod tests {
             "about 2,000 requests were sampled"
         );
         let rare = sample.iter().filter(|(first, _)| first == "rare").count();
-        // A quarter of 256 is 64; six standard deviations are 42.
-        assert!((22..=106).contains(&rare), "{rare}");
+        // A quarter of 1,024 is 256; six standard deviations are 84.
+        assert!((172..=340).contains(&rare), "{rare}");
         meter.stop_sampling();
         get(&meter, "a");
         assert_eq!(meter.sample(), []);

@@ -18,7 +18,7 @@ use holdfast_common::proto::kv::{Condition, Error, Mutation};
 use holdfast_common::proto::txn::{LockInfo, TxnId, TxnStep};
 use holdfast_common::types::key::Span;
 
-use super::pending::PendingWrite;
+use super::pending::{PendingWrite, Responder};
 use super::span_map::SpanMap;
 use crate::fsm::command::{Write, validation};
 use crate::fsm::transactions::LockTable;
@@ -99,7 +99,7 @@ impl LockQueue {
 
     fn evaluate(
         &mut self,
-        pending: PendingWrite,
+        mut pending: PendingWrite,
         wait: Option<Wait>,
         locks: &LockTable,
         now: Instant,
@@ -137,6 +137,11 @@ impl LockQueue {
         for span in spans(&pending.write) {
             self.key_count += 1;
             self.needed.insert(&span, blocker.clone());
+        }
+
+        // The commit that releases the lock may need this write's place in the admission window.
+        if let Responder::Rpc { reservation, .. } = &mut pending.responder {
+            reservation.leave_window();
         }
         self.waiters.push((pending, (txn, since)));
         None

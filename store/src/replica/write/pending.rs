@@ -11,7 +11,7 @@ use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Key;
 use tokio::sync::oneshot;
 
-use crate::context::write_limits::MemoryPermit;
+use crate::context::flow::WritePermit;
 use crate::failpoint;
 use crate::fsm::apply::returned_bytes;
 use crate::fsm::command::Write;
@@ -47,8 +47,8 @@ pub(crate) enum Responder {
     /// A router.
     Rpc {
         reply: Reply,
-        /// Share of the store's write memory budget, held until the response is sent.
-        reservation: MemoryPermit,
+        /// The write's share of the store's capacity, held until the response is sent.
+        reservation: WritePermit,
     },
     /// A task of this store.
     Local(oneshot::Sender<Result<WriteOutcome, Error>>),

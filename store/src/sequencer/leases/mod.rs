@@ -55,6 +55,7 @@ impl Sequencer {
             return reply.send(proto::encode(&Err::<Response, _>(not_leader())));
         };
         METRICS.record_lease_request(&request.op);
+        service.leadership.replica.load.record_read(&[], &[], 0);
         tokio::spawn(async move {
             let result = tokio::select! {
                 biased;

@@ -16,8 +16,8 @@ use holdfast_common::proto::consistency_check::ConsistencyCheckRequest;
 use holdfast_common::proto::hibernation::{PingRequest, SupportRequest};
 use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
-    CountRequest, Error, GetRequest, IdempotentWriteRequest, KeysRequest, RangeProbe, ScanRequest,
-    TargetRange, WriteRequest,
+    CountRequest, Error, GetRequest, IdempotentWriteRequest, KeysRequest, Origin, RangeProbe,
+    ScanRequest, TargetRange, WriteRequest,
 };
 use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
@@ -141,18 +141,25 @@ impl StoreService {
 
     fn write(&self, request: &Request, reply: Reply) {
         if let Some((write, reply)) = decode::<WriteRequest>(request, reply) {
-            self.batch_write(request, write.target, write.into(), reply);
+            self.batch_write(request, (write.target, write.origin), write.into(), reply);
         }
     }
 
     fn idempotent_write(&self, request: &Request, reply: Reply) {
         if let Some((idempotent, reply)) = decode::<IdempotentWriteRequest>(request, reply) {
-            self.batch_write(request, idempotent.write.target, idempotent.into(), reply);
+            let route = (idempotent.write.target, idempotent.write.origin);
+            self.batch_write(request, route, idempotent.into(), reply);
         }
     }
 
-    fn batch_write(&self, request: &Request, target: TargetRange, write: Write, reply: Reply) {
-        let Some(replica) = writes::enqueue(&self.host, request, target, write, reply) else {
+    fn batch_write(
+        &self,
+        request: &Request,
+        route: (TargetRange, Origin),
+        write: Write,
+        reply: Reply,
+    ) {
+        let Some(replica) = writes::enqueue(&self.host, request, route, write, reply) else {
             return;
         };
         let mut batch = self.batches.entry(request.conn).or_default();

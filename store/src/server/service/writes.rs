@@ -2,21 +2,19 @@
 
 use std::sync::Arc;
 
-use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
-use holdfast_common::proto::kv::{Error, TargetRange, WriteOutcome};
+use holdfast_common::proto::kv::{Error, Origin, TargetRange, WriteOutcome};
 use holdfast_common::rpc::{Reply, Request};
+use holdfast_common::types::limits::DEFAULT_DEADLINE;
 
-use crate::context::flow::WriteAdmission;
-use crate::context::write_limits::MemoryPermit;
+use crate::context::flow::WritePermit;
 use crate::fsm::command::{Write, validation};
 use crate::host::Host;
 use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::replica::write::{PendingWrite, Responder};
 
-/// Error for a write that exceeds the memory budget or is rejected by flow control.
+/// Error for a write that the store has no capacity for.
 const BUSY: Error = Error::Busy {
     retry_after_ms: 100,
 };
@@ -26,11 +24,11 @@ const BUSY: Error = Error::Busy {
 pub(super) fn enqueue(
     host: &Arc<Host>,
     request: &Request,
-    target: TargetRange,
+    (target, origin): (TargetRange, Origin),
     write: Write,
     reply: Reply,
 ) -> Option<Arc<Replica>> {
-    let (replica, permit, not_before) = match admit(host, request, target, &write) {
+    let (replica, mut permit) = match admit(host, request, target, origin, &write) {
         Ok(admitted) => admitted,
         Err(error) => {
             reject(reply, error);
@@ -38,78 +36,65 @@ pub(super) fn enqueue(
         }
     };
 
-    let pending = PendingWrite {
+    let (arrived, deadline) = (request.arrived, request.deadline);
+    let pending = move |reservation| PendingWrite {
         write,
-        responder: Responder::Rpc {
-            reply,
-            reservation: permit,
-        },
-        deadline: request.deadline,
-        arrived: request.arrived,
+        responder: Responder::Rpc { reply, reservation },
+        deadline,
+        arrived,
         claim: None,
     };
-
-    // A delayed write keeps its memory reservation, which bounds the number of waiting tasks.
-    if let Some(not_before) = not_before {
-        tokio::spawn(enqueue_after_delay(
-            host.clone(),
-            target,
-            pending,
-            not_before,
-        ));
-        return None;
+    if !permit.is_delayed() {
+        replica.enqueue(pending(permit));
+        return Some(replica);
     }
-    replica.enqueue(pending);
-    Some(replica)
+
+    // A delayed write keeps its memory reservation, which bounds the number of waiting tasks. It is
+    // rejected well before its deadline, at which its outcome would become unknown.
+    let timeout = deadline.map_or(DEFAULT_DEADLINE, |it| it.saturating_duration_since(arrived));
+    let host = host.clone();
+    tokio::spawn(async move {
+        let is_admitted = permit.wait(arrived + timeout / 4 * 3).await;
+        METRICS.write_delay.record(arrived.elapsed());
+
+        // The range may have split or moved in the meantime.
+        let pending = pending(permit);
+        match find_proposer(&host, target, &pending.write) {
+            Ok(replica) if is_admitted => {
+                replica.enqueue(pending);
+                replica.propose();
+            }
+            Ok(_) => pending.reject(&BUSY),
+            Err(error) => pending.reject(&error),
+        }
+    });
+    None
 }
 
-/// Decides whether to admit a write. Returns the replica, the write's memory reservation and, if
-/// flow control delays the write, the time at which it may proceed.
+/// Checks a write and offers it to admission control.
 fn admit(
     host: &Host,
     request: &Request,
     target: TargetRange,
+    origin: Origin,
     write: &Write,
-) -> Result<(Arc<Replica>, MemoryPermit, Option<Instant>), Error> {
+) -> Result<(Arc<Replica>, WritePermit), Error> {
     let replica = find_proposer(host, target, write)?;
     if let Some(deadline) = request.deadline {
         let available = host.ctx.sequencer.check_available(deadline);
         available.map_err(|error| Error::NotReady(error.to_string()))?;
     }
-    let bytes = write.encoded_len();
-    let permit = host.ctx.write_budget.try_acquire(bytes).ok_or(BUSY)?;
-    if validation::releases_locks(write) {
-        return Ok((replica, permit, None));
-    }
-    match host
-        .ctx
-        .flow
-        .admit(bytes, request.arrived, request.deadline)
-    {
-        WriteAdmission::Now => Ok((replica, permit, None)),
-        WriteAdmission::At(not_before) => Ok((replica, permit, Some(not_before))),
-        WriteAdmission::Rejected => Err(BUSY),
-    }
-}
 
-async fn enqueue_after_delay(
-    host: Arc<Host>,
-    target: TargetRange,
-    pending: PendingWrite,
-    not_before: Instant,
-) {
-    METRICS
-        .write_delay
-        .record(not_before.saturating_duration_since(pending.arrived));
-    clock::sleep_until(not_before).await;
-    // The range may have split or moved in the meantime.
-    match find_proposer(&host, target, &pending.write) {
-        Ok(replica) => {
-            replica.enqueue(pending);
-            replica.propose();
-        }
-        Err(error) => pending.reject(&error),
+    let origin = match validation::releases_locks(write) {
+        true => Origin::System,
+        false => origin,
+    };
+    if origin != Origin::System && replica.is_quorum_stalled() {
+        return Err(BUSY);
     }
+    let (bytes, keys) = (write.encoded_len(), write.keys().count());
+    let permit = host.ctx.flow.offer(Some(origin), bytes, keys);
+    Ok((replica, permit.ok_or(BUSY)?))
 }
 
 /// Returns the replica that can propose the write now.

@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::scan::{IndexPosition, OverdueChunk};
+use crate::context::flow::WriteLimit;
 use crate::fsm::state::MergeState;
 use crate::host::Host;
 use crate::replica::Replica;
@@ -98,7 +99,7 @@ impl ExpiryWorker {
         while let Some(Ok(range)) = self.tasks.try_join_next() {
             self.busy.remove(&range);
         }
-        if self.host.ctx.flow.is_stopped() {
+        if self.host.ctx.flow.limit() == WriteLimit::Stopped {
             return Ok(false);
         }
 

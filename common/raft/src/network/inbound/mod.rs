@@ -14,6 +14,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use holdfast_common::proto::raft::{
     AppendRequest, RaftRejection, Route, TransferRequest, TransferResponse, VoteRequest,
 };
@@ -81,6 +82,13 @@ pub trait RaftGroups<SM: StateMachine>: Send + Sync + 'static {
     /// A human-readable reason for the rejection. The leader retries later.
     fn accept_snapshot(&self, range: RangeId, replica: ReplicaId, bytes: u64)
     -> Result<(), String>;
+
+    /// Waits until the process has the capacity for `bytes` more of a snapshot. The wait must be
+    /// well below the sender's timeout.
+    fn admit_chunk(&self, bytes: usize) -> BoxFuture<'static, ()> {
+        let _ = bytes;
+        Box::pin(async {})
+    }
 
     /// Checks that the replica can install this fully received file. Called just before
     /// installation, because a failed installation stops the group. May block.

@@ -147,6 +147,7 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
             .accept_snapshot(route.range, route.to, offset + len)
             .map_err(RaftRejection::Snapshot)?;
 
+        self.groups.admit_chunk(data.len()).await;
         staged
             .write(offset, data)
             .await

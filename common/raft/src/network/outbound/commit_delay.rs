@@ -6,13 +6,21 @@
 //! if entries follow. Splits, merges, membership changes and a new leader's first entry must take
 //! effect on followers promptly, so their commit is sent at once. TiKV's `skip_bcast_commit` makes
 //! the same distinction.
+//!
+//! Applying an entry also has a fixed cost, which dominates for a single small write. Small appends
+//! therefore repeat the previous commit index for a while, so that the follower applies several
+//! entries at once. A follower learns of a commit after at most twice the maximum delay.
 
 use std::time::Duration;
 
+use holdfast_common::env::clock::Instant;
 use openraft::LogIdOptionExt;
 use openraft::raft::AppendEntriesRequest;
 
-use crate::types::{Command, Payload, TypeConfig};
+use crate::types::{Command, LogId, Payload, TypeConfig};
+
+/// Size in bytes of the commands after which an append carries the current commit index again.
+const APPLY_BATCH_BYTES: usize = 4096;
 
 /// Returns true if followers may learn late that the given command is committed.
 pub type CanDelayCommit = fn(&Command) -> bool;
@@ -24,8 +32,12 @@ pub(super) struct CommitDelay {
     /// Notifications are urgent until the commit of all entries below this index has been sent.
     /// `None` until the stream has sent its first append.
     urgent_end: Option<u64>,
-    /// The index after the last commit that was sent.
-    sent_commit_end: u64,
+    /// The last commit that was sent.
+    sent_commit: Option<LogId>,
+    /// The time at which it was sent.
+    sent_at: Option<Instant>,
+    /// Size of the commands that were sent since then, in bytes.
+    bytes_since: usize,
 }
 
 impl CommitDelay {
@@ -34,33 +46,45 @@ impl CommitDelay {
             can_delay,
             max_delay,
             urgent_end: None,
-            sent_commit_end: 0,
+            sent_commit: None,
+            sent_at: None,
+            bytes_since: 0,
         }
     }
 
     /// Returns how long an empty append may be delayed, or `None` if it must be sent now.
     pub(super) fn allowed(&self) -> Option<Duration> {
-        (self.urgent_end? <= self.sent_commit_end).then_some(self.max_delay)
+        (self.urgent_end? <= self.sent_commit.next_index()).then_some(self.max_delay)
     }
 
-    /// Records an append that is about to be sent.
-    pub(super) fn record(&mut self, rpc: &AppendEntriesRequest<TypeConfig>) {
+    /// Records an append that is about to be sent, and lowers its commit index if that can wait.
+    pub(super) fn prepare(&mut self, rpc: &mut AppendEntriesRequest<TypeConfig>, now: Instant) {
         // This stream has not seen the entries that earlier streams sent, so it treats them all
         // as urgent.
         let urgent_end = self.urgent_end.get_or_insert(rpc.prev_log_id.next_index());
-        let last_urgent = rpc.entries.iter().rfind(|entry| match &entry.payload {
-            Payload::Normal(command) => !(self.can_delay)(command),
-            Payload::Blank | Payload::Membership(_) => true,
-        });
-        if let Some(entry) = last_urgent {
-            *urgent_end = entry.log_id.index + 1;
+        for entry in &rpc.entries {
+            match &entry.payload {
+                Payload::Normal(command) if (self.can_delay)(command) => {
+                    self.bytes_since += command.0.len();
+                }
+                _ => *urgent_end = entry.log_id.index + 1,
+            }
         }
+
+        // Only an uncommitted entry guarantees that openraft will send another commit index.
+        let last = rpc.entries.last().map(|entry| entry.log_id);
+        let due = self.sent_at.zip(self.allowed());
+        if rpc.leader_commit < last
+            && self.bytes_since < APPLY_BATCH_BYTES
+            && due.is_some_and(|(sent_at, delay)| now < sent_at + delay)
+        {
+            rpc.leader_commit = rpc.leader_commit.min(self.sent_commit);
+            return;
+        }
+
         // A follower commits no further than the end of the append.
-        let last = rpc
-            .entries
-            .last()
-            .map(|entry| entry.log_id)
-            .or(rpc.prev_log_id);
-        self.sent_commit_end = rpc.leader_commit.min(last).next_index();
+        self.sent_commit = rpc.leader_commit.min(last.or(rpc.prev_log_id));
+        self.sent_at = Some(now);
+        self.bytes_since = 0;
     }
 }

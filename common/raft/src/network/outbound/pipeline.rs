@@ -19,8 +19,8 @@
 //! failure for 14                                                 the error, then the end
 //! ```
 //!
-//! Entry 14 carries the commit index, so the delayed append is never sent. After the error,
-//! openraft opens a new stream from the last matched entry.
+//! Entry 14 supersedes the delayed append, which is never sent. After the error, openraft opens a
+//! new stream from the last matched entry.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -161,8 +161,8 @@ where
         self.in_flight.len() < MAX_IN_FLIGHT && self.bytes_in_flight < MAX_BYTES_IN_FLIGHT
     }
 
-    /// Any append supersedes the delayed one, because it carries the same commit index or a later
-    /// one.
+    /// Any append supersedes the delayed one, because either it or the commit of its entries brings
+    /// the same commit index or a later one.
     fn send_or_delay(&mut self, rpc: Request) {
         let superseded = self.delayed.take();
         match self.commit_delay.allowed() {
@@ -190,8 +190,9 @@ where
         self.input_ended
     }
 
-    fn send(&mut self, rpc: Request) {
-        self.commit_delay.record(&rpc);
+    fn send(&mut self, mut rpc: Request) {
+        let sent_at = clock::now();
+        self.commit_delay.prepare(&mut rpc, sent_at);
         let prev = rpc.prev_log_id;
         let entries = rpc.entries.len();
         let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
@@ -210,7 +211,7 @@ where
         self.bytes_in_flight += bytes;
         self.in_flight.push_back(InFlight {
             call,
-            sent_at: clock::now(),
+            sent_at,
             bytes,
             prev,
             last,
@@ -458,7 +459,7 @@ mod tests {
         let (input, requests) = mpsc::unbounded();
         // The pipeline borrows its transport for the lifetime of openraft's stream, so leak it.
         let leaked_transport = Box::leak(Box::new(transport.clone()));
-        let commit_delay = CommitDelay::new(|command| command.0.is_empty(), MAX_DELAY);
+        let commit_delay = CommitDelay::new(|command| command.0 != "split", MAX_DELAY);
         let disk_reads = TaskTracker::new();
         let catch_up = CatchUp::new(window.clone(), disk_reads.clone());
         let pipeline = Pipeline::new(
@@ -521,9 +522,26 @@ mod tests {
         fixture.submit(append(1, 1, 1));
         assert_eq!(fixture.acknowledged(), None);
         assert_eq!(fixture.transport.sent(), [(1, 0)]);
+
+        // A small append repeats the old commit index, until the delay has passed.
         fixture.submit(append(1, 2, 1));
-        assert_eq!(fixture.acknowledged(), None);
-        assert_eq!(fixture.transport.sent(), [(1, 0), (2, 1)]);
+        assert_eq!(sent_after(&mut fixture, MAX_DELAY).await, [(1, 0), (2, 0)]);
+        fixture.submit(append(2, 3, 2));
+        fixture.submit(append(3, 4, 3));
+
+        // No notification follows entries that are already committed.
+        fixture.submit(append(4, 5, 5));
+        fixture.submit(append(5, 6, 5));
+        fixture.submit(append(6, 7, 6));
+
+        // A large append is worth applying.
+        let mut large = append(7, 8, 7);
+        large.entries[0].payload = Payload::Normal(Command(vec![0; 4096].into()));
+        fixture.submit(large);
+        assert_eq!(
+            sent_after(&mut fixture, Duration::ZERO).await[2..],
+            [(3, 2), (4, 2), (5, 5), (6, 5), (7, 5), (8, 7)]
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -12,10 +12,12 @@
 //! range a..z   all keys at 10
 //! ```
 
+use std::collections::BTreeMap;
 use std::mem;
 
+use futures::{StreamExt, TryStreamExt};
 use holdfast_common::env::{clock, table_limit};
-use holdfast_common::proto::kv::{Action, ActionKind, Operand, Record};
+use holdfast_common::proto::kv::{Action, ActionKind, Operand, Record, Row};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_ENTRY_BYTES;
@@ -28,7 +30,7 @@ use holdfast_grpc::etcdserverpb::{
 use tonic::Status;
 
 use super::key_value;
-use super::reader::{Parts, Reader};
+use super::reader::{Parts, Reader, concurrently};
 use super::request::{Comparison, Delete, Op, Put, Transaction, single_key};
 use crate::api::etcd::status;
 use crate::data::txn::LockedSpans;
@@ -104,10 +106,7 @@ impl Evaluation {
     pub(super) async fn select_branches(&mut self, txn: &Transaction) -> Result<(), Status> {
         let mut stack = vec![txn];
         while let Some(txn) = stack.pop() {
-            let mut succeeded = true;
-            for comparison in &txn.comparisons {
-                succeeded = succeeded && self.compare(comparison).await?;
-            }
+            let succeeded = self.compare_all(&txn.comparisons).await?;
             self.succeeded.push(succeeded);
             for op in txn.branch(succeeded).iter().rev() {
                 if let Op::Txn(nested) = op {
@@ -118,11 +117,24 @@ impl Evaluation {
         Ok(())
     }
 
-    async fn compare(&mut self, comparison: &Comparison) -> Result<bool, Status> {
+    /// Returns true if all `comparisons` hold. The reads after the first false one are abandoned.
+    async fn compare_all(&self, comparisons: &[Comparison]) -> Result<bool, Status> {
+        let reads = Vec::from_iter(comparisons.iter().map(|it| self.compare(it)));
+        let mut results = concurrently(reads);
+        while let Some(holds) = results.next().await {
+            if !holds? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn compare(&self, comparison: &Comparison) -> Result<bool, Status> {
         let parts = self.initial.parts(comparison.span.as_ref());
         let keys_only = !matches!(comparison.operand, Operand::Value(_));
         let mut holds = comparison.holds(None);
-        let read = self.reader.for_each(parts, keys_only, |reader, row| {
+        let mut reader = self.reader.clone();
+        let read = reader.for_each(parts, keys_only, |reader, row| {
             reader.charge_comparison(&row)?;
             holds = comparison.holds(Some(&row.record));
             Ok(holds)
@@ -148,10 +160,19 @@ impl Evaluation {
 
     /// Computes the changes and responses of the puts and deletes in the selected branches.
     pub(super) async fn evaluate_writes(&mut self, txn: &Transaction) -> Result<(), Status> {
-        for op in self.ops(txn) {
+        let ops = self.ops(txn);
+        let reads = ops.iter().enumerate().filter_map(|(index, op)| {
+            let (span, needs_value) = self.previous_read(op, txn)?;
+            Some(self.read_previous(index, span, needs_value))
+        });
+        let reads = Vec::from_iter(reads);
+        let mut rows: BTreeMap<usize, Option<Row>> = concurrently(reads).try_collect().await?;
+
+        for (index, op) in ops.into_iter().enumerate() {
+            let previous = rows.remove(&index);
             let response = match op {
-                Op::Put(put) => Some(self.put(put).await?),
-                Op::Delete(delete) => Some(self.delete(delete, txn).await?),
+                Op::Put(put) => Some(self.put(put, previous.flatten().map(|row| row.record))?),
+                Op::Delete(delete) => Some(self.delete(delete, previous).await?),
                 Op::Range(_) | Op::Txn(_) => None,
             };
             if !self.writes.is_empty() {
@@ -162,18 +183,49 @@ impl Evaluation {
         Ok(())
     }
 
-    async fn put(&mut self, put: &Put) -> Result<Response, Status> {
-        let needs_value = put.prev_kv || put.value.is_none();
-        let mut previous = None;
-        if needs_value || put.lease.is_none() {
-            let parts = self.initial.parts(Some(&Span::single(&put.key)));
-            let read = self.reader.for_each(parts, !needs_value, |reader, row| {
-                reader.keep(&row)?;
-                previous = Some(row.record);
-                Ok(true)
-            });
-            read.await?;
+    /// Returns the single key whose previous record `op` needs, and true if it needs the value too.
+    fn previous_read(&self, op: &Op, txn: &Transaction) -> Option<(Span, bool)> {
+        match op {
+            Op::Put(put) => {
+                let needs_value = put.prev_kv || put.value.is_none();
+                (needs_value || put.lease.is_none()).then(|| (Span::single(&put.key), needs_value))
+            }
+            Op::Delete(delete) => {
+                let span = delete
+                    .span
+                    .as_ref()
+                    .filter(|span| single_key(span).is_some())?;
+
+                // A successful comparison that a missing key would fail proves that the key exists.
+                let needs_key = |it: &Comparison| it.span == delete.span && !it.holds(None);
+                let exists =
+                    self.succeeded.first() == Some(&true) && txn.comparisons.iter().any(needs_key);
+                (delete.prev_kv || !exists).then(|| (span.clone(), delete.prev_kv))
+            }
+            Op::Range(_) | Op::Txn(_) => None,
         }
+    }
+
+    /// Reads the only key of `span` as it was before the transaction, for the operation `index`.
+    async fn read_previous(
+        &self,
+        index: usize,
+        span: Span,
+        needs_value: bool,
+    ) -> Result<(usize, Option<Row>), Status> {
+        let mut previous = None;
+        let mut reader = self.reader.clone();
+        let parts = self.initial.parts(Some(&span));
+        let read = reader.for_each(parts, !needs_value, |reader, row| {
+            reader.keep(&row)?;
+            previous = Some(row);
+            Ok(true)
+        });
+        read.await?;
+        Ok((index, previous))
+    }
+
+    fn put(&mut self, put: &Put, previous: Option<Record>) -> Result<Response, Status> {
         let write = put_action(put, previous.as_ref()).ok_or_else(status::key_not_found)?;
         self.writes.push(write);
         let previous = previous.filter(|_| put.prev_kv);
@@ -183,29 +235,34 @@ impl Evaluation {
         }))
     }
 
-    async fn delete(&mut self, delete: &Delete, txn: &Transaction) -> Result<Response, Status> {
+    /// Evaluates a delete. For a single key, `read` is `None` if the key is known to exist.
+    async fn delete(
+        &mut self,
+        delete: &Delete,
+        mut read: Option<Option<Row>>,
+    ) -> Result<Response, Status> {
         let mut response = DeleteRangeResponse::default();
         let Some(span) = &delete.span else {
             return Ok(Response::ResponseDeleteRange(response));
         };
 
-        // A successful comparison that a missing key would fail proves that the key exists, which
-        // saves a read.
-        let needs_key = |other: &Comparison| other.span == delete.span && !other.holds(None);
-        let exists = self.succeeded.first() == Some(&true) && txn.comparisons.iter().any(needs_key);
-
         // The deletes of one transaction may overlap. A key counts only for the first of them.
         for part in self.deleted.missing_from(span) {
-            if exists
-                && !delete.prev_kv
-                && let Some(key) = single_key(span)
-            {
-                let kind = ActionKind::Delete;
-                self.writes.push(Action { key, kind });
-                response.deleted += 1;
-            } else {
-                self.delete_span(&part, delete.prev_kv, &mut response)
-                    .await?;
+            match (single_key(span), read.take()) {
+                (None, _) => {
+                    self.delete_span(&part, delete.prev_kv, &mut response)
+                        .await?
+                }
+                (Some(_), Some(None)) => {}
+                (Some(key), read) => {
+                    let kind = ActionKind::Delete;
+                    self.writes.push(Action { key, kind });
+                    response.deleted += 1;
+                    let previous = read.flatten().filter(|_| delete.prev_kv);
+                    response
+                        .prev_kvs
+                        .extend(previous.map(|row| key_value(row.key, row.record)));
+                }
             }
         }
         self.deleted.insert(span.clone());
@@ -276,23 +333,28 @@ impl Evaluation {
 
         let ops = self.ops(txn);
         let written = Vec::from_iter(ops.iter().map(|op| op.written_span()));
+        let mut reads = Vec::new();
+        for (index, op) in ops.into_iter().enumerate() {
+            let Op::Range(range) = op else { continue };
+            let parts = match (&range.span, range.revision()) {
+                (None, _) => Vec::new(),
+                (Some(span), Some(chosen)) => vec![(span.clone(), chosen)],
+                (Some(span), None) => visible_parts(span, written.split_at(index), revision),
+            };
+            let mut reader = self.reader.clone();
+            reads.push(async move { (index, reader.range(range, parts).await) });
+        }
+        let mut results = concurrently(reads);
+        while let Some((index, range)) = results.next().await {
+            self.responses[index] = Some(Response::ResponseRange(range?));
+        }
+
         for (index, response) in self.responses.iter_mut().enumerate() {
             // As in etcd, operations before the first change report the previous revision.
             let current = match self.first_change {
                 Some(first) if index < first => revision.previous(),
                 _ => revision,
             };
-
-            if let Op::Range(range) = ops[index] {
-                let parts = match (&range.span, range.revision()) {
-                    (None, _) => Vec::new(),
-                    (Some(span), Some(chosen)) => vec![(span.clone(), chosen)],
-                    (Some(span), None) => visible_parts(span, written.split_at(index), revision),
-                };
-                *response = Some(Response::ResponseRange(
-                    self.reader.range(range, parts).await?,
-                ));
-            }
 
             let header = match response {
                 Some(Response::ResponseRange(range)) => &mut range.header,

@@ -1,10 +1,12 @@
 //! The snapshot reads of one request, with their memory and scan slots.
 
 use std::collections::BTreeMap;
-use std::iter;
+use std::sync::Arc;
 use std::time::Duration;
+use std::{iter, mem};
 
 use bytes::Bytes;
+use futures::{Stream, StreamExt, stream};
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Consistency, Record, Row};
 use holdfast_common::security::budget::Reservation;
@@ -12,6 +14,7 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use holdfast_common::types::revision::Revision;
 use holdfast_grpc::etcdserverpb::RangeResponse;
+use parking_lot::Mutex;
 use tonic::Status;
 
 use super::key_value;
@@ -36,11 +39,16 @@ const MIN_ROW_BYTES: usize = 512;
 /// ranges, so it must succeed even if they are unavailable.
 const SKIPPED_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum number of concurrent reads of one transaction. Each may receive a value or a page before
+/// it is charged.
+const MAX_CONCURRENT_READS: usize = 8;
+
 /// Disjoint spans in key order, each with the revision at which to read it.
 pub(super) type Parts = Vec<(Span, Revision)>;
 
 /// Reads for one request, and charges the rows to its response. If they do not fit, a read fails
-/// and the caller passes the error to `Call::wait_for_memory`.
+/// and the caller passes the error to `Call::wait_for_memory`. Concurrent reads use one clone each.
+#[derive(Clone)]
 pub(super) struct Reader {
     call: Call,
     /// Records that the commit returned. The transaction has not changed them.
@@ -52,16 +60,25 @@ pub(super) struct Reader {
     pub is_historical: bool,
     /// True if any replica that has reached the revision may serve the reads.
     is_local: bool,
+    usage: Arc<Mutex<Usage>>,
+    /// The part of [`Usage::charged_bytes`] that belongs to the running read, and may still change.
+    selected_bytes: usize,
+}
+
+/// The totals of a [`Reader`] and its clones.
+#[derive(Default)]
+struct Usage {
     scanned_bytes: usize,
     compared_bytes: usize,
-    /// Memory of the results of the earlier reads.
-    kept_bytes: usize,
+    /// Memory of the results of all reads.
+    charged_bytes: usize,
 }
 
 /// The position of a Range request in one span.
 #[derive(Clone)]
 pub(super) struct SpanScan {
     scanner: Scanner,
+    span: Span,
     revision: Revision,
     scanned_rows: u64,
     last_key: Option<Key>,
@@ -70,32 +87,14 @@ pub(super) struct SpanScan {
 }
 
 impl SpanScan {
-    pub(super) fn new(
-        selection: &Selection,
-        span: Span,
-        revision: Revision,
-        known_total: Option<u64>,
-    ) -> Self {
-        let options = ScanOptions {
-            reverse: selection.is_reverse(),
-            limit: selection.rows_wanted(),
-            ..scan_options((span, revision), !selection.needs_values())
-        };
-        Self {
-            scanner: match known_total {
-                Some(_) => Scanner::new(options),
-                None => Scanner::new(options).with_count(),
-            },
-            revision,
-            scanned_rows: 0,
-            last_key: None,
-            known_total,
-        }
-    }
-
     pub(super) fn is_finished(&self, selection: &Selection) -> bool {
         self.scanner.is_finished() || selection.rows_wanted() == 0
     }
+}
+
+/// Runs `reads` concurrently, and yields their results in order.
+pub(super) fn concurrently<F: Future>(reads: Vec<F>) -> impl Stream<Item = F::Output> + Unpin {
+    stream::iter(reads).buffered(MAX_CONCURRENT_READS)
 }
 
 fn scan_options((span, revision): (Span, Revision), keys_only: bool) -> ScanOptions {
@@ -113,9 +112,8 @@ impl Reader {
             locked_until: None,
             is_historical: false,
             is_local: false,
-            scanned_bytes: 0,
-            compared_bytes: 0,
-            kept_bytes: 0,
+            usage: Arc::default(),
+            selected_bytes: 0,
         }
     }
 
@@ -157,7 +155,8 @@ impl Reader {
                 }
             }
         }
-        self.kept_bytes = self.cover(selection.size())?;
+        self.cover(selection.size())?;
+        self.selected_bytes = 0;
         Ok(selection.finish(count))
     }
 
@@ -168,6 +167,20 @@ impl Reader {
         span: Span,
         revision: Revision,
     ) -> Result<u64, Status> {
+        let mut scan = self.start_scan(selection, span, revision).await;
+        while !scan.is_finished(selection) {
+            self.select_page(&mut scan, selection).await?;
+        }
+        self.finish_scan(&scan, selection).await
+    }
+
+    /// Starts a scan of `span`, with the count that the client's previous page has left, if any.
+    pub(super) async fn start_scan(
+        &self,
+        selection: &Selection,
+        span: Span,
+        revision: Revision,
+    ) -> SpanScan {
         let owner = self.call.principal.id();
         let counts = &self.call.service.remaining_counts;
         let known_total = match counts.take(owner, &span, revision) {
@@ -182,26 +195,52 @@ impl Reader {
             _ => None,
         };
 
-        let mut scan = SpanScan::new(selection, span.clone(), revision, known_total);
-        while !scan.is_finished(selection) {
-            self.select_page(&mut scan, selection).await?;
+        let options = ScanOptions {
+            reverse: selection.is_reverse(),
+            limit: selection.rows_wanted(),
+            ..scan_options((span.clone(), revision), !selection.needs_values())
+        };
+        SpanScan {
+            scanner: match known_total {
+                Some(_) => Scanner::new(options),
+                None => Scanner::new(options).with_count(),
+            },
+            span,
+            revision,
+            scanned_rows: 0,
+            last_key: None,
+            known_total,
         }
-        let total = self.total(&scan).await?;
+    }
+
+    /// Returns the number of keys in the whole span, which etcd reports whatever the limit. Stores
+    /// the number that remain for the client's next page.
+    pub(super) async fn finish_scan(
+        &self,
+        scan: &SpanScan,
+        selection: &Selection,
+    ) -> Result<u64, Status> {
+        let counted = scan.scanned_rows + scan.scanner.counted();
+        let total = match (scan.known_total, scan.scanner.cursor()) {
+            (Some(total), _) => total,
+            (None, Some(cursor)) => counted + self.count(cursor.remaining, scan.revision).await?,
+            (None, None) => counted,
+        };
 
         // The client's next page starts directly after the last key.
         let count = total.saturating_sub(scan.scanned_rows);
-        let next_span = scan.last_key.and_then(|key| match selection.is_reverse() {
-            false => span.after(&Span::single(&key)),
-            true => span.before(key.as_bytes()),
-        });
-        if let Some(span) = next_span.filter(|_| count > 0).map(|span| span.copied()) {
-            let remaining = RemainingCount {
-                owner,
-                span,
-                revision,
+        let next_span = match &scan.last_key {
+            Some(key) if selection.is_reverse() => scan.span.before(key.as_bytes()),
+            Some(key) => scan.span.after(&Span::single(key)),
+            None => None,
+        };
+        if let Some(span) = next_span.filter(|_| count > 0) {
+            self.call.service.remaining_counts.insert(RemainingCount {
+                owner: self.call.principal.id(),
+                span: span.copied(),
+                revision: scan.revision,
                 count,
-            };
-            self.call.service.remaining_counts.insert(remaining);
+            });
         }
         Ok(total)
     }
@@ -245,19 +284,7 @@ impl Reader {
             scan.last_key = Some(last.key.copied());
         }
         selection.offer(rows.into_iter().map(|row| key_value(row.key, row.record)));
-        self.cover(selection.size()).map(drop)
-    }
-
-    /// Returns the number of keys in the whole span, which etcd reports whatever the limit.
-    pub(super) async fn total(&self, scan: &SpanScan) -> Result<u64, Status> {
-        if let Some(total) = scan.known_total {
-            return Ok(total);
-        }
-        let rest = match scan.scanner.cursor() {
-            Some(cursor) => self.count(cursor.remaining, scan.revision).await?,
-            None => 0,
-        };
-        Ok(scan.scanned_rows + scan.scanner.counted() + rest)
+        self.cover(selection.size())
     }
 
     /// Returns the number of keys in `span` at `revision`.
@@ -333,10 +360,11 @@ impl Reader {
         Ok(record.map(|record| Row { key, record }))
     }
 
-    async fn scan_page(&mut self, scanner: &mut Scanner) -> Result<Vec<Row>, Status> {
+    async fn scan_page(&self, scanner: &mut Scanner) -> Result<Vec<Row>, Status> {
         // A scan that finds no free slot starts with a small page, which is all that most need.
+        let scanned_bytes = self.usage.lock().scanned_bytes;
         let (_slot, max_bytes) = match self.call.share(&self.call.service.etcd_scans).reserve(1) {
-            None if self.scanned_bytes < SMALL_SCAN_BYTES => (None, SMALL_SCAN_BYTES),
+            None if scanned_bytes < SMALL_SCAN_BYTES => (None, SMALL_SCAN_BYTES),
             None => (self.scan_slot().await?, MAX_SCAN_PAGE_BYTES),
             slot => (slot, MAX_SCAN_PAGE_BYTES),
         };
@@ -344,7 +372,7 @@ impl Reader {
         self.call.check_credential()?;
         let page = scanner.next_page(self.call.sender(), max_bytes, self.deadline());
         let rows = page.await.map_err(|error| self.read_error(error))?;
-        self.scanned_bytes += rows.iter().map(row_bytes).sum::<usize>();
+        self.usage.lock().scanned_bytes += rows.iter().map(row_bytes).sum::<usize>();
         Ok(rows)
     }
 
@@ -361,9 +389,10 @@ impl Reader {
     }
 
     /// Counts a row toward [`MAX_COMPARED_BYTES`].
-    pub(super) fn charge_comparison(&mut self, row: &Row) -> Result<(), Status> {
-        self.compared_bytes += row_bytes(row).max(MIN_ROW_BYTES);
-        if self.compared_bytes > MAX_COMPARED_BYTES
+    pub(super) fn charge_comparison(&self, row: &Row) -> Result<(), Status> {
+        let mut usage = self.usage.lock();
+        usage.compared_bytes += row_bytes(row).max(MIN_ROW_BYTES);
+        if usage.compared_bytes > MAX_COMPARED_BYTES
             && self.locked_until.is_some()
             && self.call.principal.id().is_tenant()
         {
@@ -376,15 +405,18 @@ impl Reader {
 
     /// Charges a row that the request keeps until it ends.
     pub(super) fn keep(&mut self, row: &Row) -> Result<(), Status> {
-        self.kept_bytes = self.cover((1, row_bytes(row)))?;
+        self.cover((1, row_bytes(row)))?;
+        self.selected_bytes = 0;
         Ok(())
     }
 
-    /// Charges the earlier results and `rows` more, and returns the total in bytes.
-    fn cover(&self, (rows, bytes): (usize, usize)) -> Result<usize, Status> {
-        let total = self.kept_bytes + self.call.response_bytes(rows, bytes);
-        self.call.response_memory.cover(total)?;
-        Ok(total)
+    /// Sets the charge for the running read to `rows` with `bytes` of keys and values.
+    fn cover(&mut self, (rows, bytes): (usize, usize)) -> Result<(), Status> {
+        let bytes = self.call.response_bytes(rows, bytes);
+        let mut usage = self.usage.lock();
+        usage.charged_bytes += bytes;
+        usage.charged_bytes -= mem::replace(&mut self.selected_bytes, bytes);
+        Ok(self.call.response_memory.cover(usage.charged_bytes)?)
     }
 
     fn read_error(&self, mut error: RequestError) -> Status {

@@ -45,7 +45,7 @@ pub(in crate::api::etcd) async fn start(
             let selection = Selection::new(&range.options);
             // The client has received part of this snapshot, so it must learn of a compaction.
             reader.is_historical = true;
-            let scan = SpanScan::new(&selection, span.clone(), revision, None);
+            let scan = reader.start_scan(&selection, span.clone(), revision).await;
             Pages {
                 call: call.clone(),
                 reader,
@@ -125,7 +125,7 @@ impl Pages {
         }
 
         let header = *header;
-        let count = reader.total(scan).await?;
+        let count = reader.finish_scan(scan, selection).await?;
         Ok((
             RangeResponse {
                 header,

@@ -25,8 +25,8 @@ use super::revision;
 use crate::api::http::codec::json;
 use crate::api::request::{RequestContext, Requester};
 use crate::api::transport::body::Body;
-use crate::cluster::dispatch::progress;
 use crate::cluster::dispatch::sender::RequestError;
+use crate::cluster::dispatch::{origin, progress};
 use crate::data::kv::point::WriteOp;
 use crate::data::kv::scan::{ScanOptions, Scanner};
 use crate::metrics::{OperationKind, RequestOp};
@@ -138,7 +138,10 @@ impl BulkOp {
             let mut op = op?;
             let (lines, is_last) = match first {
                 Some(first) => first,
-                None => progress::scope(clock::now(), op.next_lines()).await,
+                None => {
+                    let lines = origin::scope(op.requester.origin(), op.next_lines());
+                    progress::scope(clock::now(), lines).await
+                }
             };
             op.requester.service.metrics.response_bytes[op.op_kind.request_op()]
                 .increment(lines.len() as u64);

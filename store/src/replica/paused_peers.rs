@@ -1,11 +1,11 @@
-//! Leader-side handling of followers whose [disks are almost full](crate::health).
+//! Leader-side handling of followers whose stores [push back](crate::health), because their disks
+//! are almost full or their compactions are far behind.
 //!
 //! If there is a quorum without them, replication to them is paused. They get neither entries nor
-//! snapshots, so their disk usage stops growing, and they catch up normally once they have space.
-//! If the quorum needs them, replication continues and the leader instead rejects writes that
-//! consume space. Only operations that free space remain: deletes and replica removals. A follower
-//! that lags far behind does not count toward the quorum, because nothing would commit until it
-//! caught up.
+//! snapshots, and they catch up normally once they have recovered. If the quorum needs them,
+//! replication continues and the leader instead rejects writes: for a full disk those that consume
+//! space, and for a write stall those of all clients. A follower that lags far behind does not
+//! count toward the quorum, because nothing would commit until it caught up.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -26,30 +26,41 @@ impl Replica {
         self.ctx.disk.rejects_puts() || self.quorum_disk_full.load(Ordering::Relaxed)
     }
 
-    /// Returns true if replication to `follower` is paused until its store has free space.
+    /// Returns true if the quorum needs a store that is in a write stall.
+    pub(crate) fn is_quorum_stalled(&self) -> bool {
+        self.quorum_stalled.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if replication to `follower` is paused until its store has recovered.
     pub(crate) fn is_replication_paused(&self, follower: ReplicaId) -> bool {
         self.paused_followers.contains(follower)
     }
 
-    /// Pauses or resumes replication to followers on `almost_full_stores`. Call periodically while
-    /// the set is not empty, and once more when it becomes empty.
-    pub(crate) fn check_disk_full_peers(
-        &self,
-        almost_full_stores: &BTreeSet<StoreId>,
-        now: Instant,
-    ) {
+    /// Pauses or resumes replication to followers on `stores`. Call periodically while the set is
+    /// not empty, and once more when it becomes empty.
+    pub(crate) fn check_paused_peers(&self, stores: &BTreeSet<StoreId>, now: Instant) {
         // A newly elected leader does not know its followers' progress yet.
         let knows_progress = now.saturating_duration_since(self.leader_since())
             > 2 * self.ctx.hibernation.heartbeat_interval;
         // The system range writes little, and needs all its followers for a quick failover.
-        let impact = if self.is_leader() && knows_progress && !self.is_system() {
-            self.disk_full_impact(almost_full_stores, now)
-        } else {
-            DiskFullImpact::default()
+        let applies = self.is_leader() && knows_progress && !self.is_system();
+        let pause = |stores: &BTreeSet<StoreId>| match applies {
+            true => self.followers_to_pause(stores, now),
+            false => Some(Vec::new()),
         };
+
+        // If the quorum cannot do without all of them, full disks take precedence.
+        let mut full = stores.clone();
+        full.retain(|store| self.ctx.statuses.of(*store).is_almost_full);
+        let all = pause(stores);
+        let is_needed = all.is_none();
+        let paused = all.or_else(|| pause(&full));
         self.quorum_disk_full
-            .store(impact.quorum_disk_full, Ordering::Relaxed);
-        let resumed = self.paused_followers.replace(impact.paused);
+            .store(paused.is_none(), Ordering::Relaxed);
+        self.quorum_stalled
+            .store(is_needed && paused.is_some(), Ordering::Relaxed);
+
+        let resumed = self.paused_followers.replace(paused.unwrap_or_default());
         if !resumed.is_empty() {
             let raft = self.raft.clone();
             // Resume replication immediately. Ignore the error if the group has just stopped.
@@ -57,11 +68,12 @@ impl Replica {
         }
     }
 
-    fn disk_full_impact(
+    /// Returns the followers on `stores`, or `None` if the quorum needs any of them.
+    fn followers_to_pause(
         &self,
-        almost_full_stores: &BTreeSet<StoreId>,
+        stores: &BTreeSet<StoreId>,
         now: Instant,
-    ) -> DiskFullImpact {
+    ) -> Option<Vec<ReplicaId>> {
         let stored = self.stored_membership();
         let liveness = &self.ctx.hibernation.liveness;
         let membership = stored.membership();
@@ -71,47 +83,34 @@ impl Replica {
             peer.and_then(|peer| peer.lag_entries)
                 .is_some_and(|lag| lag <= MAX_LAG)
         };
-        let mut full = Vec::new();
+        let mut followers = Vec::new();
         let mut unavailable = Vec::new();
         for (id, node) in membership.nodes().filter(|(id, _)| **id != self.id) {
             let is_suspected = matches!(
                 liveness.status(node.store, now),
                 LivenessStatus::Suspected(_)
             );
-            if almost_full_stores.contains(&node.store) {
-                full.push(*id);
+            if stores.contains(&node.store) {
+                followers.push(*id);
             } else if is_suspected || !keeps_up(*id) {
                 unavailable.push(*id);
             }
         }
-        compute_impact(membership.get_joint_config(), full, &unavailable)
+        unless_needed(membership.get_joint_config(), followers, &unavailable)
     }
 }
 
-/// Effect of followers with almost full disks on a range.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct DiskFullImpact {
-    /// Followers to which replication is paused.
-    paused: Vec<ReplicaId>,
-    /// True if writes that consume space are rejected.
-    quorum_disk_full: bool,
-}
-
-/// Computes the impact of the `full` followers. `configs` holds the voters of each active
-/// configuration. `unavailable` lists other followers that are suspected or far behind.
-fn compute_impact(
+/// Returns `followers`, unless the quorum needs any of them. `configs` holds the voters of each
+/// active configuration. `unavailable` lists other followers that are suspected or far behind.
+fn unless_needed(
     configs: &[BTreeSet<ReplicaId>],
-    full: Vec<ReplicaId>,
+    followers: Vec<ReplicaId>,
     unavailable: &[ReplicaId],
-) -> DiskFullImpact {
-    let is_missing = |voter: &&ReplicaId| full.contains(voter) || unavailable.contains(voter);
+) -> Option<Vec<ReplicaId>> {
+    let is_missing = |voter: &&ReplicaId| followers.contains(voter) || unavailable.contains(voter);
     let has_quorum =
         |voters: &BTreeSet<ReplicaId>| 2 * voters.iter().filter(is_missing).count() < voters.len();
-    let quorum_disk_full = !full.is_empty() && !configs.iter().all(has_quorum);
-    DiskFullImpact {
-        paused: if quorum_disk_full { Vec::new() } else { full },
-        quorum_disk_full,
-    }
+    (followers.is_empty() || configs.iter().all(has_quorum)).then_some(followers)
 }
 
 #[cfg(test)]
@@ -128,8 +127,7 @@ mod tests {
             .iter()
             .map(|voters| ids(voters).into_iter().collect())
             .collect();
-        let impact = compute_impact(&configs, ids(full), &ids(unavailable));
-        (!impact.quorum_disk_full).then_some(impact.paused)
+        unless_needed(&configs, ids(full), &ids(unavailable))
     }
 
     #[test]
