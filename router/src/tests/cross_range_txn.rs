@@ -496,30 +496,6 @@ async fn read_only_txn_is_a_snapshot_without_locks() {
 }
 
 #[tokio::test]
-async fn conditions_are_checked_before_locking_unless_they_keep_holding() {
-    let (cluster, _router, mut client) = start_split_at(&["m"], Limits::default()).await;
-    let mut create = async |number: u32| {
-        let keys = [format!("a{number}"), format!("z{number}")];
-        let puts = keys
-            .clone()
-            .map(|key| json!({"put": {"key": key, "value": "v"}}));
-        let body = json!({"if": [{"key": keys[1], "exists": false}], "then": puts});
-        let response = post(&mut client, "/v1/txn", &[], &body).await.json();
-        wait_until(&cluster, |state| state.transactions.locks.is_empty()).await;
-        let lock_requests = cluster.state.lock().transactions.lockers.len();
-        (response["succeeded"] == true, lock_requests)
-    };
-    for number in 1..=8 {
-        assert_eq!(create(number).await, (true, number as usize));
-    }
-
-    // The first failure is detected under locks, and the second on a snapshot.
-    assert_eq!(create(1).await, (false, 9));
-    assert_eq!(create(1).await, (false, 9));
-    wait_until(&cluster, |state| state.transactions.pending.is_empty()).await;
-}
-
-#[tokio::test]
 async fn duplicate_repeats_its_reads_at_the_original_revision() {
     for key in ["b", "z"] {
         let (cluster, _router, mut client) = start_split().await;

@@ -14,7 +14,7 @@ pub(crate) mod range_index;
 pub(crate) mod store_status;
 pub(crate) mod write_limits;
 
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -99,8 +99,6 @@ pub(crate) struct StoreContext {
     pub locks_blocking_expiry: parking_lot::Mutex<Vec<LockInfo>>,
     /// Time of the first write that a leader on this store has attempted since one last committed.
     pub uncommitted_since: parking_lot::Mutex<Option<Instant>>,
-    /// Number of entries of writes that this store's leaders have sealed but not completed.
-    pub entries_in_flight: AtomicUsize,
     /// Permits for reads of history on blocking threads.
     pub history_reads: Arc<Semaphore>,
     /// Permits for key counts. A count also takes a `history_reads` permit, so this lower limit

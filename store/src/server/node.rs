@@ -214,7 +214,6 @@ impl Store {
             count_reads: tokio::sync::Semaphore::new(MAX_HISTORY_READS / 2),
             locks_blocking_expiry: Default::default(),
             uncommitted_since: Default::default(),
-            entries_in_flight: Default::default(),
             long_scan_mutex: Default::default(),
             scan_cursors: tokio::sync::Semaphore::new(SCAN_CURSORS_PER_WORKER * workers),
             manual_compaction: Default::default(),

@@ -50,7 +50,6 @@ pub(super) async fn execute(
     // With an idempotency key, the conditions may fail because of the request's own earlier write.
     // Only the anchor range can tell.
     let txn = &ctx.txn;
-    let successes = &sender.manager.successes;
     let _latches;
     if ctx.idempotency_key.is_none()
         && !txn.conditions.is_empty()
@@ -62,11 +61,13 @@ pub(super) async fn execute(
             .acquire(swapped_keys(txn), ctx.deadline)
             .await;
 
-        if !successes.is_long()
-            && let Some(outcome) = fail_on_snapshot(sender, &ctx, &mut reserve_reads).await?
-        {
-            successes.record(false);
-            return Ok(outcome);
+        // A transaction that may write must first commit the expiry of an overdue record.
+        let (outcome, has_overdue) = snapshot::evaluate_conditions(sender, &ctx).await?;
+        if !outcome.succeeded && !has_overdue {
+            let outcome = snapshot::read_branch(sender, &ctx, outcome, &mut reserve_reads).await?;
+            if !outcome.reads.values().flatten().any(snapshot::is_overdue) {
+                return Ok(outcome);
+            }
         }
     }
 
@@ -79,27 +80,7 @@ pub(super) async fn execute(
     };
     let anchor = ctx.anchor.clone();
     let disconnected = ctx.client_disconnected.clone();
-    let outcome = driver::spawn(sender, anchor, ctx.deadline, disconnected, protocol)?.await?;
-    if !txn.conditions.is_empty() {
-        successes.record(outcome.succeeded);
-    }
-    Ok(outcome)
-}
-
-/// Runs the `else` branch, which has no writes, if the conditions fail on a snapshot.
-async fn fail_on_snapshot(
-    sender: &RequestSender,
-    ctx: &TxnContext,
-    reserve_reads: &mut ReserveReadBytes,
-) -> Result<Option<TxnOutcome>, RequestError> {
-    // A transaction that may write must first commit the expiry of an overdue record.
-    let (outcome, has_overdue) = snapshot::evaluate_conditions(sender, ctx).await?;
-    if outcome.succeeded || has_overdue {
-        return Ok(None);
-    }
-    let outcome = snapshot::read_branch(sender, ctx, outcome, reserve_reads).await?;
-    let has_overdue = outcome.reads.values().flatten().any(snapshot::is_overdue);
-    Ok((!has_overdue).then_some(outcome))
+    driver::spawn(sender, anchor, ctx.deadline, disconnected, protocol)?.await
 }
 
 /// Returns the keys that `txn` tests, and writes if the tests succeed.

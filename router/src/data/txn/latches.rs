@@ -1,8 +1,8 @@
 //! Latches for compare-and-swap transactions that need locks, like those of TiKV's scheduler.
 //!
-//! Under contention, such a transaction first evaluates its conditions on a snapshot, and takes no
-//! lock if they fail. Without latches, all contenders would pass that check together, and all but
-//! one would then lock in vain. Latches affect only the order of a router's transactions.
+//! Such a transaction first evaluates its conditions on a snapshot, and takes no lock if they fail.
+//! Without latches, all contenders would pass that check together, and all but one would then lock
+//! in vain. Latches affect only the order of a router's transactions, never their results.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};

@@ -15,7 +15,6 @@ use super::finish::{CLEANUP_TIMEOUT, forget};
 use super::latches::Latches;
 use super::lock_order::ContentionTracker;
 use super::lock_resolver::resolve_txn;
-use super::snapshot::SuccessStreak;
 use crate::cluster::dispatch::sender::RequestSender;
 
 /// Maximum number of the router's own transactions with a deferred cleanup, and the number of
@@ -50,7 +49,6 @@ impl TxnSender {
             in_flight_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_TXNS as usize)),
             cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
             contention: ContentionTracker::default(),
-            successes: SuccessStreak::default(),
             latches: Latches::default(),
             revocation_permits: Semaphore::new(MAX_REVOKING_KEYS),
         });
@@ -81,7 +79,6 @@ pub(crate) struct TxnManager {
     in_flight_permits: Arc<Semaphore>,
     cleanup_permits: Arc<Semaphore>,
     pub(super) contention: ContentionTracker,
-    pub(super) successes: SuccessStreak,
     pub latches: Latches,
     /// One permit for each of [`MAX_REVOKING_KEYS`].
     pub revocation_permits: Semaphore,

@@ -1,7 +1,6 @@
 //! Transaction reads at a revision, which take no locks and write no log entries.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use holdfast_common::env::clock::{self, Instant};
@@ -17,29 +16,6 @@ use crate::problem::ProblemCode;
 
 /// Maximum number of concurrent reads per transaction. Each can return a value of the maximum size.
 const MAX_CONCURRENT_READS: usize = 16;
-
-/// Number of consecutive successes from which conditions are expected to hold. Locking in vain
-/// costs several times as much as a needless check on a snapshot.
-const LONG_STREAK: u32 = 8;
-
-/// Counts a router's conditional cross-range transactions since the conditions of one failed. It
-/// affects only the cost of transactions, so concurrent updates may be lost.
-#[derive(Debug, Default)]
-pub(super) struct SuccessStreak(AtomicU32);
-
-impl SuccessStreak {
-    /// Records whether a transaction's conditions held.
-    pub(super) fn record(&self, succeeded: bool) {
-        let longer = LONG_STREAK.min(self.0.load(Ordering::Relaxed) + 1);
-        let streak = if succeeded { longer } else { 0 };
-        self.0.store(streak, Ordering::Relaxed);
-    }
-
-    /// Returns true if a check on a snapshot is unlikely to save a transaction its locks.
-    pub(super) fn is_long(&self) -> bool {
-        self.0.load(Ordering::Relaxed) >= LONG_STREAK
-    }
-}
 
 /// Selects the branch at the current revision. Also returns true if a tested record is past its
 /// expiry time.

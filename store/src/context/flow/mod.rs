@@ -28,12 +28,12 @@ use crate::storage::engine::EnginePressure;
 /// Cost of each key of a write, in addition to the write's bytes.
 const KEY_COST: usize = 512;
 
-/// Size of the window for each worker thread. A thread applies that much in some tens of
+/// Size of the window for each worker thread. A thread applies that much in about ten
 /// milliseconds, which is the delay that a backlog adds to other writes.
-const WINDOW_PER_WORKER: usize = 1 << 20;
+const WINDOW_PER_WORKER: usize = 512 << 10;
 
 /// The window does not grow beyond this many threads, because the disk is then the limit.
-const MAX_WINDOW_WORKERS: usize = 8;
+const MAX_WINDOW_WORKERS: usize = 16;
 
 /// The admission control of a store. Cheap to clone.
 #[derive(Clone, Debug)]

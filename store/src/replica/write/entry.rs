@@ -11,7 +11,6 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -292,8 +291,6 @@ impl Drop for InFlightEntry {
             writes.sealed.finish(self.id, is_outcome_known);
             writes.proposals.finish_entry();
         }
-        let store_entries = &self.replica.ctx.entries_in_flight;
-        store_entries.fetch_sub(1, Ordering::Relaxed);
         self.replica.write_progress.notify_waiters();
     }
 }

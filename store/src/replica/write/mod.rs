@@ -17,7 +17,6 @@ mod sealed;
 mod span_map;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -114,8 +113,7 @@ impl Replica {
             ));
         }
 
-        let store_entries = || self.ctx.entries_in_flight.load(Ordering::Relaxed);
-        while self.writes.lock().proposals.is_entry_due(store_entries()) {
+        while self.writes.lock().proposals.can_take_entry() {
             // Read the term and the bounds before requesting revisions. The revisions then exceed
             // those of all reads that an earlier leader or owner of the keys has served.
             let status = self.leader_status();
@@ -140,7 +138,6 @@ impl Replica {
         let keys = batch.iter().flat_map(|(_, pending)| pending.write.keys());
         let now = clock::now();
         self.ctx.uncommitted_since.lock().get_or_insert(now);
-        self.ctx.entries_in_flight.fetch_add(1, Ordering::Relaxed);
         let entry = InFlightEntry {
             replica: self.clone(),
             id: writes.sealed.seal(term, keys),

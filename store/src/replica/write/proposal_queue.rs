@@ -3,8 +3,7 @@
 //! At most [`MAX_IN_FLIGHT`] entries per range are sealed but not completed. Writes that arrive
 //! meanwhile wait here, and the next entry takes all of them up to the entry size limit, so batches
 //! grow with load. A second in-flight entry hides the fsync latency of the first. In measurements,
-//! more than two only increased tail latency. If other ranges keep the store's log busy, a second
-//! entry mostly halves the batches, so it must be large enough to be worth its cost.
+//! more than two only increased tail latency.
 
 use std::collections::VecDeque;
 
@@ -14,13 +13,6 @@ use crate::context::write_limits::QueueLimits;
 
 /// Maximum number of sealed but uncompleted entries per range.
 pub(crate) const MAX_IN_FLIGHT: u8 = 2;
-
-/// Number of a store's entries in flight from which a range proposes no small second entry.
-const BUSY_STORE_ENTRIES: usize = 4;
-
-/// Number of writes, and size in bytes, from which an entry's fixed cost no longer dominates.
-const LARGE_ENTRY_WRITES: usize = 32;
-const LARGE_ENTRY_BYTES: usize = 64 << 10;
 
 /// Maximum number of key occurrences in an entry's writes. Apply does not yield within an entry,
 /// and a megabyte of deletes would keep its thread from sending heartbeats.
@@ -83,16 +75,8 @@ impl<T> ProposalQueue<T> {
         self.in_flight
     }
 
-    /// Returns true if the leader should take an entry now, while its store has `store_entries` in
-    /// flight. Queued items wait only for this range's own entries.
-    pub(crate) fn is_entry_due(&self, store_entries: usize) -> bool {
-        let is_large = self.pending.len() >= LARGE_ENTRY_WRITES || self.bytes >= LARGE_ENTRY_BYTES;
-        self.can_take_entry()
-            && (self.in_flight == 0 || store_entries < BUSY_STORE_ENTRIES || is_large)
-    }
-
     /// Returns true if [`take_entry`](Self::take_entry) would return a batch.
-    fn can_take_entry(&self) -> bool {
+    pub(crate) fn can_take_entry(&self) -> bool {
         !self.paused && self.in_flight < MAX_IN_FLIGHT && !self.pending.is_empty()
     }
 
@@ -202,27 +186,6 @@ mod tests {
         assert_eq!(items(queue.take_entry(|_| 1)), None);
         queue.finish_entry();
         assert_eq!(items(queue.take_entry(|_| 1)), Some(vec![4]));
-    }
-
-    #[test]
-    fn busy_store_delays_only_a_small_second_entry() {
-        let large = [(1, LARGE_ENTRY_BYTES), (LARGE_ENTRY_WRITES - 1, 1)];
-        for (count, size) in large {
-            let mut queue = queue();
-            queue.push(1, 1).unwrap();
-            assert!(queue.is_entry_due(usize::MAX));
-            queue.take_entry(|_| 1).unwrap();
-
-            queue.push(1, 2).unwrap();
-            assert!(queue.is_entry_due(BUSY_STORE_ENTRIES - 1));
-            assert!(!queue.is_entry_due(BUSY_STORE_ENTRIES));
-            (0..count).for_each(|_| queue.push(size, 3).unwrap());
-            assert!(queue.is_entry_due(usize::MAX));
-
-            queue.take_entry(|_| 1).unwrap();
-            queue.push(LARGE_ENTRY_BYTES, 4).unwrap();
-            assert!(!queue.is_entry_due(0));
-        }
     }
 
     #[test]
