@@ -50,8 +50,8 @@ short-simulations:
     {{just_executable()}} optimized= sim-directed
 
 # Run the long checks, which take hours and need root and an idle machine
-nightly: (keep-going "nightly-release" "nightly-faults" "mutants" "endurance" "fuzz" \
-    "nightly-static")
+nightly: (keep-going "nightly-release" "nightly-faults" "upgrade-test" "mutants" "endurance" \
+    "fuzz" "nightly-static")
 
 # Run the static checks that need another build
 nightly-static: (keep-going "lint-features" "docs" "msrv")
@@ -61,8 +61,9 @@ nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "
     "deploy-test")
 
 # Run the nightly simulations and fault tests
-nightly-faults: (keep-going "'sim --seeds 200'" "sim-crash-points" "faults" \
-    "'faults --separate-roles'" "'faults --servers 5'" "'faults --degraded'" "'disk-faults 30'")
+nightly-faults: (keep-going "'sim --seeds 200'" "'sim --upgrade --seeds 50'" \
+    "sim-crash-points" "faults" "'faults --separate-roles'" "'faults --servers 5'" \
+    "'faults --degraded'" "'disk-faults 30'")
 
 # Runs each recipe even if an earlier one failed, and lists the failures at the end.
 [private]
@@ -141,6 +142,10 @@ deploy-test: (compat "deploy.compose" "deploy.kubernetes" "deploy.systemd")
 reference:
     HOLDFAST_BLESS=1 cargo test --workspace --lib -- is_up_to_date
 
+# Regenerate the format files in tests/fixtures, unless this version is released, and the fuzz seeds
+formats:
+    HOLDFAST_BLESS=1 cargo test --workspace --test formats --test corpus -- frozen committed_seeds
+
 # Test the data API and the admin API of a live cluster against their OpenAPI documents
 schemathesis: build-holdfast
     bash deploy/schemathesis.sh "{{holdfast}}"
@@ -186,7 +191,12 @@ sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 # Run the simulation's directed schedules, a seed with history GC and one that erases a server
 sim-directed: (sim "--directed" "--seeds" "3") (sim "--directed" "--leases" "--seeds" "3") \
     (sim "--seed" "4" "--think-ms" "80") (sim "--seed" "7") \
-    (sim "--degraded" "--seeds" "5")
+    (sim "--degraded" "--seeds" "5") (sim "--upgrade" "--from" "3" "--think-ms" "200")
+
+# Needs the repository's history. `--old PATH --new PATH` tests two binaries that are already built.
+[doc("Upgrade three servers from the previous release under load, roll back, and finalize")]
+upgrade-test *args:
+    python3 -B tests/tests/upgrade/run.py {{args}}
 
 # Three bugs also run a fault test, which needs what `just faults` needs. `--sim-only` skips those.
 [doc("Check that the tests catch each bug in tests/mutants, or some: `just mutants locks-ignored`")]
@@ -313,7 +323,7 @@ many-ranges rounds="7" *args: build-to-compare
         --baseline "{{bench_holdfast}}" --baseline-ranges 10 \
         --config '{"schedulers":{"split_by_load":false,"merge":false}}' --rounds {{rounds}} {{args}}
 
-# Benchmark Holdfast against etcd: the scorecard, or `just compare growth`; see docs/benchmarks.md
+# Run the scorecard against etcd, `just compare growth` or `just compare isolation`
 [positional-arguments]
 compare *args: build-to-compare
     {{run_compare}} "$@"

@@ -3,7 +3,8 @@
 Starts three members of each system, with their data in TMPDIR and this program's environment. Loads
 the same objects into both, and runs each row with `holdfast bench` for several rounds. The order of
 the systems alternates, so that drift in the machine's speed favors neither. HOLDFAST names the
-binary under test, which also sends the load to both systems. `just compare growth` runs growth.py.
+binary under test, which also sends the load to both systems. `just compare growth` runs growth.py,
+and `just compare isolation` runs isolation.py.
 """
 
 import argparse

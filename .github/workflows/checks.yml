@@ -18,6 +18,9 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The upgrade test builds the previous release from the history.
+          fetch-depth: 0
       - name: Install prerequisites
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -14,7 +14,8 @@ jobs:
       fail-fast: false
       matrix:
         # The parts of `just nightly`, each on its own machine, and the advisory check.
-        recipe: [nightly-release, nightly-faults, mutants, endurance, fuzz, nightly-static, deny]
+        recipe: [nightly-release, nightly-faults, upgrade-test, mutants, endurance, fuzz,
+                 nightly-static, deny]
     uses: ./.github/workflows/checks.yml
     with:
       recipe: ${{ matrix.recipe }}

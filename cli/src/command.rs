@@ -121,6 +121,9 @@ pub(crate) enum Command {
     Config(admin::config::ConfigCommand),
     /// Show cluster health; exits with code 8 if it is critical
     Status(admin::status::StatusArgs),
+    /// Show or finalize a rolling upgrade
+    #[command(subcommand)]
+    Upgrade(admin::upgrade::UpgradeCommand),
     /// Manage users, their passwords and their roles
     #[command(subcommand)]
     User(admin::user::UserCommand),
@@ -205,6 +208,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Rule(command) => run_client(admin::rule::run(command)),
         Command::Config(command) => run_client(admin::config::run(command)),
         Command::Status(args) => run_client(admin::status::run(args)),
+        Command::Upgrade(command) => run_client(admin::upgrade::run(command)),
         Command::User(command) => run_client(admin::user::run(command)),
         Command::Role(command) => run_client(admin::role::run(command)),
         Command::Token(command) => run_client(admin::token::run(command)),

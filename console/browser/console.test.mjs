@@ -89,6 +89,13 @@ test('every page shows its title, fits 1280 px, connects and logs no errors', as
   await close();
 });
 
+test('a cluster of one release shows its version and no upgrade notice', async () => {
+  const { page, close } = await open('/');
+  await page.getByText(/Cluster version \d+\.\d+/).waitFor();
+  assert.equal(await page.getByRole('region', { name: 'Upgrade' }).count(), 0);
+  await close();
+});
+
 test('every setting is shown with a description', async () => {
   const { page, close } = await open('/settings');
   const { schedulers, ...fields } = await (await fetch(`${cluster.console}/v1/config`)).json();

@@ -49,6 +49,31 @@ test('the overview shows the reported numbers', async (t) => {
   ]);
 });
 
+test('an unfinished upgrade shows the releases, the blockers and the next step', async (t) => {
+  const page = await open(t, '/stores');
+  const processes = [
+    { role: 'store', name: 'store-1', release: '0.4.0', blocker: null },
+    { role: 'store', name: 'store-2', release: '0.3.1', blocker: 'runs release 0.3.1' },
+  ];
+  const json = { cluster_version: '0.3', finalizing_to: null, state: 'mixed', processes };
+  await page.route('**/v1/upgrade', (route) => route.fulfill({ json }));
+
+  await page.locator('nav a[href="/"]').click();
+  const notice = page.getByRole('region', { name: 'Upgrade' });
+  await notice.getByText('holdfast upgrade finalize').waitFor();
+  assert.deepEqual(await texts(notice.getByRole('listitem')), [
+    '0.3.1 store-2',
+    '0.4.0 store-1',
+    'store store-2 runs release 0.3.1',
+  ]);
+  await page.screenshot({ path: `${OUT}upgrade.png` });
+  assert.deepEqual(await layoutDefects(page), []);
+
+  await page.locator('nav a[href="/stores"]').click();
+  await page.locator('[data-store="store-2"]').getByText('0.3.1').waitFor();
+  assert.deepEqual(await layoutDefects(page), []);
+});
+
 test('the write pipeline shows each stage of the last minute', async (t) => {
   const page = await open(t, '/writes');
   await page.getByText('Write latency: p50 18.0 ms, p99 36.0 ms').waitFor();

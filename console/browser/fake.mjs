@@ -182,6 +182,7 @@ const JSON_ENDPOINTS = {
   '/v1/stats/recent': (query, _count, recent) => ({
     items: recent.filter((sample) => sample.at_ms > Number(query.get('after_ms'))),
   }),
+  '/v1/upgrade': () => ({ cluster_version: '0.3', state: 'current', processes: [] }),
   '/v1/session': () => ANONYMOUS_SESSION,
   '/v1/heatmap': (_query, count) => heatmap(count),
   '/v1/stats': history,

@@ -10,6 +10,8 @@
 //!
 //! `corpus/` holds valid values in their production encoding ([`seeds`]) and every input that has
 //! caused a failure.
+//!
+//! `tests/formats` checks that the formats of released versions do not change.
 #![forbid(unsafe_code)]
 
 mod backup;
@@ -20,9 +22,10 @@ mod import;
 mod input;
 mod log;
 mod memory;
-mod messages;
+pub mod messages;
 mod placement;
 mod range;
+pub mod schema;
 pub mod seeds;
 mod snapshots;
 mod store;

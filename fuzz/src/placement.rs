@@ -31,11 +31,11 @@ pub(crate) fn target(data: &[u8]) {
 /// Applies every command that decodes. No log content may crash a member.
 fn commands(mut state: ClusterState, mut input: Input<'_>) {
     while !input.is_empty() {
-        let Ok(command) = proto::decode::<Command>(&input.section()) else {
+        let Ok(command) = proto::LOG.decode::<Command>(&input.section()) else {
             continue;
         };
-        let encoded = proto::encode(&command);
-        assert_eq!(proto::decode::<Command>(&encoded), Ok(command.clone()));
+        let encoded = proto::LOG.encode(&command);
+        assert_eq!(proto::LOG.decode::<Command>(&encoded), Ok(command.clone()));
         state.apply(&command, &mut StateChanges::default());
     }
     let image = StateSnapshot::new(&SnapshotMeta::default(), state);

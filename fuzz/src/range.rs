@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
 use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_raft::types::{LogId, StoredMembership};
 use holdfast_store::fsm::apply::{ApplyEffect, ApplyOutput, RowReader};
 use holdfast_store::fsm::command::Command;
@@ -63,15 +64,18 @@ pub(crate) fn target(data: &[u8]) {
         rows,
         membership,
     };
-    for (index, command) in (applied + 1..).zip(&commands) {
-        if !range.apply(index, command) {
+    for (index, (stamp, command)) in (applied + 1..).zip(&commands) {
+        if !range.apply(index, *stamp, command) {
             return;
         }
     }
 }
 
 /// Reads the range's rows and its log commands from the input.
-fn read_rows_and_commands(input: &mut Input<'_>, applied: u64) -> (MemoryRows, Vec<Command>) {
+fn read_rows_and_commands(
+    input: &mut Input<'_>,
+    applied: u64,
+) -> (MemoryRows, Vec<(ClusterVersion, Command)>) {
     let mut rows = BTreeMap::new();
     let mut commands = Vec::new();
     while !input.is_empty() && (commands.len() as u64) < MAX_ENTRIES {
@@ -154,10 +158,10 @@ struct FuzzedRange {
 impl FuzzedRange {
     /// Applies a command. Returns false if a record fails to decode, which stops a real store in
     /// the middle of the command.
-    fn apply(&mut self, index: u64, command: &Command) -> bool {
+    fn apply(&mut self, index: u64, stamp: ClusterVersion, command: &Command) -> bool {
         let log_id = LogId::new_term_index(1, index);
         let Ok(ApplyOutput { rows, effects, .. }) =
-            apply::apply(&mut self.state, log_id, command, &self.rows)
+            apply::apply(&mut self.state, log_id, stamp, command, &self.rows)
         else {
             return false;
         };

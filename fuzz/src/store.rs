@@ -49,16 +49,16 @@ pub(crate) fn target(data: &[u8]) {
         RECOVERY_INTENT => drop(testing::recovery_intent(Bytes::copy_from_slice(
             input.rest(),
         ))),
-        IDENTITY => drop(testing::is_identity(input.rest())),
+        IDENTITY => drop(testing::identity(input.rest())),
         LOCK => transactions(Some((input.section(), input.section())), None),
         _ => transactions(None, Some((input.section(), input.section()))),
     }
 }
 
 fn command(bytes: &Bytes) {
-    if let Ok(command) = Command::decode(bytes) {
-        let encoded = command.encode();
-        assert_eq!(Command::decode(&encoded), Ok(command));
+    if let Ok((stamp, command)) = Command::decode(bytes) {
+        let encoded = command.encode(stamp);
+        assert_eq!(Command::decode(&encoded), Ok((stamp, command)));
         assert!(
             encoded.len() <= bytes.len(),
             "a command must have only one encoding"

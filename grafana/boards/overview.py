@@ -190,10 +190,33 @@ AVAILABILITY = [
     ),
 ]
 
+VERSIONS = [
+    tiles(
+        "Cluster version",
+        "The version whose formats the cluster uses. `holdfast upgrade finalize` raises it.",
+        active(from_leader("holdfast_cluster_version_info", "version")),
+        legend="{{version}}",
+    ).text_mode("name"),
+    tiles(
+        "Upgrade",
+        "An upgrade is unfinished from the first process of a later minor release until it is "
+        "finalized or rolled back. `holdfast upgrade status` shows the next step.",
+        from_leader("holdfast_upgrade_unfinished"),
+    ).mappings(states(("None", OK), ("Unfinished", WARNING))),
+    tiles(
+        "Releases",
+        "The release of each running process.",
+        gauge("holdfast_build_info", "name, version", aggregate="max"),
+        legend="{{name}}: {{version}}",
+    )
+    .text_mode("name")
+    .span(16),
+]
+
 OVERVIEW = board(
     "holdfast-overview",
     "Holdfast: overview",
     "Health, latency and the state of each host.",
     ".*",
-    [("Health", HEALTH), ("Hosts", HOSTS), ("Availability", AVAILABILITY)],
+    [("Health", HEALTH), ("Hosts", HOSTS), ("Availability", AVAILABILITY), ("Versions", VERSIONS)],
 )

@@ -390,8 +390,17 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $value }} different builds are running in {{ $labels.job }}"
-          description: "Builds have been mixed for 1 hour, which suggests an unfinished upgrade."
+          description: "Builds have been mixed for 1 hour, so a rolling restart may be stuck."
           runbook_url: docs/operations/runbook.md#holdfastversionsmixed
+      # A week allows a trial of the new release. The window keeps an election from restarting it.
+      - alert: HoldfastUpgradeUnfinished
+        expr: max by (job) (max_over_time(holdfast_upgrade_unfinished[15m])) == 1
+        for: 7d
+        labels: {severity: warning}
+        annotations:
+          summary: "The upgrade of {{ $labels.job }} has been unfinished for 7 days"
+          description: "Finalize it or roll it back. Run holdfast upgrade status for the next step."
+          runbook_url: docs/operations/runbook.md#holdfastupgradeunfinished
       - alert: HoldfastCertificateExpiring
         expr: |
           (holdfast_tls_certificate_not_after_seconds - time() < 14 * 86400)

@@ -625,8 +625,24 @@ tests:
             exp_annotations:
               summary: "2 different builds are running in holdfast"
               description: >-
-                Builds have been mixed for 1 hour, which suggests an unfinished upgrade.
+                Builds have been mixed for 1 hour, so a rolling restart may be stuck.
               runbook_url: docs/operations/runbook.md#holdfastversionsmixed
+
+  # Evaluating 7 days is slow, so check the time at which the wait began.
+  - name: the wait for an upgrade survives a leader change, and ends when it is finalized
+    interval: 1m
+    input_series:
+      - series: 'holdfast_upgrade_unfinished{job="holdfast",instance="a"}'
+        values: '0 1 NaN NaN NaN NaN'
+      - series: 'holdfast_upgrade_unfinished{job="holdfast",instance="b"}'
+        values: 'NaN NaN NaN NaN 1 0x16'
+    alert_rule_test:
+      - {alertname: HoldfastUpgradeUnfinished, eval_time: 5m}
+    promql_expr_test:
+      - expr: max(ALERTS_FOR_STATE{alertname="HoldfastUpgradeUnfinished"})
+        eval_time: 5m
+        exp_samples: [{labels: '{}', value: 60}]
+      - {expr: 'ALERTS{alertname="HoldfastUpgradeUnfinished"}', eval_time: 21m, exp_samples: []}
 
   - name: healthy cluster has no alerts
     interval: 15s

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use holdfast_common::security::tls::TlsFiles;
 use holdfast_common::types::ids::{ClusterId, MemberId};
+use holdfast_common::types::version::SupportedVersions;
 use holdfast_raft::network::RaftTimings;
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +59,9 @@ pub struct Config {
     /// Set if the member is part of a server. It then replaces `members` and `bootstrap`.
     #[serde(skip)]
     pub server: Option<ServerMember>,
+    /// The cluster versions that this process supports. Only tests change them.
+    #[serde(skip)]
+    pub versions: SupportedVersions,
 }
 
 /// The file that `holdfast server init` creates next to the directory of a server's member.
@@ -108,6 +112,7 @@ impl Default for Config {
             tls_key: None,
             raft_election_max_ms: 1_200,
             server: None,
+            versions: SupportedVersions::BINARY,
         }
     }
 }

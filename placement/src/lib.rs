@@ -10,6 +10,7 @@
 //! * [`operator`] defines operators, which are planned changes to a range, and their steps.
 //! * [`fsm`] holds the replicated state (range map, stores, members, operators, settings and access
 //!   rules), the commands that change it, and the Raft state machine.
+//! * [`plan`] turns requested changes into operator steps, on the leader.
 //! * [`cluster`] is the leader's in-memory view of the cluster, built from store heartbeats.
 //! * [`execution`] derives an operator's next command and its progress from that view.
 //! * [`schedule`] holds the schedulers, which decide which operators to start.
@@ -35,6 +36,7 @@ pub mod fsm;
 pub mod membership;
 pub mod metrics;
 pub mod operator;
+pub mod plan;
 pub mod recovery;
 pub mod schedule;
 pub mod server;

@@ -29,6 +29,13 @@ declare_metrics! {
         check_failing: Gauge[check: "name of the health check"] =
             "holdfast_placement_health_check_failing",
 
+        /// 1 for the active cluster version. Reported by the leader.
+        cluster_version: ScopedGauge[version: "cluster version"] = "holdfast_cluster_version_info",
+
+        /// 1 while a process runs a later minor release than the cluster version, or an upgrade is
+        /// being finalized, otherwise 0. Reported by the leader.
+        upgrade_unfinished: Gauge = "holdfast_upgrade_unfinished",
+
         /// Number of stores by state. Reported by the leader.
         stores: Gauge[state: StoreState] = "holdfast_placement_stores",
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use holdfast_common::security::tls::{ClientTlsFiles, TlsFiles};
 use holdfast_common::types::limits::{MAX_DEADLINE, MAX_TXN_OPS, MAX_VALUE_BYTES};
+use holdfast_common::types::version::SupportedVersions;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -75,6 +76,9 @@ pub struct Config {
     /// Resource limits and timeouts for clients.
     #[serde(default)]
     pub limits: Limits,
+    /// The cluster versions that this process supports. Only tests change them.
+    #[serde(skip)]
+    pub versions: SupportedVersions,
 }
 
 /// Deserializes a socket address. A host name resolves to its first address.

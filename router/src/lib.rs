@@ -54,8 +54,8 @@ pub use self::server::{Error, Router, load_tls};
 /// `threads` threads. The caller's runtime counts as one of them and should be single-threaded.
 ///
 /// # Errors
-/// The configuration is invalid, the HTTP address cannot be bound, or the worker threads cannot be
-/// started.
+/// The configuration is invalid, the HTTP address cannot be bound, the worker threads cannot be
+/// started, or this binary does not support the cluster's version.
 pub fn run(
     config: Config,
     threads: usize,
@@ -67,8 +67,7 @@ pub fn run(
     Box::pin(async move {
         Router::bind(config, threads, process)
             .await?
-            .serve(shutdown)
-            .await;
-        Ok(())
+            .run(shutdown)
+            .await
     })
 }

@@ -14,6 +14,7 @@ use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreI
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::{ClusterVersion, SupportedVersions};
 use holdfast_raft::types::{self, Entry, LogId, Payload, StoredMembership};
 use holdfast_store::fsm::apply::{INITIAL_LOG_INDEX, SplitChild};
 use holdfast_store::fsm::command::{BatchHeader, CommitMerge, Write, encode_writes};
@@ -217,7 +218,7 @@ impl EntryGenerator {
                 }
             })
             .collect();
-        let command = encode_writes(header, writes.iter());
+        let command = encode_writes(ClusterVersion::V0_3, header, writes.iter());
         Entry {
             log_id: LogId::new_term_index(1, self.index),
             payload: Payload::Normal(types::Command(command)),
@@ -233,6 +234,10 @@ fn key_name(key: u64) -> String {
 struct NoopHost;
 
 impl RangeHost for NoopHost {
+    fn supported_versions(&self) -> SupportedVersions {
+        SupportedVersions::BINARY
+    }
+
     fn before_split<'a>(&'a self, _: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
         Box::pin(async { Ok(true) })
     }

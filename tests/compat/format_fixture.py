@@ -1,4 +1,4 @@
-"""Writes tests/fixtures/VERSION.tar.gz, which tests/tests/cluster/format_fixtures.rs opens.
+"""Writes tests/fixtures/RELEASE.tar.gz, which tests/tests/cluster/format_fixtures.rs opens.
 
 The archive has the data directories of a cluster, a backup of it, and `expected.json` with the
 cluster's responses. TTLs and idempotency keys last for 95 years. History does not expire in the
@@ -7,6 +7,7 @@ archive, because the sequencer clock does not advance while a cluster is stopped
 
 import json
 import os
+import re
 import urllib.request
 
 import harness
@@ -27,6 +28,10 @@ SETTINGS = {
     "schedulers": dict.fromkeys(["merge", "balance", "balance_leaders", "hot"], False),
 }
 RULE = {"prefix": "rule/", "replicas": 3, "forbid": ["disk=hdd"]}
+ROLE = {
+    "name": "reader",
+    "permissions": [{"access": "read", "keys": {"key": "a/", "range_end": "a0"}}],
+}
 # The first phase of writes ends up in SSTs, and the second only in WALs.
 PHASES = ["flushed", "unflushed"]
 
@@ -62,6 +67,9 @@ def write_placement_state(cluster, placement):
     placement("PUT", "/v1/rules/fixture", RULE)
     token = cluster.cli("token", "create", "--name=fixture", "--role=admin").strip()
     cluster.cli("token", "require", "off", f"--token={token}")
+    placement("POST", "/v1/roles", ROLE)
+    placement("POST", "/v1/users", {"name": "app", "password": "the fixture's password"})
+    placement("POST", "/v1/users/app/grant", {"role": ROLE["name"]})
     # The placement driver writes its first snapshot after 10,000 log entries.
     for _ in range(10_000):
         placement("PATCH", "/v1/config", {})
@@ -121,6 +129,8 @@ def record(router, placement, revision):
             | router.record("/v1/leases/2", "ttl", "keys"),
             "placement": placement.record("/v1/config", "max_operators", *SETTINGS)
             | placement.record_items("/v1/rules", "name", *RULE)
+            | placement.record_items("/v1/roles", *ROLE)
+            | placement.record_items("/v1/users", "name", "roles", "has_password")
             | placement.record_items("/v1/tokens", "name", "role"),
         },
         "not_backed_up": {
@@ -138,7 +148,11 @@ def record(router, placement, revision):
 def run(sandbox, _options):
     version = command(harness.HOLDFAST, "--version").split()[1]
     archive = tools.REPOSITORY / f"tests/fixtures/{version}.tar.gz"
-    assert not archive.exists(), f"{archive} exists; never replace the fixture of a release"
+    releases = (archive.parent / "releases.toml").read_text()
+    minor = version.rpartition(".")[0]
+    # 0.1 and 0.2 were released before that file existed.
+    released = ["0.1", "0.2", *re.findall(r'(?m)^"(\d+\.\d+)\.', releases)]
+    assert minor not in released, f"{minor} is released, so its archive must not be replaced"
 
     # The directories record the addresses. Test clusters never listen on these ports.
     harness.use_ports_from(9_600)
@@ -150,7 +164,8 @@ def run(sandbox, _options):
     retries, revision = write_data(cluster, router)
     expected = record(router, placement, revision) | {"retries": retries}
 
-    # One store shuts down gracefully, and the other processes crash.
+    # The router and one store shut down gracefully, and the other processes crash.
+    assert_equal(cluster.routers[0].interrupt(), 0)
     assert_equal(cluster.stores[0].interrupt(), 0)
     for process in cluster.processes:
         process.kill()
@@ -161,6 +176,7 @@ def run(sandbox, _options):
         assert any(database.glob("keyspaces/[1-9]*/tables/*")), f"{database} has no SST"
         has_writes = any(b"unflushed" in wal.read_bytes() for wal in database.glob("*.jnl"))
         assert has_writes, f"the WAL of {database} lacks the last writes"
+    assert any(root.glob("store-1/data/keyspaces/*/blobs/*")), "store-1 has no blob file"
     for path in root.glob("*/IDENTITY"):
         # A process rejects a copied directory unless this field is removed.
         identity = json.loads(path.read_text())
@@ -168,7 +184,6 @@ def run(sandbox, _options):
         path.write_text(json.dumps(identity, indent=2))
     (root / "expected.json").write_text(json.dumps(expected, indent=2))
 
-    archive.parent.mkdir(exist_ok=True)
     # The WALs and RESERVE are preallocated. A store recreates RESERVE.
     flags = ["--sparse", "--hole-detection=raw", "--exclude=RESERVE", "--sort=name"]
     owner = ["--owner=0", "--group=0", "--numeric-owner"]

@@ -186,7 +186,7 @@ def find_violation(executables, test, first_seed, flags, expected, log):
 
 
 def check_named_test(patch, kind, name, expected):
-    """Requires a cluster, model or unit test to fail with the patch. `cargo test` runs it without."""
+    """Requires a single test to fail with the patch. `cargo test` runs it without."""
     log = LOGS / f"{patch.stem}.log"
     # The lock also covers the run, because a cluster test starts the server in TARGET.
     with build_lock, applied(patch):
@@ -232,7 +232,7 @@ def times(started, built):
 
 def check(patch, tests, unpatched, passed):
     """Prints the result for one mutant, and returns True if it was caught."""
-    named = re.search(r"^Run: (cluster|model|unit) (\S+)\nExpect: (.+)$", patch.read_text(), re.M)
+    named = re.search(r"^Run: (cluster|formats|model|unit) (\S+)\nExpect: (.+)$", patch.read_text(), re.M)
     try:
         if named:
             summary = check_named_test(patch, *named.groups())

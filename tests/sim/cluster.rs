@@ -9,6 +9,7 @@ use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::volume::CrashKind;
 use holdfast_common::types::role::Role;
+use holdfast_common::types::version::SupportedVersions;
 use holdfast_placement::config::{Founding, ServerMember};
 use rand::Rng;
 
@@ -31,6 +32,8 @@ pub(crate) struct SimCluster {
     pub(crate) now: u64,
     /// Processes that exited unexpectedly, with the reason.
     pub(crate) unexpected_exits: Vec<String>,
+    /// The machines whose old binary has exited because of its version, if that is expected.
+    pub(crate) refused: Option<Vec<usize>>,
     /// Crashes injected at crash points: time, machine name and crash point.
     pub(crate) injected_crashes: Vec<(u64, String, CrashPoint)>,
     /// Pending restarts: time and machine index.
@@ -75,6 +78,7 @@ impl SimCluster {
             machines,
             now: 0,
             unexpected_exits: Vec::new(),
+            refused: None,
             injected_crashes: Vec::new(),
             restarts: Vec::new(),
             modeled_capacity: crate::load::capacity(seed),
@@ -177,6 +181,11 @@ impl SimCluster {
                 if machine.was_rolled_back && exit.as_ref().is_err_and(asks_for_restart) {
                     self.restarts
                         .push((now + 1, (offset + now as usize) % count));
+                } else if let Some(refused) = &mut self.refused
+                    && machine.versions == SupportedVersions::BINARY
+                    && exit.as_ref().is_err_and(|it| it.contains("is too old"))
+                {
+                    refused.push((offset + now as usize) % count);
                 } else if machine.role != MachineRole::Clients || exit.is_err() {
                     self.unexpected_exits
                         .push(format!("{now} ms: {name} exited unexpectedly: {exit:?}"));
@@ -192,6 +201,20 @@ impl SimCluster {
             self.machines[machine].crash(&self.world, self.now, crash);
             self.restarts.push((self.now + downtime_ms.max(1), machine));
         }
+    }
+
+    /// Crashes a machine if it is running, and schedules the start of another binary.
+    pub(crate) fn change_binary(
+        &mut self,
+        machine: usize,
+        versions: SupportedVersions,
+        crash: CrashKind,
+        downtime_ms: u64,
+    ) {
+        self.crash(machine, crash, downtime_ms);
+        self.machines[machine].versions = versions;
+        self.restarts.retain(|(_, other)| *other != machine);
+        self.restarts.push((self.now + downtime_ms, machine));
     }
 
     /// Crashes a machine, erases its disks and schedules its restart.
@@ -227,6 +250,7 @@ impl SimCluster {
                     http: machine.address(PLACEMENT_HTTP),
                     rpc: machine.address(PLACEMENT_RPC),
                     members: placement.iter().enumerate().map(member).collect(),
+                    versions: machine.versions,
                     ..holdfast_placement::Config::default()
                 };
                 process_future(holdfast_placement::run(
@@ -251,6 +275,7 @@ impl SimCluster {
                     // Fixed rather than detected, so that a seed behaves the same on every host.
                     memory_bytes: 1 << 30,
                     modeled_capacity: self.modeled_capacity,
+                    versions: machine.versions,
                     ..holdfast_store::Config::default()
                 };
                 if machine.is_server {
@@ -280,8 +305,10 @@ fn router(machine: &Machine, placement: &[String], process: Process) -> ProcessF
             "watch_progress_interval_ms": 250,
         },
     });
+    let versions = machine.versions;
     Box::pin(async move {
         let config = serde_json::from_value(config).map_err(|error| error.to_string())?;
+        let config = holdfast_router::Config { versions, ..config };
         process_future(holdfast_router::run(config, 1, process, never_cancelled())).await
     })
 }
@@ -295,7 +322,8 @@ fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) 
     };
     let member = holdfast_placement::Config {
         name: machine.name.clone(),
-        data_dir: machine.dir().join("placement"),
+        data_dir: machine.member_dir(),
+        versions: machine.versions,
         http: machine.address(PLACEMENT_HTTP),
         rpc: machine.address(PLACEMENT_RPC),
         server: Some(ServerMember {

@@ -65,6 +65,8 @@ pub(crate) struct FaultOptions {
     pub(crate) leases: bool,
     /// Run only the checks on degraded machines.
     pub(crate) degraded: bool,
+    /// Run a rolling upgrade instead of random faults.
+    pub(crate) upgrade: bool,
     /// Retain history for only 10 seconds, and double the fault phase so that history GC runs.
     pub(crate) collects_history: bool,
     /// Replace process kills with power loss.
@@ -242,10 +244,9 @@ impl FaultSchedule {
             if let Some(secondary_step) = self.secondary_step.take() {
                 injector.arm(secondary_step, None);
             }
-            let secondary_step = CrashPoint::ALL
-                .choose(&mut self.rng)
-                .copied()
-                .unwrap_or(step);
+            let mut steps = CrashPoint::ALL.to_vec();
+            steps.retain(|step| !crate::upgrade::STEPS.contains(step));
+            let secondary_step = steps.choose(&mut self.rng).copied().unwrap_or(step);
             injector.arm(
                 secondary_step,
                 Some(random_hit_count(&mut self.rng, secondary_step)),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::volume::CrashKind;
+use holdfast_common::types::version::SupportedVersions;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::Instant;
@@ -63,6 +64,8 @@ pub(crate) struct Machine {
     pub(crate) was_rolled_back: bool,
     /// True if the process is a placement member and a router as well as a store.
     pub(crate) is_server: bool,
+    /// The versions of the binary that the machine starts.
+    pub(crate) versions: SupportedVersions,
 }
 
 struct SimProcess {
@@ -86,6 +89,7 @@ impl Machine {
             paused_until: 0,
             was_rolled_back: false,
             is_server: false,
+            versions: SupportedVersions::BINARY,
         }
     }
 
@@ -96,6 +100,13 @@ impl Machine {
     pub(crate) fn store_dir(&self) -> PathBuf {
         match self.is_server {
             true => self.dir.join("store"),
+            false => self.dir.clone(),
+        }
+    }
+
+    pub(crate) fn member_dir(&self) -> PathBuf {
+        match self.is_server {
+            true => self.dir.join("placement"),
             false => self.dir.clone(),
         }
     }

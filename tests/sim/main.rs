@@ -20,6 +20,7 @@ mod rules;
 mod run;
 mod scenario;
 mod snapshots;
+mod upgrade;
 mod users;
 
 use std::collections::BTreeMap;
@@ -79,6 +80,9 @@ struct Args {
     /// Run only the checks on low disks, slow disks or slow links, which the seed selects
     #[arg(long, conflicts_with = "directed")]
     degraded: bool,
+    /// Run a rolling upgrade, with crashes and rollbacks while it is finalized
+    #[arg(long, conflicts_with_all = ["directed", "degraded", "wipe_store"])]
+    upgrade: bool,
     /// Replace process kills with power loss
     #[arg(long)]
     power_loss_only: bool,
@@ -137,7 +141,9 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
         false if args.degraded => args.layout.unwrap_or(Layout::ThreeServers),
         false => args.layout.unwrap_or(Layout::for_seed(seed)),
     };
+    let is_upgrade_step = |step| upgrade::STEPS.contains(&step);
     let options = FaultOptions {
+        upgrade: args.upgrade || args.crash_at.is_some_and(is_upgrade_step),
         crash_at: args.crash_at,
         directed: args.directed,
         leases: args.leases,
@@ -327,6 +333,7 @@ fn run_flags(args: &Args) -> Vec<String> {
         .chain(args.directed.then_some("--directed"))
         .chain(args.leases.then_some("--leases"))
         .chain(args.degraded.then_some("--degraded"))
+        .chain(args.upgrade.then_some("--upgrade"))
         .chain(args.wipe_store.then_some("--wipe-store"))
         .map(str::to_owned)
         .chain(layout.map(|layout| format!("--layout={}", layout.get_name())))

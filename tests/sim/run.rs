@@ -49,11 +49,13 @@ pub(crate) fn run_seed(
     let has_old_founder = seed % 7 == 4
         && options.layout.has_servers()
         && options.rollback.is_some()
-        && options.crash_at.is_none();
+        && options.crash_at.is_none()
+        && !options.upgrade;
     let mut old_founder = has_old_founder
         .then(|| rollback::MachineSnapshot::of_founder(&mut cluster))
         .transpose()?;
     let mut schedule = None;
+    let (mut restarts, mut upgraded) = (Vec::new(), Ok(()));
     while scenario.phase() != SimPhase::Finished {
         // A timeout fails the recovery check. The other checks must still run, because they report
         // the cause, such as a quorum of stores that lost acknowledged writes.
@@ -70,7 +72,13 @@ pub(crate) fn run_seed(
                 machine.clock_skew_ms = skew_ms;
             }
         }
-        if scenario.phase() == SimPhase::Faults {
+        if scenario.phase() == SimPhase::Faults && options.upgrade {
+            upgraded = crate::upgrade::run(&mut cluster, &scenario.operator, seed, &mut restarts);
+            if upgraded.is_err() {
+                break;
+            }
+            scenario.enter_phase(SimPhase::Healed);
+        } else if scenario.phase() == SimPhase::Faults {
             let now = cluster.now;
             let schedule = schedule
                 .get_or_insert_with(|| FaultSchedule::new(seed, now, options, old_founder.take()));
@@ -100,6 +108,9 @@ pub(crate) fn run_seed(
                 .map(|violation| format!("{check}: {violation}")),
         );
     };
+    if let Err(error) = upgraded {
+        report("upgrade", vec![format!("{error:#}")]);
+    }
     report(
         "serializability",
         serializability::violations(&workload, &bank),
@@ -126,6 +137,7 @@ pub(crate) fn run_seed(
     let (mut faults, counts) = schedule
         .map(|schedule| (schedule.log, schedule.counts))
         .unwrap_or_default();
+    faults.extend(restarts);
     faults.extend(
         cluster
             .injected_crashes

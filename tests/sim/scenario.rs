@@ -24,7 +24,7 @@ use crate::fault_schedule::FaultOptions;
 use crate::layout::Layout;
 use crate::machine::ProcessFuture;
 use crate::{directed, ingest};
-use crate::{links, load, rules, snapshots, users};
+use crate::{links, load, rules, snapshots, upgrade, users};
 
 /// Number of read/write clients.
 const CLIENTS: usize = 8;
@@ -60,6 +60,7 @@ pub(crate) struct Scenario {
     pub(crate) sequencer_leader: Mutex<Option<String>>,
     pub(crate) clock_skews: directed::ClockSkews,
     pub(crate) machine_actions: Requests,
+    pub(crate) operator: Mutex<upgrade::Operator>,
     pub(crate) results: Mutex<ClientResults>,
 }
 
@@ -92,6 +93,7 @@ impl Scenario {
             sequencer_leader: Mutex::default(),
             clock_skews: Mutex::default(),
             machine_actions: Mutex::default(),
+            operator: Mutex::default(),
             results: Mutex::default(),
         })
     }
@@ -166,6 +168,7 @@ impl Scenario {
                 )
                 .await
             }
+            false if self.options.upgrade => self.run_upgrade(&admins, seed).await,
             false => self.run_faults(&admins, &workload, seed).await,
         };
         coordination.stop_clients();
@@ -175,6 +178,9 @@ impl Scenario {
         coordination.close().await;
         recovered?;
         compared.context("failed to verify each replica")?;
+        if self.options.upgrade {
+            return self.record_final_state(admin).await;
+        }
         // Only some runs end the restore, because that leaves less history to compare on the disks.
         if !self.options.directed && self.options.collects_history {
             ingest::end(layout, admin).await?;
@@ -201,6 +207,28 @@ impl Scenario {
         };
         let all = degraded::Scenario::ALL;
         test.run(all[seed as usize % all.len()]).await
+    }
+
+    /// Runs admin operations during an upgrade, then waits for the cluster to recover.
+    async fn run_upgrade(&self, admins: &[Admin], seed: u64) -> anyhow::Result<()> {
+        let stop = Arc::new(AtomicBool::new(false));
+        let changes = tokio::task::spawn_local(admin_ops::run(admins.to_vec(), seed, stop.clone()));
+        self.enter_phase(SimPhase::Faults);
+        let mut phases = self.phase.subscribe();
+        tokio::select! {
+            biased;
+            _ = phases.wait_for(|phase| *phase >= SimPhase::Healed) => {}
+            () = upgrade::operate(admins, &self.operator) => {}
+        }
+
+        stop.store(true, Ordering::Relaxed);
+        let writable_after = liveness::wait_writable(&self.options.layout.router_urls()).await?;
+        let changes = changes.await?;
+        let replicated_after = liveness::wait_replicated(&admins[0]).await?;
+        let mut results = self.results.lock();
+        results.changes = changes;
+        (results.writable_after, results.replicated_after) = (writable_after, replicated_after);
+        Ok(())
     }
 
     /// Runs the bank and admin operations during the faults, then waits for the cluster to recover.

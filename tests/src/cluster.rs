@@ -103,6 +103,8 @@ pub struct MemberInfo {
 pub struct Cluster {
     options: ClusterOptions,
     program: PathBuf,
+    /// The binaries of the members that do not use `program`.
+    programs: Mutex<BTreeMap<String, PathBuf>>,
     members: Mutex<Vec<Member>>,
     store_ids: Mutex<BTreeMap<String, u64>>,
     /// The latest process of each member. Dropped before the site, which has their files.
@@ -118,6 +120,23 @@ impl Cluster {
         Self::launch(program.as_ref(), options, site).await
     }
 
+    /// Like [`Self::start`], on the data directories in a tar archive.
+    pub async fn start_from_archive(
+        program: &str,
+        options: ClusterOptions,
+        archive: &Path,
+    ) -> anyhow::Result<Self> {
+        let site = Site::reserve(options.load).await?;
+        let mut tar = Command::new("tar");
+        let status = tar
+            .arg("-xf")
+            .arg(archive)
+            .current_dir(site.dir())
+            .status()?;
+        ensure!(status.success(), "failed to unpack {}", archive.display());
+        Self::launch(program.as_ref(), options, site).await
+    }
+
     /// Starts a second cluster for the same test.
     pub async fn start_another(&self, options: ClusterOptions) -> anyhow::Result<Self> {
         Self::launch(&self.program, options, self.site.another()?).await
@@ -129,6 +148,7 @@ impl Cluster {
         let cluster = Self {
             options,
             program: program.into(),
+            programs: Mutex::default(),
             members: Mutex::default(),
             store_ids: Mutex::default(),
             processes: Mutex::default(),
@@ -289,9 +309,16 @@ impl Cluster {
         Ok(())
     }
 
+    /// Makes a member use another binary from its next start.
+    pub fn set_program(&self, name: &str, program: &Path) {
+        self.programs.lock().insert(name.into(), program.into());
+    }
+
     /// Returns the command that starts a member.
     pub fn command(&self, name: &str) -> anyhow::Result<Command> {
-        let mut command = self.find(name)?.command(&self.program);
+        let program = self.programs.lock().get(name).cloned();
+        let program = program.as_ref().unwrap_or(&self.program);
+        let mut command = self.find(name)?.command(program);
         command.env("FAILPOINTS", self.options.failpoints);
         command.envs(self.options.environment.iter().copied());
         Ok(command)

@@ -25,11 +25,7 @@ pub async fn verify_each_replica(
     workload: &mut StoppedWorkload,
 ) -> anyhow::Result<()> {
     admin.disable_schedulers().await?;
-    for range in admin.wait_settled(VOTERS, Duration::from_secs(60)).await? {
-        check_consistency(admin, range.id).await?;
-    }
-    let sequencer = admin.system_range().await?;
-    check_consistency(admin, sequencer.id).await?;
+    check_all_ranges(admin).await?;
     for voter_index in 0..VOTERS {
         let ranges = admin.wait_settled(VOTERS, Duration::from_secs(60)).await?;
         for range in ranges.iter().chain([&admin.system_range().await?]) {
@@ -41,6 +37,18 @@ pub async fn verify_each_replica(
         "balance": true, "balance_leaders": true, "hot": true, "merge": true, "split_by_load": true
     });
     admin.configure(json!({ "schedulers": on })).await
+}
+
+/// Runs a consistency check on every range, including the sequencer's. No range may be merging.
+///
+/// # Errors
+/// Fails if replicas have diverged.
+pub async fn check_all_ranges(admin: &Admin) -> anyhow::Result<()> {
+    for range in admin.wait_settled(VOTERS, Duration::from_secs(60)).await? {
+        check_consistency(admin, range.id).await?;
+    }
+    let sequencer = admin.system_range().await?;
+    check_consistency(admin, sequencer.id).await
 }
 
 /// Repeats a range's consistency check until it is conclusive. Fails if the replicas have diverged.

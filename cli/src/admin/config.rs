@@ -1,7 +1,7 @@
 //! `holdfast config`: shows and changes live cluster settings.
 
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::print;
 use crate::args::{AdminArgs, check_unique, parse_pair};
@@ -33,7 +33,7 @@ pub(crate) async fn run(command: ConfigCommand) -> CliResult {
             (admin.api()?.patch_config(&patch).await?, admin)
         }
     };
-    output::print(admin.output, &json!(settings), &["SETTING", "VALUE"], rows)
+    output::print(admin.output, &settings, &["SETTING", "VALUE"], rows)
 }
 
 /// Lists the settings under the names that `config set` accepts.
@@ -52,6 +52,7 @@ fn parse(setting: &str) -> Result<(String, Value), &'static str> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
 
     use super::*;
 

@@ -30,7 +30,7 @@ use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
 
 /// Resources of the admin API that are single documents.
-const DOCUMENTS: [&str; 5] = ["cluster", "config", "auth", "heatmap", "stats"];
+const DOCUMENTS: [&str; 6] = ["cluster", "config", "auth", "heatmap", "stats", "upgrade"];
 
 /// Resources of the admin API that are paged lists.
 const LISTS: [&str; 6] = [

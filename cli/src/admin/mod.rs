@@ -22,6 +22,7 @@ pub(crate) mod server;
 pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod token;
+pub(crate) mod upgrade;
 pub(crate) mod user;
 mod verify;
 mod wait;

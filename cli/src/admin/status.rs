@@ -75,6 +75,9 @@ pub(crate) async fn run(
             print::messages("  ", &cluster.reasons)?;
             // The health is known, so a failure here must not change the exit code.
             print_details(&args, &cluster, api.stores().await.unwrap_or_default())?;
+            if let Ok(status) = api.upgrade_status().await {
+                print::messages("", &super::upgrade::summary(&status))?;
+            }
         }
     }
     check_health(cluster.health)

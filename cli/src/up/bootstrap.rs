@@ -4,6 +4,7 @@
 //! started. A first start may be interrupted before any identity is written, in which case the next
 //! start must bootstrap.
 
+use holdfast_common::types::version::SupportedVersions;
 use holdfast_placement::membership::identity::DataDir as PlacementDir;
 use holdfast_raft::identity;
 use holdfast_store::server::identity::DataDir as StoreDir;
@@ -23,14 +24,19 @@ pub(super) fn is_bootstrapped(members: &[MemberSpec]) -> bool {
     with_data.any(|member| !has_no_identity(member, &placements))
 }
 
-/// Fails if a store's directory has the format of another release.
+/// Fails if a directory needs another release.
 pub(super) fn check_formats(members: &[MemberSpec]) -> CliResult<()> {
-    for member in members
-        .iter()
-        .filter(|member| member.role == MemberRole::Store)
-    {
-        if let Some(Err(error @ identity::Error::UnsupportedFormat { .. })) =
-            member.data_dir.as_deref().map(StoreDir::reopen)
+    for member in members {
+        let Some(dir) = &member.data_dir else {
+            continue;
+        };
+        if let Err(error @ identity::Error::Version(..)) =
+            identity::check_version(dir, SupportedVersions::BINARY)
+        {
+            return Err(CliError::usage(error));
+        }
+        if member.role == MemberRole::Store
+            && let Err(error @ identity::Error::UnsupportedFormat { .. }) = StoreDir::reopen(dir)
         {
             return Err(CliError::usage(error));
         }
@@ -58,10 +64,11 @@ fn has_no_identity(member: &MemberSpec, placements: &[String]) -> bool {
         return true;
     };
     if member.role == MemberRole::Placement {
-        PlacementDir::claim(dir, &member.name, placements)
+        PlacementDir::claim(dir, &member.name, placements, SupportedVersions::BINARY)
             .is_ok_and(|dir| dir.phase().ids().is_none())
     } else {
-        StoreDir::acquire(dir, &member.name).is_ok_and(|dir| dir.ids().is_none())
+        StoreDir::acquire(dir, &member.name, SupportedVersions::BINARY)
+            .is_ok_and(|dir| dir.ids().is_none())
     }
 }
 
@@ -90,7 +97,13 @@ mod tests {
 
     fn placement(dir: &Path) -> PlacementDir {
         let name = "placement-1".to_owned();
-        PlacementDir::claim(&dir.join(&name), &name, std::slice::from_ref(&name)).unwrap()
+        PlacementDir::claim(
+            &dir.join(&name),
+            &name,
+            std::slice::from_ref(&name),
+            SupportedVersions::BINARY,
+        )
+        .unwrap()
     }
 
     #[tokio::test]
@@ -103,7 +116,9 @@ mod tests {
         ClusterFile::default().write(dir).unwrap();
         assert!(would_bootstrap(dir));
         drop(placement(dir));
-        drop(StoreDir::acquire(&dir.join("store-1"), "store-1").unwrap());
+        drop(
+            StoreDir::acquire(&dir.join("store-1"), "store-1", SupportedVersions::BINARY).unwrap(),
+        );
         assert!(would_bootstrap(dir));
 
         let mut first = placement(dir);
@@ -121,12 +136,19 @@ mod tests {
     fn started_store_may_be_unregistered() {
         let root = tempfile::tempdir().unwrap();
         let spec = plan::store(&UpArgs::default(), root.path(), 1, "store-1");
-        let claim = || StoreDir::acquire(&root.path().join("store-1"), "store-1").unwrap();
+        let claim = || {
+            StoreDir::acquire(
+                &root.path().join("store-1"),
+                "store-1",
+                SupportedVersions::BINARY,
+            )
+            .unwrap()
+        };
         assert!(is_unregistered(&spec));
         drop(claim());
         assert!(is_unregistered(&spec));
         claim()
-            .record_registration(ClusterId(7), StoreId(1))
+            .record_registration(ClusterId(7), StoreId(1), Default::default())
             .unwrap();
         assert!(!is_unregistered(&spec));
     }
@@ -134,8 +156,15 @@ mod tests {
     #[tokio::test]
     async fn no_bootstrap_next_to_registered_stores() {
         let root = tempfile::tempdir().unwrap();
-        let mut store = StoreDir::acquire(&root.path().join("store-2"), "store-2").unwrap();
-        store.record_registration(ClusterId(7), StoreId(2)).unwrap();
+        let mut store = StoreDir::acquire(
+            &root.path().join("store-2"),
+            "store-2",
+            SupportedVersions::BINARY,
+        )
+        .unwrap();
+        store
+            .record_registration(ClusterId(7), StoreId(2), Default::default())
+            .unwrap();
         drop(store);
         assert!(!would_bootstrap(root.path()));
     }

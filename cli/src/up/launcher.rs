@@ -12,6 +12,7 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::text::escape;
+use holdfast_common::types::version::SupportedVersions;
 use holdfast_store::server::identity::DataDir;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -556,7 +557,12 @@ impl RestartQueue {
 /// Returns the store ID in a stopped store's data directory, or `None` if it would join as a new
 /// store.
 fn persisted_store_id(spec: &MemberSpec) -> Option<u64> {
-    let dir = DataDir::acquire(spec.data_dir.as_ref()?, &spec.name).ok()?;
+    let dir = DataDir::acquire(
+        spec.data_dir.as_ref()?,
+        &spec.name,
+        SupportedVersions::BINARY,
+    )
+    .ok()?;
     dir.ids().map(|(_, store)| store.0)
 }
 
@@ -670,12 +676,23 @@ mod tests {
             "store has not registered yet"
         );
 
-        let mut dir = DataDir::acquire(&root.path().join("store-4"), "store-4").unwrap();
-        dir.record_registration(ClusterId(7), StoreId(9)).unwrap();
+        let mut dir = DataDir::acquire(
+            &root.path().join("store-4"),
+            "store-4",
+            SupportedVersions::BINARY,
+        )
+        .unwrap();
+        dir.record_registration(ClusterId(7), StoreId(9), Default::default())
+            .unwrap();
         drop(dir);
         assert_eq!(persisted_store_id(&spec), Some(9));
 
-        let dir = DataDir::acquire(&root.path().join("store-4"), "store-4").unwrap();
+        let dir = DataDir::acquire(
+            &root.path().join("store-4"),
+            "store-4",
+            SupportedVersions::BINARY,
+        )
+        .unwrap();
         let corruption = CorruptionReport {
             file: None,
             reason: "a flipped bit".to_owned(),

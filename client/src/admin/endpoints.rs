@@ -14,8 +14,8 @@ use holdfast_api::operator::{Operator, ReplicaMove};
 use holdfast_api::range::{CheckReport, Range, SplitRequest, TransferRangeLeaderRequest};
 use holdfast_api::recovery::{Recovery, RecoveryRequest};
 use holdfast_api::rule::{Rule, RuleDeleted, RuleSpec};
-use holdfast_api::settings::Settings;
 use holdfast_api::store::{Compaction, EvacuationPlan, Store};
+use holdfast_api::upgrade::UpgradeStatus;
 use reqwest::Method;
 use serde::Serialize;
 
@@ -60,6 +60,16 @@ impl AdminClient {
         let address = address.into();
         let body = RemoveRouterRequest { address };
         self.call(Method::POST, "/v1/routers/remove", body).await
+    }
+
+    /// Returns the cluster version and the release of every process.
+    pub async fn upgrade_status(&self) -> Result<UpgradeStatus> {
+        self.get("/v1/upgrade").await
+    }
+
+    /// Starts finalizing an upgrade, which cannot be undone. Safe to repeat.
+    pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus> {
+        self.post("/v1/upgrade/finalize").await
     }
 
     /// Lists all stores.
@@ -240,13 +250,14 @@ impl AdminClient {
         encoding::json(&self.delete(&format!("/v1/rules/{name}")).await?)
     }
 
-    /// Returns the live settings.
-    pub async fn config(&self) -> Result<Settings> {
+    /// Returns the live [settings](holdfast_api::settings::Settings) as a JSON object, because
+    /// their names depend on the cluster's release.
+    pub async fn config(&self) -> Result<serde_json::Value> {
         self.get("/v1/config").await
     }
 
     /// Applies a JSON merge patch to the live settings, and returns the result.
-    pub async fn patch_config(&self, patch: &impl Serialize) -> Result<Settings> {
+    pub async fn patch_config(&self, patch: &impl Serialize) -> Result<serde_json::Value> {
         self.call(Method::PATCH, "/v1/config", patch).await
     }
 

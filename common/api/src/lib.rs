@@ -56,6 +56,7 @@ pub mod rule;
 pub mod settings;
 pub mod stats;
 pub mod store;
+pub mod upgrade;
 
 /// One page of a list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

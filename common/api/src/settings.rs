@@ -1,8 +1,8 @@
 //! Live cluster settings: read with `GET /v1/config`, and changed by sending a JSON merge patch to
 //! `PATCH /v1/config`.
 //!
-//! The placement driver also stores these types in its Raft log and snapshots, in a positional
-//! encoding. Adding, removing or reordering a field therefore changes the disk format.
+//! The placement driver stores each setting under its name. The default of a new setting must keep
+//! the behavior of the previous release, because existing clusters have no value for it.
 
 use serde::{Deserialize, Serialize};
 

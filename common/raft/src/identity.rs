@@ -6,12 +6,14 @@
 //! - it was created for another role or under another name;
 //! - another process is using it;
 //! - it is a copy (`IDENTITY` records its own inode, which differs in a copy);
-//! - the checksum does not match (a flipped bit could yield another process's identity).
+//! - the checksum does not match (a flipped bit could yield another process's identity);
+//! - this binary does not support its cluster version (`docs/internals/upgrades.md`).
 //!
 //! The file is JSON. Each role adds its own fields, which are `cluster` and `store` for a store:
 //!
 //! ```text
-//! {"format": 5, "name": "store-1", "directory": 385953425515523899,
+//! {"format": 11, "version": {"active": [0, 3], "required": [0, 3]},
+//!  "name": "store-1", "directory": 385953425515523899,
 //!  "cluster": 7206375728843053249, "store": 3,
 //!  "inode": 1311, "checksum": 10059146430277251170}
 //! ```
@@ -20,11 +22,17 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use holdfast_common::env::data_dir::LOCK_FILE;
-use holdfast_common::env::{clock, data_dir};
+use holdfast_common::env::{blocking, clock, data_dir};
+use holdfast_common::testing::failpoint::{self, CrashPoint};
+use holdfast_common::types::version::{
+    SupportedVersions, VersionCell, VersionError, VersionState, merge_known,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Name of the file in the data directory.
@@ -32,6 +40,9 @@ pub const IDENTITY_FILE: &str = "IDENTITY";
 
 /// Name prefix of the subdirectories that hold the data of an earlier identity.
 pub const QUARANTINE_DIR_PREFIX: &str = "quarantine-";
+
+/// Delay after a failure to sync the cluster version.
+const SYNC_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Reason that a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -62,6 +73,9 @@ pub enum Error {
         /// The version that this build writes.
         supported: u32,
     },
+    /// This binary does not support the cluster version of the directory.
+    #[error("cannot use {0}: {1}")]
+    Version(PathBuf, VersionError),
     /// The `IDENTITY` file is corrupt, for this reason.
     #[error(
         "{0} is corrupt ({1}): restore the file, or move the directory aside and start with an \
@@ -95,8 +109,8 @@ pub trait RoleFields: Serialize + DeserializeOwned {
     /// The value of the field `role`. A file without that field is a store's.
     const ROLE: &str;
 
-    /// The format version of the data directory. Raise it when this build would misread any file
-    /// that the previous format wrote, or would apply its log entries differently.
+    /// The format of the data directory. It rejects those of releases before 0.3. Later changes
+    /// depend on the cluster version instead.
     const FORMAT: u32;
 
     /// Returns all fields as input for the checksum. The text is part of the format.
@@ -108,6 +122,8 @@ pub trait RoleFields: Serialize + DeserializeOwned {
 #[serde(deny_unknown_fields)]
 pub struct Identity<T> {
     format: u32,
+    /// The cluster version, or `None` until the process has joined a cluster.
+    pub version: Option<VersionState>,
     /// The name of the process.
     pub name: String,
     /// A random nonce. It is written before the process first contacts the cluster, which can thus
@@ -129,6 +145,12 @@ struct Header {
     role: Option<String>,
 }
 
+/// The field that every later release keeps, whatever else it changes.
+#[derive(Deserialize)]
+struct VersionHeader {
+    version: VersionState,
+}
+
 impl<T: RoleFields> Identity<T> {
     /// Verifies that `dir` belongs to the process `name`, or initializes it with `fields` if it is
     /// empty. The caller must hold the [`lock`].
@@ -140,6 +162,7 @@ impl<T: RoleFields> Identity<T> {
             Some(stored) => stored,
             None if is_empty(dir).map_err(io_error(dir))? => Self {
                 format: T::FORMAT,
+                version: None,
                 name: name.to_owned(),
                 directory: clock::random_id(),
                 fields,
@@ -225,18 +248,72 @@ impl<T: RoleFields> Identity<T> {
     fn compute_checksum(&self) -> u64 {
         let name = &self.name;
         let fields = self.fields.checksum_input();
-        xxh3_64(format!("{} {name:?} {} {fields}", self.format, self.directory).as_bytes())
+        let mut text = format!("{} {name:?} {} {fields}", self.format, self.directory);
+        if let Some(VersionState { active, required }) = self.version {
+            text += &format!(" {active} {required}");
+        }
+        xxh3_64(text.as_bytes())
     }
+}
+
+impl<T: RoleFields + Clone + Send + 'static> Identity<T> {
+    /// Syncs each state that `versions` learns to the file in `dir`, and only then raises the cell.
+    /// While that fails, for example on a full disk, the process keeps its old state.
+    ///
+    /// Returns after `stop`, with no write in progress. Until then, the caller must hold the
+    /// [`lock`] and must not write the file.
+    pub async fn sync_versions(self, dir: PathBuf, versions: VersionCell, stop: CancellationToken) {
+        while let Some(state) = stop.run_until_cancelled(versions.next()).await {
+            failpoint::reached(CrashPoint::UpgradeLearned);
+            let (mut identity, dir) = (self.clone(), dir.clone());
+            identity.version = merge_known(identity.version, Some(state));
+            match blocking::run(move || identity.write(&dir).map(drop)).await {
+                Ok(Ok(())) => {
+                    failpoint::reached(CrashPoint::UpgradeSynced);
+                    versions.raise(state);
+                    tracing::info!(%state.active, %state.required, "cluster version raised");
+                }
+                Ok(Err(error)) => {
+                    tracing::error!(%error, "failed to record the cluster version; retrying");
+                    let _ = stop
+                        .run_until_cancelled(clock::sleep(SYNC_RETRY_DELAY))
+                        .await;
+                }
+                Err(blocking::Interrupted) => return,
+            }
+        }
+    }
+}
+
+/// Checks that a binary with `versions` may use `dir`, whatever its role and format. Changes
+/// nothing. A missing or corrupt file passes, because reading the identity reports it.
+///
+/// # Errors
+/// Fails if the binary is too old or too new, or on an I/O error.
+pub fn check_version(dir: &Path, versions: SupportedVersions) -> Result<(), Error> {
+    let path = dir.join(IDENTITY_FILE);
+    let header = match fs::read(&path) {
+        Ok(text) => serde_json::from_slice::<VersionHeader>(&text).ok(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => return Err(Error::Io(path, error)),
+    };
+    let checked = header.map_or(Ok(()), |header| versions.check(header.version));
+    checked.map_err(|error| Error::Version(dir.to_owned(), error))
 }
 
 /// Creates `dir` if it is missing, and locks it until the returned file is dropped.
 ///
 /// # Errors
-/// Fails if another process holds the lock, or on an I/O error.
-pub fn lock(dir: &Path) -> Result<File, Error> {
+/// Fails if another process holds the lock, or as [`check_version`] does.
+pub fn lock(dir: &Path, versions: SupportedVersions) -> Result<File, Error> {
     fs::create_dir_all(dir).map_err(io_error(dir))?;
+    check_version(dir, versions)?;
     let lock = data_dir::lock(dir).map_err(io_error(&dir.join(LOCK_FILE)))?;
-    lock.ok_or_else(|| Error::InUse(dir.to_owned()))
+    let lock = lock.ok_or_else(|| Error::InUse(dir.to_owned()))?;
+
+    // The previous holder may have raised the version while this process waited.
+    check_version(dir, versions)?;
+    Ok(lock)
 }
 
 /// Returns a function that adds `path` to an I/O error.

@@ -28,6 +28,7 @@ use crate::proto::{self, method};
 use crate::rpc;
 use crate::rpc::{Client, Lane};
 use crate::types::ids::ClusterId;
+use crate::types::version::VersionCell;
 
 /// Timeout for the first attempt, after which the next member is tried. It doubles each time that
 /// it expires, because the leader may only be slow.
@@ -152,6 +153,11 @@ impl PlacementClient {
     /// Returns the cluster ID, or [`ClusterId::NONE`] while it is unknown.
     pub fn cluster_id(&self) -> ClusterId {
         self.0.client.cluster().get()
+    }
+
+    /// Returns this process's versions.
+    pub fn versions(&self) -> &VersionCell {
+        self.0.client.versions()
     }
 
     /// Sends a request, retrying until the leader responds or `deadline` is reached.

@@ -37,7 +37,8 @@ impl RevocationSync {
         let bytes = dir.and_then(|dir| std::fs::read(dir.join(FILE)).ok());
         let saved = bytes.map_or_else(RevokedCerts::default, |bytes| {
             let damaged = |_: &_| tracing::warn!("ignoring the damaged file {FILE}");
-            proto::decode(&bytes)
+            proto::ROW
+                .decode(&bytes)
                 .inspect_err(damaged)
                 .unwrap_or_default()
         });
@@ -98,7 +99,7 @@ impl RevocationSync {
             && let Some(dir) = self.dir.clone()
         {
             new.merge(&self.saved);
-            let bytes = proto::encode(&new);
+            let bytes = proto::ROW.encode(&new);
             let write = move || data_dir::replace_file(&dir, FILE, |file| file.write_all(&bytes));
             blocking::run(write).await.map_err(io::Error::other)??;
             self.saved = new;

@@ -1,14 +1,14 @@
 //! Internal RPC messages. The wire format is versioned and independent of openraft's types.
 //!
 //! A message is one version byte followed by a postcard body. Postcard is positional, so fields are
-//! never added, removed or reordered within a version. A new layout needs a new version or a new
-//! method, and a reader rejects an unknown version with [`DecodeError::Version`]. The transport
-//! ([`crate::rpc`]) adds request IDs, deadlines and the cluster ID.
+//! never added, removed or reordered after a release. A new layout needs a new variant or a new
+//! method. The transport ([`crate::rpc`]) adds request IDs, deadlines and the cluster ID.
 
 pub mod access;
 pub mod compaction;
 pub mod consistency_check;
 pub mod feed;
+mod format;
 pub mod hibernation;
 pub mod history;
 pub mod kv;
@@ -27,16 +27,14 @@ pub mod timing;
 pub mod txn;
 
 use bytes::Bytes;
-use postcard::ser_flavors::Size;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use self::format::{DecodeError, Format, HASH, LOG, ROW, TOKEN, WIRE, encoded_len};
 use crate::types::role::Role;
 
-/// The wire version that this build writes, and the only one it reads.
-pub const VERSION: u8 = 1;
-
-/// RPC method numbers, with their request and response types. Numbers are never reused.
+/// RPC method numbers, with their request and response types. Numbers are never reused: a new
+/// method gets the highest number of its group, which is the high byte.
 ///
 /// Another store may listen at a store's registered address. A request that any store could
 /// execute therefore starts with the recipient's `StoreId`, and other stores refuse it.
@@ -126,8 +124,8 @@ pub mod method {
     pub const PLACEMENT_LEAVE: u16 = 0x0323;
     /// [`super::placement::StoreStopping`] → `Result<(), placement::Error>`, from a store.
     pub const PLACEMENT_STORE_STOPPING: u16 = 0x0324;
-    /// `MemberId` → `Result<bool, placement::Error>`, from a placement member to the leader. True
-    /// if the ID belongs to a current member.
+    /// `(MemberId, VersionReport)` → `Result<bool, placement::Error>`, from a placement member to
+    /// the leader. True if the ID belongs to a current member.
     pub const PLACEMENT_IS_MEMBER: u16 = 0x0325;
     /// `()` → `Result<Vec<StoreSummary>, placement::Error>`, from a router.
     pub const PLACEMENT_STORES: u16 = 0x0326;
@@ -199,6 +197,19 @@ pub mod method {
     /// [`super::relay::Endpoint`] → the caller's [`super::relay::Ticket`], once that server has
     /// connected to the relay.
     pub const RELAY_OPEN: u16 = 0x0602;
+
+    /// Returns true if `method` is above all of this release's methods in its group.
+    pub fn is_from_later_release(method: u16) -> bool {
+        let highest = match method >> 8 {
+            0x01 => KV_LOCAL_REVISION,
+            0x02 => RAFT_WAL_POSITION,
+            0x03 => PLACEMENT_SYNC_REVOCATIONS,
+            0x04 => STORE_COMPACT,
+            0x05 => LEASE,
+            _ => RELAY_OPEN,
+        };
+        method > highest
+    }
 }
 
 /// Returns true if a process whose certificate has the role `caller` may invoke `method` on
@@ -279,66 +290,37 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
     }
 }
 
-/// An error from decoding a message.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
-    /// The peer uses a wire version that this build does not support.
-    #[error(
-        "unsupported message version {0}, this build reads version {VERSION}: upgrade the older \
-         process"
-    )]
-    Version(u8),
-    /// The bytes are not a valid message of the expected type.
-    #[error("malformed message: {0}")]
-    Malformed(postcard::Error),
-    /// The message has no bytes.
-    #[error("empty message")]
-    Empty,
-}
-
-/// Encodes a message, prefixed with [`VERSION`].
+/// Encodes an RPC body in the [`WIRE`] format.
 pub fn encode<T: Serialize>(message: &T) -> Bytes {
-    // Allocate the exact size: `Bytes` needs a second allocation if the vector has spare capacity.
-    let buffer = Vec::with_capacity(1 + encoded_len(message));
-    let buffer = postcard::to_extend(&VERSION, buffer)
-        .and_then(|buffer| postcard::to_extend(message, buffer));
-    // Only a failing `Serialize` impl can cause an error here, and message types have none.
-    buffer.map(Bytes::from).unwrap_or_default()
+    WIRE.encode(message)
 }
 
-/// Returns the encoded size of `value` in bytes, without the version byte.
-pub fn encoded_len<T: Serialize>(value: &T) -> usize {
-    // Cannot fail for message types; see `encode`.
-    postcard::serialize_with_flavor(value, Size::default()).unwrap_or_default()
-}
-
-/// Decodes a message. Trailing bytes make it malformed.
+/// Decodes an RPC body. Trailing bytes make it malformed.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    decode_exact(strip_version(bytes)?)
-}
-
-fn strip_version(bytes: &[u8]) -> Result<&[u8], DecodeError> {
-    let (&version, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
-    if version != VERSION {
-        return Err(DecodeError::Version(version));
-    }
-    Ok(body)
-}
-
-fn decode_exact<T: DeserializeOwned>(body: &[u8]) -> Result<T, DecodeError> {
-    let (message, rest) = postcard::take_from_bytes(body).map_err(DecodeError::Malformed)?;
-    if rest.is_empty() {
-        Ok(message)
-    } else {
-        Err(DecodeError::Malformed(
-            postcard::Error::DeserializeUnexpectedEnd,
-        ))
-    }
+    WIRE.decode(bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_undeclared_methods_are_from_a_later_release() {
+        let declared: Vec<u16> = include_str!("mod.rs")
+            .lines()
+            .filter_map(|line| line.split_once(": u16 = 0x")?.1.strip_suffix(';'))
+            .filter_map(|digits| u16::from_str_radix(digits, 16).ok())
+            .collect();
+        assert!(declared.contains(&method::KV_GET));
+        for number in 0x0100..0x0800 {
+            let is_below = |other: &u16| other >> 8 == number >> 8 && number <= *other;
+            assert_eq!(
+                method::is_from_later_release(number),
+                !declared.iter().any(is_below),
+                "{number:#06x}"
+            );
+        }
+    }
 
     #[test]
     fn only_routers_read_and_change_the_access_rules() {

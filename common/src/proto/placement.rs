@@ -10,6 +10,7 @@ use crate::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
 use crate::types::key::Key;
 use crate::types::load::Load;
 use crate::types::range::{Descriptor, Replica};
+use crate::types::version::{VersionReport, VersionState};
 
 /// An error from the placement driver.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -171,6 +172,8 @@ pub struct JoinResponse {
     pub cluster: ClusterId,
     /// The member ID, which is also its replica ID in the placement driver's Raft group.
     pub member: MemberId,
+    /// The cluster version.
+    pub version: VersionState,
 }
 
 /// Requests a placement member's identity. Every member responds, whatever its state.
@@ -240,6 +243,8 @@ pub struct RegisterResponse {
     pub cluster: ClusterId,
     /// The store's ID.
     pub store: StoreId,
+    /// The cluster version.
+    pub version: VersionState,
 }
 
 /// A store's status report. Sent every [`StoreHeartbeatResponse::interval_ms`], and immediately
@@ -268,6 +273,8 @@ pub struct StoreHeartbeat {
     pub removed_replicas: Vec<ReplicaId>,
     /// The placement state that the store has seen.
     pub seen: SeenState,
+    /// The store's release and versions.
+    pub versions: VersionReport,
 }
 
 /// Sent by a store when it begins a graceful shutdown.
@@ -454,6 +461,8 @@ pub struct StoreHeartbeatResponse {
     pub auth_required: Option<bool>,
     /// True if most other stores reach this one only through a relay.
     pub is_behind_relays: bool,
+    /// The cluster version.
+    pub version: VersionState,
 }
 
 /// A change to a range's voters, with the voter set that it was planned for.

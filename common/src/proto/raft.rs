@@ -348,7 +348,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::proto::{DecodeError, VERSION, decode, encode};
+    use crate::proto::{DecodeError, WIRE, decode, encode};
 
     fn route() -> impl Strategy<Value = Route> {
         any::<(u64, u64, u64)>().prop_map(|(range, from, to)| Route {
@@ -625,7 +625,7 @@ mod tests {
     /// Changing this layout requires a new wire version.
     #[test]
     fn append_wire_layout_is_stable() {
-        let mut expected = vec![VERSION, 1, 2, 3, 4, 1, 3, 9, 0, 0, 1, 4, 1, 7];
+        let mut expected = vec![WIRE.0, 1, 2, 3, 4, 1, 3, 9, 0, 0, 1, 4, 1, 7];
         expected.extend(b"command");
         assert_eq!(small_append().encode(), expected);
     }

@@ -47,5 +47,5 @@ pub fn registration_hash(
     http_address: &str,
     labels: &BTreeMap<String, String>,
 ) -> u64 {
-    xxh3_64(&super::encode(&(rpc_address, http_address, labels)))
+    xxh3_64(&super::HASH.encode(&(rpc_address, http_address, labels)))
 }

@@ -9,6 +9,7 @@ use crate::proto::placement::Capacity;
 use crate::proto::timing::StoreTiming;
 use crate::types::ids::{RangeId, StoreId};
 use crate::types::principal::PrincipalId;
+use crate::types::version::{VersionReport, VersionState};
 
 /// Interval between the heartbeats of a router.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,6 +33,8 @@ pub struct RouterHeartbeat {
     pub unreachable_stores: BTreeSet<StoreId>,
     /// Slow requests since the last heartbeat, oldest first. At most [`MAX_SLOW_REQUESTS`].
     pub slow_requests: Vec<SlowRequest>,
+    /// The router's release and versions.
+    pub versions: VersionReport,
 }
 
 /// An entry of the slow-request log.
@@ -106,6 +109,8 @@ pub struct ClusterSummary {
     pub available_bytes: u64,
     /// True if a store rejects puts for lack of space.
     pub has_full_store: bool,
+    /// The cluster version.
+    pub version: VersionState,
 }
 
 /// A store, as the admin API lists it.

@@ -87,10 +87,10 @@ pub fn micros(start: Instant, end: Instant) -> u32 {
 
 /// Decodes a response and its trailer, if it has one.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<StoreTiming>), DecodeError> {
-    let body = super::strip_version(bytes)?;
+    let body = super::WIRE.body(bytes)?;
     match postcard::take_from_bytes(body).map_err(DecodeError::Malformed)? {
         (response, []) => Ok((response, None)),
-        (response, trailer) => Ok((response, Some(super::decode_exact(trailer)?))),
+        (response, trailer) => Ok((response, Some(super::format::decode_exact(trailer)?))),
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::frame::FrameError;
 use crate::types::ids::ClusterId;
+use crate::types::version::VersionError;
 
 const OTHER_INCARNATION: &str = ": they are two incarnations, bootstrapped with the same \
     certificates; see HoldfastPlacementStateLost in docs/operations/runbook.md";
@@ -136,7 +137,7 @@ pub enum ErrorCode {
     WrongCluster = 8,
     /// Rejected: the sender has no cluster ID yet, and this server requires one.
     UnknownCluster = 9,
-    /// Rejected: the hello is malformed, or there is no common protocol version.
+    /// Rejected: the hello is malformed, or is from a release before 0.3.
     BadHello = 10,
     /// Rejected: the deadline passed before the service started the request.
     Expired = 11,
@@ -197,6 +198,9 @@ pub enum CloseReason {
     /// A connection to the same address over another path has taken over.
     #[error("replaced by a connection over another path")]
     Replaced,
+    /// The cluster's version was raised to one that the peer does not support.
+    #[error("the peer cannot run in this cluster: {0}")]
+    Version(VersionError),
     /// This process closed the connection.
     #[error("closed by this process")]
     Local,

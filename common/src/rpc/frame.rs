@@ -38,7 +38,7 @@ const INITIAL_BODY_CAPACITY: usize = 64 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::FromRepr)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// The client's first frame: its identity and supported protocol versions.
+    /// The client's first frame: its identity and supported cluster versions.
     Hello = 1,
     /// The server's first frame, if it accepts the connection.
     Welcome = 2,

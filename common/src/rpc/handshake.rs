@@ -1,9 +1,17 @@
-//! The connection handshake: peer identity, protocol version negotiation and the cluster ID check.
-//! Performs no I/O.
+//! The connection handshake: peer identity, the version check and the cluster ID check. Performs no
+//! I/O.
 //!
 //! The client sends `Hello`. The server responds with `Welcome`, or sends `Error` and closes the
 //! connection. `Hello` and `Welcome` both use the body encoded here, and their headers carry the
 //! sender's cluster ID. The check includes its incarnation, which a certificate does not fix.
+//!
+//! Every release must read every other's body, so that it can name the release to use. Later ones
+//! may only append fields:
+//!
+//! ```text
+//! magic u32 | role u8 | node ID u64 | name length u8 | name | lease u32 |
+//! oldest | newest | active | required     (two bytes each; the last two are 0 if unknown)
+//! ```
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,16 +24,16 @@ use super::error::ErrorCode;
 use crate::proto::relay::Endpoint;
 use crate::types::ids::ClusterId;
 use crate::types::role::Role;
+use crate::types::version::{
+    ClusterVersion, SupportedVersions, VersionCell, VersionError, VersionState, merge_known,
+};
 
-/// Oldest protocol version that this build supports.
-pub const PROTOCOL_MIN: u16 = 8;
+/// The start of every body. Releases before 0.3 sent a range of protocol numbers below 9 here, and
+/// reject this one.
+const MAGIC: u32 = 0x0009_0009;
 
-/// Newest protocol version that this build supports. Releases that allow a rolling upgrade share at
-/// least one version.
-///
-/// Raise it for a change that peers must know about, and enable that change only for peers whose
-/// [`PeerInfo::protocol`] allows it.
-pub const PROTOCOL_MAX: u16 = 8;
+/// The encoding of an unknown version.
+const UNKNOWN: ClusterVersion = ClusterVersion(0, 0);
 
 /// Maximum size of a `Hello` or `Welcome` body, in bytes. This limits what a peer can make this
 /// process buffer before the handshake completes.
@@ -46,8 +54,8 @@ pub struct PeerInfo {
     /// Lease duration in milliseconds: the time for which its replicas promise their leaders not to
     /// vote for another candidate. 0 if it has no replicas.
     pub lease_ms: u32,
-    /// The negotiated protocol version: the newest that both sides support.
-    pub protocol: u16,
+    /// The process's versions. Those of a remote peer are from the time of the handshake.
+    pub versions: VersionCell,
     /// The process's cluster ID at the time of the handshake.
     pub cluster_id: ClusterId,
     /// The remote socket address. `None` in a process's own identity.
@@ -63,7 +71,7 @@ impl PeerInfo {
             node_id,
             name,
             lease_ms: 0,
-            protocol: PROTOCOL_MAX,
+            versions: VersionCell::default(),
             cluster_id: ClusterId::NONE,
             addr: None,
         }
@@ -74,6 +82,23 @@ impl PeerInfo {
     pub fn with_lease(self, lease: Duration) -> Self {
         let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
         Self { lease_ms, ..self }
+    }
+
+    /// Sets the versions of this process.
+    #[must_use]
+    pub fn with_versions(self, versions: VersionCell) -> Self {
+        Self { versions, ..self }
+    }
+
+    /// Checks that this process and `peer` both support the later of their states.
+    pub(super) fn check_versions(&self, peer: &Self) -> Result<(), HelloError> {
+        let Some(state) = merge_known(self.versions.state(), peer.versions.state()) else {
+            return Ok(());
+        };
+        [peer, self].into_iter().try_for_each(|side| {
+            let checked = side.versions.supported().check(state);
+            checked.map_err(|error| HelloError::Version(side.name.clone(), error))
+        })
     }
 
     /// Returns this server's identity on a relay.
@@ -90,33 +115,33 @@ impl PeerInfo {
         }
         let name = &self.name[..name_len];
         let mut out = BytesMut::with_capacity(MAX_HELLO_BYTES);
-        out.put_u16(PROTOCOL_MIN);
-        out.put_u16(PROTOCOL_MAX);
+        out.put_u32(MAGIC);
         out.put_u8(self.role as u8);
         out.put_u64(self.node_id);
         out.put_u8(name.len() as u8);
         out.put_slice(name.as_bytes());
         out.put_u32(self.lease_ms);
+
+        let SupportedVersions { oldest, newest } = self.versions.supported();
+        let state = self.versions.state().unwrap_or(VersionState::at(UNKNOWN));
+        for ClusterVersion(major, minor) in [oldest, newest, state.active, state.required] {
+            out.put_slice(&[major, minor]);
+        }
         out.freeze()
     }
 
-    /// Decodes the body of a `Hello` or `Welcome`. Ignores trailing bytes, so that a later protocol
-    /// version can add fields.
+    /// Decodes the body of a `Hello` or `Welcome`. Ignores trailing bytes, so that a later release
+    /// can add fields.
     ///
     /// # Errors
-    /// Fails if the body is malformed or there is no common protocol version.
+    /// Fails if the body is malformed or is from a release before 0.3.
     pub fn decode(
         mut body: &[u8],
         cluster_id: ClusterId,
         addr: Option<SocketAddr>,
     ) -> Result<Self, HelloError> {
-        // The versions are checked first, because the rest may have another layout in a version
-        // that this build does not support.
-        let oldest = body.try_get_u16()?;
-        let newest = body.try_get_u16()?;
-        let protocol = newest.min(PROTOCOL_MAX);
-        if protocol < oldest.max(PROTOCOL_MIN) {
-            return Err(HelloError::Protocol { oldest, newest });
+        if body.try_get_u32()? != MAGIC {
+            return Err(HelloError::EarlyRelease);
         }
 
         let number = body.try_get_u8()?;
@@ -127,14 +152,24 @@ impl PeerInfo {
         let name = str::from_utf8(name)
             .map_err(|_| HelloError::Name)?
             .to_owned();
-        let lease_ms = (&body[name_len..]).try_get_u32()?;
+        body.advance(name_len);
+        let lease_ms = body.try_get_u32()?;
+
+        let mut version =
+            || Ok::<_, HelloError>(ClusterVersion(body.try_get_u8()?, body.try_get_u8()?));
+        let (oldest, newest) = (version()?, version()?);
+        let (active, required) = (version()?, version()?);
+        let versions = VersionCell::new(SupportedVersions { oldest, newest });
+        if active != UNKNOWN {
+            versions.raise(VersionState { active, required });
+        }
 
         Ok(Self {
             role,
             node_id,
             name,
             lease_ms,
-            protocol,
+            versions,
             cluster_id,
             addr,
         })
@@ -144,17 +179,15 @@ impl PeerInfo {
 /// An invalid or incompatible `Hello` or `Welcome`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
-    /// The two sides have no protocol version in common.
+    /// The body does not start as those of all releases since 0.3 do.
     #[error(
-        "no common protocol version: the peer supports {oldest} to {newest}, this build supports \
-         {PROTOCOL_MIN} to {PROTOCOL_MAX}"
+        "release 0.2 and earlier cannot run in a cluster with later releases: back up the old \
+         cluster and restore it into a new one; see docs/operations/upgrade.md"
     )]
-    Protocol {
-        /// The peer's oldest supported version.
-        oldest: u16,
-        /// The peer's newest supported version.
-        newest: u16,
-    },
+    EarlyRelease,
+    /// The process with this name does not support the cluster's version.
+    #[error("{0:?} cannot run in this cluster: {1}")]
+    Version(String, VersionError),
     /// The role number is unknown.
     #[error("unknown role {0}")]
     Role(u8),
@@ -267,30 +300,66 @@ mod tests {
         }
     }
 
+    /// Returns a process that supports `0.oldest` to `0.newest`, at `0.active` and `0.required`.
+    fn process(name: &str, (oldest, newest): (u8, u8), state: Option<(u8, u8)>) -> PeerInfo {
+        let (oldest, newest) = (ClusterVersion(0, oldest), ClusterVersion(0, newest));
+        let versions = VersionCell::new(SupportedVersions { oldest, newest });
+        if let Some((active, required)) = state {
+            let (active, required) = (ClusterVersion(0, active), ClusterVersion(0, required));
+            versions.raise(VersionState { active, required });
+        }
+        PeerInfo::new(Role::Store, 1, name).with_versions(versions)
+    }
+
     #[test]
-    fn handshake_requires_a_common_protocol() {
-        let mut body = PeerInfo::new(Role::Store, 1, "store-1").encode().to_vec();
-        body[..4].copy_from_slice(&[0, 97, 0, 99]);
-        assert_eq!(
-            PeerInfo::decode(&body, A, None),
-            Err(HelloError::Protocol {
-                oldest: 97,
-                newest: 99
-            })
-        );
-        body[..4].copy_from_slice(&[0, 1, 0, 2]);
-        assert_eq!(
-            PeerInfo::decode(&body, A, None),
-            Err(HelloError::Protocol {
-                oldest: 1,
-                newest: 2
-            })
-        );
-        body[..4].copy_from_slice(&[0, 1, 0, 99]);
-        assert_eq!(
-            PeerInfo::decode(&body, A, None).map(|peer| peer.protocol),
-            Ok(PROTOCOL_MAX)
-        );
+    fn hello_layout_is_fixed() {
+        let sent = process("a", (3, 5), Some((4, 5)));
+        let identity = [
+            Role::Store as u8,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            1,
+            1,
+            b'a',
+            0,
+            0,
+            0,
+            0,
+        ];
+        let body = [&[0, 9, 0, 9][..], &identity, &[0, 3, 0, 5, 0, 4, 0, 5]].concat();
+        assert_eq!(sent.encode(), body);
+        assert_eq!(PeerInfo::decode(&body, ClusterId::NONE, None), Ok(sent));
+    }
+
+    #[test]
+    fn hello_of_release_0_2_is_rejected() {
+        let decoded = PeerInfo::decode(&[0, 6, 0, 6, 1], A, None);
+        assert_eq!(decoded, Err(HelloError::EarlyRelease));
+    }
+
+    #[test]
+    fn both_sides_must_support_the_later_state() {
+        for (a, b, refused) in [
+            (((3, 3), Some((3, 3))), ((3, 4), Some((3, 3))), None),
+            (((3, 3), Some((3, 3))), ((3, 4), Some((3, 4))), Some("a")),
+            (((3, 3), None), ((3, 4), Some((4, 4))), Some("a")),
+            (((3, 4), Some((3, 4))), ((4, 5), None), Some("b")),
+            (((3, 4), Some((3, 4))), ((4, 5), Some((4, 4))), None),
+        ] {
+            let (a, b) = (process("a", a.0, a.1), process("b", b.0, b.1));
+            for checked in [a.check_versions(&b), b.check_versions(&a)] {
+                let name = checked.err().map(|error| match error {
+                    HelloError::Version(name, _) => name,
+                    other => panic!("{other}"),
+                });
+                assert_eq!(name.as_deref(), refused, "{a:?} {b:?}");
+            }
+        }
     }
 
     #[test]

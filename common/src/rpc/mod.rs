@@ -39,9 +39,7 @@ pub use client::{Call, Client, ClientConfig, Lane, OpenStream, Peer, Resolver, R
 pub use conn::KeepAlive;
 pub use error::{CloseReason, Error, ErrorCode};
 pub use frame::{MAX_BODY_BYTES, STREAM_WINDOW};
-pub use handshake::{
-    ClusterIdCell, HelloError, MAX_NAME_BYTES, PROTOCOL_MAX, PROTOCOL_MIN, PeerInfo,
-};
+pub use handshake::{ClusterIdCell, HelloError, MAX_NAME_BYTES, PeerInfo};
 pub use peer_leases::PeerLeases;
 pub use server::{
     Closed, ConnId, Reply, Request, Server, ServerConfig, Service, StreamReply, TrySendError,

@@ -520,7 +520,7 @@ impl AccessTable {
 
 /// Returns the principal for a certificate that needs no user. A renewal keeps its ID.
 fn with_all_rights(name: &str, proof: &Proof) -> Principal {
-    let digest = Sha256::digest(crate::proto::encode(proof));
+    let digest = Sha256::digest(crate::proto::HASH.encode(proof));
     Principal::Authenticated(Arc::new(Authenticated {
         id: PrincipalId::Admin(u64::from_be_bytes(std::array::from_fn(|i| digest[i]))),
         proof: proof.clone(),

@@ -22,17 +22,17 @@ const MAX_CACHED: usize = 65_536;
 
 /// The signed part of a login token.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Claims {
-    pub password: Generation,
-    pub times_enabled: u64,
-    pub issued_ms: u64,
-    pub ttl_ms: u64,
+pub struct Claims {
+    pub(super) password: Generation,
+    pub(super) times_enabled: u64,
+    pub(super) issued_ms: u64,
+    pub(super) ttl_ms: u64,
 }
 
 impl Claims {
     /// Returns the token for these claims.
     pub(super) fn sign(&self, key: &Ed25519KeyPair) -> String {
-        let claims = crate::proto::encode(self);
+        let claims = crate::proto::TOKEN.encode(self);
         let token = [key.sign(&claims).as_ref(), &claims].concat();
         format!("{LOGIN_PREFIX}{}", URL_SAFE_NO_PAD.encode(token))
     }
@@ -46,7 +46,7 @@ impl Claims {
             .decode(token.strip_prefix(LOGIN_PREFIX)?)
             .ok()?;
         let (signature, signed) = token.split_at_checked(64)?;
-        let claims: Self = crate::proto::decode(signed).ok()?;
+        let claims: Self = crate::proto::TOKEN.decode(signed).ok()?;
         let key = UnparsedPublicKey::new(&ED25519, find(claims.password)?.public_key);
         key.verify(signed, signature).ok().map(|()| claims)
     }

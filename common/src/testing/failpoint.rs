@@ -100,6 +100,18 @@ crash_points! {
     TxnDecided = "txn-decided",
     /// All of a transaction's locks are resolved, but its record still exists.
     TxnFinished = "txn-finished",
+    /// The placement leader has found that an upgrade can be finalized, but has proposed nothing.
+    UpgradeChecked = "upgrade-checked",
+    /// The new version is committed as required, but the client has no response yet.
+    UpgradeRequired = "upgrade-required",
+    /// A member or store has learned a later version state, but has not synced it.
+    UpgradeLearned = "upgrade-learned",
+    /// A member or store has synced a later version state, but has not reported it.
+    UpgradeSynced = "upgrade-synced",
+    /// All members and stores have synced the required version, but it is not proposed as active.
+    UpgradeFenced = "upgrade-fenced",
+    /// The new version is committed as active, but not all members and stores have synced that.
+    UpgradeActivated = "upgrade-activated",
 }
 
 /// Marks a crash point. Crashes the process if a test has armed it.

@@ -10,3 +10,4 @@ pub mod revision;
 pub mod role;
 pub mod span_index;
 pub mod span_set;
+pub mod version;

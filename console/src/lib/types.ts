@@ -737,6 +737,20 @@ export interface components {
     TransferRangeLeaderRequest: {
       to_store: number;
     };
+    UpgradeProcess: {
+      blocker: string | null;
+      name: string;
+      release: string | null;
+      role: components['schemas']['UpgradeRole'];
+    };
+    UpgradeRole: 'placement' | 'store' | 'router';
+    UpgradeState: 'current' | 'mixed' | 'ready' | 'finalizing';
+    UpgradeStatus: {
+      cluster_version: string;
+      finalizing_to: string | null;
+      processes: components['schemas']['UpgradeProcess'][];
+      state: components['schemas']['UpgradeState'];
+    };
     User: {
       has_password: boolean;
       id: number;
@@ -876,6 +890,10 @@ export type TokenRole = components['schemas']['TokenRole'];
 export type Traffic = components['schemas']['Traffic'];
 export type TransferLeaderRequest = components['schemas']['TransferLeaderRequest'];
 export type TransferRangeLeaderRequest = components['schemas']['TransferRangeLeaderRequest'];
+export type UpgradeProcess = components['schemas']['UpgradeProcess'];
+export type UpgradeRole = components['schemas']['UpgradeRole'];
+export type UpgradeState = components['schemas']['UpgradeState'];
+export type UpgradeStatus = components['schemas']['UpgradeStatus'];
 export type User = components['schemas']['User'];
 export type UserRestored = components['schemas']['UserRestored'];
 export type Utilization = components['schemas']['Utilization'];

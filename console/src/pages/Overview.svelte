@@ -8,13 +8,16 @@
   import StoreName from '../components/StoreName.svelte';
   import StoreRanges from '../components/StoreRanges.svelte';
   import TimeRangePicker from '../components/TimeRangePicker.svelte';
+  import UpgradeNotice from '../components/UpgradeNotice.svelte';
   import KeySpaceBar from '../components/KeySpaceBar.svelte';
   import { timeAgo, bytes, count, percent, plural, rate, seconds, humanize } from '../lib/format';
   import { live } from '../lib/live.svelte';
+  import { Poll } from '../lib/poll.svelte';
   import { ChartData } from '../lib/timeline.svelte';
   import type { StatsSample } from '../lib/types';
   import { route } from '../lib/route.svelte';
   import { assessHealth, currentStores, disconnected, hostNoun } from '../lib/health';
+  import { UPGRADE_POLL_MS, loadUpgrade } from '../lib/upgrade';
 
   const cluster = $derived(live.cluster!);
   const hosts = $derived(currentStores(live.stores));
@@ -26,6 +29,7 @@
       ? disconnected(live.unreachable)
       : assessHealth(cluster, live.stores, live.ranges, live.operators, latest, live.heartbeatMs),
   );
+  const upgrade = new Poll(loadUpgrade, UPGRADE_POLL_MS);
   const charts = new ChartData();
   const latency = (operation: 'read' | 'write' | 'batch', quantile: 'p50' | 'p99') =>
     charts.samples.map((sample) => sample.latency[operation]?.[quantile] ?? null);
@@ -70,6 +74,11 @@
       </h1>
       <p class="mt-0.5 text-lg text-fg-muted">{health.detail}</p>
     </div>
+    {#if upgrade.value}
+      <p class="mt-2 ml-auto shrink-0 text-sm text-fg-subtle">
+        Cluster version {upgrade.value.cluster_version}
+      </p>
+    {/if}
   </div>
   {#if health.findings.length > 0}
     <ul class="panel mt-4 divide-y divide-line">
@@ -92,6 +101,7 @@
       {/each}
     </ul>
   {/if}
+  {#if upgrade.value && !isLost}<UpgradeNotice status={upgrade.value} />{/if}
 </section>
 
 <dl

@@ -11,9 +11,11 @@
   import { currentStores, hostNoun } from '../lib/health';
   import { launcher } from '../lib/launcher.svelte';
   import { live } from '../lib/live.svelte';
+  import { Poll } from '../lib/poll.svelte';
   import { route } from '../lib/route.svelte';
   import type { Store } from '../lib/types';
   import { session } from '../lib/session.svelte';
+  import { UPGRADE_POLL_MS, isUpgrading, loadUpgrade, storeRelease } from '../lib/upgrade';
 
   const selected = $derived(live.store(Number(route.itemId)));
   const leaders = $derived(live.stores.reduce((sum, store) => sum + store.leaders, 0));
@@ -22,6 +24,9 @@
   const description = $derived(
     `${up} of ${plural(hosts.length, hostNoun(live.cluster, hosts))} up.`,
   );
+  const poll = new Poll(loadUpgrade, UPGRADE_POLL_MS);
+  const upgrade = $derived(poll.value && isUpgrading(poll.value) ? poll.value : null);
+  const columns = $derived(upgrade ? 9 : 8);
   /** Processes of other roles, and of stores that are unregistered or removed. */
   const processes = $derived(
     launcher.nodes.filter(
@@ -65,6 +70,7 @@
           <tr>
             <th>Store</th>
             <th>State</th>
+            {#if upgrade}<th>Release</th>{/if}
             <th class="max-[999px]:hidden">Labels</th>
             <th class="num"> Ranges </th>
             <th class="min-[1000px]:min-w-28">Leaders</th>
@@ -91,6 +97,7 @@
                     : undefined}
                 />
               </td>
+              {#if upgrade}<td>{storeRelease(upgrade, store.name)}</td>{/if}
               <td class="text-sm text-fg-subtle max-[999px]:hidden">
                 {Object.entries(store.labels)
                   .map(([k, v]) => `${k}=${v}`)
@@ -189,7 +196,7 @@
             {#if remaining !== null && store.drain}
               {@const total = Math.max(peakRemaining[store.id] ?? remaining, 1)}
               <tr>
-                <td colspan="8" class="bg-inset/50">
+                <td colspan={columns} class="bg-inset/50">
                   <div class="flex flex-wrap items-center gap-x-4 gap-y-1">
                     <span class="font-medium">
                       {store.state === 'decommissioning' ? 'Decommissioning' : 'Draining'}
@@ -217,7 +224,7 @@
               </tr>
             {/if}
           {:else}
-            <tr><td colspan="8" class="text-fg-subtle">No stores have joined yet.</td></tr>
+            <tr><td colspan={columns} class="text-fg-subtle">No stores have joined yet.</td></tr>
           {/each}
         </tbody>
       </table>

@@ -124,6 +124,8 @@ spec:
           ports:
             - { name: client, containerPort: 7400 }
             - { name: admin, containerPort: 7410 }
+          # Shows in `kubectl describe pod` why a server exited, such as an unsupported version.
+          terminationMessagePolicy: FallbackToLogsOnError
           lifecycle:
             # A server stops listening on SIGTERM, so first give every node time to remove it from
             # the Service's endpoints.

@@ -206,6 +206,7 @@ pub(super) fn heartbeat(sequence: u64) -> StoreHeartbeat {
         hot: Some(Box::new(hot)),
     };
     StoreHeartbeat {
+        versions: Default::default(),
         is_slow: false,
         store: StoreId(1),
         incarnation: 77,
@@ -306,10 +307,12 @@ fn placement_messages() -> Vec<Seed> {
         client: Proof::Login((1, 2)),
     };
     let registered = placement::RegisterResponse {
+        version: Default::default(),
         cluster: ClusterId(8),
         store: StoreId(1),
     };
     let joined = placement::JoinResponse {
+        version: Default::default(),
         cluster: ClusterId(8),
         member: MemberId(1),
     };
@@ -335,11 +338,15 @@ fn placement_messages() -> Vec<Seed> {
                 from: Some(version),
             },
         ),
-        message("map-event", "", &Ok::<_, placement::Error>(event)),
+        message("watch-map-response", "", &Ok::<_, placement::Error>(event)),
         message("join", "", &join()),
         message("join-response", "", &Ok::<_, placement::Error>(joined)),
-        message("member-status", "", &status),
-        message("access", "", &AccessUpdate::Rules(access.rules)),
+        message("member-probe-response", "", &status),
+        message(
+            "watch-access-response",
+            "",
+            &AccessUpdate::Rules(access.rules),
+        ),
         message("change-access", "", &change),
     ]
 }
@@ -387,8 +394,9 @@ fn steps() -> Vec<Seed> {
             request: Box::new(recover),
         },
     ];
-    let step = message("step", "", &steps[2]);
+    let step = message("step", "", &(StoreId(1), &steps[2]));
     let response = StoreHeartbeatResponse {
+        version: Default::default(),
         is_behind_relays: false,
         auth_required: Some(false),
         needs_full: true,
@@ -468,12 +476,15 @@ fn stores() -> Vec<Seed> {
         message(
             "recovery-status",
             "",
-            &recovery::RecoveryStatusRequest {
-                ranges: vec![RangeId(5)],
-            },
+            &(
+                StoreId(1),
+                recovery::RecoveryStatusRequest {
+                    ranges: vec![RangeId(5)],
+                },
+            ),
         ),
         message("recovery-status-response", "", &recovery_status),
-        message("hibernate", "", &hibernate),
+        message("hibernate", "", &(StoreId(2), hibernate)),
         message("hibernate-response", "", &response),
         message("ping-response", "", &ping_response),
         message("support", "", &support_request),

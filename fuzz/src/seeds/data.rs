@@ -32,7 +32,7 @@ pub(super) fn message<T: Serialize + Debug>(kind: &str, variant: &str, message: 
 }
 
 pub(super) fn encoded(kind: &str, variant: &str, body: &[u8]) -> Seed {
-    let selector = MESSAGES.iter().position(|(name, _)| *name == kind);
+    let selector = MESSAGES.iter().position(|message| message.name == kind);
     let selector = selector.unwrap_or_else(|| panic!("unknown message type {kind}"));
     let input = [&[selector as u8], body].concat();
     Seed::new("messages", &format!("{kind}{variant}"), input)
@@ -287,11 +287,11 @@ fn feeds() -> Vec<Seed> {
     };
     vec![
         message("feed-poll", "", &poll),
-        message("feed-poll-response", "", &polled),
+        message("feed-poll-response", "", &Some(polled)),
         message("feed", "", &request),
         message("feed-response", "", &response),
-        message("subscribe", "", &update),
-        message("feed-notice", "", &FeedNotice::Changed(changed)),
+        message("subscription", "", &update),
+        message("subscribe-response", "", &FeedNotice::Changed(changed)),
     ]
 }
 

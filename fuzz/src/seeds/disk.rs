@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use holdfast_api::settings::Settings;
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
 use holdfast_common::proto::rollback::IdWatermarks;
@@ -11,11 +10,15 @@ use holdfast_common::types::ids::{
     ClusterId, LeaseId, MemberId, RangeId, ReplicaId, SessionId, StoreId,
 };
 use holdfast_common::types::key::Span;
+use holdfast_common::types::range::Role;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_placement::fsm::command::{Command as PlacementCommand, StateChanges};
+use holdfast_placement::fsm::settings;
 use holdfast_placement::fsm::snapshot::StateSnapshot;
 use holdfast_placement::fsm::state::{ClusterState, MemberRecord, StoreIntent};
 use holdfast_placement::operator::{OperatorIntent, OperatorKind};
+use holdfast_placement::plan::Planner;
 use holdfast_raft::log::records;
 use holdfast_raft::types::{
     self, Entry, LogId, Membership, Node, Payload, SnapshotMeta, StoredMembership, Vote,
@@ -81,7 +84,7 @@ fn log() -> Vec<Seed> {
         entry("blank", Payload::Blank),
         entry(
             "command",
-            Payload::Normal(types::Command(writes(4).encode())),
+            Payload::Normal(types::Command(writes(4).encode(ClusterVersion::V0_3))),
         ),
         entry("membership", Payload::Membership(membership())),
         Seed::new("log", "vote", InputBuilder::new(log::VOTE).rest(&vote)),
@@ -215,6 +218,7 @@ fn commit_merge() -> Command {
 
 pub(super) fn range_row() -> RangeRow {
     RangeRow {
+        version: ClusterVersion::V0_3,
         sequencer: None,
         replica: ReplicaId(11),
         applied: Some(LogId::new_term_index(3, 900)),
@@ -269,7 +273,7 @@ fn outcomes() -> Bytes {
 /// Returns an idempotency row for a client that numbers its idempotency keys.
 fn idempotency_row() -> Bytes {
     let outcome = WriteOutcome::Created(NOW);
-    proto::encode(&(99_u128, NOW_MS, NOW_MS + 60_000, 5_u64, outcome))
+    proto::ROW.encode(&(99_u128, NOW_MS, NOW_MS + 60_000, 5_u64, outcome))
 }
 
 fn store_rows() -> Vec<Seed> {
@@ -281,21 +285,35 @@ fn store_rows() -> Vec<Seed> {
         .number(1)
         .byte(4);
     let span = range_row().span;
-    let destroy_intent = proto::encode(&Some(&span));
-    let recovery_intent = proto::encode(&(ReplicaId(11), ReplicaId(14), descriptor().epoch, span));
+    let destroy_intent = proto::ROW.encode(&Some(&span));
+    let recovery_intent =
+        proto::ROW.encode(&(ReplicaId(11), ReplicaId(14), descriptor().epoch, span));
     let identity = concat!(
-        r#"{"format":9,"name":"s1","directory":123,"#,
+        r#"{"format":11,"version":{"active":[0,3],"required":[0,3]},"#,
+        r#""name":"s1","directory":123,"#,
         r#""cluster":8,"store":1,"inode":77,"checksum":9}"#
     )
     .as_bytes();
     vec![
-        seed("writes", store::COMMAND, &writes(4).encode()),
-        seed("split", store::COMMAND, &split().encode()),
-        seed("commit-merge", store::COMMAND, &commit_merge().encode()),
+        seed(
+            "writes",
+            store::COMMAND,
+            &writes(4).encode(ClusterVersion::V0_3),
+        ),
+        seed(
+            "split",
+            store::COMMAND,
+            &split().encode(ClusterVersion::V0_3),
+        ),
+        seed(
+            "commit-merge",
+            store::COMMAND,
+            &commit_merge().encode(ClusterVersion::V0_3),
+        ),
         seed(
             "freeze",
             store::COMMAND,
-            &Command::Freeze { bounds: 4 }.encode(),
+            &Command::Freeze { bounds: 4 }.encode(ClusterVersion::V0_3),
         ),
         seed("range-row", store::RANGE_ROW, &range_row().encode()),
         seed("record", store::RECORD, &record()),
@@ -333,7 +351,9 @@ fn ranges() -> Vec<Seed> {
             .section(&record())
     };
     let command = |builder: InputBuilder, command: Command| {
-        builder.byte(range::COMMAND).section(&command.encode())
+        builder
+            .byte(range::COMMAND)
+            .section(&command.encode(ClusterVersion::V0_3))
     };
     let busy = [writes(4), writes(4), split(), writes(5)];
     let merging = [
@@ -412,25 +432,18 @@ fn placement_commands() -> Vec<PlacementCommand> {
     };
     let mut new_store = register();
     new_store.identity = None;
-    let start = |kind| PlacementCommand::StartOperator {
-        intent: OperatorIntent {
-            range: RangeId(1),
-            kind,
-            source: "admin".to_owned(),
-            reason: "asked".to_owned(),
-        },
-        now_ms: 5,
-    };
     let mut observed = descriptor();
     (observed.id, observed.span) = (RangeId(1), Span::everything());
     for (replica, id) in observed.replicas.iter_mut().zip(2..) {
-        replica.id = ReplicaId(id);
+        (replica.id, replica.role) = (ReplicaId(id), Role::Voter);
     }
-    vec![
+    let mut commands = vec![
         PlacementCommand::Bootstrap {
+            version: ClusterVersion::V0_3,
             cluster: ClusterId(8),
             member_id: MemberId(1),
             member: founder,
+            settings: settings::initial(MemberId(1)),
         },
         PlacementCommand::RegisterStore {
             store: new_store,
@@ -446,38 +459,52 @@ fn placement_commands() -> Vec<PlacementCommand> {
             now_ms: 2,
         },
         PlacementCommand::UpdateRanges(vec![observed]),
-        start(OperatorKind::Split { at: vec![key("c")] }),
-        start(OperatorKind::AddReplica { to: StoreId(1) }),
+    ];
+
+    let mut state = ClusterState::default();
+    for command in &commands {
+        state.apply(command, &mut StateChanges::default());
+    }
+    let mut planner = Planner::new(&state);
+    let split = OperatorIntent {
+        range: RangeId(1),
+        kind: OperatorKind::Split { at: vec![key("c")] },
+        source: "admin".to_owned(),
+        reason: "asked".to_owned(),
+    };
+    planner.add(&split).expect("the range is idle");
+    commands.extend(planner.finish(5));
+
+    commands.extend([
         PlacementCommand::SetStoreIntent {
             store: StoreId(1),
             intent: StoreIntent::Draining,
         },
         PlacementCommand::UpdateSettings {
             expected_version: 0,
-            settings: Settings::default(),
+            settings: [("schedulers.hot".to_owned(), "false".to_owned())].into(),
         },
         PlacementCommand::RemoveMember {
             name: "p2".to_owned(),
         },
-    ]
-    .into_iter()
-    .chain(
+    ]);
+    commands.extend(
         (1..)
             .zip(access_changes())
             .map(|(nonce, it)| PlacementCommand::ChangeAccess(it.into(), (1, nonce))),
-    )
-    .collect()
+    );
+    commands
 }
 
 fn placement_seeds() -> Vec<Seed> {
     let append_commands = |builder: InputBuilder| {
         let placement_commands = placement_commands().into_iter();
         placement_commands.fold(builder, |builder, command| {
-            builder.section(&proto::encode(&command))
+            builder.section(&proto::LOG.encode(&command))
         })
     };
     let mut state = ClusterState::default();
-    for command in placement_commands().iter().take(9) {
+    for command in placement_commands().iter().take(8) {
         state.apply(command, &mut StateChanges::default());
     }
     let meta = SnapshotMeta {

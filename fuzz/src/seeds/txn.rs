@@ -9,6 +9,7 @@ use holdfast_common::proto::txn::{
 };
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Span;
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_store::fsm::command::{Command, Write};
 use holdfast_store::fsm::range_row::RangeRow;
 use holdfast_store::fsm::transactions::{Lock, TxnWatermarks};
@@ -139,7 +140,7 @@ fn writes(bounds: u64) -> Command {
 
 /// Returns the row of a span lock that ends at "g".
 fn lock(start: &'static [u8]) -> Bytes {
-    proto::encode(&Lock {
+    proto::ROW.encode(&Lock {
         txn: TXN,
         anchor: key("a"),
         revision: NOW,
@@ -156,7 +157,7 @@ fn decision() -> Bytes {
         key: key("z"),
         kind: kv::ActionKind::Delete,
     };
-    proto::encode(&(true, NOW, vec![(0_u32, delete)]))
+    proto::ROW.encode(&(true, NOW, vec![(0_u32, delete)]))
 }
 
 fn rows() -> Vec<Seed> {
@@ -177,7 +178,7 @@ fn rows() -> Vec<Seed> {
         seed(
             "steps",
             InputBuilder::new(store::COMMAND),
-            &writes(4).encode(),
+            &writes(4).encode(ClusterVersion::V0_3),
         ),
         seed(
             "range-row-marked",
@@ -209,7 +210,9 @@ fn range_seed() -> Seed {
         .number(TXN.router + 1)
         .section(&decision());
     let command = |builder: InputBuilder, command: Command| {
-        builder.byte(range::COMMAND).section(&command.encode())
+        builder
+            .byte(range::COMMAND)
+            .section(&command.encode(ClusterVersion::V0_3))
     };
     let log = [writes(4), split(), writes(5)];
     Seed::new(

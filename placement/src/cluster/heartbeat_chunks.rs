@@ -88,6 +88,7 @@ mod tests {
             served: None,
         };
         StoreHeartbeat {
+            versions: Default::default(),
             is_slow: false,
             store: STORE,
             incarnation: 1,

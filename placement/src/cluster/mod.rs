@@ -12,4 +12,5 @@ pub(crate) mod routers;
 pub(crate) mod rule_status;
 mod sequencer;
 pub(crate) mod unknown_stores;
+pub(crate) mod upgrade;
 pub mod view;

@@ -13,8 +13,9 @@ use holdfast_common::proto::placement::{
     Capacity, LeaderStats, ReplicaReport, StoreHeartbeat, StoreStopping, Utilization,
 };
 use holdfast_common::proto::router::RouterHeartbeat;
-use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{MemberId, RangeId, ReplicaId, StoreId};
 use holdfast_common::types::load::Load;
+use holdfast_common::types::version::VersionReport;
 
 use super::lag::LagTracker;
 use super::links::BrokenLinks;
@@ -50,6 +51,8 @@ pub struct StoreReports {
     stopping: BTreeMap<StoreId, u64>,
     /// Arrival time and content of each router's latest heartbeat, by address.
     pub(crate) routers: BTreeMap<String, (Millis, RouterHeartbeat)>,
+    /// Arrival time and content of each placement member's latest report.
+    pub(crate) members: BTreeMap<MemberId, (Millis, VersionReport)>,
     /// Arrival time of the latest heartbeat that another router at the same address has replaced.
     pub(super) replaced_router_seen_at: Option<Millis>,
     /// Voters that are behind their leaders.
@@ -81,6 +84,8 @@ pub struct StoreReport {
     pub utilization: Utilization,
     /// True if the disk does not keep up with the Raft log.
     pub is_slow: bool,
+    /// The store's release and versions.
+    pub versions: VersionReport,
     /// The latest report of each replica.
     pub replicas: BTreeMap<ReplicaId, ReplicaReport>,
 }
@@ -157,6 +162,7 @@ impl StoreReports {
             (heartbeat.sequence, now, heartbeat.capacity);
         store.utilization = heartbeat.utilization;
         store.is_slow = heartbeat.is_slow;
+        store.versions.clone_from(&heartbeat.versions);
         effects.needs_full = !store.complete;
         for removed in &heartbeat.removed_replicas {
             store.replicas.remove(removed);
@@ -501,6 +507,7 @@ mod tests {
         replicas: Vec<ReplicaReport>,
     ) -> StoreHeartbeat {
         StoreHeartbeat {
+            versions: Default::default(),
             is_slow: false,
             store,
             incarnation,

@@ -11,6 +11,7 @@ use holdfast_common::types::role::Role;
 
 use super::member::Member;
 use crate::cluster::view::ClusterView;
+use crate::fsm::access::validate;
 use crate::fsm::command::{Command, PlacementResult};
 
 /// Maximum time that a change waits for the routers, and the interval at which it checks them.
@@ -24,6 +25,9 @@ pub(crate) async fn commit(
     change: &AccessChange,
     nonce: u64,
 ) -> Result<Result<u64, AccessError>, Error> {
+    if let Err(error) = validate(change) {
+        return Ok(Err(error));
+    }
     let command = Command::ChangeAccess(Box::new(change.clone()), (clock::wall_ms(), nonce));
     let PlacementResult::Access(result) = member.group.propose(&command).await? else {
         return Err(Error::Unavailable("unexpected command result".to_owned()));

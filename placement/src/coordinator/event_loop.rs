@@ -31,14 +31,16 @@ use super::reconcile::ConfChangeInFlight;
 use super::{reconcile, replica_checker};
 use crate::cluster::lag::LagTracker;
 use crate::cluster::load_history::LoadHistory;
+use crate::cluster::upgrade;
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::execution::step::next_command;
 use crate::execution::{self, OperatorProgress, check_progress};
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
 use crate::metrics::{METRICS, WorkKind};
-use crate::operator::{Operator, OperatorIntent, OperatorStatus};
-use crate::schedule::controller::SchedulerPass;
+use crate::operator::{Operator, OperatorStatus};
+use crate::plan::Planner;
+use crate::schedule::controller::{ReviewedProposal, SchedulerPass};
 use crate::schedule::decision::DecisionOutcome;
 use crate::schedule::{interval, store_load};
 
@@ -69,6 +71,9 @@ const MAX_DESCRIPTORS_PER_COMMAND: usize = 512;
 
 /// Maximum number of steps that an operator advances before new reports are processed.
 const MAX_ADVANCE_ROUNDS: usize = 16;
+
+/// Maximum number of times that operators are planned, if the state changes each time.
+const MAX_PLAN_ATTEMPTS: usize = 16;
 
 /// Runs the coordinator whenever this member is the Raft leader, until `shutdown`.
 pub async fn run(member: Arc<Member>, shutdown: CancellationToken) {
@@ -179,6 +184,7 @@ async fn coordinate(member: &Arc<Member>) {
         // Operators are checked against the map, and the schedulers skip ranges that have an
         // operator. This order lets one pass react to a report completely.
         let round = async {
+            advance_upgrade(member, &leader).await?;
             update_range_map(member, &leader).await?;
             advance_operators(member, &leader).await?;
             if is_due(&mut last_scheduled, schedule_interval) {
@@ -261,6 +267,9 @@ fn reconcile_reports(member: &Member, leader: &LeaderState) {
     reports
         .routers
         .retain(|address, _| state.routers.contains_key(address));
+    reports
+        .members
+        .retain(|id, _| state.members.contains_key(id));
     reports.retain_ranges(|range| state.map.get(range).is_some());
     let present: BTreeSet<StoreId> = state.present_stores().map(|store| store.id).collect();
     reports.retain_stores(|store| present.contains(&store));
@@ -273,6 +282,19 @@ fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {
         *last = Some(now);
     }
     due
+}
+
+/// Raises the cluster version if the reports allow it.
+async fn advance_upgrade(member: &Member, leader: &LeaderState) -> Result<(), Error> {
+    let supported = member.client.versions().supported();
+    let Some(next) = member.with_view(leader, |view| upgrade::next_state(view, supported)) else {
+        return Ok(());
+    };
+    failpoint::reached(failpoint::CrashPoint::UpgradeFenced);
+    member.group.propose(&Command::RaiseVersion(next)).await?;
+    failpoint::reached(failpoint::CrashPoint::UpgradeActivated);
+    tracing::info!(%next.active, %next.required, "committed a later cluster version");
+    Ok(())
 }
 
 /// Proposes the reported descriptors that are newer than the range map.
@@ -356,6 +378,37 @@ fn check_operators(
     statuses
 }
 
+/// Starts the operators that `plan` adds, with one command. Calls `plan` again if the state changes
+/// in between, and returns its last result.
+///
+/// # Errors
+/// Fails if the command could not be committed.
+pub async fn start_operators<T>(
+    member: &Member,
+    leader: &LeaderState,
+    plan: impl Fn(&mut Planner<'_>) -> T,
+) -> Result<T, Error> {
+    // Every start makes all other plans stale, so concurrent callers take turns.
+    let turn = leader.ended.run_until_cancelled(leader.planning.lock());
+    let _turn = turn.await.ok_or(Error::NotProposed)?;
+    for _ in 0..MAX_PLAN_ATTEMPTS {
+        let (result, command) = {
+            let state = member.state();
+            let mut planner = Planner::new(&state);
+            (plan(&mut planner), planner.finish(clock::wall_ms()))
+        };
+        let Some(command) = command else {
+            return Ok(result);
+        };
+        if member.group.propose(&command).await? == PlacementResult::Applied(true) {
+            return Ok(result);
+        }
+    }
+    Err(Error::Unavailable(
+        "the cluster kept changing while the operator was planned; retry".to_owned(),
+    ))
+}
+
 /// Ends an operator with `status`.
 ///
 /// # Errors
@@ -412,10 +465,8 @@ async fn reassign_initial_range(member: &Member, leader: &LeaderState) -> Result
     let Some(intent) = member.with_view(leader, execution::reassign_initial_range) else {
         return Ok(());
     };
-    let reason = intent.reason.clone();
-    let now_ms = clock::wall_ms();
-    let command = Command::StartOperator { intent, now_ms };
-    if let PlacementResult::Started(Ok(operator)) = member.group.propose(&command).await? {
+    if let Ok(operator) = start_operators(member, leader, |planner| planner.add(&intent)).await? {
+        let reason = &intent.reason;
         tracing::warn!(%operator, reason, "reassigned creation of an initial range to another \
             store");
     }
@@ -458,36 +509,36 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
         }
     }
 
-    for reviewed in proposals {
-        let outcome = match reviewed.result {
-            Ok(intent) => start_operator(member, intent, settings_version).await?,
-            Err(reason) => DecisionOutcome::Rejected(reason),
-        };
+    let outcomes = start_operators(member, leader, |planner| {
+        let plan = |reviewed| plan_proposal(planner, reviewed, settings_version);
+        proposals.iter().map(plan).collect::<Vec<_>>()
+    })
+    .await?;
+    for (reviewed, outcome) in proposals.into_iter().zip(outcomes) {
+        if let DecisionOutcome::Started(_) = outcome {
+            failpoint::reached(failpoint::CrashPoint::OperatorStarted);
+        }
         let (decisions, now_ms) = (&mut leader.scheduling.lock().decisions, clock::wall_ms());
         decisions.record(reviewed.scheduler, reviewed.proposal, outcome, now_ms);
     }
     Ok(schedule_interval)
 }
 
-async fn start_operator(
-    member: &Member,
-    intent: OperatorIntent,
+/// Plans a proposal from a scheduler pass that began at `settings_version`. A scheduler must start
+/// nothing once it is reported as disabled, so later settings reject the proposal.
+fn plan_proposal(
+    planner: &mut Planner<'_>,
+    reviewed: &ReviewedProposal,
     settings_version: u64,
-) -> Result<DecisionOutcome, Error> {
-    let command = Command::StartScheduled {
-        intent,
-        now_ms: clock::wall_ms(),
-        settings_version,
-    };
-    Ok(match member.group.propose(&command).await? {
-        PlacementResult::Started(Ok(id)) => {
-            failpoint::reached(failpoint::CrashPoint::OperatorStarted);
-            DecisionOutcome::Started(id)
+) -> DecisionOutcome {
+    let started = match &reviewed.result {
+        Err(reason) => Err(reason.clone()),
+        Ok(_) if planner.state.settings_version != settings_version => {
+            Err("the settings changed".to_owned())
         }
-        PlacementResult::Started(Err(error)) => DecisionOutcome::Rejected(error.to_string()),
-        PlacementResult::Applied(false) => DecisionOutcome::Rejected("the settings changed".into()),
-        other => DecisionOutcome::Rejected(format!("unexpected command result: {other:?}")),
-    })
+        Ok(intent) => planner.add(intent).map_err(|error| error.to_string()),
+    };
+    started.map_or_else(DecisionOutcome::Rejected, DecisionOutcome::Started)
 }
 
 /// Returns the decommissioning or lost stores that can be removed: the map has no replica on them,
@@ -595,5 +646,24 @@ async fn on_step_rejected(
     if let Err(error) = end_operator(member, leader, &operator, status).await {
         tracing::debug!(%error, "failed to record step rejection; will resend the step");
         leader.scheduling.lock().sent_steps.remove(&id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schedule::OperatorController;
+    use crate::tests::mock_cluster::MockCluster;
+
+    #[test]
+    fn proposal_from_older_settings_starts_nothing() {
+        let mut cluster = MockCluster::new(&["a", "b"]);
+        cluster.state.settings_version = 5;
+        let reviewed = OperatorController::default().run_schedulers(&cluster.view());
+        for (settings_version, starts) in [(4, false), (5, true)] {
+            let mut planner = Planner::new(&cluster.state);
+            plan_proposal(&mut planner, &reviewed[0], settings_version);
+            assert_eq!(planner.finish(0).is_some(), starts);
+        }
     }
 }

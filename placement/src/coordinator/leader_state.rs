@@ -47,6 +47,8 @@ pub struct LeaderState {
     /// Chunks of heartbeats that are not complete yet.
     heartbeat_chunks: Mutex<HeartbeatChunks>,
     pub(crate) scheduling: Mutex<SchedulingState>,
+    /// Held from the planning of operators until their command is applied.
+    pub(crate) planning: tokio::sync::Mutex<()>,
     /// Load per range since this leadership began.
     pub(crate) heatmap: Mutex<Heatmap>,
     /// Replicas whose latest report may be newer than the range map.
@@ -174,6 +176,7 @@ impl LeaderState {
                 settings.history_retention_bytes
             },
             ids: state.watermarks(),
+            version: state.version,
             auth_required: member.is_auth_required(&view),
         };
 

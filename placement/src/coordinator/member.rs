@@ -254,19 +254,25 @@ impl Member {
     /// responds. The local Raft state is not enough: it names the last leader even after that
     /// leader has failed or has removed this member.
     pub(crate) async fn confirm_membership(&self) -> Option<bool> {
-        if self.leader_state().is_ok() {
+        if let Ok(leader) = self.leader_state() {
+            let report = (self.now(), self.client.versions().report());
+            leader.reports.lock().members.insert(self.id, report);
             return Some(true);
         }
         let leader = self.group.address(self.group.leader()?)?;
         let method = method::PLACEMENT_IS_MEMBER;
-        let call = self.call(&leader, method, &self.id, READINESS_TIMEOUT);
+        let request = (self.id, self.client.versions().report());
+        let call = self.call(&leader, method, &request, READINESS_TIMEOUT);
         let response: Result<bool, Error> = proto::decode(&call.await.ok()?).ok()?;
         response.ok()
     }
 
-    /// Keeps recording the last contact with a leader.
+    /// Keeps recording the last contact with a leader, and the applied cluster version.
     pub(crate) async fn track_leader_contact(&self) -> Infallible {
         loop {
+            if self.state().cluster.is_some() {
+                self.client.versions().learn(self.state().version);
+            }
             if self.confirm_membership().await == Some(true) {
                 *self.confirmed_at.write() = Some(clock::now());
             }

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use holdfast_api::upgrade::UpgradeState;
 use holdfast_common::env::clock;
 use holdfast_common::telemetry::scoped::GaugeGuard;
 use holdfast_common::types::ids::RangeId;
 
 use crate::cluster::health::{self, ClusterHealth};
+use crate::cluster::upgrade;
 use crate::cluster::view::{ClusterView, StoreHealth, store_state};
 use crate::fsm::state::{BackupStatus, StoreRecord};
 use crate::metrics::{Direction, FinalState, METRICS, Resource, ScoreKind, VoterCount};
@@ -41,6 +43,7 @@ pub(crate) fn reset_leader_gauges() {
         &METRICS.backup_age,
         &METRICS.backup_continuous,
         &METRICS.spreading,
+        &METRICS.upgrade_unfinished,
     ];
     single
         .into_iter()
@@ -90,6 +93,16 @@ pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
     METRICS
         .spreading
         .set(u8::from(view.reports.history.is_spreading()));
+
+    let status = upgrade::status(view);
+    let is_unfinished = status.state != UpgradeState::Current;
+    METRICS.upgrade_unfinished.set(u8::from(is_unfinished));
+    gauges.push(
+        METRICS
+            .cluster_version
+            .with(status.cluster_version)
+            .export(1),
+    );
 
     // A new leader knows no range leaders until stores report, which says nothing about range
     // health.

@@ -11,8 +11,8 @@ mod tests;
 use holdfast_common::types::range::Descriptor;
 
 use crate::cluster::view::{ClusterView, Millis};
-use crate::fsm::plan::bootstrap;
 use crate::operator::{Operator, OperatorIntent, OperatorStatus, OperatorStep};
+use crate::plan::bootstrap;
 
 /// Time for which a step waits for a store that seems to have stopped. The store may have just
 /// restarted and not sent a heartbeat yet.

@@ -5,6 +5,7 @@
 //! authenticate while authentication is on.
 
 use std::collections::VecDeque;
+use std::slice::from_ref;
 
 use holdfast_common::proto;
 use holdfast_common::proto::access::{
@@ -320,10 +321,6 @@ impl AccessControl {
             keys.span().is_some(),
             "the key must be non-empty, and less than the end of the range",
         )?;
-        check(
-            keys.key.len().max(keys.range_end.len()) <= MAX_KEY_BYTES,
-            "the bounds of a permission can have at most 4,096 bytes",
-        )?;
 
         let role = self.role(name)?;
         match role.permissions.iter_mut().find(|it| it.keys == *keys) {
@@ -349,10 +346,6 @@ impl AccessControl {
             (1..=MAX_CREDENTIAL_NAME_BYTES).contains(&new.name.len())
                 && new.name.bytes().all(is_name_byte),
             "name must be 1 to 128 letters, digits, dots, dashes or underscores",
-        )?;
-        check(
-            without_secrets(&new.name) == new.name,
-            "name looks like a token, which the audit log would redact",
         )?;
         if let Authenticator::Certificate(name) = &new.authenticator {
             check(
@@ -473,6 +466,32 @@ impl AccessControl {
     }
 }
 
+/// Checks the limits that other modules define. The leader calls this before it proposes a change,
+/// so that apply does not depend on them.
+pub(crate) fn validate(change: &AccessChange) -> Result {
+    let (credentials, permissions): (&[Credential], &[Permission]) = match change {
+        AccessChange::AddRole(_, permissions) => (&[], permissions),
+        AccessChange::GrantPermission(_, permission) => (&[], from_ref(permission)),
+        AccessChange::AddCredential(credential) => (from_ref(credential), &[]),
+        AccessChange::AddCredentialWithUser(credential, permissions) => {
+            (from_ref(credential), permissions.as_deref().unwrap_or(&[]))
+        }
+        AccessChange::RestoreUser(_, _, credentials) => (credentials, &[]),
+        _ => return Ok(()),
+    };
+    check(
+        credentials
+            .iter()
+            .all(|it| without_secrets(&it.name) == it.name),
+        "name looks like a token, which the audit log would redact",
+    )?;
+    let mut keys = permissions.iter().map(|it| &it.keys);
+    check(
+        keys.all(|keys| keys.key.len().max(keys.range_end.len()) <= MAX_KEY_BYTES),
+        "the bounds of a permission can have at most 4,096 bytes",
+    )
+}
+
 fn is_token(credential: &Credential) -> bool {
     matches!(credential.authenticator, Authenticator::Token(_))
 }
@@ -534,6 +553,7 @@ pub(crate) mod tests {
     }
 
     fn apply(access: &mut AccessControl, change: AccessChange) -> Result<u64> {
+        validate(&change)?;
         access.apply(&change, (1, clock::random_id()))
     }
 

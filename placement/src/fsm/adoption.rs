@@ -37,7 +37,6 @@ impl ClusterState {
     pub(super) fn adopt(&mut self, first_id: u64) {
         self.next_ids.store = first_id;
         self.next_ids.range_or_replica = first_id;
-        self.settings.schedulers = Schedulers::OFF;
         self.access = AccessControl::starting_after(first_id);
     }
 
@@ -84,11 +83,14 @@ mod tests {
     use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId};
     use holdfast_common::types::key::Span;
     use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
+    use holdfast_common::types::version::ClusterVersion;
 
     use super::*;
     use crate::fsm::command::{Command, PlacementResult, StateChanges};
     use crate::fsm::member_slot::MemberSlot;
+    use crate::fsm::settings;
     use crate::fsm::state::MemberRecord;
+    use crate::plan::Planner;
     use crate::tests::mock_cluster::register;
 
     const CLUSTER: ClusterId = ClusterId(7);
@@ -117,9 +119,11 @@ mod tests {
         apply(
             &mut state,
             Command::Bootstrap {
+                version: ClusterVersion::V0_3,
                 cluster: CLUSTER,
                 member_id,
                 member: bootstrap_member,
+                settings: settings::initial(member_id),
             },
         );
         state
@@ -159,12 +163,10 @@ mod tests {
             "different data directory"
         );
         assert_eq!(join(&mut state, 8, None), Ok(NOW + 1));
-        assert_eq!(
-            state.operators.running_len(),
-            0,
-            "the first range is not created again"
-        );
-        assert_eq!(state.next_ids.allocate(), NOW);
+        let mut planner = Planner::new(&state);
+        planner.add_initial_ranges();
+        assert_eq!(planner.finish(0), None, "no range is created again");
+        assert_eq!(state.next_ids.range_or_replica, NOW);
     }
 
     #[test]

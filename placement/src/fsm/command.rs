@@ -5,8 +5,11 @@
 //! command and the state. Timestamps in commands are for display only. Any command may be proposed
 //! twice (after a lost response or a leader change); the duplicate either has no effect or is
 //! rejected.
+//!
+//! Members may run different releases, so a change to these rules or their limits must depend on
+//! the state's version. Policy therefore belongs on the leader: it plans operators and validates
+//! settings and placement rules. Apply reads no setting.
 
-use holdfast_api::settings::Settings;
 use holdfast_common::proto::access::{AccessChange, AccessError, Generation};
 use holdfast_common::proto::placement::{
     Error, JoinRequest, JoinResponse, MemberKind, RegisterRequest, RegisterResponse,
@@ -14,18 +17,18 @@ use holdfast_common::proto::placement::{
 use holdfast_common::proto::rollback::IdWatermarks;
 use holdfast_common::types::ids::{ClusterId, MemberId, OperatorId, RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
+use holdfast_common::types::version::{ClusterVersion, VersionState};
 use serde::{Deserialize, Serialize};
 
 use super::member_slot::MemberSlot;
-use super::plan::{self, bootstrap};
+use super::operator_start::Plan;
 use super::rules::{Rule, RuleError, Rules};
+use super::settings::SettingValues;
 use super::state::{
     BackupStatus, ClusterState, IdCounters, MemberRecord, RestoreRecord, RouterRecord, StoreIntent,
     StoreRecord,
 };
-use crate::operator::{
-    FIRST_RANGE, Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, SYSTEM_RANGE,
-};
+use crate::operator::OperatorStatus;
 
 /// Maximum number of registered routers.
 pub(crate) const MAX_ROUTERS: usize = 4_096;
@@ -45,6 +48,10 @@ pub enum Command {
         member_id: MemberId,
         /// The bootstrapping member.
         member: MemberRecord,
+        /// The first settings.
+        settings: SettingValues,
+        /// The first cluster version.
+        version: ClusterVersion,
     },
     /// Admits a placement member, or updates its addresses.
     AdmitMember(JoinRequest),
@@ -62,13 +69,8 @@ pub enum Command {
     },
     /// Merges range descriptors reported by replicas into the map.
     UpdateRanges(Vec<Descriptor>),
-    /// Starts an operator.
-    StartOperator {
-        /// The requested change.
-        intent: OperatorIntent,
-        /// Wall-clock time in milliseconds.
-        now_ms: u64,
-    },
+    /// Starts operators, unless their plan is stale.
+    StartOperators(Plan),
     /// Marks an operator step as finished.
     AdvanceOperator {
         /// The operator.
@@ -100,7 +102,7 @@ pub enum Command {
         /// The version that the new settings are based on.
         expected_version: u64,
         /// The new settings, already validated.
-        settings: Settings,
+        settings: SettingValues,
     },
     /// Changes the access rules. Has the time and the nonce of the change.
     ChangeAccess(Box<AccessChange>, Generation),
@@ -148,16 +150,8 @@ pub enum Command {
     DeleteRule(String),
     /// Records a completed backup.
     ReportBackup(BackupStatus),
-    /// Like `StartOperator`, but the result is [`PlacementResult::Applied`] with false if the
-    /// settings have changed. A scheduler thus starts nothing once it is reported as disabled.
-    StartScheduled {
-        /// The proposed change.
-        intent: OperatorIntent,
-        /// Wall-clock time in milliseconds.
-        now_ms: u64,
-        /// The version of the settings at the start of the scheduler pass.
-        settings_version: u64,
-    },
+    /// Raises the cluster version to at least this state.
+    RaiseVersion(VersionState),
 }
 
 /// Result of applying a [`Command`].
@@ -169,11 +163,10 @@ pub enum PlacementResult {
     Joined(Result<JoinResponse, Error>),
     /// Result of `RegisterStore`.
     Registered(Result<RegisterResponse, Error>),
-    /// Result of `StartOperator`.
-    Started(Result<OperatorId, PlanError>),
     /// Result of `EndOperator`, `RemoveMember`, `SetStoreIntent` and `MarkStoreLost`: true if the
     /// target exists and the change is allowed. For `ReserveMembers`: true if the slots were free.
     /// For `UpdateSettings`: true if the version matched.
+    /// For `StartOperators`: false if the plan was stale.
     /// For `RegisterRouter`: false if there are too many routers.
     Applied(bool),
     /// Result of `ChangeAccess`: the ID of a new user or credential, or else 0.
@@ -204,12 +197,6 @@ impl IdCounters {
         let mut ids = replicas.chain([descriptor.id.0]);
         ids.all(|id| (1..self.range_or_replica).contains(&id))
     }
-
-    /// Returns a new range or replica ID.
-    pub(super) fn allocate(&mut self) -> u64 {
-        self.range_or_replica += 1;
-        self.range_or_replica - 1
-    }
 }
 
 impl ClusterState {
@@ -220,21 +207,29 @@ impl ClusterState {
                 cluster,
                 member_id,
                 member,
+                settings,
+                version,
             } => {
                 if self.cluster.is_none() {
+                    self.version = VersionState::at(*version);
                     self.cluster = Some(*cluster);
                     self.members.insert(*member_id, member.clone());
+                    self.settings = settings.clone().into();
                     if let generation @ 1.. = MemberSlot::generation(*member_id) {
                         self.adopt(generation);
                     }
                 }
                 PlacementResult::Done
             }
+            Command::RaiseVersion(version) => {
+                self.version = self.version.merge(*version);
+                PlacementResult::Done
+            }
             Command::AdmitMember(join) => PlacementResult::Joined(self.admit_member(join)),
             Command::RemoveMember { name } => PlacementResult::Applied(self.remove_member(name)),
             Command::RegisterStore { store, now_ms } => {
                 self.created_ms.get_or_insert(*now_ms);
-                PlacementResult::Registered(self.register_store(store, *now_ms, changes))
+                PlacementResult::Registered(self.register_store(store, changes))
             }
             Command::RegisterRouter { address, router } => {
                 PlacementResult::Applied(self.register_router(address, router))
@@ -252,16 +247,9 @@ impl ClusterState {
                 self.update_ranges(descriptors, changes);
                 PlacementResult::Done
             }
-            Command::StartScheduled {
-                settings_version, ..
-            } if *settings_version != self.settings_version => PlacementResult::Applied(false),
-            Command::StartOperator { intent, now_ms }
-            | Command::StartScheduled { intent, now_ms, .. } => {
-                let started = self.start_operator(intent, *now_ms);
-                // A rejected caller waits for the next change, so its own rejection must not wake
-                // it.
-                changes.scheduling |= started.is_ok();
-                PlacementResult::Started(started)
+            Command::StartOperators(plan) => {
+                changes.scheduling = self.start_operators(plan);
+                PlacementResult::Applied(changes.scheduling)
             }
             Command::AdvanceOperator { id, step, now_ms } => {
                 changes.scheduling = true;
@@ -391,6 +379,7 @@ impl ClusterState {
         };
 
         Ok(JoinResponse {
+            version: self.version,
             cluster,
             member: member_id,
         })
@@ -472,7 +461,6 @@ impl ClusterState {
     fn register_store(
         &mut self,
         store: &RegisterRequest,
-        now_ms: u64,
         changes: &mut StateChanges,
     ) -> Result<RegisterResponse, Error> {
         let cluster = self.check_cluster(store.identity.map(|(cluster, _)| cluster))?;
@@ -503,8 +491,11 @@ impl ClusterState {
             changes.stores.push(id);
         }
 
-        self.create_initial_ranges(id, now_ms, changes);
-        Ok(RegisterResponse { cluster, store: id })
+        Ok(RegisterResponse {
+            cluster,
+            store: id,
+            version: self.version,
+        })
     }
 
     fn set_store_intent(
@@ -617,27 +608,10 @@ impl ClusterState {
         }
     }
 
-    /// Starts the operators that create the first user range and the system range on the first
-    /// store to register. See [`bootstrap`] for when they are reassigned to another store.
-    fn create_initial_ranges(&mut self, on: StoreId, now_ms: u64, changes: &mut StateChanges) {
-        if self.next_ids.range_or_replica > 1 {
-            return;
-        }
-        changes.scheduling = true;
-        for range in [FIRST_RANGE, SYSTEM_RANGE] {
-            // The range's replica gets the next ID.
-            self.next_ids.range_or_replica = range.0 + 1;
-            let intent = bootstrap::intent(range, on, "first store registered".to_owned());
-            // Cannot fail: the range has no other operator.
-            let _ = self.start_operator(&intent, now_ms);
-        }
-    }
-
     fn update_ranges(&mut self, descriptors: &[Descriptor], changes: &mut StateChanges) {
         for descriptor in descriptors {
             // A descriptor with unallocated IDs is invalid or comes from another cluster.
-            if !self.next_ids.are_allocated(descriptor) || !bootstrap::is_expected(self, descriptor)
-            {
+            if !self.next_ids.are_allocated(descriptor) || !self.is_expected(descriptor) {
                 continue;
             }
             let update = self.map.update(descriptor);
@@ -648,55 +622,11 @@ impl ClusterState {
         }
     }
 
-    fn start_operator(
-        &mut self,
-        intent: &OperatorIntent,
-        now_ms: u64,
-    ) -> Result<OperatorId, PlanError> {
-        let running = self.operators.len_for_limit();
-        let is_limited = !intent.kind.is_irrevocable();
-        if is_limited && running >= self.settings.max_operators as usize {
-            return Err(PlanError::TooManyOperators(running));
-        }
-
-        // Plan with a copy of the counters, so that a rejected operator changes nothing.
-        let mut next = self.next_ids;
-        let steps = plan::plan(self, intent.range, &intent.kind, &mut next)?;
-
-        // Planning accepts a range that has an operator only if the new one supersedes it.
-        if let Some(previous) = self.operators.on_range(intent.range) {
-            let reason = match intent.kind {
-                OperatorKind::CreateFirst { .. } => {
-                    "target store left the cluster; reassigned to another store"
-                }
-                _ => "superseded by unsafe recovery of the range",
-            };
-            let status = OperatorStatus::Cancelled(reason.to_owned());
-            self.operators.end(previous.id, status, now_ms);
-        }
-
-        let id = OperatorId(next.operator);
-        next.operator += 1;
-        self.next_ids = next;
-        let intent = intent.clone();
-        let status = OperatorStatus::Running;
-        self.operators.start(Operator {
-            id,
-            intent,
-            steps,
-            current: 0,
-            status,
-            created_ms: now_ms,
-            ended_ms: None,
-        });
-        Ok(id)
-    }
-
-    fn update_settings(&mut self, expected_version: u64, settings: &Settings) -> bool {
+    fn update_settings(&mut self, expected_version: u64, settings: &SettingValues) -> bool {
         if expected_version != self.settings_version {
             return false;
         }
-        self.settings = settings.clone();
+        self.settings = settings.clone().into();
         self.settings_version += 1;
         true
     }
@@ -764,6 +694,7 @@ mod tests {
     use holdfast_common::types::range::{Epoch, Replica, Role};
 
     use super::*;
+    use crate::operator::{OperatorKind, PlanError};
     use crate::tests::mock_cluster::{MockCluster, recovery, register};
 
     const CLUSTER: ClusterId = ClusterId(7);
@@ -818,9 +749,11 @@ mod tests {
         let mut cluster = MockCluster::new(&[]);
         let bootstrap_member = cluster.state.members[&MemberId(1)].clone();
         cluster.apply(Command::Bootstrap {
+            version: ClusterVersion::V0_3,
             cluster: ClusterId(8),
             member_id: MemberId(2),
             member: bootstrap_member,
+            settings: SettingValues::new(),
         });
         assert_eq!(
             (cluster.state.cluster, cluster.state.members.len()),
@@ -955,21 +888,6 @@ mod tests {
     }
 
     #[test]
-    fn initial_ranges_are_planned_once() {
-        let mut cluster = MockCluster::new(&[]);
-        try_register(&mut cluster, register(1, "a")).unwrap();
-        try_register(&mut cluster, register(2, "a")).unwrap();
-        try_register(&mut cluster, register(1, "a")).unwrap();
-        let kinds: Vec<_> = cluster
-            .state
-            .operators
-            .running()
-            .map(|operator| &operator.intent.kind)
-            .collect();
-        assert_eq!(kinds, [&OperatorKind::CreateFirst { on: StoreId(1) }; 2]);
-    }
-
-    #[test]
     fn ids_are_never_reused() {
         let mut cluster = MockCluster::new(&["a"]);
         let split = || OperatorKind::Split { at: Vec::new() };
@@ -1012,25 +930,14 @@ mod tests {
     #[test]
     fn settings_update_requires_the_current_version() {
         let mut cluster = MockCluster::new(&[]);
-        let settings = Settings {
-            replication_factor: 5,
-            ..Settings::default()
-        };
-        assert_eq!(
-            cluster.apply(Command::UpdateSettings {
+        for (factor, is_applied) in [("5", true), ("1", false)] {
+            let result = cluster.apply(Command::UpdateSettings {
                 expected_version: 0,
-                settings: settings.clone()
-            }),
-            PlacementResult::Applied(true)
-        );
-        assert_eq!(
-            cluster.apply(Command::UpdateSettings {
-                expected_version: 0,
-                settings: Settings::default()
-            }),
-            PlacementResult::Applied(false)
-        );
-        assert_eq!(cluster.state.settings, settings);
+                settings: [("replication_factor".into(), factor.into())].into(),
+            });
+            assert_eq!(result, PlacementResult::Applied(is_applied));
+        }
+        assert_eq!(cluster.state.settings.replication_factor, 5);
     }
 
     #[test]
@@ -1059,44 +966,6 @@ mod tests {
             matches!(error, PlanError::RangeBusy(..)),
             "must not be rejected by the operator limit: {error}"
         );
-    }
-
-    #[test]
-    fn rejected_operator_does_not_notify_watchers() {
-        let mut cluster = MockCluster::new(&["a"]);
-        let intent = OperatorIntent {
-            range: RangeId(1),
-            kind: OperatorKind::Split { at: Vec::new() },
-            source: "test".into(),
-            reason: "requested by the test".into(),
-        };
-        let start = Command::StartOperator { intent, now_ms: 0 };
-        let notified = [(); 2].map(|()| {
-            let mut changes = StateChanges::default();
-            cluster.state.apply(&start, &mut changes);
-            changes.scheduling
-        });
-        assert_eq!(notified, [true, false]);
-    }
-
-    #[test]
-    fn proposal_from_older_settings_starts_nothing() {
-        let mut cluster = MockCluster::new(&["a"]);
-        cluster.state.settings_version = 5;
-        for (settings_version, running) in [(4, 0), (5, 1)] {
-            let intent = OperatorIntent {
-                range: RangeId(1),
-                kind: OperatorKind::Split { at: Vec::new() },
-                source: "test".into(),
-                reason: String::new(),
-            };
-            cluster.apply(Command::StartScheduled {
-                intent,
-                now_ms: 0,
-                settings_version,
-            });
-            assert_eq!(cluster.state.operators.running_len(), running);
-        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ pub(crate) mod adoption;
 pub mod command;
 pub mod map_watch;
 pub mod member_slot;
-pub mod plan;
+pub mod operator_start;
 pub mod range_map;
 pub mod rollback;
 pub mod rules;

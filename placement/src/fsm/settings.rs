@@ -1,11 +1,95 @@
-//! Patching and validation of the live cluster settings. Performs no I/O.
+//! The live cluster settings: their replicated form, patching and validation. Performs no I/O.
+//!
+//! The log and the snapshot hold named values, so adding or removing a setting changes no format.
+//! A binary keeps the names that it does not know, and ignores them.
+//!
+//! An upgrade must not change a cluster's behavior, and neither must a change of leader between two
+//! releases. A cluster therefore stores all its defaults when it is created, and a later change to
+//! a default affects only new clusters. A setting that a later release adds has no stored value, so
+//! its default must keep the earlier behavior. A setting's type never changes under the same name.
 
-use holdfast_api::settings::Settings;
+use std::collections::BTreeMap;
+use std::ops::Deref;
+
+use holdfast_api::settings::{Schedulers, Settings};
 use holdfast_common::proto::sequencer::MIN_RETENTION_SECONDS;
 use holdfast_common::text::units::Unit;
+use holdfast_common::types::ids::MemberId;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::member_slot::MemberSlot;
 use super::rules::parse_label;
+
+/// The JSON text of each setting, by dotted name (`schedulers.hot`).
+pub type SettingValues = BTreeMap<String, String>;
+
+/// The stored values. Dereferences to the [`Settings`] that this binary derives from them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "SettingValues", into = "SettingValues")]
+pub struct ReplicatedSettings {
+    values: SettingValues,
+    known: Settings,
+}
+
+impl ReplicatedSettings {
+    /// Returns the values of `settings`, and the stored ones that this binary does not know.
+    pub fn values_with(&self, settings: &Settings) -> SettingValues {
+        let mut values = self.values.clone();
+        flatten("", &json!(settings), &mut values);
+        values
+    }
+}
+
+impl From<SettingValues> for ReplicatedSettings {
+    fn from(values: SettingValues) -> Self {
+        let mut known = Settings::default();
+        for (name, text) in &values {
+            if let Ok(value) = serde_json::from_str(text) {
+                known = with_setting(&known, name, &value).unwrap_or(known);
+            }
+        }
+        Self { values, known }
+    }
+}
+
+impl From<ReplicatedSettings> for SettingValues {
+    fn from(settings: ReplicatedSettings) -> Self {
+        settings.values
+    }
+}
+
+impl Deref for ReplicatedSettings {
+    type Target = Settings;
+
+    fn deref(&self) -> &Settings {
+        &self.known
+    }
+}
+
+/// Returns the settings with which the member `founder` creates or adopts a cluster. An adoption
+/// disables all schedulers, because the cluster's own settings are lost.
+pub fn initial(founder: MemberId) -> SettingValues {
+    let mut settings = Settings::default();
+    if MemberSlot::generation(founder) > 0 {
+        settings.schedulers = Schedulers::OFF;
+    }
+    ReplicatedSettings::default().values_with(&settings)
+}
+
+fn flatten(name: &str, value: &Value, values: &mut SettingValues) {
+    if let Value::Object(table) = value {
+        for (field, value) in table {
+            flatten(
+                format!("{name}.{field}").trim_start_matches('.'),
+                value,
+                values,
+            );
+        }
+    } else {
+        values.insert(name.to_owned(), value.to_string());
+    }
+}
 
 /// Reason for rejecting a settings change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -159,10 +243,47 @@ fn merge_patch(target: &mut Value, patch: &Value) {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_api::settings::Schedulers;
+    use std::ops::DerefMut;
+
+    use holdfast_common::proto;
     use holdfast_common::proto::sequencer::DEFAULT_RETENTION_SECONDS;
 
     use super::*;
+
+    /// Lets scheduling tests change a setting without a command.
+    impl DerefMut for ReplicatedSettings {
+        fn deref_mut(&mut self) -> &mut Settings {
+            &mut self.known
+        }
+    }
+
+    #[test]
+    fn new_cluster_stores_its_defaults() {
+        let values = initial(MemberId(1));
+        assert_eq!(values["replication_factor"], "3");
+        assert_eq!(values["schedulers.hot"], "true");
+        assert_eq!(values["leader_preference"], "[]");
+        assert_eq!(*ReplicatedSettings::from(values), Settings::default());
+    }
+
+    #[test]
+    fn unknown_names_survive_a_snapshot_and_a_change() {
+        let unknown = [("later", "[1]"), ("schedulers.later", "true"), ("x.y", "{")];
+        let values = unknown.into_iter().chain([("max_operators", "7")]);
+        let values: SettingValues = values.map(|(k, v)| (k.into(), v.into())).collect();
+        let encoded = proto::encode(&ReplicatedSettings::from(values.clone()));
+        assert_eq!(encoded, proto::encode(&values));
+
+        let stored: ReplicatedSettings = proto::decode(&encoded).unwrap();
+        let settings = patched(&stored, &json!({"schedulers.hot": false})).unwrap();
+        assert_eq!(
+            (settings.max_operators, settings.replication_factor),
+            (7, 3)
+        );
+        let changed = stored.values_with(&settings);
+        assert!(unknown.iter().all(|(name, text)| changed[*name] == *text));
+        assert_eq!(*ReplicatedSettings::from(changed), settings);
+    }
 
     #[test]
     fn defaults_are_valid() {

@@ -1,12 +1,17 @@
 //! Snapshot file of the placement state. The same format is stored on disk and sent to followers.
 //!
 //! ```text
-//! "HFPLACE" version(1) length(8, LE) xxh3-64(8, LE) body
+//! "HFPLACE" format(1) length(8, LE) xxh3-64(8, LE) body
+//! body = major(1) minor(1) snapshot
 //! ```
 //!
-//! The body is a postcard-encoded [`StateSnapshot`]: the in-memory state as of one log entry. The
-//! Raft log holds the later entries. The file is replaced by renaming a complete, synced file over
-//! it, so it is never partially written. A file with a bad checksum is rejected as a whole.
+//! The snapshot is a postcard-encoded [`StateSnapshot`]: the in-memory state as of one log entry.
+//! The Raft log holds the later entries. The file is replaced by renaming a complete, synced file
+//! over it, so it is never partially written. A file with a bad checksum is rejected as a whole.
+//!
+//! The body starts with the cluster version that introduced its layout. A later version appends a
+//! section with its new fields, which the existing types skip when they are serialized. It writes
+//! that layout only once the state's version is active, and keeps reading the earlier ones.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -17,6 +22,7 @@ use bytes::Bytes;
 use holdfast_common::env::data_dir;
 use holdfast_common::proto;
 use holdfast_common::proto::raft as wire;
+use holdfast_common::types::version::{ClusterVersion, SupportedVersions, VersionError};
 use holdfast_raft::network::convert;
 use holdfast_raft::types::{SnapshotMeta, SnapshotParts, SnapshotSource, StoredMembership};
 use parking_lot::Mutex;
@@ -26,8 +32,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::state::ClusterState;
 
 const MAGIC: &[u8; 7] = b"HFPLACE";
-const FORMAT_VERSION: u8 = 6;
+const FORMAT_VERSION: u8 = 7;
 const HEADER_BYTES: usize = 24;
+
+/// The cluster version that introduced the latest layout of the body.
+const LAYOUT: ClusterVersion = ClusterVersion::V0_3;
 
 /// Maximum accepted body size. Far more than a map of a million ranges needs.
 const MAX_BODY_BYTES: u64 = 4 << 30;
@@ -56,6 +65,9 @@ pub enum Error {
         /// Description of the corruption.
         reason: String,
     },
+    /// A later release wrote the file.
+    #[error(transparent)]
+    Version(#[from] VersionError),
 }
 
 /// The replicated state and Raft membership as of one log entry.
@@ -95,7 +107,8 @@ impl StateSnapshot {
 
     /// Encodes the complete file, including the header.
     pub fn encode(&self) -> Bytes {
-        let body = proto::encode(self);
+        let body = proto::ROW.encode(self);
+        let body = [&[LAYOUT.0, LAYOUT.1], &body[..]].concat();
         let mut file = Vec::with_capacity(HEADER_BYTES + body.len());
         file.extend_from_slice(MAGIC);
         file.push(FORMAT_VERSION);
@@ -108,7 +121,7 @@ impl StateSnapshot {
     /// Reads and verifies a snapshot file.
     ///
     /// # Errors
-    /// Fails if the file is unreadable, truncated or corrupt.
+    /// Fails if the file is unreadable, truncated or corrupt, or if a later release wrote it.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let corrupt = |reason: &str| Error::Corrupt {
             path: path.to_owned(),
@@ -140,7 +153,16 @@ impl StateSnapshot {
             return Err(corrupt("length or checksum mismatch"));
         }
 
-        proto::decode(&body).map_err(|error| corrupt(&error.to_string()))
+        let (&[major, minor], body) = body
+            .split_first_chunk()
+            .ok_or_else(|| corrupt("truncated body"))?;
+        let required = ClusterVersion(major, minor);
+        if required > LAYOUT {
+            return Err(too_old(required).into());
+        }
+        proto::ROW
+            .decode(body)
+            .map_err(|error| corrupt(&error.to_string()))
     }
 }
 
@@ -211,6 +233,12 @@ impl SnapshotStore {
         *last_log_id = snapshot.applied;
         Ok(())
     }
+}
+
+/// Returns the error for data of the version `required`, which this binary cannot decode.
+pub(super) fn too_old(required: ClusterVersion) -> VersionError {
+    let binary = SupportedVersions::BINARY.newest;
+    VersionError::TooOld { binary, required }
 }
 
 fn io_error(path: &Path, source: io::Error) -> Error {
@@ -299,6 +327,18 @@ mod tests {
     fn empty_snapshot_has_no_membership() {
         let snapshot = StateSnapshot::new(&SnapshotMeta::default(), ClusterState::default());
         assert_eq!(snapshot.meta().unwrap(), SnapshotMeta::default());
+    }
+
+    #[test]
+    fn later_layout_is_not_reported_as_corrupt() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("later");
+        let mut file = sample_snapshot().encode().to_vec();
+        file[HEADER_BYTES] += 1;
+        let checksum = xxh3_64(&file[HEADER_BYTES..]);
+        file[HEADER_BYTES - 8..HEADER_BYTES].copy_from_slice(&checksum.to_le_bytes());
+        fs::write(&path, file).unwrap();
+        assert!(matches!(StateSnapshot::read(&path), Err(Error::Version(_))));
     }
 
     #[test]

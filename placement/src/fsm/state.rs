@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
+use holdfast_common::types::version::VersionState;
 use serde::{Deserialize, Serialize};
 
 use super::access::AccessControl;
 use super::range_map::RangeMap;
 use super::rules::{Rule, Rules, parse_label};
+use super::settings::ReplicatedSettings;
 use crate::operator::Operators;
 
 /// The cluster metadata that all placement members replicate.
@@ -24,6 +25,8 @@ use crate::operator::Operators;
 pub struct ClusterState {
     /// The cluster ID, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
+    /// The cluster version. It has no meaning before bootstrap.
+    pub version: VersionState,
     /// The placement members, by ID.
     pub members: BTreeMap<MemberId, MemberRecord>,
     /// IDs of removed members. They are never reused.
@@ -37,7 +40,7 @@ pub struct ClusterState {
     /// Running and recently finished operators.
     pub operators: Operators,
     /// Live settings.
-    pub settings: Settings,
+    pub settings: ReplicatedSettings,
     /// Placement rules.
     pub rules: Rules,
     /// Incremented on every change to the settings, the placement rules or the restore record.
@@ -265,6 +268,11 @@ impl ClusterState {
     /// Returns the stores that are neither removed nor lost.
     pub fn live_stores(&self) -> impl Iterator<Item = &StoreRecord> {
         self.stores.values().filter(|store| store.is_alive())
+    }
+
+    /// Returns true if a store is neither removed nor lost. A store that has left never rejoins.
+    pub(crate) fn is_live_store(&self, id: StoreId) -> bool {
+        self.stores.get(&id).is_some_and(StoreRecord::is_alive)
     }
 
     /// Returns the store with this name that is neither removed nor lost.

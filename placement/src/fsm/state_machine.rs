@@ -15,6 +15,7 @@ use holdfast_common::env::blocking;
 use holdfast_common::proto;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
+use holdfast_common::types::version::SupportedVersions;
 use holdfast_raft::types::{
     ApplyResult, Command as Encoded, LogId, Payload, Snapshot, SnapshotData, SnapshotMeta,
     StoredMembership, TimedApplyResult, TypeConfig,
@@ -113,8 +114,15 @@ impl PlacementStateMachine {
         let result = match payload {
             Payload::Blank => PlacementResult::Done,
             Payload::Normal(Encoded(bytes)) => {
-                let command: Command = proto::decode(&bytes)
-                    .map_err(|error| corrupt(&format!("entry {id}: {error}")))?;
+                let command: Command = proto::LOG.decode(&bytes).map_err(|error| {
+                    // A later version's commands follow the entry that raised the version.
+                    match applied.state.version.required {
+                        required if required > SupportedVersions::BINARY.newest => {
+                            io::Error::other(snapshot::too_old(required))
+                        }
+                        _ => corrupt(&format!("entry {id}: {error}")),
+                    }
+                })?;
                 let result = applied.state.apply(&command, &mut changes);
 
                 // The check visits every range, so it is less frequent in a large cluster.
@@ -271,6 +279,7 @@ mod tests {
     use std::path::Path;
 
     use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
+    use holdfast_common::types::version::ClusterVersion;
     use holdfast_raft::types::{Membership, Node};
 
     use super::*;
@@ -304,9 +313,11 @@ mod tests {
             is_server: false,
         };
         let bootstrap = Command::Bootstrap {
+            version: ClusterVersion::V0_3,
             cluster: ClusterId(7),
             member_id: MemberId(1),
             member: bootstrap_member,
+            settings: BTreeMap::new(),
         };
         let stores = (1..=50).map(|store_number| Command::RegisterStore {
             store: register(store_number, "a"),
@@ -316,7 +327,7 @@ mod tests {
             machine
                 .apply_entry(
                     log_id(2 + i as u64),
-                    Payload::Normal(Encoded(proto::encode(&command))),
+                    Payload::Normal(Encoded(proto::LOG.encode(&command))),
                 )
                 .unwrap();
         }
@@ -418,6 +429,18 @@ mod tests {
                 .unwrap()
                 .is_none()
         );
+    }
+
+    #[test]
+    fn command_of_a_later_version_is_not_reported_as_corrupt() {
+        use holdfast_common::types::version::VersionError;
+
+        let dir = tempfile::tempdir().unwrap();
+        let machine = open(dir.path());
+        machine.shared.0.applied.write().state.version.required = ClusterVersion(9, 0);
+        let unknown = Payload::Normal(Encoded(vec![0xff; 9].into()));
+        let error = machine.apply_entry(log_id(1), unknown).unwrap_err();
+        assert!(error.downcast::<VersionError>().is_ok());
     }
 
     #[tokio::test]

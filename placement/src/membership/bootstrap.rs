@@ -36,6 +36,7 @@ use holdfast_common::proto::placement::{
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, ClusterIdCell, Lane};
 use holdfast_common::types::ids::{ClusterId, MemberId};
+use holdfast_common::types::version::{VersionError, VersionState};
 use parking_lot::RwLock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -94,6 +95,9 @@ pub enum Error {
         /// Cluster and member ID in the leader's response.
         actual: (ClusterId, MemberId),
     },
+    /// This binary does not support the cluster's version.
+    #[error(transparent)]
+    Version(#[from] VersionError),
     /// The data directory cannot be used.
     #[error(transparent)]
     Identity(#[from] identity::Error),
@@ -437,8 +441,14 @@ impl Bootstrapper<'_> {
 
         let admin_token = adopted.map(|_| dir.create_admin_token()).transpose()?;
 
+        // An adoption must not finalize an upgrade. The stores report the real version.
+        let version = VersionState::at(match adopted {
+            Some(_) => self.config.versions.oldest,
+            None => self.config.versions.newest,
+        });
+
         // Persist the IDs before Raft starts, so that a restart cannot choose others.
-        dir.create_log_and_set_phase(JoinPhase::Founding { cluster, member })?;
+        dir.create_log_and_set_phase(JoinPhase::Founding { cluster, member }, version)?;
         tracing::info!(%cluster, adopted = adopted.is_some(), "bootstrapping cluster");
         if let Some(admin_token) = admin_token {
             tracing::warn!(
@@ -505,9 +515,10 @@ impl Bootstrapper<'_> {
             ),
         }
         let placement = PlacementClient::new(others, self.client.clone());
-        let (cluster, member) =
-            announce(self.config, self.peers, &placement, dir.nonce(), None).await?;
-        dir.create_log_and_set_phase(JoinPhase::Admitted { cluster, member })?;
+        let joined = announce(self.config, self.peers, &placement, dir.nonce(), None).await?;
+        let (cluster, member) = (joined.cluster, joined.member);
+        self.config.versions.check(joined.version)?;
+        dir.create_log_and_set_phase(JoinPhase::Admitted { cluster, member }, joined.version)?;
         tracing::info!(%cluster, %member, "joined the placement group");
         Ok((cluster, member))
     }
@@ -550,7 +561,7 @@ pub async fn announce(
     placement: &PlacementClient,
     directory_id: u64,
     identity: Option<(ClusterId, MemberId)>,
-) -> Result<(ClusterId, MemberId), Error> {
+) -> Result<JoinResponse, Error> {
     let join = JoinRequest {
         name: config.name.clone(),
         members: peers.names(),
@@ -565,9 +576,7 @@ pub async fn announce(
             None => MemberKind::Separate,
         },
     };
-    let joined: JoinResponse =
-        call_leader(config, placement, method::PLACEMENT_JOIN, &join).await?;
-    Ok((joined.cluster, joined.member))
+    call_leader(config, placement, method::PLACEMENT_JOIN, &join).await
 }
 
 /// Repeats a call until the leader responds.

@@ -11,8 +11,10 @@ use std::path::{Path, PathBuf};
 use holdfast_common::env::{clock, data_dir};
 use holdfast_common::security::acl;
 use holdfast_common::types::ids::{ClusterId, MemberId};
+use holdfast_common::types::version::{SupportedVersions, VersionCell, VersionState, merge_known};
 use holdfast_raft::identity::{self, Identity, QUARANTINE_DIR_PREFIX, RoleFields, io_error};
 use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
 
 /// Subdirectory of the Raft log.
 const RAFT_DIR: &str = "raft";
@@ -113,7 +115,7 @@ struct MemberFields {
 
 impl RoleFields for MemberFields {
     const ROLE: &str = "placement";
-    const FORMAT: u32 = 8;
+    const FORMAT: u32 = 9;
 
     fn checksum_input(&self) -> String {
         // Serializing these field types cannot fail.
@@ -126,6 +128,8 @@ impl RoleFields for MemberFields {
 pub struct DataDir {
     path: PathBuf,
     identity: Identity<MemberFields>,
+    /// Never ahead of the file.
+    versions: VersionCell,
     /// Holds the lock.
     _lock: File,
 }
@@ -136,8 +140,13 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails on an I/O error, or if the directory is rejected for one of the reasons in [`Error`].
-    pub fn claim(path: &Path, name: &str, members: &[String]) -> Result<Self, Error> {
-        let lock = identity::lock(path)?;
+    pub fn claim(
+        path: &Path,
+        name: &str,
+        members: &[String],
+        supported: SupportedVersions,
+    ) -> Result<Self, Error> {
+        let lock = identity::lock(path, supported)?;
         let initial = MemberFields {
             role: MemberFields::ROLE.to_owned(),
             members: members.to_vec(),
@@ -164,18 +173,40 @@ impl DataDir {
         if needs_log && !path.join(RAFT_DIR).is_dir() {
             return Err(Error::MissingLog(path.to_owned()));
         }
+
+        let versions = VersionCell::new(supported);
+        if let Some(version) = identity.version {
+            versions.raise(version);
+        }
         Ok(Self {
             path: path.to_owned(),
             identity,
+            versions,
             _lock: lock,
         })
     }
 
     /// Locks the existing directory of a stopped member.
     pub(crate) fn reopen(path: &Path) -> Result<Self, Error> {
+        let supported = SupportedVersions::BINARY;
+        identity::check_version(path, supported)?;
         let identity = Identity::<MemberFields>::read(path)?;
         let identity = identity.ok_or_else(|| identity::Error::NoIdentity(path.to_owned()))?;
-        Self::claim(path, &identity.name, &identity.fields.members)
+        Self::claim(path, &identity.name, &identity.fields.members, supported)
+    }
+
+    /// Returns the member's versions.
+    pub fn versions(&self) -> &VersionCell {
+        &self.versions
+    }
+
+    /// Runs [`Identity::sync_versions`].
+    pub(crate) fn sync_versions(
+        &self,
+        stop: CancellationToken,
+    ) -> impl Future<Output = ()> + use<> {
+        let identity = self.identity.clone();
+        identity.sync_versions(self.path.clone(), self.versions.clone(), stop)
     }
 
     /// Returns the reason why this directory must not be served, if there is one.
@@ -266,11 +297,18 @@ impl DataDir {
         Ok(path)
     }
 
-    /// Creates the Raft log directory, then records `phase`. With this order, a member that has an
-    /// ID but no log directory must have lost its log.
-    pub(super) fn create_log_and_set_phase(&mut self, phase: JoinPhase) -> Result<(), Error> {
+    /// Creates the Raft log directory, then records `phase` and `version`. With this order, a
+    /// member that has an ID but no log directory must have lost its log.
+    pub(super) fn create_log_and_set_phase(
+        &mut self,
+        phase: JoinPhase,
+        version: VersionState,
+    ) -> Result<(), Error> {
         fs::create_dir_all(self.raft_dir()).map_err(io_error(&self.raft_dir()))?;
-        self.set_phase(phase)
+        self.identity.version = Some(version);
+        self.set_phase(phase)?;
+        self.versions.raise(version);
+        Ok(())
     }
 
     /// Durably records the phase.
@@ -280,6 +318,7 @@ impl DataDir {
     pub fn set_phase(&mut self, phase: JoinPhase) -> Result<(), Error> {
         let mut identity = self.identity.clone();
         identity.fields.phase = phase;
+        identity.version = merge_known(identity.version, self.versions.state());
         self.identity = identity.write(&self.path)?;
         Ok(())
     }
@@ -292,6 +331,7 @@ mod tests {
 
     use super::*;
 
+    const BINARY: SupportedVersions = SupportedVersions::BINARY;
     const ADMITTED: JoinPhase = JoinPhase::Admitted {
         cluster: ClusterId(7),
         member: MemberId(2),
@@ -302,7 +342,7 @@ mod tests {
     }
 
     fn claim(dir: &Path) -> Result<DataDir, Error> {
-        DataDir::claim(dir, "b", &members())
+        DataDir::claim(dir, "b", &members(), BINARY)
     }
 
     #[test]
@@ -327,16 +367,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(claim(dir.path()).unwrap());
         assert!(matches!(
-            DataDir::claim(dir.path(), "a", &members()),
+            DataDir::claim(dir.path(), "a", &members(), BINARY),
             Err(Error::Directory(identity::Error::NameMismatch { .. }))
         ));
         assert!(matches!(
-            DataDir::claim(dir.path(), "b", &members()[..1]),
+            DataDir::claim(dir.path(), "b", &members()[..1], BINARY),
             Err(Error::MembersMismatch { .. })
         ));
         let reordered = ["b", "a", "c"].map(str::to_owned);
         assert!(matches!(
-            DataDir::claim(dir.path(), "b", &reordered),
+            DataDir::claim(dir.path(), "b", &reordered, BINARY),
             Err(Error::MembersMismatch { .. })
         ));
         let foreign = tempfile::tempdir().unwrap();
@@ -373,7 +413,7 @@ mod tests {
         drop(claim(dir.path()).unwrap());
         let mut extended = members();
         extended.extend(["d".into(), "e".into()]);
-        drop(DataDir::claim(dir.path(), "b", &extended).unwrap());
+        drop(DataDir::claim(dir.path(), "b", &extended, BINARY).unwrap());
         claim(dir.path()).unwrap();
     }
 
@@ -403,7 +443,7 @@ mod tests {
         let path = dir.path().join(IDENTITY_FILE);
         claim(dir.path())
             .unwrap()
-            .create_log_and_set_phase(ADMITTED)
+            .create_log_and_set_phase(ADMITTED, VersionState::at(BINARY.newest))
             .unwrap();
         let written = fs::read_to_string(&path).unwrap();
         let claim_with = |text: &[u8]| {
@@ -426,7 +466,7 @@ mod tests {
             assert!(error.contains("checksum"), "{error}");
         }
 
-        let store = claim_with(br#"{"format": 8, "name": "b"}"#).unwrap_err();
+        let store = claim_with(br#"{"format": 9, "name": "b"}"#).unwrap_err();
         assert!(store.to_string().contains("does not belong"), "{store}");
         claim_with(written.as_bytes()).unwrap();
     }

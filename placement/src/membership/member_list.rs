@@ -148,6 +148,7 @@ impl MemberList {
 #[cfg(test)]
 mod tests {
     use holdfast_common::types::ids::ClusterId;
+    use holdfast_common::types::version::ClusterVersion;
 
     use super::*;
     use crate::fsm::address_book::AddressBook;
@@ -197,9 +198,11 @@ mod tests {
             is_server: false,
         };
         let bootstrap = Command::Bootstrap {
+            version: ClusterVersion::V0_3,
             cluster: CLUSTER,
             member_id: MemberId(1),
             member: bootstrap_member,
+            settings: Default::default(),
         };
         apply(&mut state, &bootstrap);
         state

@@ -82,7 +82,7 @@ impl PlacementGroup {
     /// # Errors
     /// [`Error::NotLeader`], or [`Error::Unavailable`] if no quorum responds in time.
     pub async fn propose(&self, command: &Command) -> Result<PlacementResult, Error> {
-        let write = self.raft.client_write(Encoded(proto::encode(command)));
+        let write = self.raft.client_write(Encoded(proto::LOG.encode(command)));
         decode_result(&self.await_write(write).await?)
     }
 
@@ -120,7 +120,7 @@ impl PlacementGroup {
         let callback = Callback::new(move |result: ClientWriteResult<TypeConfig>| {
             let _ = sender.send(result);
         });
-        let write = self.raft.write(Encoded(proto::encode(command)));
+        let write = self.raft.write(Encoded(proto::LOG.encode(command)));
         write.with_leader(term).responder(callback).await?;
         let result = receiver.await.map_err(|_| Fatal::Stopped)?;
         result.map_err(RaftError::APIError)
@@ -299,7 +299,7 @@ pub async fn scan_log(log: &LogEngine, me: ReplicaId, shared: &SharedState) -> b
                 is_sole_voter = membership.voter_ids().eq([me]);
             }
             if let Payload::Normal(Encoded(bytes)) = &entry.payload
-                && let Ok(command) = proto::decode(bytes)
+                && let Ok(command) = proto::LOG.decode(bytes)
             {
                 shared.addresses().update_from_command(&command);
             }

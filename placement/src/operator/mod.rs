@@ -1,9 +1,9 @@
 //! Operators: planned changes to a range, each a sequence of steps (as in TiKV's PD). Performs no
 //! I/O.
 //!
-//! An operator is [planned](crate::fsm::plan) when it starts, as part of the replicated state. Its
-//! IDs are therefore allocated atomically with it, and a new placement leader resumes where the
-//! previous one stopped. The leader [executes](crate::execution) one step at a time.
+//! The leader [plans](crate::plan) an operator and replicates its steps. Its IDs are allocated
+//! atomically with its start, and a new placement leader resumes where the previous one stopped.
+//! The leader [executes](crate::execution) one step at a time.
 //!
 //! # Example
 //! A range has voters 11, 12 and 13 on stores 1, 2 and 3. `MoveReplica { from: 1, to: 4 }`
@@ -247,7 +247,7 @@ pub(crate) fn split_key(at: Option<&Key>) -> (Option<String>, Option<String>) {
 }
 
 /// The reason why an operator was not started.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// The range is not in the range map.
     #[error("range {0} not found")]
@@ -360,6 +360,19 @@ impl Operator {
             OperatorStep::Recover { store, request } => Some((*store, request.epoch)),
             _ => None,
         })
+    }
+
+    /// Returns the store, replica and epoch with which the operator creates an empty range.
+    pub(crate) fn first_replica(&self) -> Option<(StoreId, ReplicaId, Epoch)> {
+        match self.steps.first()? {
+            OperatorStep::CreateFirst { replica } => {
+                Some((replica.store, replica.id, Epoch::default()))
+            }
+            OperatorStep::Recover { store, request } if !request.from.is_some() => {
+                Some((*store, request.to, request.epoch))
+            }
+            _ => None,
+        }
     }
 
     /// Returns the store to which the operator transfers leadership, if that is its purpose.

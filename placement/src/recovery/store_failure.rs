@@ -284,6 +284,7 @@ mod tests {
         assert_eq!(
             registered,
             PlacementResult::Registered(Ok(RegisterResponse {
+                version: Default::default(),
                 cluster: cluster_id,
                 store
             }))

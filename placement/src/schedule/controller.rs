@@ -246,7 +246,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::reports::StoreReports;
-    use crate::fsm::command::{Command, PlacementResult};
+    use crate::fsm::command::Command;
     use crate::fsm::state::StoreIntent;
     use crate::schedule::MAX_PROPOSALS;
     use crate::schedule::decision::{DecisionLog, DecisionOutcome};
@@ -402,10 +402,7 @@ mod tests {
             .remove(0)
             .result
             .unwrap();
-        cluster.apply(Command::StartOperator {
-            intent,
-            now_ms: cluster.now,
-        });
+        cluster.start_intent(&intent).unwrap();
         let operator = cluster.state.operators.running().next().unwrap().clone();
         let status = OperatorStatus::Failed("injected failure".into());
         controller.on_operator_finished(&operator, &status, cluster.now);
@@ -442,11 +439,7 @@ mod tests {
         for reviewed in first {
             let intent = reviewed.result.unwrap();
             let now_ms = cluster.now;
-            let PlacementResult::Started(Ok(id)) =
-                cluster.apply(Command::StartOperator { intent, now_ms })
-            else {
-                panic!("the operator did not start");
-            };
+            let id = cluster.start_intent(&intent).unwrap();
             let status = OperatorStatus::Failed("injected failure".into());
             controller.on_operator_finished(cluster.operator(id), &status, now_ms);
             cluster.apply(Command::EndOperator { id, status, now_ms });
@@ -505,15 +498,7 @@ mod tests {
             .collect();
         let kinds = admitted.iter().map(|intent| intent.kind.clone()).collect();
         for intent in admitted {
-            let command = Command::StartOperator {
-                intent,
-                now_ms: cluster.now,
-            };
-            let started = cluster.apply(command);
-            assert!(
-                matches!(started, PlacementResult::Started(Ok(_))),
-                "{started:?}"
-            );
+            cluster.start_intent(&intent).unwrap();
         }
         kinds
     }

@@ -21,6 +21,7 @@ use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
 use holdfast_common::types::role::Role;
+use holdfast_common::types::version::{VersionCell, VersionError};
 use holdfast_raft::log::{LogEngine, LogOptions, OpenError};
 use holdfast_raft::network::{Inbound, Outbound, SnapshotStaging};
 use holdfast_raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
@@ -40,7 +41,7 @@ use crate::coordinator::reconcile::transfer_leadership;
 use crate::fsm::command::Command;
 use crate::fsm::snapshot::SnapshotStore;
 use crate::fsm::state_machine::PlacementStateMachine;
-use crate::fsm::{snapshot, state};
+use crate::fsm::{settings, snapshot, state};
 use crate::membership::bootstrap::{Bootstrapper, SharedStatus, announce};
 use crate::membership::identity::{ADMIN_TOKEN_FILE, DataDir, JoinPhase, STATE_DIR};
 use crate::membership::raft_group::{
@@ -80,6 +81,9 @@ pub enum Error {
     /// The member cannot bootstrap or join its cluster.
     #[error(transparent)]
     Bootstrap(#[from] bootstrap::Error),
+    /// This binary does not support the cluster's version.
+    #[error(transparent)]
+    Version(#[from] VersionError),
     /// The Raft log cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
@@ -151,7 +155,13 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
     process.set_catching_up(Role::Placement, config.server.is_some());
     observe::reset_leader_gauges();
     let tls = Tls::load_for_process(config.tls_files()?, Role::Placement, Some(&config.name))?;
-    let mut dir = DataDir::claim(&config.data_dir, &config.name, &peers.names())?;
+    let mut dir = DataDir::claim(
+        &config.data_dir,
+        &config.name,
+        &peers.names(),
+        config.versions,
+    )?;
+    let versions = dir.versions().clone();
 
     let mut revocations = RevocationSync::open(tls.clone(), Some(&config.data_dir));
     let ids = dir.phase().ids();
@@ -164,15 +174,19 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         Role::Placement,
         ids.map_or(0, |(_, member_id)| member_id.0),
         config.name.clone(),
-    );
+    )
+    .with_versions(versions.clone());
     let client_config = ClientConfig {
         tls: tls.clone(),
         ..ClientConfig::default()
     };
+    // Probes reach other clusters, whose versions must not stop this member.
     let prober = Client::new(
         client_config.clone(),
         ClusterIdCell::default(),
-        identity.clone(),
+        identity
+            .clone()
+            .with_versions(VersionCell::new(config.versions)),
     );
     let client = Client::new(client_config, cluster.clone(), identity.clone());
 
@@ -257,6 +271,7 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
 
         let (cluster, member_id) = tokio::select! {
             joined = bootstrapper.bootstrap_or_join(&mut dir) => joined?,
+            error = versions.refused() => break Err(error.into()),
             () = shutdown.cancelled() => break Ok(()),
         };
         if is_joining
@@ -417,8 +432,7 @@ impl MemberParts<'_> {
 
         let running = async {
             if let JoinPhase::Founding { .. } = dir.phase() {
-                self.bootstrap(&group, member_id, cluster, dir.nonce())
-                    .await?;
+                self.bootstrap(&group, member_id, cluster, dir).await?;
                 dir.set_phase(JoinPhase::Admitted {
                     cluster,
                     member: member_id,
@@ -439,6 +453,7 @@ impl MemberParts<'_> {
             let scraper = scraper::run(member.clone(), self.tls.clone());
             let scraper = tokio::spawn(stop_tasks.clone().run_until_cancelled_owned(scraper));
             let coordinator = tokio::spawn(event_loop::run(member.clone(), stop_tasks.clone()));
+            let syncing = tokio::spawn(dir.sync_versions(stop_tasks.clone()));
 
             // A founder that has rejoined has no configured seeds, and no log until it announces.
             let nonce = dir.nonce();
@@ -453,8 +468,8 @@ impl MemberParts<'_> {
                 never = update_log_metrics(&log) => match never {},
                 never = links::report(&member, self.config.rpc_address()) => match never {},
                 never = resign_when_unfit(&member) => match never {},
+                error = self.client.versions().refused() => Err(error.into()),
                 reason = fence, if self.config.server.is_some() => {
-                    dir.set_fence(Some(reason.clone()))?;
                     Err(bootstrap::Error::Fenced(reason).into())
                 }
                 never = api::recover_ranges_of_survivor(&member) => match never {},
@@ -467,8 +482,11 @@ impl MemberParts<'_> {
                 transfer_leadership(&member, None).await;
             }
             stop_tasks.cancel();
-            // A panic in either task has already been logged.
-            let _ = tokio::join!(coordinator, scraper);
+            // A panic in a task has already been logged.
+            let _ = tokio::join!(coordinator, scraper, syncing);
+            if let Err(Error::Bootstrap(bootstrap::Error::Fenced(reason))) = &exit {
+                dir.set_fence(Some(reason.clone()))?;
+            }
             exit
         };
         let result = tokio::select! {
@@ -501,7 +519,7 @@ impl MemberParts<'_> {
         group: &PlacementGroup,
         member_id: MemberId,
         cluster: ClusterId,
-        nonce: u64,
+        dir: &DataDir,
     ) -> Result<(), Error> {
         let raft = group.raft();
         if !raft.is_initialized().await.map_err(group_error)? {
@@ -512,7 +530,7 @@ impl MemberParts<'_> {
 
         let member = state::MemberRecord {
             name: self.config.name.clone(),
-            directory_id: nonce,
+            directory_id: dir.nonce(),
             rpc_address: self.config.rpc_address(),
             http_address: self.config.http_address(),
             is_running: true,
@@ -520,9 +538,11 @@ impl MemberParts<'_> {
             is_leaving: false,
         };
         let command = Command::Bootstrap {
+            version: dir.versions().active(),
             cluster,
             member_id,
             member,
+            settings: settings::initial(member_id),
         };
 
         // Proposals fail until this member has elected itself.
@@ -601,7 +621,8 @@ impl MemberParts<'_> {
         nonce: u64,
     ) -> Result<(), bootstrap::Error> {
         let local = (member.cluster, member.id);
-        let actual = announce(self.config, &self.peers, placement, nonce, Some(local)).await?;
+        let joined = announce(self.config, &self.peers, placement, nonce, Some(local)).await?;
+        let actual = (joined.cluster, joined.member);
         let mismatch = bootstrap::Error::IdentityMismatch { local, actual };
         (local == actual).then_some(()).ok_or(mismatch)
     }

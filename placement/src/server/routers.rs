@@ -32,6 +32,7 @@ pub(super) async fn heartbeat(
 ) -> Result<ClusterSummary, Error> {
     let leader = member.leader_state()?;
     check_text("address", &heartbeat.address)?;
+    check_text("release", &heartbeat.versions.release)?;
     if let Some(reason) = &heartbeat.not_ready {
         check_text("not_ready", reason)?;
     }
@@ -89,6 +90,7 @@ fn summarize(address: String, view: &ClusterView<'_>) -> ClusterSummary {
         data_bytes: sizes.fold(0, u64::saturating_add),
         available_bytes: available.fold(0, u64::saturating_add) / replicas,
         has_full_store: stores().any(|store| view.is_full(store)),
+        version: view.state.version,
     }
 }
 

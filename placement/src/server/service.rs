@@ -20,6 +20,7 @@ use holdfast_common::rpc::{ErrorCode, PeerInfo, Reply, Request, Service, StreamR
 use holdfast_common::testing::failpoint;
 use holdfast_common::types::ids::{MemberId, StoreId};
 use holdfast_common::types::role::Role;
+use holdfast_common::types::version::VersionReport;
 use holdfast_raft::network::{Inbound, is_raft};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,6 +31,7 @@ use crate::api::backup_config_json;
 use crate::cluster::catch_up;
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::coordinator::access::sync_revocations;
+use crate::coordinator::event_loop::start_operators;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 use crate::coordinator::reconcile;
@@ -129,7 +131,7 @@ impl PlacementService {
                     call.forbid("a store must register its own name");
                     return None;
                 }
-                call.spawn(async move { register_store(&member, store).await });
+                call.spawn(async move { register_store(&member, store, &sender).await });
             }
             method::PLACEMENT_REPORT_CORRUPTION => {
                 // The directory ID in the report proves its sender.
@@ -146,8 +148,16 @@ impl PlacementService {
             method::PLACEMENT_JOIN => call.handle(|member, join| join_member(member, join, sender)),
             method::PLACEMENT_RETIRE_MEMBER => call.handle(replacement::retire_member),
             method::PLACEMENT_IS_MEMBER => {
-                let (id, call) = call.decode::<MemberId>()?;
-                call.on_leader(|_| member.state().members.contains_key(&id));
+                let ((id, report), call) = call.decode::<(MemberId, VersionReport)>()?;
+                call.on_leader(|leader| {
+                    let state = member.state();
+                    let record = state.members.get(&id);
+                    if record.is_some_and(|it| it.name == sender.name) {
+                        let members = &mut leader.reports.lock().members;
+                        members.insert(id, (member.now(), report));
+                    }
+                    record.is_some()
+                });
             }
 
             // Routers.
@@ -427,8 +437,10 @@ async fn unknown_store_error(
 async fn register_store(
     member: &Member,
     store: RegisterRequest,
+    sender: &PeerInfo,
 ) -> Result<RegisterResponse, Error> {
     let leader = member.leader_state()?;
+    check_version(member, sender)?;
     check_text("name", &store.name)?;
     check_text("rpc_address", &store.rpc_address)?;
     check_text("http_address", &store.http_address)?;
@@ -459,11 +471,33 @@ async fn register_store(
             if let Err(Error::StateLost(id)) = &response {
                 leader.record_unknown_store(*id, &name, member.now());
             }
+            // If this fails, the store registers again. So none runs in a cluster without ranges.
+            if response.is_ok() {
+                start_operators(member, &leader, |planner| planner.add_initial_ranges()).await?;
+            }
             leader.wake();
             response
         }
         other => Err(unexpected_result(&other)),
     }
+}
+
+/// Rejects a binary that the handshake has admitted only because this member has yet to sync the
+/// cluster version. A retry then fails in the handshake, which makes the sender exit.
+fn check_version(member: &Member, sender: &PeerInfo) -> Result<(), Error> {
+    let state = member.state();
+    let theirs = sender.versions.state();
+    let version = theirs.map_or(state.version, |it| it.merge(state.version));
+    let mut checked = sender.versions.supported().check(version);
+
+    // An adoption by too new a release would otherwise finalize the upgrade of the old stores.
+    if let Some(theirs) = theirs
+        && sender.role == Role::Store
+        && state.is_adoptable_store(sender.node_id.into())
+    {
+        checked = checked.and(member.client.versions().supported().check(theirs));
+    }
+    checked.map_err(|error| Error::Unavailable(error.to_string()))
 }
 
 /// Rejects a store that registers from a new address while it still sends heartbeats from the old
@@ -523,6 +557,7 @@ async fn join_member(
     sender: Arc<PeerInfo>,
 ) -> Result<JoinResponse, Error> {
     let leader = member.leader_state()?;
+    check_version(&member, &sender)?;
     check_text("name", &join.name)?;
     check_text("rpc_address", &join.rpc_address)?;
     check_text("http_address", &join.http_address)?;

@@ -227,10 +227,7 @@ impl ChaosTest {
             .filter_map(|reviewed| reviewed.result.ok())
             .collect();
         for intent in intents {
-            self.cluster.apply(Command::StartOperator {
-                intent,
-                now_ms: self.cluster.now,
-            });
+            let _ = self.cluster.start_intent(&intent);
         }
         let view = ClusterView::new(
             &self.cluster.state,

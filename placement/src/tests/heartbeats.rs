@@ -41,6 +41,7 @@ async fn send_empty_heartbeat(
     sequence: u64,
 ) -> Result<(), CallError> {
     let heartbeat = StoreHeartbeat {
+        versions: Default::default(),
         is_slow: false,
         store,
         incarnation: 1,
@@ -115,6 +116,7 @@ async fn full_heartbeat_can_be_chunked() {
     let registered = register(&placement.client(), 1, "127.0.0.1:9", None).await;
     let store = registered.unwrap().store;
     let chunk = |sequence| StoreHeartbeat {
+        versions: Default::default(),
         is_slow: false,
         store,
         incarnation: 1,
@@ -221,6 +223,7 @@ async fn report_replicas(
     replicas: Vec<ReplicaReport>,
 ) -> Vec<Step> {
     let heartbeat = StoreHeartbeat {
+        versions: Default::default(),
         is_slow: false,
         store: StoreId(store),
         incarnation: 1,

@@ -52,6 +52,7 @@ async fn report_replicas(
     replicas: Vec<ReplicaReport>,
 ) -> Result<StoreHeartbeatResponse, PlacementError> {
     let heartbeat = StoreHeartbeat {
+        versions: Default::default(),
         store: StoreId(number),
         incarnation: 1,
         sequence: 1,
@@ -142,7 +143,8 @@ async fn adoption_keeps_existing_stores_and_ranges() {
     for number in 1..=3 {
         let store = StoreId(number);
         let registered = register_store(&placement, number, Some(cluster)).await;
-        assert_eq!(registered, Ok(RegisterResponse { cluster, store }));
+        let ids = registered.map(|it: RegisterResponse| (it.cluster, it.store));
+        assert_eq!(ids, Ok((cluster, store)));
     }
     wait_until("every range to be known", async || {
         let status = placement.get(0, "/v1/cluster").await;

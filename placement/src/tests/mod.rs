@@ -16,6 +16,7 @@ mod restart;
 mod rollback;
 mod session;
 mod unreachable;
+mod upgrade;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -198,6 +198,7 @@ impl Membership {
                 access_version: self.authorizer.version(),
                 unreachable_stores: self.unreachable_stores(),
                 slow_requests: self.diagnostics.slow_log.flush(),
+                versions: self.placement.versions().report(),
             };
 
             let deadline = clock::now() + CALL_TIMEOUT;
@@ -205,6 +206,12 @@ impl Membership {
                 self.placement
                     .call(method::PLACEMENT_ROUTER_HEARTBEAT, &heartbeat, deadline);
             let result = call.await.map(|summary: ClusterSummary| {
+                // A router has no data directory to sync the state to.
+                let versions = self.placement.versions();
+                match versions.supported().check(summary.version) {
+                    Ok(()) => versions.raise(summary.version),
+                    Err(_) => versions.learn(summary.version),
+                }
                 self.member_id
                     .store(member_id(&summary.address), Ordering::Relaxed);
                 *self.summary.lock() = Arc::new(summary);

@@ -26,6 +26,7 @@ use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::role::Role;
+use holdfast_common::types::version::{VersionCell, VersionError};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -43,7 +44,7 @@ use crate::data::lease;
 use crate::data::txn::{self, TxnSender};
 use crate::metrics::RouterMetrics;
 
-/// Router startup error.
+/// An error that prevents a router from starting or makes it exit.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The configuration is invalid.
@@ -63,6 +64,9 @@ pub enum Error {
     /// The worker threads cannot be started.
     #[error("cannot start worker threads: {0}")]
     Threads(io::Error),
+    /// This binary does not support the cluster's version.
+    #[error(transparent)]
+    Version(#[from] VersionError),
 }
 
 /// A router that has bound its port. It serves requests once [`Router::serve`] runs.
@@ -93,7 +97,8 @@ impl Router {
         // The name in the certificate overrides the configured one.
         let tls = load_tls(&config)?;
         let cert_name = tls.as_ref().map(|tls| tls.identity().name);
-        let identity = PeerInfo::new(Role::Router, 0, cert_name.unwrap_or(config.name.clone()));
+        let identity = PeerInfo::new(Role::Router, 0, cert_name.unwrap_or(config.name.clone()))
+            .with_versions(VersionCell::new(config.versions));
         let rpc_config = ClientConfig {
             tls: tls.clone(),
             ..ClientConfig::default()
@@ -191,6 +196,19 @@ impl Router {
     /// Returns the listen address, including the assigned port if it was bound to port 0.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
+    }
+
+    /// Like [`Self::serve`], but also stops if the placement driver refuses this binary.
+    pub(crate) async fn run(self, shutdown: CancellationToken) -> Result<(), Error> {
+        let versions = self.client.versions().clone();
+        let stop = shutdown.child_token();
+        let refusal = async {
+            let refusal = stop.run_until_cancelled(versions.refused()).await;
+            stop.cancel();
+            refusal
+        };
+        let ((), refusal) = tokio::join!(self.serve(stop.clone()), refusal);
+        refusal.map_or(Ok(()), |error| Err(error.into()))
     }
 
     /// Serves until `shutdown` is cancelled. Then stops accepting connections, lets in-flight

@@ -82,6 +82,7 @@ async fn router_discovers_cluster_and_map_from_the_leader() {
         client_tls_cert: None,
         client_tls_key: None,
         slow_request_ms: 500,
+        versions: Default::default(),
         otlp_endpoint: None,
         otlp_headers: Default::default(),
         trace_sample_ratio: 1.0,

@@ -98,6 +98,7 @@ impl TestRouter {
             client_tls_cert: None,
             client_tls_key: None,
             slow_request_ms: 500,
+            versions: Default::default(),
             otlp_endpoint: None,
             otlp_headers: Default::default(),
             trace_sample_ratio: 1.0,

@@ -49,7 +49,7 @@ impl Replica {
         let leader = LeaderId::new(term, self.id).to_committed();
         let sent = self
             .raft
-            .write(EncodedCommand(command.encode()))
+            .write(EncodedCommand(command.encode(self.ctx.versions.active())))
             .with_leader(leader)
             .responder(callback)
             .await;

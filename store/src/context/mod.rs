@@ -24,6 +24,7 @@ use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::{Client, Lane, Peer, PeerLeases};
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::version::VersionCell;
 use holdfast_raft::network::SnapshotStaging;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -51,6 +52,8 @@ pub(crate) const SCAN_CURSORS_PER_WORKER: usize = 4;
 pub(crate) struct StoreContext {
     /// ID of this store.
     pub store: StoreId,
+    /// The cluster version, as far as it is synced to this store's `IDENTITY`.
+    pub versions: VersionCell,
     /// Storage engine that holds the applied data of all replicas.
     pub engine: Engine,
     /// Lease duration that this store's replicas grant to their leaders.

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_raft::types::LogId;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
@@ -39,6 +40,9 @@ pub struct AppliedState {
     /// The range descriptor, or `None` while the replica is uninitialized (before its first
     /// snapshot).
     pub descriptor: Option<Arc<Descriptor>>,
+    /// See [`RangeState::version`]. A leader's next entry applies at this version or its stamp,
+    /// whichever is higher.
+    pub version: Option<ClusterVersion>,
     /// The last applied log entry.
     pub applied: Option<LogId>,
     /// The highest revision of any applied entry.
@@ -67,6 +71,7 @@ impl AppliedState {
     pub(crate) fn new(state: &RangeState, applied: Option<LogId>) -> Self {
         Self {
             descriptor: Some(state.descriptor.clone()),
+            version: Some(state.version),
             applied,
             last_revision: state.last_revision,
             size_bytes: state.size_bytes,
@@ -92,6 +97,7 @@ impl AppliedState {
         {
             self.descriptor = Some(state.descriptor.clone());
         }
+        self.version = Some(state.version);
         self.applied = Some(applied);
         self.last_revision = state.last_revision;
         self.size_bytes = state.size_bytes;

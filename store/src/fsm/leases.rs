@@ -66,11 +66,11 @@ impl LeaseCommand {
     pub(crate) fn rows(&self) -> WriteBatch {
         let mut rows = WriteBatch::default();
         if let Some(counters) = &self.counters {
-            rows.put([keys::LEASE_COUNTERS], proto::encode(counters));
+            rows.put([keys::LEASE_COUNTERS], proto::ROW.encode(counters));
         }
         for (id, row) in &self.leases {
             match row {
-                Some(row) => rows.put(keys::lease(*id), proto::encode(row)),
+                Some(row) => rows.put(keys::lease(*id), proto::ROW.encode(row)),
                 None => rows.delete(keys::lease(*id)),
             }
         }

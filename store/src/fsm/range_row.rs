@@ -4,7 +4,7 @@
 //! It is written in the same batch as the rows that it describes, so after any crash the applied
 //! index matches the data.
 //!
-//! The row is a [`RangeRow`] in the encoding of [`proto::encode`].
+//! The row is a [`RangeRow`] in the [`proto::ROW`] format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_raft::types::{LogId, Membership, Node, StoredMembership, checked_membership};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -39,6 +40,8 @@ const MAX_BOUNDS_VERSION: u64 = 1 << 62;
 /// A decoded range row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RangeRow {
+    /// See [`RangeState::version`]. It must stay first, where every release looks for it.
+    pub version: ClusterVersion,
     /// Id of the local replica.
     pub replica: ReplicaId,
     /// The last applied entry, or `None` if nothing was applied.
@@ -76,7 +79,8 @@ pub fn encode(state: &RangeState, applied: Option<LogId>, membership: &StoredMem
 
     // Every entry writes this row, so the fields of `RangeRow` are borrowed instead of cloned.
     let sessions: SmallVec<[_; 16]> = state.sessions.metas().collect();
-    proto::encode(&(
+    proto::ROW.encode(&(
+        state.version,
         state.identity.replica,
         applied.map(term_and_index),
         Members(membership),
@@ -114,7 +118,7 @@ impl RangeRow {
 
     /// Encodes the row.
     pub fn encode(&self) -> Bytes {
-        proto::encode(self)
+        proto::ROW.encode(self)
     }
 
     /// Builds the range descriptor from this row.
@@ -147,6 +151,7 @@ impl RangeRow {
                 replica: self.replica,
                 store,
             },
+            version: self.version,
             descriptor: Arc::new(self.descriptor(range)),
             last_revision: self.last_revision,
             size_bytes: self.size_bytes,
@@ -271,6 +276,7 @@ mod tests {
 
     fn row() -> RangeRow {
         RangeRow {
+            version: ClusterVersion(0, 9),
             replica: ReplicaId(11),
             applied: Some(LogId::new_term_index(3, 77)),
             membership: membership(&[&[11, 12], &[12, 13]], &[11, 12, 13, 14], 70),
@@ -350,7 +356,7 @@ mod tests {
             );
         }
         assert!(RangeRow::decode([&encoded[..], &[0]].concat().into()).is_err());
-        for version in [proto::VERSION - 1, proto::VERSION + 1] {
+        for version in [proto::ROW.0 - 1, proto::ROW.0 + 1] {
             let other = [&[version], &encoded[1..]].concat();
             assert!(RangeRow::decode(other.into()).is_err());
         }

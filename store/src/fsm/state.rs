@@ -7,6 +7,7 @@ use std::sync::Arc;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use super::idempotency::IdempotencyTable;
@@ -30,6 +31,9 @@ pub struct ReplicaIdentity {
 pub struct RangeState {
     /// The replica that owns this copy of the state.
     pub identity: ReplicaIdentity,
+    /// The highest stamp of any entry applied while the range was not frozen. It alone selects the
+    /// apply rules and the row formats.
+    pub version: ClusterVersion,
     /// The range's span, epoch and members.
     pub descriptor: Arc<Descriptor>,
     /// The highest revision of any applied entry.
@@ -78,6 +82,7 @@ impl RangeState {
                 replica,
                 store,
             },
+            version: ClusterVersion::V0_3,
             descriptor: Arc::new(descriptor),
             last_revision: Revision::ZERO,
             size_bytes: 0,

@@ -164,6 +164,7 @@ impl Host {
             replicas: members,
         };
         let state = RangeState {
+            version: self.ctx.versions.active(),
             transactions: TxnTable::with_abort_floor(floor),
             ..RangeState::empty(descriptor, replica, store)
         };

@@ -12,6 +12,7 @@ use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::SupportedVersions;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -27,6 +28,7 @@ use crate::fsm::state_machine::RangeHost;
 /// machine.
 struct HostHandle {
     host: Weak<Host>,
+    supported: SupportedVersions,
     /// Dropped together with the state machine.
     _machine: TaskTrackerToken,
 }
@@ -40,6 +42,10 @@ impl HostHandle {
 }
 
 impl RangeHost for HostHandle {
+    fn supported_versions(&self) -> SupportedVersions {
+        self.supported
+    }
+
     fn before_split<'a>(&'a self, child: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
         async { self.upgrade()?.before_split(child).await }.boxed()
     }
@@ -141,6 +147,7 @@ impl Host {
     pub(super) fn range_host(&self, machines: &TaskTracker) -> Arc<dyn RangeHost> {
         Arc::new(HostHandle {
             host: self.weak_self.clone(),
+            supported: self.ctx.versions.supported(),
             _machine: machines.token(),
         })
     }

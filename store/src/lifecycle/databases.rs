@@ -1,6 +1,7 @@
 //! The databases that hold a store's replicas.
 
 use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::version::SupportedVersions;
 use holdfast_raft::log::LogEngine;
 
 use super::error::Error;
@@ -13,6 +14,7 @@ use crate::storage::keys;
 #[derive(Clone)]
 pub(crate) struct Databases {
     pub store: StoreId,
+    pub supported: SupportedVersions,
     pub engine: Engine,
     pub log: LogEngine,
     pub local_state: LocalState,
@@ -20,9 +22,15 @@ pub(crate) struct Databases {
 
 impl Databases {
     /// Loads the tombstones and intents from `log`.
-    pub(crate) fn load(store: StoreId, engine: Engine, log: LogEngine) -> Result<Self, Error> {
+    pub(crate) fn load(
+        store: StoreId,
+        supported: SupportedVersions,
+        engine: Engine,
+        log: LogEngine,
+    ) -> Result<Self, Error> {
         Ok(Self {
             store,
+            supported,
             engine,
             local_state: LocalState::open(log.clone())?,
             log,

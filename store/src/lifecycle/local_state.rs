@@ -2,7 +2,7 @@
 //! destroyed, subsumed by a merge or replaced by unsafe recovery. The records are stored in the
 //! Raft log engine, which syncs every write.
 //!
-//! IDs in keys are 8 bytes, big endian. Values are in the encoding of [`proto::encode`].
+//! IDs in keys are 8 bytes, big endian. Values are in the [`proto::ROW`] format.
 //!
 //! | key | value |
 //! |---|---|
@@ -150,7 +150,10 @@ impl LocalState {
         replica: ReplicaId,
     ) -> Result<(), Error> {
         self.records.write().subsuming.insert(replica, range);
-        let intent = LocalWrite::Put(replica_key(SUBSUMING, range, replica), proto::encode(&()));
+        let intent = LocalWrite::Put(
+            replica_key(SUBSUMING, range, replica),
+            proto::ROW.encode(&()),
+        );
         Ok(self.log.local_commit(vec![intent]).await?)
     }
 
@@ -176,7 +179,7 @@ impl LocalState {
     ) -> Result<(), Error> {
         let mut writes = vec![LocalWrite::Put(
             replica_key(DESTROYING, range, replica),
-            proto::encode(&span),
+            proto::ROW.encode(&span),
         )];
         // Update memory before the disk, never after, so that the replica cannot be recreated while
         // its tombstone is being written.
@@ -218,7 +221,7 @@ impl LocalState {
     ) -> Result<(), Error> {
         let mut writes = vec![LocalWrite::Put(
             recovering_key(range),
-            proto::encode(&intent),
+            proto::ROW.encode(&intent),
         )];
         {
             let mut records = self.records.write();
@@ -248,7 +251,7 @@ impl LocalRecords {
             by_age.retain(|_, other| *other != replica);
         }
         by_age.insert(number, replica);
-        writes.push(LocalWrite::Put(key(replica), proto::encode(&number)));
+        writes.push(LocalWrite::Put(key(replica), proto::ROW.encode(&number)));
 
         if by_age.len() > MAX_TOMBSTONES
             && let Some((_, oldest)) = by_age.pop_first()

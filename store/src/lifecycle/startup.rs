@@ -5,6 +5,7 @@
 //! is then replayed. Two conditions are fatal: data that is older than the start of the retained
 //! log ([`Error::DataBehindLog`]), and two ranges that overlap.
 
+use holdfast_common::proto;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use holdfast_raft::log::LogBounds;
@@ -14,10 +15,9 @@ use super::databases::Databases;
 use super::error::Error;
 use super::{destroy, subsume};
 use crate::fsm::range_row::RangeRow;
-use crate::fsm::state_machine::initial_log_id;
+use crate::fsm::state_machine::{OpenError, initial_log_id};
 use crate::storage::corruption::Corruption;
-use crate::storage::engine::Engine;
-use crate::storage::keys;
+use crate::storage::{codec, keys};
 
 /// An initialized replica found on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(crate) async fn recover(db: &Databases) -> Result<LocalReplicas, Error> {
     subsume::resume(db).await?;
 
     let mut replicas = LocalReplicas {
-        initialized: load_range_rows(&db.engine).await?,
+        initialized: load_range_rows(db).await?,
         ..LocalReplicas::default()
     };
     for index in (0..replicas.initialized.len()).rev() {
@@ -97,12 +97,13 @@ pub(crate) async fn recover(db: &Databases) -> Result<LocalReplicas, Error> {
     Ok(replicas)
 }
 
-async fn load_range_rows(engine: &Engine) -> Result<Vec<StoredReplica>, Error> {
-    let view = engine.snapshot().await?;
+async fn load_range_rows(db: &Databases) -> Result<Vec<StoredReplica>, Error> {
+    let view = db.engine.snapshot().await?;
     let rows = view.rows(&keys::all_range_rows()).map(|row| {
         let (key, value) = row?;
         let range = keys::decode_range_row_key(&key)
             .ok_or_else(|| Corruption::new("range row", "invalid key"))?;
+        codec::check_stamp(proto::ROW, &value, db.supported).map_err(OpenError::from)?;
         let row = RangeRow::decode(value)?;
         Ok(StoredReplica {
             range,
@@ -153,6 +154,7 @@ mod tests {
     use holdfast_common::types::ids::StoreId;
     use holdfast_common::types::key::Key;
     use holdfast_common::types::range::{Descriptor, Epoch};
+    use holdfast_common::types::version::{ClusterVersion, SupportedVersions};
     use holdfast_raft::log::{LogEngine, LogOptions};
     use holdfast_raft::types::{StoredMembership, Vote};
     use openraft::storage::RaftLogStorage;
@@ -161,7 +163,7 @@ mod tests {
     use super::*;
     use crate::fsm::range_row;
     use crate::fsm::state::RangeState;
-    use crate::storage::engine::{Options, WriteBatch};
+    use crate::storage::engine::{Engine, Options, WriteBatch};
     use crate::tests::kill::crash_image;
 
     struct TestStorage {
@@ -177,7 +179,7 @@ mod tests {
         fn open(dir: TempDir) -> Self {
             let engine = Engine::open(&dir.path().join("data"), Options::default()).unwrap();
             let log = LogEngine::open(&dir.path().join("raft"), LogOptions::default()).unwrap();
-            let db = Databases::load(StoreId(1), engine, log).unwrap();
+            let db = Databases::load(StoreId(1), SupportedVersions::BINARY, engine, log).unwrap();
             Self { db, dir }
         }
 
@@ -291,6 +293,18 @@ mod tests {
         );
         assert_eq!(replicas.uninitialized, [(RangeId(8), ReplicaId(108))]);
         assert_eq!(replicas.pending_split, [(RangeId(9), ReplicaId(109))]);
+    }
+
+    #[tokio::test]
+    async fn range_row_of_a_later_release_is_not_corruption() {
+        let storage = TestStorage::new();
+        let row = proto::ROW.encode(&(ClusterVersion(9, 0), "another layout"));
+        let mut batch = WriteBatch::default();
+        batch.put(keys::range_row(RangeId(5)), row);
+        storage.db.engine.write(batch);
+        let error = recover(&storage.db).await.unwrap_err();
+        assert!(matches!(error, Error::Machine(OpenError::Version(_))));
+        assert!(!error.is_corruption());
     }
 
     #[tokio::test]

@@ -25,6 +25,7 @@ use holdfast_common::proto::txn::TxnTimestamp;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Epoch, Replica, Role};
+use holdfast_common::types::version::SupportedVersions;
 use holdfast_raft::types::{LogId, StoredMembership};
 use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
@@ -259,6 +260,10 @@ fn missing_row(range: RangeId) -> Corruption {
 struct StartupHost(Databases);
 
 impl RangeHost for StartupHost {
+    fn supported_versions(&self) -> SupportedVersions {
+        self.0.supported
+    }
+
     fn before_split<'a>(&'a self, child: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
         let created = CreatedReplicas::new(self.0.log.clone());
         let has_later = child

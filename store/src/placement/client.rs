@@ -13,7 +13,6 @@ use holdfast_common::proto::method;
 use holdfast_common::proto::placement::{
     CatchUpRequest, RegisterRequest, RegisterResponse, StoreStopping,
 };
-use holdfast_common::types::ids::{ClusterId, StoreId};
 use holdfast_common::types::role::Role;
 use tokio_util::sync::CancellationToken;
 
@@ -36,14 +35,14 @@ const STOPPING_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) async fn register(
     placement: &PlacementClient,
     registration: &RegisterRequest,
-) -> Result<(ClusterId, StoreId), Error> {
+) -> Result<RegisterResponse, Error> {
     loop {
         let deadline = clock::now() + CALL_TIMEOUT;
         match placement
             .call::<_, RegisterResponse>(method::PLACEMENT_REGISTER, registration, deadline)
             .await
         {
-            Ok(RegisterResponse { cluster, store }) => return Ok((cluster, store)),
+            Ok(registered) => return Ok(registered),
             Err(Error::DeadlineExceeded { last_error: last }) => {
                 tracing::warn!(last, "waiting for the placement driver");
                 placement.discover_members().await;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use holdfast_common::proto::placement::RegisterRequest;
 use holdfast_common::security::tls::TlsFiles;
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_common::types::version::SupportedVersions;
 use holdfast_raft::network::RaftTimings;
 use serde::{Deserialize, Serialize};
 
@@ -112,6 +113,9 @@ pub struct Config {
     /// Replaces the timings that follow from [`Config::raft_election_max_ms`].
     #[serde(skip)]
     pub raft_timings: Option<RaftTimings>,
+    /// The cluster versions that this process supports.
+    #[serde(skip)]
+    pub versions: SupportedVersions,
 }
 
 impl Default for Config {
@@ -130,6 +134,7 @@ impl Default for Config {
             tls_cert: None,
             tls_key: None,
             raft_timings: None,
+            versions: SupportedVersions::BINARY,
             raft_election_max_ms: 0,
             hibernate_after_ms: 5_000,
             hibernate_max_active_replicas: 256,

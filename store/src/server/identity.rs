@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 
 use holdfast_common::env::data_dir::LOCK_FILE;
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_common::types::version::{SupportedVersions, VersionCell, VersionState};
 use holdfast_raft::identity::{self, Identity, RoleFields, io_error, lock};
 use holdfast_raft::rollback::DiskRollback;
 use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
 
 use super::quarantine;
 use super::quarantine::{CorruptionReport, QuarantineMarker};
@@ -78,7 +80,7 @@ pub(super) struct StoreFields {
 
 impl RoleFields for StoreFields {
     const ROLE: &str = "store";
-    const FORMAT: u32 = 10;
+    const FORMAT: u32 = 11;
 
     fn checksum_input(&self) -> String {
         let cluster = self.cluster.map(|id| id.0);
@@ -100,9 +102,10 @@ impl DataDir {
     /// Locks `path` for the store called `name`. An empty or missing directory is initialized.
     ///
     /// # Errors
-    /// Fails if the directory is in use, quarantined or not this store's, or on an I/O error.
-    pub fn acquire(path: &Path, name: &str) -> Result<Self, Error> {
-        let lock = lock(path)?;
+    /// Fails if the directory is in use, quarantined, not this store's or at a version outside
+    /// `versions`, or on an I/O error.
+    pub fn acquire(path: &Path, name: &str, versions: SupportedVersions) -> Result<Self, Error> {
+        let lock = lock(path, versions)?;
         if let Some(mut marker) = quarantine::read_marker(path).map_err(io_error(path))? {
             // A rebuild must not move the data of another release.
             let identity = Identity::<StoreFields>::read(path);
@@ -135,8 +138,9 @@ impl DataDir {
     pub fn reopen(path: &Path) -> Result<Self, identity::Error> {
         let read = || Identity::read(path)?.ok_or(identity::Error::NoIdentity(path.to_owned()));
         // Check first, so that no lock file is created in an unrelated directory.
+        identity::check_version(path, SupportedVersions::BINARY)?;
         read()?;
-        let lock = lock(path)?;
+        let lock = lock(path, SupportedVersions::BINARY)?;
         Ok(Self {
             path: path.to_owned(),
             identity: read()?,
@@ -170,6 +174,21 @@ impl DataDir {
         self.identity.fields.cluster.zip(self.identity.fields.store)
     }
 
+    /// Returns the cluster version at the time of the start or the first registration.
+    pub fn version(&self) -> Option<VersionState> {
+        self.identity.version
+    }
+
+    /// Runs [`Identity::sync_versions`].
+    pub(crate) fn sync_versions(
+        &self,
+        versions: VersionCell,
+        stop: CancellationToken,
+    ) -> impl Future<Output = ()> + use<> {
+        let identity = self.identity.clone();
+        identity.sync_versions(self.path.clone(), versions, stop)
+    }
+
     /// Quarantines the directory, so that its contents are never used again.
     ///
     /// # Errors
@@ -193,8 +212,12 @@ impl DataDir {
     }
 
     /// Ends the quarantine of a directory and keeps its contents.
-    pub(crate) fn lift_quarantine(path: &Path, marker: &QuarantineMarker) -> Result<(), Error> {
-        let _lock = lock(path)?;
+    pub(crate) fn lift_quarantine(
+        path: &Path,
+        marker: &QuarantineMarker,
+        versions: SupportedVersions,
+    ) -> Result<(), Error> {
+        let _lock = lock(path, versions)?;
         Ok(quarantine::remove_marker(path, marker).map_err(io_error(path))?)
     }
 
@@ -210,8 +233,12 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if the directory is in use, or on an I/O error.
-    pub fn move_to_quarantine(path: &Path, marker: &QuarantineMarker) -> Result<PathBuf, Error> {
-        let _lock = lock(path)?;
+    pub fn move_to_quarantine(
+        path: &Path,
+        marker: &QuarantineMarker,
+        versions: SupportedVersions,
+    ) -> Result<PathBuf, Error> {
+        let _lock = lock(path, versions)?;
         quarantine::write_marker(path, marker).map_err(io_error(path))?;
         Ok(
             quarantine::move_to_quarantine(path, marker, &[LOCK_FILE, "lost+found"])
@@ -229,11 +256,16 @@ impl DataDir {
         Ok(())
     }
 
-    /// Durably records the IDs that the placement driver assigned at registration.
+    /// Durably records the IDs and the cluster version from the first registration.
     ///
     /// # Errors
     /// Fails if the directory is already registered with different IDs, or on an I/O error.
-    pub fn record_registration(&mut self, cluster: ClusterId, store: StoreId) -> Result<(), Error> {
+    pub fn record_registration(
+        &mut self,
+        cluster: ClusterId,
+        store: StoreId,
+        version: VersionState,
+    ) -> Result<(), Error> {
         match self.ids() {
             Some(recorded) if recorded == (cluster, store) => Ok(()),
             Some(recorded) => Err(Error::IdMismatch {
@@ -243,6 +275,7 @@ impl DataDir {
             None => {
                 let mut identity = self.identity.clone();
                 (identity.fields.cluster, identity.fields.store) = (Some(cluster), Some(store));
+                identity.version = Some(version);
                 self.identity = identity.write(&self.path)?;
                 Ok(())
             }
@@ -259,30 +292,86 @@ pub fn cluster_of(dir: &Path) -> Option<ClusterId> {
 mod tests {
     use std::fs;
 
+    use holdfast_common::types::version::{ClusterVersion, VersionError};
     use holdfast_raft::identity::IDENTITY_FILE;
 
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId(7);
     const STORE: StoreId = StoreId(3);
+    const BINARY: SupportedVersions = SupportedVersions::BINARY;
+    const VERSION: VersionState = VersionState::at(BINARY.newest);
+    const NEXT: SupportedVersions = SupportedVersions {
+        oldest: BINARY.newest,
+        newest: ClusterVersion(BINARY.newest.0, BINARY.newest.1 + 1),
+    };
+
+    #[test]
+    fn version_is_checked_before_the_format_and_the_quarantine() {
+        let dir = tempfile::tempdir().unwrap();
+        let version = VersionState::at(NEXT.newest);
+        let text = serde_json::json!({"format": "other", "version": version}).to_string();
+        fs::write(dir.path().join(IDENTITY_FILE), text).unwrap();
+        fs::write(dir.path().join("QUARANTINE"), "").unwrap();
+
+        let acquired = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap_err();
+        for error in [acquired, DataDir::reopen(dir.path()).unwrap_err().into()] {
+            let Error::Directory(identity::Error::Version(_, error)) = error else {
+                panic!("{error}");
+            };
+            assert!(matches!(error, VersionError::TooOld { .. }));
+        }
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+    }
+
+    #[tokio::test]
+    async fn version_is_used_only_once_it_is_synced() {
+        let root = tempfile::tempdir().unwrap();
+        let mut dir = DataDir::acquire(root.path(), "store-1", NEXT).unwrap();
+        dir.record_registration(CLUSTER, STORE, VERSION).unwrap();
+        let versions = VersionCell::new(NEXT);
+        versions.raise(VERSION);
+        versions.learn(VersionState::at(NEXT.newest));
+
+        // The first poll starts a write, which fails, and the second future then stops the task.
+        let obstacle = root.path().join("IDENTITY.new");
+        fs::create_dir(&obstacle).unwrap();
+        let stop = CancellationToken::new();
+        let syncing = dir.sync_versions(versions.clone(), stop.clone());
+        futures::join!(syncing, async { stop.cancel() });
+        assert_eq!(versions.state(), Some(VERSION));
+
+        fs::remove_dir(&obstacle).unwrap();
+        let stop = CancellationToken::new();
+        let syncing = dir.sync_versions(versions.clone(), stop.clone());
+        futures::join!(syncing, async { stop.cancel() });
+        assert_eq!(versions.active(), NEXT.newest);
+
+        drop(dir);
+        assert!(DataDir::acquire(root.path(), "store-1", BINARY).is_err());
+        let reopened = DataDir::acquire(root.path(), "store-1", NEXT).unwrap();
+        assert_eq!(reopened.version(), versions.state());
+    }
 
     #[test]
     fn empty_directory_is_initialized_and_keeps_its_identity() {
         let dir = tempfile::tempdir().unwrap();
-        let mut first = DataDir::acquire(dir.path(), "store-1").unwrap();
+        let mut first = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap();
         assert_eq!(first.ids(), None);
         let nonce = first.nonce();
-        first.record_registration(CLUSTER, STORE).unwrap();
+        first.record_registration(CLUSTER, STORE, VERSION).unwrap();
         drop(first);
 
-        let mut reopened = DataDir::acquire(dir.path(), "store-1").unwrap();
+        let mut reopened = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap();
         assert_eq!(
             (reopened.nonce(), reopened.ids()),
             (nonce, Some((CLUSTER, STORE)))
         );
-        reopened.record_registration(CLUSTER, STORE).unwrap();
+        reopened
+            .record_registration(CLUSTER, STORE, VERSION)
+            .unwrap();
         assert!(matches!(
-            reopened.record_registration(CLUSTER, StoreId(4)),
+            reopened.record_registration(CLUSTER, StoreId(4), VERSION),
             Err(Error::IdMismatch { .. })
         ));
     }
@@ -290,9 +379,13 @@ mod tests {
     #[test]
     fn nonce_survives_crash_before_registration() {
         let dir = tempfile::tempdir().unwrap();
-        let nonce = DataDir::acquire(dir.path(), "store-1").unwrap().nonce();
+        let nonce = DataDir::acquire(dir.path(), "store-1", BINARY)
+            .unwrap()
+            .nonce();
         assert_eq!(
-            DataDir::acquire(dir.path(), "store-1").unwrap().nonce(),
+            DataDir::acquire(dir.path(), "store-1", BINARY)
+                .unwrap()
+                .nonce(),
             nonce
         );
     }
@@ -300,9 +393,9 @@ mod tests {
     #[test]
     fn locked_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let _first = DataDir::acquire(dir.path(), "store-1").unwrap();
+        let _first = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap();
         assert!(matches!(
-            DataDir::acquire(dir.path(), "store-1"),
+            DataDir::acquire(dir.path(), "store-1", BINARY),
             Err(Error::Directory(identity::Error::InUse(_)))
         ));
     }
@@ -312,7 +405,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("data")).unwrap();
         assert!(matches!(
-            DataDir::acquire(dir.path(), "store-1"),
+            DataDir::acquire(dir.path(), "store-1", BINARY),
             Err(Error::Directory(identity::Error::NoIdentity(_)))
         ));
     }
@@ -320,9 +413,9 @@ mod tests {
     #[test]
     fn directory_of_another_store_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        drop(DataDir::acquire(dir.path(), "store-1").unwrap());
+        drop(DataDir::acquire(dir.path(), "store-1", BINARY).unwrap());
         assert!(matches!(
-            DataDir::acquire(dir.path(), "store-2"),
+            DataDir::acquire(dir.path(), "store-2", BINARY),
             Err(Error::Directory(identity::Error::NameMismatch { .. }))
         ));
     }
@@ -330,19 +423,21 @@ mod tests {
     #[test]
     fn corrupt_identity_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let nonce = DataDir::acquire(dir.path(), "store-1").unwrap().nonce();
+        let nonce = DataDir::acquire(dir.path(), "store-1", BINARY)
+            .unwrap()
+            .nonce();
         let written = fs::read_to_string(dir.path().join(IDENTITY_FILE)).unwrap();
         fs::write(dir.path().join(IDENTITY_FILE), "{").unwrap();
-        let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
+        let error = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap_err();
         assert!(error.to_string().contains("restore the file"), "{error}");
         fs::write(dir.path().join(IDENTITY_FILE), &written).unwrap();
-        DataDir::acquire(dir.path(), "store-1").unwrap();
+        DataDir::acquire(dir.path(), "store-1", BINARY).unwrap();
 
         for (offset, byte) in written.bytes().enumerate() {
             let mut flipped = written.clone().into_bytes();
             flipped[offset] = byte ^ 1 << (offset % 7);
             fs::write(dir.path().join(IDENTITY_FILE), &flipped).unwrap();
-            let acquired = DataDir::acquire(dir.path(), "store-1");
+            let acquired = DataDir::acquire(dir.path(), "store-1", BINARY);
             // A bit flip in whitespace may leave the meaning unchanged.
             let is_same = acquired.as_ref().is_ok_and(|dir| dir.nonce() == nonce);
             assert!(is_same || acquired.is_err(), "byte {offset}: {acquired:?}");
@@ -350,7 +445,7 @@ mod tests {
             fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
         }
         fs::write(dir.path().join(IDENTITY_FILE), "{\"format\": 1").unwrap();
-        let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
+        let error = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap_err();
         assert!(error.is_corruption() && error.marker().is_none(), "{error}");
     }
 
@@ -361,7 +456,7 @@ mod tests {
             let path = dir.path().join(IDENTITY_FILE);
             let text = format!(r#"{{"format": {version}, "name": "store-1", "unknown_field": 1}}"#);
             fs::write(&path, &text).unwrap();
-            let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
+            let error = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap_err();
             assert!(
                 matches!(error, Error::Directory(identity::Error::UnsupportedFormat { found, .. })
                     if found == version),
@@ -375,8 +470,8 @@ mod tests {
     #[test]
     fn quarantined_directory_is_rejected_until_moved_aside() {
         let dir = tempfile::tempdir().unwrap();
-        let mut first = DataDir::acquire(dir.path(), "store-1").unwrap();
-        first.record_registration(CLUSTER, STORE).unwrap();
+        let mut first = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap();
+        first.record_registration(CLUSTER, STORE, VERSION).unwrap();
         let nonce = first.nonce();
         let report = CorruptionReport {
             file: None,
@@ -386,12 +481,13 @@ mod tests {
         assert!(matches!(
             DataDir::move_to_quarantine(
                 dir.path(),
-                &quarantine::read_marker(dir.path()).unwrap().unwrap()
+                &quarantine::read_marker(dir.path()).unwrap().unwrap(),
+                BINARY
             ),
             Err(Error::Directory(identity::Error::InUse(_)))
         ));
         drop(first);
-        let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
+        let error = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap_err();
         assert!(error.to_string().contains("a flipped bit"), "{error}");
         let marker = error.marker().unwrap().clone();
         assert_eq!(
@@ -399,9 +495,9 @@ mod tests {
             (Some((CLUSTER, STORE)), nonce)
         );
 
-        let quarantine_dir = DataDir::move_to_quarantine(dir.path(), &marker).unwrap();
+        let quarantine_dir = DataDir::move_to_quarantine(dir.path(), &marker, BINARY).unwrap();
         assert!(quarantine_dir.join(IDENTITY_FILE).exists());
-        let fresh = DataDir::acquire(dir.path(), "store-1").unwrap();
+        let fresh = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap();
         assert_eq!(fresh.ids(), None);
         assert_ne!(fresh.nonce(), nonce);
     }
@@ -411,32 +507,32 @@ mod tests {
     #[test]
     fn io_error_reading_marker_does_not_quarantine() {
         let dir = tempfile::tempdir().unwrap();
-        let mut first = DataDir::acquire(dir.path(), "store-1").unwrap();
-        first.record_registration(CLUSTER, STORE).unwrap();
+        let mut first = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap();
+        first.record_registration(CLUSTER, STORE, VERSION).unwrap();
         drop(first);
         // Any I/O error will do, such as running out of file descriptors.
         fs::create_dir(dir.path().join("QUARANTINE")).unwrap();
-        let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
+        let error = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap_err();
         assert!(
             matches!(error, Error::Directory(identity::Error::Io(..))),
             "{error}"
         );
         fs::remove_dir(dir.path().join("QUARANTINE")).unwrap();
-        assert!(DataDir::acquire(dir.path(), "store-1").is_ok());
+        assert!(DataDir::acquire(dir.path(), "store-1", BINARY).is_ok());
     }
 
     #[test]
     fn copied_directory_is_rejected_until_inode_is_removed() {
         let original = tempfile::tempdir().unwrap();
         let copy = tempfile::tempdir().unwrap();
-        drop(DataDir::acquire(original.path(), "store-1").unwrap());
+        drop(DataDir::acquire(original.path(), "store-1", BINARY).unwrap());
         fs::copy(
             original.path().join(IDENTITY_FILE),
             copy.path().join(IDENTITY_FILE),
         )
         .unwrap();
         assert!(matches!(
-            DataDir::acquire(copy.path(), "store-1"),
+            DataDir::acquire(copy.path(), "store-1", BINARY),
             Err(Error::Directory(identity::Error::Copied(_)))
         ));
 
@@ -444,7 +540,7 @@ mod tests {
         let mut value: serde_json::Value = serde_json::from_str(&text).unwrap();
         value.as_object_mut().unwrap().remove("inode");
         fs::write(copy.path().join(IDENTITY_FILE), value.to_string()).unwrap();
-        drop(DataDir::acquire(copy.path(), "store-1").unwrap());
-        assert!(DataDir::acquire(copy.path(), "store-1").is_ok());
+        drop(DataDir::acquire(copy.path(), "store-1", BINARY).unwrap());
+        assert!(DataDir::acquire(copy.path(), "store-1", BINARY).is_ok());
     }
 }

@@ -16,6 +16,7 @@ pub mod verify;
 
 use holdfast_common::placement_client;
 use holdfast_common::security::tls;
+use holdfast_common::types::version::VersionError;
 use holdfast_raft::rollback::DiskRollback;
 
 /// Error that prevents a store from starting or makes it exit.
@@ -38,6 +39,9 @@ pub enum Error {
     /// The placement driver rejected the registration.
     #[error("the placement driver rejected this store: {0}")]
     Rejected(placement_client::Error),
+    /// This binary does not support the cluster's version.
+    #[error(transparent)]
+    Version(#[from] VersionError),
     /// Startup failed.
     #[error(transparent)]
     Start(#[from] node::Error),

@@ -180,7 +180,8 @@ impl Store {
 
         // Unsafe recovery goes first. Its survivor is already tombstoned, so crash recovery would
         // delete the survivor's data.
-        let db = Databases::load(store, engine.clone(), log.clone())?;
+        let supported = client.versions().supported();
+        let db = Databases::load(store, supported, engine.clone(), log.clone())?;
         unsafe_recovery::resume(&db).await?;
         let replicas = startup::recover(&db).await?;
         let staging = dir.join("snapshots");
@@ -192,6 +193,7 @@ impl Store {
         let workers = tokio::runtime::Handle::current().metrics().num_workers();
         let ctx = Arc::new(StoreContext {
             store,
+            versions: client.versions().clone(),
             engine: engine.clone(),
             lease_config: LeaseConfig::for_election_timeout(timings.election_max),
             peer_leases: client.leases(),
@@ -235,7 +237,8 @@ impl Store {
         let service = Arc::new(StoreService::new(host.clone(), sequencer.clone(), inbound));
 
         let peer_info = PeerInfo::new(Role::Store, store.0, config.name.clone())
-            .with_lease(timings.election_max);
+            .with_lease(timings.election_max)
+            .with_versions(host.ctx.versions.clone());
         let server = ServerConfig {
             shutdown_grace: config.shutdown_grace(),
             tls,

@@ -13,6 +13,7 @@ use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::role::Role;
+use holdfast_common::types::version::VersionCell;
 use tokio_util::sync::CancellationToken;
 
 use super::Error;
@@ -58,7 +59,8 @@ pub(crate) async fn acquire_data_dir(
     tls: Option<&Tls>,
     shutdown: &CancellationToken,
 ) -> Result<Option<DataDir>, Error> {
-    let error = match DataDir::acquire(&config.data_dir, &config.name) {
+    let acquire = || DataDir::acquire(&config.data_dir, &config.name, config.versions);
+    let error = match acquire() {
         Ok(dir) => return Ok(Some(dir)),
         Err(error) => error,
     };
@@ -67,8 +69,8 @@ pub(crate) async fn acquire_data_dir(
         return Err(error.into());
     };
     if marker.rolled_back && config.accept_rollback {
-        DataDir::lift_quarantine(&config.data_dir, &marker)?;
-        return Ok(Some(DataDir::acquire(&config.data_dir, &config.name)?));
+        DataDir::lift_quarantine(&config.data_dir, &marker, config.versions)?;
+        return Ok(Some(acquire()?));
     }
 
     let placement = placement_client(config, tls, &marker);
@@ -81,19 +83,18 @@ pub(crate) async fn acquire_data_dir(
 
     // The data may be the last copy of a range, so it stays in place until the placement driver has
     // given up the store.
-    let Some(result) = shutdown
-        .run_until_cancelled(retire_store(config, &placement, &marker))
-        .await
-    else {
-        return Ok(None);
-    };
-    result?;
-    let quarantine_dir = DataDir::move_to_quarantine(&config.data_dir, &marker)?;
+    tokio::select! {
+        biased;
+        () = shutdown.cancelled() => return Ok(None),
+        error = placement.versions().refused() => return Err(error.into()),
+        result = retire_store(config, &placement, &marker) => result?,
+    }
+    let quarantine_dir = DataDir::move_to_quarantine(&config.data_dir, &marker, config.versions)?;
     tracing::warn!(
         quarantine_dir = %quarantine_dir.display(), reason = marker.reason,
         "moved quarantined data aside; joining as a new store"
     );
-    Ok(Some(DataDir::acquire(&config.data_dir, &config.name)?))
+    Ok(Some(acquire()?))
 }
 
 fn placement_client(
@@ -107,7 +108,8 @@ fn placement_client(
         let _ = cluster.set(id);
     }
     let node = marker.store.map_or(StoreId::NONE, |(_, store)| store);
-    let peer_info = PeerInfo::new(Role::Store, node.0, config.name.clone());
+    let peer_info = PeerInfo::new(Role::Store, node.0, config.name.clone())
+        .with_versions(VersionCell::new(config.versions));
     let client = ClientConfig {
         tls: tls.cloned(),
         ..ClientConfig::default()

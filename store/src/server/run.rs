@@ -8,6 +8,7 @@ use holdfast_common::process::Process;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::role::Role;
+use holdfast_common::types::version::VersionCell;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Config;
@@ -86,7 +87,9 @@ async fn run_store(
     let known = dir.ids().map(|(cluster, _)| cluster);
     let cluster = ClusterIdCell::known(known.unwrap_or(http_state.process.cluster.get()));
     let node = dir.ids().map_or(0, |(_, store)| store.0);
-    let peer_info = PeerInfo::new(Role::Store, node, config.name.clone());
+    let versions = VersionCell::new(config.versions);
+    let peer_info =
+        PeerInfo::new(Role::Store, node, config.name.clone()).with_versions(versions.clone());
     let client_config = ClientConfig {
         tls: tls.clone(),
         ..ClientConfig::default()
@@ -98,14 +101,20 @@ async fn run_store(
     if is_new {
         let registration = config.register_request(dir.ids(), dir.nonce());
         let registering = placement::client::register(&placement, &registration);
-        let Some(registered) = shutdown.run_until_cancelled(registering).await else {
-            return Ok(());
+        let registered = tokio::select! {
+            biased;
+            () = shutdown.cancelled() => return Ok(()),
+            error = versions.refused() => return Err(error.into()),
+            registered = registering => registered.map_err(Error::Rejected)?,
         };
-        let (cluster, store) = registered.map_err(Error::Rejected)?;
+        config.versions.check(registered.version)?;
         holdfast_common::testing::failpoint::reached(
             holdfast_common::testing::failpoint::CrashPoint::StoreIdAssigned,
         );
-        dir.record_registration(cluster, store)?;
+        dir.record_registration(registered.cluster, registered.store, registered.version)?;
+    }
+    if let Some(version) = dir.version() {
+        versions.raise(version);
     }
 
     let Some((cluster_id, store_id)) = dir.ids() else {
@@ -157,8 +166,12 @@ async fn run_store(
     tracing::info!(rpc = %store.rpc, http = config.http, "store started");
 
     let registration = config.register_request(dir.ids(), dir.nonce());
+    let stop_syncing = CancellationToken::new();
+    let _stop_when_dropped = stop_syncing.clone().drop_guard();
+    let syncing = tokio::spawn(dir.sync_versions(versions.clone(), stop_syncing.clone()));
     let exit = tokio::select! {
         reason = store.fatal_error() => return Err(handle_fatal_error(&dir, &store, reason)),
+        error = versions.refused() => Err(error.into()),
         never = revocations.run(&placement) => match never {},
         never = track_catch_up(&store.host, &placement, &http_state.process) => match never {},
         exit = placement::client::run(
@@ -167,11 +180,14 @@ async fn run_store(
             (registration, is_new),
             placement::utilization::UtilizationMeter::new(config.modeled_capacity),
             shutdown,
-        ) => exit,
+        ) => exit.map_err(Error::Rejected),
     };
     store.stop().await;
     client.close();
-    exit.map_err(Error::Rejected)
+    stop_syncing.cancel();
+    // A panic has already been logged.
+    let _ = syncing.await;
+    exit
 }
 
 /// Handles a startup error. On corruption, quarantines the data directory and notifies the

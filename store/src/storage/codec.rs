@@ -1,7 +1,8 @@
 //! Codec helpers for stored values: postcard, little-endian integers and zero-copy slices.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use holdfast_common::proto;
+use holdfast_common::proto::{self, Format};
+use holdfast_common::types::version::{ClusterVersion, SupportedVersions, VersionError};
 use serde::de::DeserializeOwned;
 
 use super::corruption::Corruption;
@@ -96,12 +97,27 @@ impl Reader {
     }
 }
 
-/// Decodes the output of [`proto::encode`]. `object` names it in the error.
+/// Decodes a value in the [`proto::ROW`] format. `object` names it in the error.
 pub(crate) fn decode<T: DeserializeOwned>(
     bytes: &[u8],
     object: &'static str,
 ) -> Result<T, Corruption> {
-    proto::decode(bytes).map_err(|error| Corruption::new(object, error.to_string()))
+    proto::ROW
+        .decode(bytes)
+        .map_err(|error| Corruption::new(object, error.to_string()))
+}
+
+/// Checks the cluster version that starts the body of a command or a range row. Call this before
+/// decoding, because the rest may have a layout that this binary would report as corrupt.
+pub(crate) fn check_stamp(
+    format: Format,
+    bytes: &[u8],
+    supported: SupportedVersions,
+) -> Result<(), VersionError> {
+    match format.body(bytes) {
+        Ok(&[major, minor, ..]) => supported.check_stored(ClusterVersion(major, minor)),
+        _ => Ok(()),
+    }
 }
 
 /// Writes at most 65,535 bytes with a 16-bit length prefix. Keys and range bounds are much shorter

@@ -5,6 +5,7 @@ use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep, TxnTimestamp};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_raft::types::Command;
 
 use super::split::{RIGHT, split};
@@ -133,7 +134,11 @@ async fn overdue_record_is_deleted_after_a_restart_a_split_and_a_failover() {
         };
         leader
             .raft
-            .client_write(Command(encode_writes(header, writes.iter())))
+            .client_write(Command(encode_writes(
+                ClusterVersion::V0_3,
+                header,
+                writes.iter(),
+            )))
             .await
             .ok()?;
         leader.shared.get().has_locks.then_some(())

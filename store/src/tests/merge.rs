@@ -292,6 +292,7 @@ async fn write_logged_after_freeze_is_not_applied() {
         .propose_on_leader(RIGHT, Command::Freeze { bounds: 2 })
         .await;
     let write = crate::fsm::command::encode_writes(
+        replica.ctx.versions.active(),
         crate::fsm::command::BatchHeader {
             first_revision: cluster.revision().await.next(),
             term: replica.term(),

@@ -82,6 +82,7 @@ impl Service for MockPlacement {
                 };
                 self.registrations.lock().push(registration);
                 let registered = RegisterResponse {
+                    version: Default::default(),
                     cluster: CLUSTER,
                     store: StoreId(1),
                 };
@@ -98,6 +99,7 @@ impl Service for MockPlacement {
                     .push(proto::decode(&request.body).unwrap());
                 let steps = std::mem::take(&mut *self.steps.lock());
                 let response = StoreHeartbeatResponse {
+                    version: Default::default(),
                     is_behind_relays: false,
                     auth_required: Some(false),
                     needs_full: false,

@@ -101,6 +101,10 @@ class Operator:
         self.hosts.boot("kv1")
         self.follow("Replace a host", "kv1", "kv1")
 
+    def upgrade(self):
+        """Installs the same release again. `just upgrade-test` covers two releases."""
+        self.follow("Upgrade the hosts", "kv1 kv2 kv3", " ".join(self.servers))
+
     def restart(self):
         self.follow("Restart the hosts", "kv1 kv2 kv3", " ".join(self.servers))
 
@@ -155,7 +159,7 @@ def run(sandbox, _options):
 
         # The last restart shows that servers do not depend on the removed hosts in their lists.
         wait_for_writes()
-        for step in ("replace", "restart", "restart_with_broken_link", "grow", "shrink", "restart"):
+        for step in ("replace", "upgrade", "restart_with_broken_link", "grow", "shrink", "restart"):
             getattr(operator, step)()
             wait_for_writes()
 

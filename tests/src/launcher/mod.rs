@@ -142,8 +142,8 @@ impl Member {
             command.arg(&self.data_dir);
         }
 
-        // Only the first start bootstraps, even if a test erases the data directory later.
-        if self.bootstraps && !self.log.exists() {
+        // Only the first start of a new cluster bootstraps, even if a test erases the directory.
+        if self.bootstraps && !self.log.exists() && !self.data_dir.join("IDENTITY").exists() {
             command.arg("--bootstrap");
         }
         command

@@ -34,9 +34,6 @@ pub struct NetnsOptions {
     pub servers: Option<usize>,
     /// Value of the `FAILPOINTS` environment variable for the stores.
     pub failpoints: String,
-    /// The binary of another version. If set, members switch between the two versions at every
-    /// start.
-    pub other_version: Option<PathBuf>,
     /// Number of worker threads of each store and router, at least 1. `None` keeps their defaults.
     pub threads: Option<usize>,
 }

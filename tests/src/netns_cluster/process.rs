@@ -29,9 +29,6 @@ const MEMTABLE_BYTES: u64 = 256 << 10;
 pub(super) struct MemberProcess {
     pub(super) config: Member,
     program: PathBuf,
-    /// The binary of another version, which alternates with `program`.
-    other_version: Option<PathBuf>,
-    starts: usize,
     member: MemberIndex,
     failpoints: String,
     clock_file: PathBuf,
@@ -64,8 +61,6 @@ pub(super) fn configure_members(
             MemberProcess {
                 member,
                 program: program.to_owned(),
-                other_version: options.other_version.clone(),
-                starts: 0,
                 failpoints: match role {
                     MemberRole::Store | MemberRole::Server => options.failpoints.clone(),
                     MemberRole::Placement | MemberRole::Router => String::new(),
@@ -123,7 +118,7 @@ impl MemberProcess {
             return Ok(());
         }
 
-        let inner = self.config.command(self.next_program());
+        let inner = self.config.command(&self.program);
         let mut command = Command::new("ip");
         command
             .args(["netns", "exec", &namespace(self.member)])
@@ -148,17 +143,7 @@ impl MemberProcess {
                 .env("NO_FAKE_STAT", "1");
         }
         self.child = Some(Process::spawn(&mut command, &self.config.log)?);
-        self.starts += 1;
         Ok(())
-    }
-
-    /// Returns the binary for the next start. Every second member begins with the other version,
-    /// and each member switches at every start.
-    fn next_program(&self) -> &Path {
-        match &self.other_version {
-            Some(other_version) if (self.member + self.starts) % 2 == 1 => other_version,
-            _ => &self.program,
-        }
     }
 
     /// Requests a graceful shutdown without waiting for it.

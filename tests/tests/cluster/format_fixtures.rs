@@ -1,13 +1,15 @@
 //! Tests this build on the data directories and backups that releases have written.
 //!
-//! `just compat format_fixture` writes the archives in `tests/fixtures`. Never regenerate the
-//! archive of a release.
+//! `just compat format_fixture` writes the archives in `tests/fixtures`. Those of supported
+//! versions must open in place, older ones must be refused, and every backup must restore.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::{Client, Cluster, ClusterOptions};
+use holdfast_common::types::version::{ClusterVersion, SupportedVersions};
+use holdfast_tests::disk_snapshot::was_quarantined;
+use holdfast_tests::{Admin, Client, Cluster, ClusterOptions};
 use reqwest::Method;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -17,6 +19,7 @@ use crate::disk_rollback::wait_until_healthy;
 use crate::{PROGRAM, command_line, start_cluster};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures");
+const MINUTE: Duration = Duration::from_secs(60);
 
 /// The export in the documentation of 0.1.0. The archives have none.
 const EXPORT: &str = r#"{"holdfast_export":"begin","revision":"41237"}
@@ -24,10 +27,93 @@ const EXPORT: &str = r#"{"holdfast_export":"begin","revision":"41237"}
 {"holdfast_export":"end","rows":1,"crc32":"04fbb459"}
 "#;
 
+/// Returns the releases that have an archive, and whether this build supports their data.
+fn releases() -> Result<Vec<(String, bool)>> {
+    let mut releases = Vec::new();
+    for entry in std::fs::read_dir(FIXTURES)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if let Some(release) = name.strip_suffix(".tar.gz") {
+            let numbers = Vec::from_iter(release.split('.'));
+            let version = ClusterVersion(numbers[0].parse()?, numbers[1].parse()?);
+            let is_supported = version >= SupportedVersions::BINARY.oldest;
+            releases.push((release.to_owned(), is_supported));
+        }
+    }
+    ensure!(releases.len() >= 2, "archives are missing: {releases:?}");
+    Ok(releases)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_supported_releases_opens_in_place() -> Result<()> {
+    for (release, is_supported) in releases()? {
+        if is_supported {
+            check_in_place(&release).await.context(release)?;
+        }
+    }
+    Ok(())
+}
+
+async fn check_in_place(version: &str) -> Result<()> {
+    let options = ClusterOptions::separate(1, 3, 1);
+    let cluster = Cluster::start_from_archive(PROGRAM, options, &archive(version)).await?;
+    let expected = std::fs::read(cluster.dir().join("expected.json"))?;
+    let expected: Value = serde_json::from_slice(&expected)?;
+    let (admin, client) = (cluster.admin(), cluster.client());
+
+    // Leaders serve the reads, so each store takes a turn.
+    for (store, name) in admin.store_names().await? {
+        transfer_all_leaders(&admin, store).await?;
+        check_retries(&client, &expected["retries"]).await?;
+        check_responses(&cluster, 1, &expected["backed_up"]).await?;
+        check_responses(&cluster, 1, &expected["not_backed_up"]).await?;
+        // A rebuild from the other stores would hide unreadable data.
+        ensure!(!was_quarantined(&cluster.data_dir(&name)), "{name}");
+    }
+
+    let old = client.get("overwritten").await?.revision;
+    let written = client.put("overwritten", "new").await?;
+    ensure!(
+        written.status == 204 && written.revision > old,
+        "{written:?}"
+    );
+    cluster.assert_no_errors()
+}
+
+async fn transfer_all_leaders(admin: &Admin, store: u64) -> Result<()> {
+    let leads_all = async || {
+        let mut ranges = admin.wait_settled(3, MINUTE).await?;
+        ranges.push(admin.system_range().await?);
+        ranges.retain(|range| range.leader_store != Some(store));
+        for range in &ranges {
+            // A transfer can fail during the elections after the start. The next poll retries it.
+            let _ = admin.transfer_leader(range.id, store).await;
+        }
+        Ok(ranges.is_empty())
+    };
+    admin
+        .wait_until("one store leads all ranges", MINUTE, leads_all)
+        .await
+}
+
+/// Repeats transactions with their idempotency keys, and expects the original revisions.
+async fn check_retries(client: &Client, retries: &Value) -> Result<()> {
+    for retry in retries.as_array().context("no retries")? {
+        let request = client
+            .request(Method::POST, "/v1/txn")
+            .header("idempotency-key", retry["key"].as_str().context("no key")?)
+            .json(&retry["request"]);
+        let actual: Value = serde_json::from_slice(&client.send(request).await?.body)?;
+        compare("/v1/txn", &retry["response"], &actual)?;
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn data_of_earlier_releases_is_refused_and_left_unchanged() -> Result<()> {
-    for version in ["0.1.0", "0.2.0"] {
-        check_refusal(version).await.context(version)?;
+    for (release, is_supported) in releases()? {
+        if !is_supported {
+            check_refusal(&release).await.context(release)?;
+        }
     }
     Ok(())
 }
@@ -49,10 +135,14 @@ async fn check_refusal(version: &str) -> Result<()> {
             .args(args.split(' '))
             .current_dir(&dir)
             .kill_on_drop(true);
-        let output = tokio::time::timeout(Duration::from_secs(60), command.output()).await??;
-        let names_restore = String::from_utf8_lossy(&output.stderr).contains("restore");
+        let output = tokio::time::timeout(MINUTE, command.output()).await??;
+        let remedy = match version {
+            "0.1.0" | "0.2.0" => "restore",
+            _ => "finalize",
+        };
+        let names_remedy = String::from_utf8_lossy(&output.stderr).contains(remedy);
         ensure!(
-            !output.status.success() && names_restore,
+            !output.status.success() && names_remedy,
             "{args}: {output:?}"
         );
 
@@ -68,10 +158,8 @@ async fn check_refusal(version: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_release_is_upgraded_through_its_backup() -> Result<()> {
-    for entry in std::fs::read_dir(FIXTURES)? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        let version = name.strip_suffix(".tar.gz").context("not an archive")?;
-        upgrade(version).await.context(format!("from {version}"))?;
+    for (release, _) in releases()? {
+        upgrade(&release).await.context(release)?;
     }
     Ok(())
 }
@@ -128,12 +216,15 @@ async fn upgrade(version: &str) -> Result<()> {
     Ok(())
 }
 
+fn archive(version: &str) -> PathBuf {
+    Path::new(FIXTURES).join(format!("{version}.tar.gz"))
+}
+
 async fn unpack(version: &str) -> Result<TempDir> {
-    let archive = Path::new(FIXTURES).join(format!("{version}.tar.gz"));
     let dir = tempfile::tempdir()?;
     let status = Command::new("tar")
         .arg("-xf")
-        .arg(archive)
+        .arg(archive(version))
         .current_dir(&dir)
         .status()
         .await?;

@@ -43,9 +43,6 @@ struct Args {
     /// Percentage of store responses to routers that are dropped throughout the run
     #[arg(long, default_value_t = 0.0)]
     lost_responses: f32,
-    /// Binary of another version; members switch between the two versions at every restart
-    #[arg(long, value_name = "PROGRAM")]
-    mixed_version: Option<PathBuf>,
     /// Number of worker threads of each store and router
     #[arg(long)]
     threads: Option<usize>,
@@ -71,7 +68,6 @@ impl Args {
         NetnsOptions {
             servers: (!self.separate_roles).then_some(self.servers.into()),
             failpoints: format!("answer-lost={}%return", self.lost_responses),
-            other_version: self.mixed_version.clone(),
             threads: self.threads,
         }
     }

@@ -48,8 +48,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "placement",
-        "operator < fsm < cluster < execution < schedule stats < config metrics < membership \
-         < coordinator < recovery < api < server",
+        "operator < fsm < cluster plan < execution < schedule stats < config metrics \
+         < membership < coordinator < recovery < api < server",
     ),
 ];
 

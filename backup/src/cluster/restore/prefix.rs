@@ -45,7 +45,8 @@ pub(super) async fn restore(
     // Look for conflicts in a separate pass, so that a rejected restore has written nothing.
     if !has_keys(client, Scan::prefix(prefix.to_vec())).await? {
         if is_admin {
-            let split_bytes = cluster.admin.config().await?.split_bytes;
+            let split_bytes = cluster.admin.config().await?["split_bytes"].as_u64();
+            let split_bytes = split_bytes.unwrap_or(u64::MAX);
             if let Err(error) = presplit(cluster, &state, split_bytes, STREAMS).await {
                 cluster.note(format!("warning: restoring without a pre-split: {error}"));
             }

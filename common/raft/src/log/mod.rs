@@ -305,17 +305,18 @@ impl LogEngine {
         self.shared.database.get(&keys::local(key))
     }
 
-    /// Returns a local record that holds a [`proto`] message. An undecodable one counts as absent.
+    /// Returns a local record that is in the [`proto::ROW`] format. An undecodable one counts as
+    /// absent.
     pub fn local_decode<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, Error> {
         Ok(self
             .local_get(key)?
-            .and_then(|value| proto::decode(&value).ok()))
+            .and_then(|value| proto::ROW.decode(&value).ok()))
     }
 
-    /// Sets a local record to a [`proto`] message without waiting. The record becomes durable with
+    /// Sets a local record to an encoded value without waiting. The record becomes durable with
     /// the next sync. The write is dropped if the write queue is full or the log has failed.
     pub fn local_put_unsynced(&self, key: &[u8], message: &impl Serialize) {
-        let row = LogRow::raft(&keys::local(key), Some(proto::encode(message).into()));
+        let row = LogRow::raft(&keys::local(key), Some(proto::ROW.encode(message).into()));
         // The first poll enqueues the write.
         let _ = self.shared.write(vec![row], false, None).now_or_never();
     }

@@ -11,7 +11,7 @@ const MAX_INCARNATIONS: usize = 1_024;
 /// A batch number alone does not identify a batch, because a process that was rolled back writes
 /// the same numbers again. Incarnations tell the two apart, like timelines in PostgreSQL.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct WalHistory(Vec<WalPosition>);
+pub struct WalHistory(Vec<WalPosition>);
 
 impl WalHistory {
     /// Records the first batch of a new incarnation.

@@ -28,7 +28,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::history::{WalHistory, supersedes};
+pub use self::history::WalHistory;
+use self::history::supersedes;
 use super::log::{self, LocalWrite, LogEngine};
 
 /// Key of the [`WalHistory`] among the local records.
@@ -105,14 +106,14 @@ impl RollbackDetector {
             incarnation,
             batch: log.commits() + 1,
         });
-        let write = LocalWrite::Put(HISTORY_KEY.into(), proto::encode(&history));
+        let write = LocalWrite::Put(HISTORY_KEY.into(), proto::ROW.encode(&history));
         log.local_commit(vec![write]).await?;
 
         let records = log.local_scan(PEER_PREFIX)?;
         let recorded = records.iter().filter_map(|(key, value)| {
             Some((
                 u64::from_be_bytes(*key.last_chunk()?),
-                proto::decode(value).ok()?,
+                proto::ROW.decode(value).ok()?,
             ))
         });
 
@@ -204,11 +205,7 @@ impl RollbackDetector {
         }
 
         // A certificate proves the role and the name, so no peer can report for another.
-        let peer = xxh3_64(&proto::encode(&(
-            sender.role as u8,
-            &sender.name,
-            report.node,
-        )));
+        let peer = xxh3_64(&proto::HASH.encode(&(sender.role as u8, &sender.name, report.node)));
         let mut recorded = self.recorded.lock();
         match recorded.get(&peer) {
             Some(previous) if !supersedes(report, *previous) => return *previous,

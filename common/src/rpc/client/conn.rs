@@ -224,7 +224,11 @@ impl ClientConn {
             Some(reason) = close_signals.next() => return conn.close(reason),
         };
 
-        if let Ok(DialedConn { path, .. }) = &dialed {
+        if let Ok(DialedConn { path, peer, .. }) = &dialed {
+            let (ours, theirs) = (&conn.shared.identity.versions, peer.versions.clone());
+            close_signals.push(Box::pin(async move {
+                CloseReason::Version(ours.excludes(&theirs).await)
+            }));
             close_signals.push(Box::pin(path.clone().monitor(conn, &guard.link)));
         }
         let Some(mut reader) = conn.start_writer(dialed) else {

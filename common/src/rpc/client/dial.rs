@@ -15,6 +15,7 @@ use crate::rpc::conn::{FrameReader, write_frame};
 use crate::rpc::error::{Error, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
 use crate::rpc::handshake::{PeerInfo, check_cluster_id};
+use crate::security::conn_limiter::UNAUTHENTICATED_LOG;
 use crate::security::tls::socket::{self, SocketReader, SocketWriter};
 use crate::types::role::Role;
 
@@ -143,6 +144,17 @@ pub(super) async fn handshake(
             );
             return Err(unreachable(addr, warn_untrusted(addr, reason)));
         }
+    }
+
+    if let Err(error) = shared.identity.check_versions(&peer) {
+        // Only the placement driver can make a process exit.
+        if let (Role::Placement, Some(state)) = (peer.role, peer.versions.state()) {
+            shared.identity.versions.learn(state);
+        }
+        if UNAUTHENTICATED_LOG.allows() {
+            tracing::warn!(%addr, %error, "incompatible release");
+        }
+        return Err(unreachable(addr, error));
     }
     reader.allow_large_bodies();
     Ok(DialedConn {

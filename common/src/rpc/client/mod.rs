@@ -35,6 +35,7 @@ use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::security::tls::Tls;
 use crate::types::role::Role;
+use crate::types::version::VersionCell;
 
 /// Selects which connection to a peer a call uses. Each lane has its own socket, so a snapshot on
 /// one lane cannot delay a heartbeat on the other (head-of-line blocking).
@@ -140,6 +141,11 @@ impl Client {
     /// Returns this process's cluster ID.
     pub(crate) fn cluster(&self) -> &ClusterIdCell {
         &self.pool.shared.cluster
+    }
+
+    /// Returns this process's versions, which its handshakes carry.
+    pub fn versions(&self) -> &VersionCell {
+        &self.pool.shared.identity.versions
     }
 
     /// Returns the role that this client identifies itself with.

@@ -23,7 +23,7 @@ use crate::proto::method;
 use crate::rpc::conn::{CloseSignals, FrameHandler, FrameReader, Wire, write_frame};
 use crate::rpc::error::{CloseReason, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
-use crate::rpc::handshake::{PeerInfo, check_cluster_id};
+use crate::rpc::handshake::{HelloError, PeerInfo, check_cluster_id};
 use crate::rpc::preamble;
 use crate::security::conn_limiter::{ConnSlot, UNAUTHENTICATED_LOG};
 use crate::security::tls::socket::{ListenerKind, SocketReader, SocketWriter};
@@ -114,8 +114,9 @@ fn establish(
 
         // Respond with a `Welcome`, or with the reason for rejecting the peer.
         let admitted = admit_peer(context, &hello, addr, identity.as_ref());
+        let own = &context.config.identity;
         let (kind, body) = match &admitted {
-            Ok(_) => (FrameKind::Welcome, context.config.identity.encode()),
+            Ok(_) => (FrameKind::Welcome, own.encode()),
             Err((code, message)) => (FrameKind::Error, code.encode(message)),
         };
         let header = FrameHeader::new(kind, 0, context.config.cluster.get());
@@ -123,6 +124,9 @@ fn establish(
 
         let (peer, _permit) =
             admitted.map_err(|(code, message)| HandshakeError::Rejected { code, message })?;
+
+        // The client makes the same check with the `Welcome`, which tells it the release to use.
+        own.check_versions(&peer)?;
         reader.allow_large_bodies();
         Ok(Some(EstablishedConn {
             reader,
@@ -141,6 +145,8 @@ enum HandshakeError {
     Closed(#[from] CloseReason),
     #[error(transparent)]
     Tls(#[from] socket::Error),
+    #[error(transparent)]
+    Hello(#[from] HelloError),
     #[error("{message} ({code:?})")]
     Rejected { code: ErrorCode, message: String },
 }
@@ -274,6 +280,11 @@ impl ServerConn {
 
         // Without a certificate a peer can claim any role, so checking it would protect nothing.
         if self.authenticated && !(config.is_method_allowed)(self.peer.role, header.method) {
+            // A later release may try a new method, and use an older one after this error.
+            if crate::proto::method::is_from_later_release(header.method) {
+                let message = format!("unknown method {:#06x}", header.method);
+                return Err((ErrorCode::UnknownMethod, message));
+            }
             let role = self.peer.role;
             let name = &self.peer.name;
             let method = header.method;
@@ -384,6 +395,10 @@ impl ServerSession {
         let close_signals = CloseSignals::new();
         close_signals.push(Box::pin(conn.wire.closed()));
         close_signals.push(Box::pin(conn.wire.keep_alive(config.keep_alive)));
+        close_signals.push(Box::pin(async move {
+            let versions = &config.identity.versions;
+            CloseReason::Version(versions.excludes(&conn.peer.versions).await)
+        }));
         close_signals.push(Box::pin(async move {
             stopping.cancelled().await;
             conn.start_drain();

@@ -1,4 +1,5 @@
 use super::*;
+use crate::types::version::{ClusterVersion, SupportedVersions, VersionCell, VersionState};
 
 #[tokio::test]
 async fn client_reconnects_to_a_restarted_server() {
@@ -401,4 +402,34 @@ async fn stalled_handshake_is_evicted_by_a_new_connection() {
         Ok(number(2)),
         "an established connection must not be evicted"
     );
+}
+
+#[tokio::test]
+async fn finalizing_disconnects_an_old_client_and_only_a_placement_member_makes_it_exit() {
+    let oldest = SupportedVersions::BINARY.newest;
+    let newest = ClusterVersion(oldest.0, oldest.1 + 1);
+    for role in [Role::Store, Role::Placement] {
+        let versions = VersionCell::new(SupportedVersions { oldest, newest });
+        versions.raise(VersionState::at(oldest));
+        let own = identity(role).with_versions(versions.clone());
+        let mut server = TestServer::start_at("127.0.0.1:0", |config| config.identity = own).await;
+        let addr = server.addr.clone();
+        let call =
+            |client: &Client| client.call(&addr, Lane::Fast, ECHO, number(1), far_deadline());
+        let connected = client();
+        call(&connected).await.expect("the old release is accepted");
+
+        versions.raise(VersionState {
+            active: oldest,
+            required: newest,
+        });
+        server.next_closed().await;
+
+        let old = client();
+        let error = call(&old).await.expect_err("the old release is rejected");
+        assert!(error.certainly_not_delivered(), "{error}");
+        assert!(error.to_string().contains("too old"), "{error}");
+        let refusal = futures::FutureExt::now_or_never(old.versions().refused());
+        assert_eq!(refusal.is_some(), role == Role::Placement);
+    }
 }

@@ -19,6 +19,7 @@ use holdfast_api::rule::{Rule, RuleDeleted, RuleSpec};
 use holdfast_api::settings::Settings;
 use holdfast_api::stats::{Heatmap, HeatmapMetric, SlowRequest, StatsSample};
 use holdfast_api::store::{Compaction, EvacuationPlan, Store};
+use holdfast_api::upgrade::UpgradeStatus;
 use serde_json::json;
 
 use super::builder::Endpoint;
@@ -64,6 +65,14 @@ pub(super) fn all() -> Vec<Endpoint> {
             .summary("Remove a router that is permanently down")
             .body::<RemoveRouterRequest>(json!({"address": "10.0.0.31:7400"}))
             .ok::<RouterRemoved>()
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("GET /v1/upgrade")
+            .summary("Get the cluster version and the release of every process")
+            .ok::<UpgradeStatus>()
+            .problems(READ_ERRORS),
+        Endpoint::new("POST /v1/upgrade/finalize")
+            .summary("Finalize an upgrade, after which the previous release cannot run")
+            .ok_or_accepted::<UpgradeStatus>()
             .problems(MUTATION_ERRORS),
         Endpoint::new("GET /v1/stores")
             .summary("List stores")

@@ -63,7 +63,7 @@ fn read_config(ctx: &LeaderContext) -> Reply<BackupConfig> {
     });
     let access = &state.access.rules;
     Ok(Json(BackupConfig {
-        settings: state.settings.clone(),
+        settings: (*state.settings).clone(),
         rules: rules.collect(),
         users: users::to_saved(access),
         roles: access.roles.iter().map(roles::render).collect(),

@@ -16,6 +16,7 @@ mod stats;
 mod stores;
 pub(super) mod tokens;
 pub(super) mod unsafe_recovery;
+mod upgrade;
 pub(super) mod users;
 
 use axum::Router;
@@ -34,6 +35,8 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/placement/add", post(cluster::add_members))
         .route("/v1/placement/remove", post(cluster::remove_member))
         .route("/v1/routers/remove", post(cluster::remove_router))
+        .route("/v1/upgrade", get(upgrade::show))
+        .route("/v1/upgrade/finalize", post(upgrade::finalize))
         .route("/v1/stores", get(stores::list))
         .route("/v1/stores/{id}", get(stores::show))
         .route("/v1/stores/{id}/drain", post(decommission::drain))

@@ -15,7 +15,6 @@ use crate::api::render;
 use crate::api::response::{Reply, ok_or_accepted};
 use crate::api::state::LeaderContext;
 use crate::coordinator::event_loop;
-use crate::fsm::command::{Command, PlacementResult, unexpected_result};
 use crate::fsm::map_watch::wait_until;
 use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, source};
 
@@ -109,14 +108,12 @@ pub(crate) async fn start_operator(
 ) -> Result<OperatorId, Problem> {
     let deadline = clock::now() + BUSY_RANGE_TIMEOUT;
     loop {
-        let command = Command::StartOperator {
-            intent: intent.clone(),
-            now_ms: clock::wall_ms(),
-        };
-        let error = match ctx.propose(&command).await? {
-            PlacementResult::Started(Ok(id)) => return Ok(id),
-            PlacementResult::Started(Err(error)) => error,
-            other => return Err(unexpected_result(&other).into()),
+        let start = event_loop::start_operators(&ctx.member, &ctx.leader_state, |planner| {
+            planner.add(&intent)
+        });
+        let error = match start.await? {
+            Ok(id) => return Ok(id),
+            Err(error) => error,
         };
 
         let remaining = deadline.saturating_duration_since(clock::now());

@@ -16,7 +16,7 @@ const MAX_ATTEMPTS: usize = 10;
 
 /// `GET /v1/config`
 pub(crate) async fn show(ctx: LeaderContext, _: NoQuery) -> Json<Settings> {
-    Json(ctx.state().settings.clone())
+    Json(Settings::clone(&ctx.state().settings))
 }
 
 /// `PATCH /v1/config`, with a JSON merge patch.
@@ -36,7 +36,7 @@ pub(crate) async fn patch(
         // The command replaces all settings, so it must not overwrite a concurrent change.
         let command = Command::UpdateSettings {
             expected_version: version,
-            settings: settings.clone(),
+            settings: current.values_with(&settings),
         };
         if ctx.propose(&command).await? == PlacementResult::Applied(true) {
             tracing::info!(%patch, "settings changed");

@@ -461,13 +461,8 @@ fn leaders_follow_leader_preference_and_converge() {
     run_until_converged(&mut cluster, balance_leaders::propose);
     assert_eq!(leader_counts(&cluster), [4, 4, 4]);
     let prefer = |cluster: &mut MockCluster, labels: &[&str]| {
-        let mut settings = cluster.state.settings.clone();
-        settings.leader_preference = labels.iter().map(|label| (*label).to_owned()).collect();
-        let from = cluster.state.settings_version;
-        cluster.apply(Command::UpdateSettings {
-            expected_version: from,
-            settings,
-        });
+        let labels = labels.iter().map(|label| (*label).to_owned());
+        cluster.state.settings.leader_preference = labels.collect();
         run_until_converged(cluster, balance_leaders::propose)
     };
     assert_eq!(prefer(&mut cluster, &["zone=b"]), 8);

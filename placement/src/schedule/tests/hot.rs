@@ -26,8 +26,7 @@ pub(super) fn run_schedulers(
             .filter_map(|reviewed| reviewed.result.ok())
         {
             started.push((round, intent.range, intent.kind.clone()));
-            let now_ms = cluster.now;
-            cluster.apply(crate::fsm::command::Command::StartOperator { intent, now_ms });
+            let _ = cluster.start_intent(&intent);
         }
         cluster.tick();
         cluster.heartbeats();

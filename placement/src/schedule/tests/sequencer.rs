@@ -4,18 +4,16 @@ use holdfast_api::range::RangeHealth;
 use holdfast_common::types::ids::StoreId;
 
 use super::convergence::set_intent;
-use crate::fsm::command::Command;
 use crate::fsm::state::StoreIntent;
 use crate::operator::{FIRST_RANGE, SYSTEM_RANGE};
 use crate::schedule::precheck::plan_evacuation;
-use crate::tests::mock_cluster::{MockCluster, register};
+use crate::tests::mock_cluster::MockCluster;
 
 /// Adds one store for each letter of `zones`, and lets the schedulers converge.
 fn add_stores(cluster: &mut MockCluster, zones: &str) {
     for zone in zones.chars() {
         let number = cluster.state.next_ids.store;
-        let store = register(number, &zone.to_string());
-        cluster.apply(Command::RegisterStore { store, now_ms: 0 });
+        cluster.register(number, &zone.to_string());
         cluster.stores.running.entry(StoreId(number)).or_default();
     }
     cluster.converge();

@@ -6,7 +6,6 @@ use holdfast_common::types::key::Key;
 use super::convergence::{leader_counts, replica_counts};
 use super::hot::{assert_converged, key, run_schedulers};
 use crate::cluster::links::Process;
-use crate::fsm::command::Command;
 use crate::operator::{FIRST_RANGE, OperatorIntent, OperatorKind, SYSTEM_RANGE, source};
 use crate::schedule::gather_leaders;
 use crate::schedule::gather_leaders::MAX_GATHERED;
@@ -47,14 +46,13 @@ fn presplit(zones: &[&str], ranges: usize) -> MockCluster {
 fn request(cluster: &mut MockCluster, source: &str, range: RangeId, kind: OperatorKind) {
     let source = source.to_owned();
     let reason = String::new();
-    let now_ms = cluster.now;
     let intent = OperatorIntent {
         range,
         kind,
         source,
         reason,
     };
-    cluster.apply(Command::StartOperator { intent, now_ms });
+    let _ = cluster.start_intent(&intent);
     cluster.run();
 }
 

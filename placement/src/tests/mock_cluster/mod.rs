@@ -9,6 +9,7 @@ use holdfast_common::proto::placement::{RegisterRequest, Step, StoreHeartbeat};
 use holdfast_common::proto::recovery::LogEnd;
 use holdfast_common::types::ids::{ClusterId, MemberId, OperatorId, RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
+use holdfast_common::types::version::ClusterVersion;
 
 pub(crate) use self::stores::MockStores;
 use crate::cluster::load_history::LoadHistory;
@@ -17,11 +18,13 @@ use crate::cluster::view::{ClusterView, Millis};
 use crate::execution::step::next_command;
 use crate::execution::{OperatorProgress, check_progress};
 use crate::fsm::command::{Command, PlacementResult, StateChanges};
+use crate::fsm::settings;
 use crate::fsm::state::{ClusterState, MemberRecord};
 use crate::operator::{
     FIRST_RANGE, Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, RecoverySpec,
     SYSTEM_RANGE,
 };
+use crate::plan::Planner;
 use crate::schedule::OperatorController;
 
 /// Time at which the placement leader was elected.
@@ -50,6 +53,16 @@ pub(crate) fn recovery(range: &Descriptor) -> OperatorKind {
         span: range.span.clone(),
         max_epoch: range.epoch,
     }))
+}
+
+/// Returns the intent of a change that a test requests.
+pub(crate) fn intent(range: RangeId, kind: OperatorKind) -> OperatorIntent {
+    OperatorIntent {
+        range,
+        kind,
+        source: "test".into(),
+        reason: "requested by the test".into(),
+    }
 }
 
 impl MockCluster {
@@ -107,17 +120,18 @@ impl MockCluster {
             is_server: false,
         };
         cluster.apply(Command::Bootstrap {
+            version: ClusterVersion::V0_3,
             cluster: ClusterId(7),
             member_id: MemberId(1),
             member,
+            settings: settings::initial(MemberId(1)),
         });
         cluster
             .state
             .routers
             .insert(ROUTER.to_owned(), Default::default());
         for (i, zone) in zones.iter().enumerate() {
-            let store = register(i as u64 + 1, zone);
-            cluster.apply(Command::RegisterStore { store, now_ms: 0 });
+            cluster.register(i as u64 + 1, zone);
             cluster
                 .stores
                 .running
@@ -125,6 +139,23 @@ impl MockCluster {
         }
         cluster.heartbeats();
         cluster
+    }
+
+    /// Registers a store, and starts the creation of the initial ranges if it is the first.
+    pub(crate) fn register(&mut self, number: u64, zone: &str) {
+        let store = register(number, zone);
+        self.apply(Command::RegisterStore { store, now_ms: 0 });
+        self.plan(|planner| planner.add_initial_ranges());
+    }
+
+    /// Starts the operators that `add` plans.
+    fn plan<T>(&mut self, add: impl FnOnce(&mut Planner<'_>) -> T) -> T {
+        let mut planner = Planner::new(&self.state);
+        let result = add(&mut planner);
+        if let Some(command) = planner.finish(self.now) {
+            assert_eq!(self.apply(command), PlacementResult::Applied(true));
+        }
+        result
     }
 
     pub(crate) fn apply(&mut self, command: Command) -> PlacementResult {
@@ -142,19 +173,14 @@ impl MockCluster {
         range: u64,
         kind: OperatorKind,
     ) -> Result<OperatorId, PlanError> {
-        let intent = OperatorIntent {
-            range: RangeId(range),
-            kind,
-            source: "test".into(),
-            reason: "requested by the test".into(),
-        };
-        match self.apply(Command::StartOperator {
-            intent,
-            now_ms: self.now,
-        }) {
-            PlacementResult::Started(started) => started,
-            other => panic!("{other:?}"),
-        }
+        self.start_intent(&intent(RangeId(range), kind))
+    }
+
+    pub(crate) fn start_intent(
+        &mut self,
+        intent: &OperatorIntent,
+    ) -> Result<OperatorId, PlanError> {
+        self.plan(|planner| planner.add(intent))
     }
 
     pub(crate) fn operator(&self, id: OperatorId) -> &Operator {

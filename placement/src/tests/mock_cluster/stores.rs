@@ -74,6 +74,7 @@ impl MockStores {
             .collect();
         replicas.extend(stale_reports);
         StoreHeartbeat {
+            versions: Default::default(),
             is_slow: self.slow == Some(store),
             store,
             incarnation,

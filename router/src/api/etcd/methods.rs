@@ -205,7 +205,7 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
     (
         "Maintenance/Downgrade",
         "maintenance/downgrade",
-        "export the data and import it into a new cluster",
+        "restart each server with the old release before you finalize the upgrade",
     ),
 ];
 

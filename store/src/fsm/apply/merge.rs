@@ -93,6 +93,7 @@ pub(crate) fn commit_merge(
     descriptor.span = span;
     descriptor.epoch.bounds = left.epoch.bounds.max(right.epoch.bounds) + 1;
     state.descriptor = Arc::new(descriptor);
+    state.version = state.version.max(source.version);
 
     // Retries and unfinished transactions for the source's keys now come to this range.
     state.last_revision = state.last_revision.max(source.last_revision);
@@ -164,6 +165,7 @@ mod tests {
     use holdfast_common::types::key::{Key, Span};
     use holdfast_common::types::range::{Epoch, Replica, Role};
     use holdfast_common::types::revision::Revision;
+    use holdfast_common::types::version::ClusterVersion;
     use holdfast_raft::types::LogId;
 
     use super::*;
@@ -200,6 +202,17 @@ mod tests {
 
     fn right() -> RangeState {
         range(2, Span::new("m", "z").unwrap(), 7)
+    }
+
+    #[test]
+    fn merge_keeps_the_higher_version() {
+        let (earlier, later) = (ClusterVersion::V0_3, ClusterVersion(0, 4));
+        for versions in [(earlier, later), (later, earlier)] {
+            let (mut target, mut source) = (left(), right());
+            (target.version, source.version) = versions;
+            commit_merge(&mut target, 20, &source).unwrap();
+            assert_eq!(target.version, later);
+        }
     }
 
     fn merge_result(applied: &ApplyOutput) -> Result<(), MergeRejection> {
@@ -390,6 +403,7 @@ mod tests {
         let applied = apply(
             &mut past_freeze,
             LogId::new_term_index(1, 10),
+            ClusterVersion(0, 4),
             &command,
             &NoRows,
         )

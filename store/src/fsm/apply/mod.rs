@@ -6,6 +6,19 @@
 //! The writes in an entry are evaluated independently and in order, and each sees the ones before
 //! it. A problem with a write is returned as that write's result. An [`ApplyError`] is a local
 //! failure (a disk error or undecodable bytes) and terminates the process.
+//!
+//! # Changing a rule
+//! Replicas of two releases apply the same log. A change to any row, state or result, even a bug
+//! fix, must therefore depend on [`RangeState::version`] (`docs/internals/upgrades.md`). That
+//! includes a change to these limits, and to the sizes that are counted against them:
+//!
+//! * `MAX_APPLY_BYTES`, which also counts history and index rows, `BYTES_PER_ROW`,
+//!   `MAX_COMPARED_BYTES` and `MAX_TXN_BYTES`.
+//! * All constants in [`sessions`](super::sessions), [`idempotency`](super::idempotency),
+//!   [`transactions`](super::transactions) and [`sequencer`](super::sequencer), such as
+//!   `MAX_SESSIONS`, and the `MIN_RETENTION_SECONDS` that the sequencer imports.
+//! * `fair_share::available`, and the checks in [`Command::decode`].
+//! * `MIN_SEPARATE_BYTES` and `MIN_RUN_LEN`, which select the rows for a value and for its history.
 
 mod finish;
 pub(crate) mod merge;
@@ -21,6 +34,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_common::proto::history::Change;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_raft::types::LogId;
 pub use result::{
     CommandResult, MergeRejection, MergeResult, SplitRejection, SplitResult, WriteResults,
@@ -29,7 +43,7 @@ pub use split::{INITIAL_LOG_INDEX, SplitChild};
 pub(crate) use writes::returned_bytes;
 
 use super::command::{Command, CommitMerge};
-use super::state::RangeState;
+use super::state::{MergeState, RangeState};
 use crate::storage::corruption::Corruption;
 use crate::storage::engine;
 use crate::storage::engine::{Engine, WriteBatch};
@@ -81,14 +95,15 @@ pub enum ApplyEffect {
     ConsistencyCheck(u64, Revision),
 }
 
-/// Applies the command of the entry `log_id` to `state`.
+/// Applies the entry `log_id` to `state`: first its `stamp`, then its `command`.
 pub fn apply(
     state: &mut RangeState,
     log_id: LogId,
+    stamp: ClusterVersion,
     command: &Command,
     reader: &impl RowReader,
 ) -> Result<ApplyOutput, ApplyError> {
-    apply_with_changes(state, log_id, command, reader, &mut None)
+    apply_with_changes(state, log_id, stamp, command, reader, &mut None)
 }
 
 /// Like [`apply`], and appends the entry's changes to `changes`, if that is a list. Resets it to
@@ -96,10 +111,17 @@ pub fn apply(
 pub(crate) fn apply_with_changes(
     state: &mut RangeState,
     log_id: LogId,
+    stamp: ClusterVersion,
     command: &Command,
     reader: &impl RowReader,
     changes: &mut Option<Vec<Change>>,
 ) -> Result<ApplyOutput, ApplyError> {
+    // A merge target takes over the source's version from a replica at any index after the freeze,
+    // so the version must not change there.
+    if state.merge == MergeState::Normal {
+        state.version = state.version.max(stamp);
+    }
+
     let index = log_id.index;
     match command {
         Command::Writes { header, writes } => {

@@ -18,6 +18,10 @@ use crate::storage::record_index;
 /// transaction reaches it, because it cannot be divided between entries.
 const MAX_PUBLISHED_BYTES: usize = 32 << 20;
 
+/// Bytes that a row counts for in addition to its key and value. It decides which writes of an
+/// entry apply, so it must not follow the engine's estimate of its memory use.
+const BYTES_PER_ROW: usize = 160;
+
 /// The revision of a change and its [position](Change::position) within that revision.
 pub(super) type ChangeOrder = (Revision, u32);
 
@@ -130,7 +134,7 @@ impl<'a> RecordBuffer<'a> {
     /// Returns the size of the rows so far, in bytes. It includes the replaced values, which
     /// a watched range holds in memory.
     pub(super) fn bytes(&self) -> usize {
-        self.batch.bytes() + self.replaced_bytes
+        self.batch.data_bytes() + self.batch.rows().len() * BYTES_PER_ROW + self.replaced_bytes
     }
 
     pub(super) fn into_batch(mut self) -> WriteBatch {

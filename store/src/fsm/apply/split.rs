@@ -107,6 +107,7 @@ fn try_split(
                 replica,
                 store: state.identity.store,
             },
+            version: state.version,
             descriptor: child.clone(),
             last_revision: state.last_revision,
             size_bytes: right_size,

@@ -1,8 +1,9 @@
 //! Raft commands: the payloads of a range's log entries, and their encoding.
 //!
-//! The proposing leader encodes a command once, with [`proto::encode`], and the bytes are copied
-//! unchanged into every log. The order of all variants and fields in a [`Command`] is therefore
-//! part of the on-disk format.
+//! The proposing leader encodes a command once, in the [`proto::LOG`] format, and the bytes are
+//! copied unchanged into every log. The order of all variants and fields in a [`Command`] is
+//! therefore part of the on-disk format. A *stamp* precedes the command: the cluster version that
+//! was active on the leader.
 
 pub(crate) mod validation;
 
@@ -19,13 +20,13 @@ use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreI
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_ENTRY_WRITES;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::leases::LeaseCommand;
 use super::sequencer::SequencerCommand;
-use crate::storage::codec;
 use crate::storage::corruption::Corruption;
 
 /// The index of [`Command::Writes`] among the variants, which is its tag in the encoding.
@@ -148,24 +149,26 @@ pub struct Split {
 }
 
 impl Command {
-    /// Encodes the command for the Raft log.
-    pub fn encode(&self) -> Bytes {
-        proto::encode(self)
+    /// Encodes the command for the Raft log, after its stamp.
+    pub fn encode(&self, stamp: ClusterVersion) -> Bytes {
+        proto::LOG.encode(&(stamp, self))
     }
 
-    /// Decodes a command from the Raft log.
+    /// Decodes a stamp and a command from the Raft log.
     ///
     /// # Errors
     /// Fails if the bytes are malformed, or if applying them would corrupt the lock table.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Corruption> {
-        let command = codec::decode(bytes, "command")?;
+    pub fn decode(bytes: &[u8]) -> Result<(ClusterVersion, Self), Corruption> {
+        let (stamp, command): (_, Self) = proto::LOG
+            .decode(bytes)
+            .map_err(|error| Corruption::new("command", error.to_string()))?;
         if let Self::Writes { writes, .. } = &command {
             writes
                 .iter()
                 .try_for_each(validation::check_locked_spans)
                 .map_err(|reason| Corruption::new("command", reason))?;
         }
-        Ok(command)
+        Ok((stamp, command))
     }
 
     /// Returns every key whose record is read when the command is applied.
@@ -223,7 +226,7 @@ impl Write {
             Condition::Prepared(_) => &Condition::None,
             other => other,
         };
-        xxh3_128(&proto::encode(&(&self.key, condition, &self.mutation)))
+        xxh3_128(&proto::HASH.encode(&(&self.key, condition, &self.mutation)))
     }
 }
 
@@ -265,14 +268,18 @@ impl From<IdempotentWriteRequest> for Write {
 
 /// Returns true if the header of an encoded command marks it as [`Command::Writes`].
 pub(crate) fn is_writes(encoded: &[u8]) -> bool {
-    encoded.starts_with(&[proto::VERSION, WRITES])
+    matches!(proto::LOG.body(encoded), Ok([_, _, WRITES, ..]))
 }
 
 /// Encodes [`Command::Writes`] from borrowed writes.
-pub fn encode_writes<'a>(header: BatchHeader, writes: impl Iterator<Item = &'a Write>) -> Bytes {
+pub fn encode_writes<'a>(
+    stamp: ClusterVersion,
+    header: BatchHeader,
+    writes: impl Iterator<Item = &'a Write>,
+) -> Bytes {
     let writes: SmallVec<[_; 32]> = writes.collect();
     debug_assert!(writes.len() <= MAX_ENTRY_WRITES);
-    proto::encode(&(WRITES, header, &writes[..]))
+    proto::LOG.encode(&(stamp, WRITES, header, &writes[..]))
 }
 
 #[cfg(test)]

@@ -254,9 +254,9 @@ fn any_command() -> impl Strategy<Value = Command> {
 proptest! {
     #[test]
     fn commands_round_trip(command in any_command()) {
-        let encoded = command.encode();
+        let encoded = command.encode(ClusterVersion::V0_3);
         prop_assert_eq!(is_writes(&encoded), matches!(command, Command::Writes { .. }));
-        prop_assert_eq!(Command::decode(&encoded), Ok(command));
+        prop_assert_eq!(Command::decode(&encoded), Ok((ClusterVersion::V0_3, command)));
     }
 
     #[test]
@@ -264,14 +264,14 @@ proptest! {
         command in any_command(),
         len in any::<prop::sample::Index>(),
     ) {
-        let encoded = command.encode();
+        let encoded = command.encode(ClusterVersion::V0_3);
         let len = len.index(encoded.len());
         prop_assert!(Command::decode(&encoded.slice(..len)).is_err());
     }
 
     #[test]
     fn decoding_random_bytes_never_panics(bytes in any_bytes(300), kind in 0..9u8) {
-        let garbage = [&[proto::VERSION, kind], &bytes[..]].concat();
+        let garbage = [&[proto::LOG.0, 0, 3, kind], &bytes[..]].concat();
         let _ = Command::decode(&Bytes::from(garbage));
     }
 }
@@ -293,10 +293,10 @@ fn encoding_of_a_put_is_stable() {
         idempotency_key: None,
         refused_leases: Default::default(),
     };
-    let entry = encode_writes(BatchHeader::default(), [write].iter());
+    let entry = encode_writes(ClusterVersion::V0_3, BatchHeader::default(), [write].iter());
     assert_eq!(
         entry[..],
-        *b"\x01\0\0\0\0\0\0\x01\x01\x02\x01\0\x01k\0\0\x0asome value\0\0\0\0",
+        *b"\x01\0\x03\0\0\0\0\0\0\x01\x01\x02\x01\0\x01k\0\0\x0asome value\0\0\0\0",
         "the encoding is part of the on-disk format"
     );
 }

@@ -282,6 +282,7 @@ mod tests {
     use holdfast_common::types::limits::MAX_KEY_BYTES;
     use holdfast_common::types::range::Descriptor;
     use holdfast_common::types::revision::Revision;
+    use holdfast_common::types::version::ClusterVersion;
     use holdfast_raft::types::LogId;
     use proptest::prelude::*;
     use proptest::sample::select;
@@ -650,14 +651,14 @@ mod tests {
                 return Ok(());
             }
             let header = BatchHeader { time_ms: 1_000, ..BatchHeader::default() };
-            let entry = encode_writes(header, std::iter::once(&request));
+            let entry = encode_writes(ClusterVersion::V0_3, header, std::iter::once(&request));
             prop_assert!(entry.len() + MAX_ENTRY_BYTES < MAX_BODY_BYTES);
-            let command = Command::decode(&entry).unwrap();
+            let (stamp, command) = Command::decode(&entry).unwrap();
             let round_trips = command == Command::Writes { header, writes: vec![request] };
             prop_assert!(round_trips);
             let range = Descriptor::unknown(RangeId(1));
             let mut state = RangeState::empty(range, ReplicaId(1), StoreId(1));
-            apply(&mut state, LogId::new_term_index(0, 9), &command, &NoRows).unwrap();
+            apply(&mut state, LogId::new_term_index(0, 9), stamp, &command, &NoRows).unwrap();
             state.validate().unwrap();
         }
     }

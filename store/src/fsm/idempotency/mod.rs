@@ -101,8 +101,9 @@ impl ScopedKey {
     }
 }
 
+/// The row of an idempotency key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct IdempotencyRecord {
+pub struct IdempotencyRecord {
     fingerprint: u128,
     /// Time at which the write was applied, in milliseconds.
     applied_ms: u64,
@@ -170,7 +171,7 @@ impl IdempotencyTable {
 
         record.applied_ms = now_ms;
         record.expires_ms = record.expires_ms.saturating_sub(setback_ms);
-        rows.put(key.row_key(), proto::encode(&record));
+        rows.put(key.row_key(), proto::ROW.encode(&record));
         self.insert(key, record);
         true
     }
@@ -259,7 +260,7 @@ impl IdempotencyTable {
             outcome: without_reads(outcome),
         };
         let scoped_key = scoped_key(key, &idempotency_key.bytes);
-        rows.put(scoped_key.row_key(), proto::encode(&record));
+        rows.put(scoped_key.row_key(), proto::ROW.encode(&record));
         self.insert(scoped_key, record);
         let finished: Vec<_> = self.finished_by(idempotency_key).cloned().collect();
         for scoped_key in &finished {
@@ -299,7 +300,7 @@ impl IdempotencyTable {
                         outcome: WriteOutcome::WasAbsent,
                         ..last.clone()
                     };
-                    rows.put(scoped_key.row_key(), proto::encode(&marker));
+                    rows.put(scoped_key.row_key(), proto::ROW.encode(&marker));
                     half.insert(scoped_key, marker);
                 }
             }

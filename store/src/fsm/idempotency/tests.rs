@@ -413,7 +413,7 @@ fn both_halves_of_a_split_keep_client_floors() {
     let x = keys::idempotency_key(b"x", b"client/7");
     table.rows.insert(
         x,
-        proto::encode(&table.keys.records[&scoped_key(b"x", b"client/7")]),
+        proto::ROW.encode(&table.keys.records[&scoped_key(b"x", b"client/7")]),
     );
     assert_eq!(
         table.write_numbered(4, "x", 8, 8),

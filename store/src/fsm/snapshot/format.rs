@@ -311,6 +311,7 @@ fn read_exact(file: &mut impl Read, buffer: &mut [u8]) -> Result<(), Error> {
 mod tests {
     use holdfast_common::types::ids::ReplicaId;
     use holdfast_common::types::key::Span;
+    use holdfast_common::types::version::ClusterVersion;
     use holdfast_raft::types::{LogId, StoredMembership};
     use tempfile::TempDir;
 
@@ -321,6 +322,7 @@ mod tests {
 
     fn range_row() -> RangeRow {
         RangeRow {
+            version: ClusterVersion::V0_3,
             replica: ReplicaId(11),
             applied: Some(LogId::new_term_index(3, 77)),
             membership: StoredMembership::default(),

@@ -47,6 +47,9 @@ pub(crate) async fn install(
     let owned_path = path.to_owned();
     let (header, rows) = blocking::run(move || SnapshotReader::open(&owned_path)).await??;
     check_header(&header, identity, meta)?;
+    host.supported_versions()
+        .check_stored(header.row.version)
+        .map_err(io::Error::other)?;
     failpoint::reached(CrashPoint::SnapshotReceived);
 
     // All replicas of a store share one keyspace, so the install would overwrite the rows of any

@@ -7,6 +7,7 @@ use holdfast_common::proto::history::Change;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::SupportedVersions;
 
 use crate::fsm::apply::SplitChild;
 use crate::fsm::command::CommitMerge;
@@ -15,6 +16,9 @@ use crate::fsm::state::{RangeState, ReplicaIdentity};
 
 /// The operations that a replica's state machine needs from its store.
 pub trait RangeHost: Send + Sync + 'static {
+    /// Returns the versions that this binary supports.
+    fn supported_versions(&self) -> SupportedVersions;
+
     /// Called before the child's rows are written. Stops any uninitialized replica with the child's
     /// ID, so that it can be restarted from those rows. None of its Raft tasks remain on return.
     ///

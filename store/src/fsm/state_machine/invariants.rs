@@ -24,6 +24,7 @@ pub(super) fn check_transition(before: &AppliedState, after: &RangeState, log_id
     let new = &after.descriptor;
     debug_assert!(before.applied < Some(log_id), "{log_id} is out of order");
     debug_assert!(before.last_revision <= after.last_revision);
+    debug_assert!(before.version <= Some(after.version));
 
     // The range map and the routers' caches order descriptors by their epochs.
     debug_assert_eq!(old.span.start(), new.span.start());
@@ -35,6 +36,7 @@ pub(super) fn check_transition(before: &AppliedState, after: &RangeState, log_id
     // A merge target takes over the state as of the freeze, from a replica at any later index.
     if before.merge != MergeState::Normal {
         debug_assert_eq!(old.span, new.span);
+        debug_assert_eq!(before.version, Some(after.version));
         debug_assert_eq!(before.last_revision, after.last_revision);
         debug_assert_eq!(&before.locks, after.transactions.locks());
     }

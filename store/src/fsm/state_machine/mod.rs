@@ -19,11 +19,13 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use holdfast_common::env::blocking;
 use holdfast_common::env::clock;
+use holdfast_common::proto;
 use holdfast_common::proto::kv::Mutation;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
+use holdfast_common::types::version::{ClusterVersion, VersionError};
 use holdfast_raft::log::GroupLog;
 use holdfast_raft::types;
 use holdfast_raft::types::{
@@ -47,7 +49,7 @@ use super::{apply, range_row, snapshot};
 use crate::metrics::METRICS;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{Engine, EngineSnapshot, IngestRequest, WriteBatch};
-use crate::storage::keys;
+use crate::storage::{codec, keys};
 
 /// Number of deletes in one entry above which its records are always prefetched.
 const BULK_DELETE_KEYS: usize = 32;
@@ -71,6 +73,9 @@ pub enum OpenError {
     /// The replica's rows cannot be decoded.
     #[error(transparent)]
     Corrupt(#[from] Corruption),
+    /// A later release wrote the replica's rows.
+    #[error(transparent)]
+    Version(#[from] VersionError),
     /// The range's rows belong to a different replica.
     #[error("the rows of range {range} belong to replica {found}, not to {expected}")]
     ReplicaMismatch {
@@ -89,7 +94,7 @@ impl OpenError {
         match self {
             Self::Engine(error) => error.is_corruption(),
             Self::Corrupt(_) => true,
-            Self::ReplicaMismatch { .. } => false,
+            Self::Version(_) | Self::ReplicaMismatch { .. } => false,
         }
     }
 }
@@ -191,6 +196,7 @@ impl RangeStateMachine {
         let Some(stored) = view.get(&keys::range_row(range))? else {
             return Ok(());
         };
+        codec::check_stamp(proto::ROW, &stored, self.host.supported_versions())?;
         let row = RangeRow::decode(stored)?;
         if row.replica != self.identity.replica {
             let expected = self.identity.replica;
@@ -317,12 +323,15 @@ impl RangeStateMachine {
             Payload::Membership(membership) => self.apply_membership(log_id, membership)?,
             Payload::Normal(types::Command(encoded)) => {
                 self.shared.add_log_bytes(encoded.len());
-                let command = Command::decode(&encoded)?;
+                codec::check_stamp(proto::LOG, &encoded, self.host.supported_versions())
+                    .map_err(io::Error::other)?;
+                let (stamp, command) = Command::decode(&encoded)?;
                 let result = if matches!(command, Command::Writes { .. }) {
-                    self.apply_writes(log_id, &command, is_proposer).await?
+                    self.apply_writes(log_id, stamp, &command, is_proposer)
+                        .await?
                 } else {
                     // Boxed to keep the future of the write path small.
-                    Box::pin(self.apply_command(log_id, &command)).await?
+                    Box::pin(self.apply_command(log_id, stamp, &command)).await?
                 };
                 return Ok(Some(result));
             }
@@ -334,6 +343,7 @@ impl RangeStateMachine {
     async fn apply_writes(
         &mut self,
         log_id: LogId,
+        stamp: ClusterVersion,
         command: &Command,
         is_proposer: bool,
     ) -> io::Result<CommandResult> {
@@ -358,8 +368,9 @@ impl RangeStateMachine {
         let state = initialized(self.state.as_mut(), self.identity)?;
         let is_watched = is_proposer && self.host.is_watched(&state.descriptor.span);
         let mut changes = is_watched.then(Vec::new);
-        let applied = apply::apply_with_changes(state, log_id, command, &self.engine, &mut changes)
-            .map_err(io::Error::other)?;
+        let applied =
+            apply::apply_with_changes(state, log_id, stamp, command, &self.engine, &mut changes)
+                .map_err(io::Error::other)?;
         if cfg!(debug_assertions) {
             invariants::check_changes(state, &applied.rows);
         }
@@ -381,11 +392,12 @@ impl RangeStateMachine {
     async fn apply_command(
         &mut self,
         log_id: LogId,
+        stamp: ClusterVersion,
         command: &Command,
     ) -> io::Result<CommandResult> {
         let state = initialized(self.state.as_mut(), self.identity)?;
         let applied =
-            apply::apply(state, log_id, command, &self.engine).map_err(io::Error::other)?;
+            apply::apply(state, log_id, stamp, command, &self.engine).map_err(io::Error::other)?;
         match applied.effects.into_iter().next() {
             None => self.write_and_publish(log_id, applied.rows)?,
             Some(ApplyEffect::Split(child)) => self.split(log_id, applied.rows, *child).await?,

@@ -27,7 +27,7 @@ pub(crate) fn read_lock(key: &Key, row: Bytes) -> Result<Lock, Corruption> {
 
 /// Returns the maximum size of a decision row with these remaining actions, in bytes.
 pub(super) fn decision_len(remaining: &[(u32, Action)]) -> usize {
-    proto::encoded_len(&(proto::VERSION, true, Revision::MAX, remaining))
+    proto::encoded_len(&(proto::ROW.0, true, Revision::MAX, remaining))
 }
 
 /// Encodes a decision. Each action has its position, and a get only unlocks its key.
@@ -36,7 +36,7 @@ pub(super) fn encode_decision(
     revision: Revision,
     remaining: &[(u32, Action)],
 ) -> Bytes {
-    proto::encode(&(conditions_met, revision, remaining))
+    proto::ROW.encode(&(conditions_met, revision, remaining))
 }
 
 /// Decodes a decision and its remaining actions.

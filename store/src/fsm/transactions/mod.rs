@@ -199,7 +199,7 @@ impl TxnTable {
         debug_assert_eq!(self.locks.overlapping(&lock.extent(key)).next(), None);
 
         // The row does not exist: any earlier lock's row was deleted.
-        rows.put_new(keys::lock(key.as_bytes()), proto::encode(&lock));
+        rows.put_new(keys::lock(key.as_bytes()), proto::ROW.encode(&lock));
         self.sizes.locks += lock_memory_size(key, &lock);
         self.locks.insert(key.copied(), lock);
     }

@@ -232,7 +232,7 @@ fn truncated_or_unknown_rows_are_corruption() {
         span: Some(Arc::new(Span::prefix("anchor"))),
         ..lock(9, &anchor)
     };
-    let row = proto::encode(&written);
+    let row = proto::ROW.encode(&written);
     assert!(format::read_lock(&Key::new("a").unwrap(), row.clone()).is_err());
     assert_eq!(format::read_lock(&anchor, row.clone()), Ok(written));
     let remaining = vec![(70_000, put(&anchor, Bytes::from_static(b"value")))];

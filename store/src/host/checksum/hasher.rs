@@ -153,6 +153,7 @@ mod tests {
     use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
     use holdfast_common::types::ids::StoreId;
     use holdfast_common::types::key::Span;
+    use holdfast_common::types::version::ClusterVersion;
     use holdfast_raft::types::{LogId as RaftLogId, Membership, Node, StoredMembership};
 
     use super::*;
@@ -172,6 +173,7 @@ mod tests {
         let membership =
             Membership::new(vec![voters], std::collections::BTreeMap::from(nodes)).unwrap();
         RangeRow {
+            version: ClusterVersion::V0_3,
             replica: ReplicaId(replica),
             applied: Some(RaftLogId::new_term_index(4, 90)),
             membership: StoredMembership::new(Some(RaftLogId::new_term_index(1, 6)), membership),
@@ -342,6 +344,10 @@ mod tests {
                 ..row(1)
             },
             RangeRow { keys: 6, ..row(1) },
+            RangeRow {
+                version: ClusterVersion(0, 4),
+                ..row(1)
+            },
             RangeRow {
                 txn_watermarks: TxnWatermarks {
                     abort_floor: TxnTimestamp(1),

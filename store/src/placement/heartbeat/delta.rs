@@ -107,6 +107,7 @@ impl DeltaEncoder {
         let messages = chunks.into_iter().enumerate().map(|(i, replicas)| {
             self.sequence += 1;
             let heartbeat = StoreHeartbeat {
+                versions: Default::default(),
                 is_slow: false,
                 store: self.store,
                 incarnation: self.incarnation,

@@ -196,6 +196,7 @@ impl Heartbeater {
                 }
                 HeartbeatMessage::Last(mut heartbeat) => {
                     heartbeat.utilization = self.utilization.get();
+                    heartbeat.versions = self.host.ctx.versions.report();
                     heartbeat.is_slow = self.host.ctx.statuses.local().is_slow;
                     heartbeat.seen = self.retained.summary(&heartbeat.replicas);
                     let response = self.call(method::PLACEMENT_HEARTBEAT, &heartbeat).await?;
@@ -224,6 +225,7 @@ impl Heartbeater {
                 .interval_ms
                 .clamp(*INTERVAL_RANGE_MS.start(), *INTERVAL_RANGE_MS.end()),
         );
+        self.host.ctx.versions.learn(response.version);
         self.retained.record_auth(response.auth_required);
         self.retained.update_ids(response.ids);
         self.sample_above = response.sample_threshold;

@@ -116,7 +116,8 @@ impl InFlightEntry {
             clock_ms: replica.ctx.sequencer.clock_ms(),
         };
         let writes = self.batch.iter().map(|(_, pending)| &pending.write);
-        let entry = EncodedCommand(encode_writes(header, writes));
+        let stamp = replica.ctx.versions.active();
+        let entry = EncodedCommand(encode_writes(stamp, header, writes));
         let callback = Callback::timed(move |result, committed| self.complete(result, committed));
 
         // The core's queue always has capacity, since each range has at most two entries in flight.

@@ -101,4 +101,9 @@ impl WriteBatch {
     pub fn bytes(&self) -> usize {
         self.bytes
     }
+
+    /// Returns the total length of the keys and values.
+    pub(crate) fn data_bytes(&self) -> usize {
+        self.bytes - self.rows.len() * ROW_OVERHEAD_BYTES
+    }
 }

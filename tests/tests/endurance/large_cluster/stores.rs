@@ -212,6 +212,7 @@ async fn send_heartbeats(
         }
         let count = if full { reports.len() } else { active };
         let heartbeat = StoreHeartbeat {
+            versions: Default::default(),
             is_slow: false,
             store,
             incarnation,

@@ -63,10 +63,15 @@ impl TestRange {
     }
 
     pub(super) fn apply(&mut self, command: &Command) -> ApplyOutput {
+        self.apply_stamped(ClusterVersion::V0_3, command)
+    }
+
+    fn apply_stamped(&mut self, stamp: ClusterVersion, command: &Command) -> ApplyOutput {
         self.index += 1;
         let applied = apply(
             &mut self.state,
             LogId::new_term_index(1, self.index),
+            stamp,
             command,
             &self.rows,
         )

@@ -157,7 +157,7 @@ proptest! {
         let mut two = TestRange::new(Span::everything());
         for (ms, writes) in entries {
             let command = Command::Writes { header: one.header(ms), writes };
-            let copy = Command::decode(&command.encode()).unwrap();
+            let (_, copy) = Command::decode(&command.encode(ClusterVersion::V0_3)).unwrap();
             prop_assert_eq!(one.apply(&command).result, two.apply(&copy).result);
             // The second replica restarts after each entry.
             let rows = two.rows.0.borrow().clone();

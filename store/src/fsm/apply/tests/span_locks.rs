@@ -130,9 +130,9 @@ fn largest_commit_and_its_decision_fit_in_messages_and_snapshots() {
         header: range.header(5),
         writes: vec![write],
     }
-    .encode();
+    .encode(ClusterVersion::V0_3);
     assert!(entry.len() + MAX_ENTRY_BYTES < MAX_BODY_BYTES);
-    range.apply(&Command::decode(&entry).unwrap());
+    range.apply(&Command::decode(&entry).unwrap().1);
     let stored = range.state.transactions.decision(&key("a"), id(1)).unwrap();
     assert!(stored.bytes + (512 << 10) < MAX_BLOCK_BYTES);
     let decided = range.write(6, step("a", TxnStep::Decide(id(1)))).unwrap();
@@ -273,6 +273,7 @@ fn changes_have_the_positions_of_their_actions() {
     apply_with_changes(
         &mut range.state,
         log_id,
+        ClusterVersion::V0_3,
         &command,
         &range.rows,
         &mut changes,

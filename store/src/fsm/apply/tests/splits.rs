@@ -20,6 +20,21 @@ pub(super) fn split_at(at: &str) -> Split {
 }
 
 #[test]
+fn version_is_the_highest_stamp_and_a_split_inherits_it() {
+    let mut range = TestRange::new(Span::new("b", "y").unwrap());
+    let later = ClusterVersion(0, 4);
+    range.apply_stamped(later, &Command::Unfreeze { bounds: 0 });
+    assert_eq!(range.state.version, later, "a rejected command counts");
+
+    let applied = range.apply_stamped(ClusterVersion::V0_3, &Command::Split(split_at("m")));
+    let [ApplyEffect::Split(child)] = &applied.effects[..] else {
+        panic!("{:?}", applied.effects)
+    };
+    assert_eq!(range.state.version, later);
+    assert_eq!(child.state.as_ref().unwrap().version, later);
+}
+
+#[test]
 fn split_produces_two_ranges() {
     let mut range = TestRange::new(Span::new("b", "y").unwrap());
     range.writes(

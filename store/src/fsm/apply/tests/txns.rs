@@ -345,7 +345,15 @@ fn deletes_of_large_values_are_bounded_per_entry() {
     let mut state = range.state.clone();
     let mut changes = Some(Vec::new());
     let log_id = LogId::new_term_index(1, 99);
-    apply_with_changes(&mut state, log_id, &atomic, &range.rows, &mut changes).unwrap();
+    apply_with_changes(
+        &mut state,
+        log_id,
+        ClusterVersion::V0_3,
+        &atomic,
+        &range.rows,
+        &mut changes,
+    )
+    .unwrap();
     assert!(state.keys == 0 && changes.is_none());
 
     let results = range.writes(3, names.map(delete).into());

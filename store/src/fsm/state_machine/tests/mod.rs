@@ -8,6 +8,7 @@ use holdfast_common::types::ids::{LeaseId, SessionId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::SupportedVersions;
 use holdfast_raft::types::{self, Entry, Membership, Node, Payload};
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -27,9 +28,17 @@ struct MockHost {
     overlapping: Mutex<Option<RangeId>>,
     neighbor: Mutex<Option<RangeState>>,
     events: Mutex<Vec<String>>,
+    /// The newest supported version, if it is not that of this binary.
+    newest: Option<ClusterVersion>,
 }
 
 impl RangeHost for MockHost {
+    fn supported_versions(&self) -> SupportedVersions {
+        let SupportedVersions { oldest, newest } = SupportedVersions::BINARY;
+        let newest = self.newest.unwrap_or(newest);
+        SupportedVersions { oldest, newest }
+    }
+
     fn before_split<'a>(&'a self, child: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
         self.events
             .lock()
@@ -154,7 +163,10 @@ fn entry(index: u64, payload: Payload) -> Entry {
 }
 
 fn command(index: u64, command: &Command) -> Entry {
-    entry(index, Payload::Normal(types::Command(command.encode())))
+    entry(
+        index,
+        Payload::Normal(types::Command(command.encode(ClusterVersion::V0_3))),
+    )
 }
 
 fn membership(index: u64, members: &[(u64, u64)]) -> Entry {
@@ -368,6 +380,17 @@ async fn undecodable_entry_is_a_fatal_error() {
         try_apply(&mut machine, [garbage]).await.unwrap_err().kind(),
         io::ErrorKind::InvalidData
     );
+    assert_eq!(machine.shared().get().applied, Some(initial_log_id()));
+}
+
+#[tokio::test]
+async fn entry_of_a_later_release_is_refused_before_it_is_decoded() {
+    let dir = TempDir::new().unwrap();
+    let mut machine = bootstrap(&dir, Arc::default()).await;
+    let unknown = proto::LOG.encode(&(ClusterVersion(9, 0), 100_u8));
+    let later = entry(6, Payload::Normal(types::Command(unknown)));
+    let error = try_apply(&mut machine, [later]).await.unwrap_err();
+    assert!(error.get_ref().unwrap().is::<VersionError>(), "{error}");
     assert_eq!(machine.shared().get().applied, Some(initial_log_id()));
 }
 

@@ -72,6 +72,44 @@ async fn installed_snapshot_reproduces_the_range() {
     );
 }
 
+#[tokio::test]
+async fn snapshot_carries_the_version_and_an_older_binary_refuses_it() {
+    let dirs = [(); 4].map(|()| TempDir::new().unwrap());
+    let later = ClusterVersion(9, 0);
+    let newer = Arc::new(MockHost {
+        newest: Some(later),
+        ..MockHost::default()
+    });
+    let mut leader = bootstrap(&dirs[0], newer.clone()).await;
+    let stamped = types::Command(Command::Unfreeze { bounds: 0 }.encode(later));
+    let entries = [
+        entry(6, Payload::Normal(stamped)),
+        membership(7, &[(11, 1), (12, 2)]),
+    ];
+    apply_all(&mut leader, entries).await;
+
+    for (dir, host, expected) in [
+        (&dirs[1], newer, Some(later)),
+        (&dirs[2], Arc::default(), None),
+    ] {
+        let (meta, path) = save_snapshot(&mut leader, &dirs[3], "snapshot").await;
+        let mut follower = RangeStateMachine::open(identity(12, 2), engine(dir.path()), host)
+            .await
+            .unwrap();
+        let result = follower
+            .install_snapshot(&meta, SnapshotData::Staged(path))
+            .await;
+        assert_eq!(result.is_ok(), expected.is_some());
+        assert_eq!(follower.shared().get().version, expected);
+        let stored = follower.engine.get(&keys::range_row(RANGE)).unwrap();
+        assert_eq!(stored.is_some(), expected.is_some());
+    }
+
+    let older = Arc::new(MockHost::default());
+    let reopened = RangeStateMachine::open(identity(11, 1), leader.engine.clone(), older).await;
+    assert!(matches!(reopened, Err(OpenError::Version(_))));
+}
+
 fn split_two_replicas(index: u64, at: &str) -> Entry {
     let at = Key::new(at.to_owned()).unwrap();
     let replicas = vec![(StoreId(1), ReplicaId(21)), (StoreId(2), ReplicaId(22))];

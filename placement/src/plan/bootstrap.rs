@@ -8,8 +8,8 @@
 //! first store created unnoticed, or creates later, is harmless:
 //!
 //! - *It is never published.* Clients learn of ranges only from the map. For an initial range,
-//!   the map accepts only the requested replica, and only while its store is a cluster member
-//!   ([`is_expected`]). So no client has written to any other.
+//!   the map accepts only the requested replica, and only while its store is a cluster member.
+//!   So no client has written to any other.
 //! - *It is never the newer one.* The next store creates the range in a later generation, like a
 //!   range recovered without a survivor (`docs/operations/unsafe-recovery.md`), so a late report
 //!   cannot replace it.
@@ -26,21 +26,31 @@
 use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
-use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
+use holdfast_common::types::range::{Replica, Role};
 
-use crate::fsm::state::{ClusterState, IdCounters, StoreRecord};
+use super::Planner;
+use crate::fsm::state::{ClusterState, IdCounters};
 use crate::operator::{
-    Operator, OperatorIntent, OperatorKind, OperatorStep, PlanError, SYSTEM_RANGE,
+    FIRST_RANGE, OperatorIntent, OperatorKind, OperatorStep, PlanError, SYSTEM_RANGE,
 };
 
 /// The operator's source, as shown in the operator list.
 const SOURCE: &str = "bootstrap";
 
-/// The replica that a store was asked to create.
-struct BootstrapTarget {
-    store: StoreId,
-    replica: ReplicaId,
-    epoch: Epoch,
+impl Planner<'_> {
+    /// Plans both initial ranges on the first live store, unless they were planned before.
+    pub fn add_initial_ranges(&mut self) {
+        let first = self.state.live_stores().next();
+        let Some(on) = first.filter(|_| self.ids.range_or_replica == FIRST_RANGE.0) else {
+            return;
+        };
+        for range in [FIRST_RANGE, SYSTEM_RANGE] {
+            // The range's replica gets the next ID.
+            self.ids.range_or_replica = range.0 + 1;
+            // Cannot fail: no range or operator exists before the first ID is allocated.
+            let _ = self.add(&intent(range, on.id, "first store registered".to_owned()));
+        }
+    }
 }
 
 /// Returns the intent to create an initial range on store `on`.
@@ -58,29 +68,8 @@ pub fn abandoned_range(state: &ClusterState) -> Option<(RangeId, StoreId)> {
     let running = state.operators.running();
     let mut running = running.filter(|operator| may_create(state, operator.range()));
     running.find_map(|operator| {
-        let target = bootstrap_target(operator).filter(|target| !is_member(state, target.store))?;
-        Some((operator.range(), target.store))
-    })
-}
-
-/// Returns true if the range map may accept a reported range. It accepts an initial range only from
-/// the requested replica. This does not apply after an adoption or a rollback, when stores have
-/// ranges that the placement driver has no record of.
-pub fn is_expected(state: &ClusterState, reported: &Descriptor) -> bool {
-    let exists = if reported.span.is_system() {
-        state.map.system().is_some()
-    } else {
-        !state.map.is_empty()
-    };
-    if exists || state.has_lost_history() {
-        return true;
-    }
-    let target = state
-        .operators
-        .on_range(reported.id)
-        .and_then(bootstrap_target);
-    target.is_some_and(|target| {
-        is_member(state, target.store) && reported.replica(target.replica).is_some()
+        let (store, ..) = operator.first_replica()?;
+        (!state.is_live_store(store)).then_some((operator.range(), store))
     })
 }
 
@@ -97,7 +86,7 @@ pub(super) fn plan(
             "range {range} may already exist"
         )));
     }
-    if !is_member(state, on) {
+    if !state.is_live_store(on) {
         return Err(PlanError::NoSuchStore(on));
     }
 
@@ -112,16 +101,15 @@ pub(super) fn plan(
 
     // The previous store may have created the range unnoticed. Wait until it has left permanently,
     // and then use a later generation, so that its range can never replace this one.
-    let Some(previous_target) = bootstrap_target(previous)
-        .filter(|previous_target| !is_member(state, previous_target.store))
-    else {
+    let target = previous.first_replica();
+    let Some((.., epoch)) = target.filter(|(store, ..)| !state.is_live_store(*store)) else {
         return Err(PlanError::RangeBusy(range, previous.id));
     };
     let request = RecoverRequest {
         from: ReplicaId::NONE,
         to: replica.id,
         log_end: LogEnd::default(),
-        epoch: previous_target.epoch.after_unsafe_recovery(),
+        epoch: epoch.after_unsafe_recovery(),
         span: if range == SYSTEM_RANGE {
             Span::system()
         } else {
@@ -143,32 +131,11 @@ fn may_create(state: &ClusterState, range: RangeId) -> bool {
     }
 }
 
-fn bootstrap_target(operator: &Operator) -> Option<BootstrapTarget> {
-    match operator.steps.first()? {
-        OperatorStep::CreateFirst { replica } => Some(BootstrapTarget {
-            store: replica.store,
-            replica: replica.id,
-            epoch: Epoch::default(),
-        }),
-        OperatorStep::Recover { store, request } if !request.from.is_some() => {
-            Some(BootstrapTarget {
-                store: *store,
-                replica: request.to,
-                epoch: request.epoch,
-            })
-        }
-        _ => None,
-    }
-}
-
-/// Returns true if a store is a cluster member. A store that has left never rejoins.
-fn is_member(state: &ClusterState, store: StoreId) -> bool {
-    state.stores.get(&store).is_some_and(StoreRecord::is_alive)
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+
+    use holdfast_common::types::range::{Descriptor, Epoch};
 
     use super::*;
     use crate::execution::reassign_initial_range;
@@ -183,8 +150,7 @@ mod tests {
     fn bootstrapping_cluster(stores: u64) -> MockCluster {
         let mut cluster = MockCluster::new(&[]);
         for number in 1..=stores {
-            let store = register(number, "a");
-            cluster.apply(Command::RegisterStore { store, now_ms: 0 });
+            cluster.register(number, "a");
             if number > 1 {
                 cluster
                     .stores
@@ -227,6 +193,13 @@ mod tests {
             epoch,
             replicas: vec![replica],
         }])
+    }
+
+    #[test]
+    fn initial_ranges_are_planned_once() {
+        let cluster = bootstrapping_cluster(2);
+        let kinds = cluster.state.operators.running().map(|it| &it.intent.kind);
+        assert_eq!(Vec::from_iter(kinds), [&create_on(1); 2]);
     }
 
     #[test]

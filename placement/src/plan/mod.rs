@@ -1,27 +1,93 @@
 //! Operator planning: turns a requested change into steps, or rejects it.
 //!
-//! Planning runs when the command that starts an operator is applied. It uses only the replicated
-//! state, so every member produces the same plan. State that only the placement leader has (range
-//! leaders, store liveness) is consulted when the steps are executed.
+//! The leader plans, and the log carries the finished steps, so planning may differ between
+//! releases. It must read only the state that a [`Plan`] is checked against when it is applied.
+//! Range leaders and store liveness are consulted when the steps are executed.
 
 pub mod bootstrap;
 mod recover;
 
 use holdfast_common::proto::placement::VoterChange;
-use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
+use crate::fsm::command::Command;
+use crate::fsm::operator_start::Plan;
 use crate::fsm::state::{ClusterState, IdCounters, StoreIntent};
 use crate::operator::PlanError::Conflict;
 use crate::operator::step::voter_ids;
-use crate::operator::{OperatorKind, OperatorStep, PlanError, ReplicaMove};
+use crate::operator::{OperatorIntent, OperatorKind, OperatorStep, PlanError, ReplicaMove};
+
+/// Plans any number of operators on one state, for one command.
+pub struct Planner<'a> {
+    /// The state that the operators are planned on.
+    pub state: &'a ClusterState,
+    ids: IdCounters,
+    operators: Vec<(OperatorIntent, Vec<OperatorStep>)>,
+}
+
+impl<'a> Planner<'a> {
+    /// Creates a planner without operators.
+    pub fn new(state: &'a ClusterState) -> Self {
+        Self {
+            state,
+            ids: state.next_ids,
+            operators: Vec::new(),
+        }
+    }
+
+    /// Plans an operator, and returns the ID that it has if the command takes effect.
+    ///
+    /// # Errors
+    /// Fails if the change is invalid in the state, or conflicts with an earlier one of this plan.
+    pub fn add(&mut self, intent: &OperatorIntent) -> Result<OperatorId, PlanError> {
+        let mut running = self.state.operators.len_for_limit();
+        for ((earlier, _), id) in self.operators.iter().zip(self.state.next_ids.operator..) {
+            let is_shared = |range: &RangeId| earlier.ranges().any(|other| other == *range);
+            if let Some(range) = intent.ranges().find(is_shared) {
+                return Err(PlanError::RangeBusy(range, OperatorId(id)));
+            }
+            running += usize::from(!earlier.kind.is_irrevocable());
+        }
+        if !intent.kind.is_irrevocable() && running >= self.state.settings.max_operators as usize {
+            return Err(PlanError::TooManyOperators(running));
+        }
+
+        // Plan with a copy of the counters, so that a rejected operator uses no IDs.
+        let mut ids = self.ids;
+        let steps = plan(self.state, intent.range, &intent.kind, &mut ids)?;
+        self.operators.push((intent.clone(), steps));
+        self.ids = ids;
+        self.ids.operator += 1;
+        Ok(OperatorId(ids.operator))
+    }
+
+    /// Returns the command that starts the operators, or `None` if there are none.
+    pub fn finish(self, now_ms: u64) -> Option<Command> {
+        let new_ids = self.ids.range_or_replica - self.state.next_ids.range_or_replica;
+        (!self.operators.is_empty()).then(|| {
+            Command::StartOperators(Plan {
+                basis: self.state.plan_basis(&self.operators),
+                operators: self.operators,
+                // The steps hold each of these IDs in memory, so there are far fewer than 2^32.
+                new_ids: u32::try_from(new_ids).unwrap_or(u32::MAX),
+                now_ms,
+            })
+        })
+    }
+}
+
+impl IdCounters {
+    /// Returns a new range or replica ID.
+    fn allocate(&mut self) -> u64 {
+        self.range_or_replica += 1;
+        self.range_or_replica - 1
+    }
+}
 
 /// Plans the steps of change `kind` for `range`.
-///
-/// # Errors
-/// Fails if the change is invalid in the current state.
-pub fn plan(
+fn plan(
     state: &ClusterState,
     range: RangeId,
     kind: &OperatorKind,
