@@ -314,6 +314,12 @@ async fn checkpoint_outlasts_increments_but_no_other_backup() -> Result {
         let increments = writer.increments_since(&scan).await.ok();
         let expected = (kind == Kind::Incremental).then_some(2);
         assert_eq!(increments.map(|it| it.len()), expected);
+
+        // Discarding the scan deletes its chunk, and nothing of the increment with its number.
+        let chunk = storage.put_data(scan.sequence, "rows".into()).await?;
+        writer.discard_checkpoint(scan.sequence).await?;
+        assert!(storage.get(&chunk.name()).await?.is_none());
+        verify(&storage).await?;
     }
     Ok(())
 }

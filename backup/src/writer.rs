@@ -219,6 +219,25 @@ impl Writer {
         }))
     }
 
+    /// Deletes the checkpoint and the chunks of the unfinished scan with this sequence number.
+    pub async fn discard_checkpoint(&self, sequence: u64) -> Result {
+        self.storage.delete(CHECKPOINT).await?;
+
+        // An increment may have taken the number. If its manifest is damaged, its files are
+        // unknown, so all are kept.
+        let mut kept = Vec::new();
+        if sequence < self.next_sequence() {
+            let manifest = self.storage.read(&manifest_name(sequence)).await;
+            let Some(manifest) = if_intact(manifest)?.flatten() else {
+                return Ok(());
+            };
+            kept.push(manifest);
+        }
+        let sequences = sequence..sequence.saturating_add(1);
+        let unused = self.storage.unused_data(sequences, &kept).await?;
+        self.storage.delete_all(&unused).await
+    }
+
     /// Returns the manifests that were committed since `scan` began. Fails unless they have every
     /// change after its revision.
     pub async fn increments_since(&self, scan: &Manifest) -> Result<Vec<Manifest>> {

@@ -355,7 +355,7 @@ impl Backup<'_> {
         };
         self.cluster
             .note(format!("cannot resume {name}: {obstacle}; starting again"));
-        self.storage.delete(CHECKPOINT).await
+        writer.discard_checkpoint(manifest.sequence).await
     }
 
     /// Holds the revision of an interrupted scan, or returns the reason why it cannot be finished.
@@ -405,6 +405,7 @@ impl Backup<'_> {
     async fn save_scan(&self, writer: &mut Writer, manifest: Manifest) -> Result {
         // However the scan ends, it must not cancel an increment that is being committed.
         let has_increments = self.has_increments(writer, &manifest);
+        let sequence = manifest.sequence;
         let stop = &self.options.stop;
         let scan_ended = stop.child_token();
         let scan = async {
@@ -428,7 +429,7 @@ impl Backup<'_> {
             }
             // A store whose disk is full discards history despite the hold.
             Err(Error::Client(error)) if error.is_compacted() => {
-                self.storage.delete(CHECKPOINT).await?;
+                writer.discard_checkpoint(sequence).await?;
                 let message = "the backup's revision was compacted: check the stores' free disk \
                     space, and run the command again";
                 Err(Error::PreconditionFailed(message.into()))

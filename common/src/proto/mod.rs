@@ -91,7 +91,7 @@ pub mod method {
     /// placement members.
     pub const PLACEMENT_JOIN: u16 = 0x0305;
     /// [`super::placement::ProbeRequest`] → [`super::placement::MemberStatus`], between placement
-    /// members.
+    /// members. Fencing uses it between any two releases, so it can never change or be removed.
     pub const PLACEMENT_PROBE: u16 = 0x0306;
     /// [`super::access::WatchAccessRequest`] → a stream of [`super::access::AccessUpdate`]: the
     /// full rules initially and after each change, and keepalives in between.
@@ -197,19 +197,6 @@ pub mod method {
     /// [`super::relay::Endpoint`] → the caller's [`super::relay::Ticket`], once that server has
     /// connected to the relay.
     pub const RELAY_OPEN: u16 = 0x0602;
-
-    /// Returns true if `method` is above all of this release's methods in its group.
-    pub fn is_from_later_release(method: u16) -> bool {
-        let highest = match method >> 8 {
-            0x01 => KV_LOCAL_REVISION,
-            0x02 => RAFT_WAL_POSITION,
-            0x03 => PLACEMENT_SYNC_REVOCATIONS,
-            0x04 => STORE_COMPACT,
-            0x05 => LEASE,
-            _ => RELAY_OPEN,
-        };
-        method > highest
-    }
 }
 
 /// Returns true if a process whose certificate has the role `caller` may invoke `method` on
@@ -303,24 +290,6 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_undeclared_methods_are_from_a_later_release() {
-        let declared: Vec<u16> = include_str!("mod.rs")
-            .lines()
-            .filter_map(|line| line.split_once(": u16 = 0x")?.1.strip_suffix(';'))
-            .filter_map(|digits| u16::from_str_radix(digits, 16).ok())
-            .collect();
-        assert!(declared.contains(&method::KV_GET));
-        for number in 0x0100..0x0800 {
-            let is_below = |other: &u16| other >> 8 == number >> 8 && number <= *other;
-            assert_eq!(
-                method::is_from_later_release(number),
-                !declared.iter().any(is_below),
-                "{number:#06x}"
-            );
-        }
-    }
 
     #[test]
     fn only_routers_read_and_change_the_access_rules() {

@@ -40,6 +40,12 @@ impl SupportedVersions {
         newest: ClusterVersion::V0_3,
     };
 
+    /// Every version. Only for connections whose messages are the same in all releases.
+    pub const ALL: Self = Self {
+        oldest: ClusterVersion::V0_3,
+        newest: ClusterVersion(u8::MAX, u8::MAX),
+    };
+
     /// Checks that a binary with these versions can run in a cluster that is in `state`.
     ///
     /// # Errors

@@ -147,6 +147,13 @@ pub(crate) fn finalize(view: &ClusterView<'_>) -> Result<Option<VersionState>, S
     }
 }
 
+/// Returns a member or store that has not reported to this leader. Only its report can show that
+/// there is nothing to finalize.
+pub(crate) fn unreported(view: &ClusterView<'_>) -> Option<String> {
+    let silent = participants(view).find(|it| it.has_data() && it.report.is_none())?;
+    Some(format!("{} {}", silent.role, silent.name))
+}
+
 /// Returns the state that a leader with `supported` versions must commit next, if any.
 pub(crate) fn next_state(
     view: &ClusterView<'_>,
@@ -247,6 +254,7 @@ mod tests {
     fn any_old_or_silent_process_blocks_finalizing() {
         let old = cluster(BEFORE, [Some((OLD, BEFORE)); 4]);
         assert_eq!(finalize(&old.view()), Ok(None));
+        assert_eq!(unreported(&old.view()), None);
         let upgraded = [Some((NEW, BEFORE)); 4];
         let ready = cluster(BEFORE, upgraded);
         assert_eq!(finalize(&ready.view()), Ok(Some(FENCING)));
@@ -258,6 +266,8 @@ mod tests {
                 reports[i] = report;
                 let mixed = cluster(BEFORE, reports);
                 assert_eq!(blocked(&mixed), [i]);
+                let is_unreported = report.is_none() && i < 3;
+                assert_eq!(unreported(&mixed.view()).is_some(), is_unreported);
                 assert!(finalize(&mixed.view()).is_err());
             }
         }

@@ -7,8 +7,8 @@
 //! * The former majority of a cluster that was recovered from a survivor. The survivor's response
 //!   to their invitation stops them.
 //!
-//! The probes use a client without a cluster ID, so that any cluster accepts the handshake. With
-//! TLS, both sides still need a certificate from the same CA.
+//! The probes use a client that has no cluster ID and claims every version, so that any cluster
+//! accepts the handshake. With TLS, both sides still need a certificate from the same CA.
 
 use std::time::Duration;
 

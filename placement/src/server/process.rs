@@ -21,7 +21,7 @@ use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
 use holdfast_common::types::role::Role;
-use holdfast_common::types::version::{VersionCell, VersionError};
+use holdfast_common::types::version::{SupportedVersions, VersionCell, VersionError};
 use holdfast_raft::log::{LogEngine, LogOptions, OpenError};
 use holdfast_raft::network::{Inbound, Outbound, SnapshotStaging};
 use holdfast_raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
@@ -180,13 +180,13 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         tls: tls.clone(),
         ..ClientConfig::default()
     };
-    // Probes reach other clusters, whose versions must not stop this member.
+    // Probes must reach other clusters at any version, or two copies of a cluster could serve.
     let prober = Client::new(
         client_config.clone(),
         ClusterIdCell::default(),
         identity
             .clone()
-            .with_versions(VersionCell::new(config.versions)),
+            .with_versions(VersionCell::new(SupportedVersions::ALL)),
     );
     let client = Client::new(client_config, cluster.clone(), identity.clone());
 
@@ -270,8 +270,10 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         }
 
         let (cluster, member_id) = tokio::select! {
-            joined = bootstrapper.bootstrap_or_join(&mut dir) => joined?,
+            // A member that refuses this release looks down, which would let an adoption proceed.
+            biased;
             error = versions.refused() => break Err(error.into()),
+            joined = bootstrapper.bootstrap_or_join(&mut dir) => joined?,
             () = shutdown.cancelled() => break Ok(()),
         };
         if is_joining
@@ -309,7 +311,7 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
 struct MemberParts<'a> {
     config: &'a Config,
     peers: Arc<ConfiguredMembers>,
-    /// A client without a cluster ID.
+    /// A client without a cluster ID that claims every version.
     prober: Client,
     status: &'a SharedStatus,
     client: Client,
@@ -387,8 +389,15 @@ impl MemberParts<'_> {
             }
             detector.check(peers()).await
         };
-        let Some(checked) = shutdown.run_until_cancelled(check).await else {
-            return Ok(());
+        let checked = tokio::select! {
+            biased;
+            () = shutdown.cancelled() => return Ok(()),
+            // A peer that refuses this release never completes the check.
+            error = self.client.versions().refused() => {
+                log.close().await;
+                return Err(error.into());
+            }
+            checked = check => checked,
         };
         if let Err(rollback) = checked {
             log.close().await;

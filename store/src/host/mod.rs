@@ -32,7 +32,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
-use holdfast_raft::network::{CanDelayCommit, Outbound, RaftTimings};
+use holdfast_raft::network::{Outbound, RaftTimings};
 use holdfast_raft::rollback::RollbackDetector;
 use holdfast_raft::types::Raft;
 use openraft::{Config, ConfigError};
@@ -52,6 +52,7 @@ use crate::lifecycle::destroy;
 use crate::lifecycle::error::Error;
 use crate::lifecycle::startup::LocalReplicas;
 use crate::replica::read::lease::VoterStatus;
+use crate::replica::read::stale::FollowerReads;
 use crate::replica::{RaftGroup, Replica, log_retention};
 
 /// Maximum number of Raft groups that are opened or shut down concurrently.
@@ -324,10 +325,14 @@ impl Host {
             log.reset_if_conflicting(applied).await?;
         }
 
-        let is_write: CanDelayCommit = |command| command::is_writes(&command.0);
-        let network = self
-            .outbound
-            .group(range, replica, is_write, log.activity());
+        let follower_reads = FollowerReads::default();
+        let reads = follower_reads.clone();
+        let network = self.outbound.group(
+            range,
+            replica,
+            move |command| command::is_writes(&command.0) && !reads.are_recent(),
+            log.activity(),
+        );
         let heartbeat_gate = network.heartbeat_gate();
         let paused = network.paused();
         let purge_watermark = network.purge_watermark();
@@ -341,6 +346,7 @@ impl Host {
             machine_tracker: machines,
             heartbeat_gate,
             paused_followers: paused,
+            follower_reads,
             purge_watermark,
             fortification,
         };

@@ -52,7 +52,7 @@ use self::log_retention::LogRetention;
 use self::read::lease;
 use self::read::lease::{LeaderStatus, LeaseState, VoterStatus};
 use self::read::read_index::ReadIndexQueue;
-use self::read::stale::StalenessCache;
+use self::read::stale::{FollowerReads, StalenessCache};
 use self::split_fence::SplitFence;
 use self::write::WriteState;
 use self::write::stopping_error;
@@ -75,6 +75,8 @@ pub(crate) struct RaftGroup {
     pub(crate) heartbeat_gate: HeartbeatGate,
     /// Followers to which replication is paused.
     pub(crate) paused_followers: PausedFollowers,
+    /// Makes followers learn of commits at once.
+    pub(crate) follower_reads: FollowerReads,
     /// Index up to which entries are no longer sent to any follower.
     pub(crate) purge_watermark: PurgeWatermark,
     /// Fortification that this replica has given or received.
@@ -112,6 +114,7 @@ pub(crate) struct Replica {
     /// Request counters and key sample.
     pub load: LoadMeter,
     freshness: StalenessCache,
+    follower_reads: FollowerReads,
     retention: Mutex<LogRetention>,
     hibernation: ReplicaHibernation,
     campaign_gate: CampaignGate,
@@ -158,6 +161,7 @@ impl Replica {
             revoked_term: AtomicU64::new(0),
             load: LoadMeter::default(),
             freshness: StalenessCache::default(),
+            follower_reads: group.follower_reads,
             retention: Mutex::default(),
             hibernation: ReplicaHibernation::active(&ctx.hibernation.active_replicas),
             campaign_gate: CampaignGate::default(),

@@ -14,10 +14,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use holdfast_common::env::blocking;
-use holdfast_common::proto;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
-use holdfast_common::types::version::SupportedVersions;
 use holdfast_lsm::wal;
 use holdfast_raft::identity;
 use holdfast_raft::log::{self, LogEngine};
@@ -37,7 +35,7 @@ use crate::storage::engine::{Engine, EngineSnapshot};
 use crate::storage::history::format::{self, DISCARDED, UndoKey, UndoKind};
 use crate::storage::keys::Interval;
 use crate::storage::record::{Header, StoredRecord};
-use crate::storage::{codec, engine, history, keys};
+use crate::storage::{engine, history, keys};
 
 /// Maximum number of corruptions described in the report. The rest are only counted.
 const MAX_REPORTED: usize = 100;
@@ -446,12 +444,9 @@ fn check_undo_row(
     Ok(())
 }
 
-/// Checks that an entry's command decodes. That of a later release is unreadable, but not corrupt.
+/// Checks that an entry's command decodes.
 fn decode_entry(entry: &Entry) -> Result<(), String> {
-    let is_later =
-        |bytes| codec::check_stamp(proto::LOG, bytes, SupportedVersions::BINARY).is_err();
     match &entry.payload {
-        Payload::Normal(command) if is_later(&command.0[..]) => Ok(()),
         Payload::Normal(command) => Command::decode(&command.0)
             .map(drop)
             .map_err(|error| error.to_string()),

@@ -109,6 +109,9 @@ pub(crate) fn decode<T: DeserializeOwned>(
 
 /// Checks the cluster version that starts the body of a command or a range row. Call this before
 /// decoding, because the rest may have a layout that this binary would report as corrupt.
+///
+/// Both keep version byte 1 in every release, and the stamp selects their layout. Any other byte is
+/// therefore corruption, which the decoder reports.
 pub(crate) fn check_stamp(
     format: Format,
     bytes: &[u8],

@@ -19,13 +19,6 @@ use crate::catalog::{RestorePoint, Target};
 use crate::cluster::connection::Cluster;
 use crate::error::Result;
 
-/// Settings in backups of version 0.1 that the cluster would reject as unknown.
-const REMOVED_SETTINGS: [&str; 3] = [
-    "merge_ops_per_second",
-    "split_operations_per_second",
-    "split_bytes_per_second",
-];
-
 /// Enables authentication. If the user has no credential, first creates an admin token, because the
 /// backup has only hashes and the tokens themselves may be lost. Returns that token, and switches
 /// `admin` to it.
@@ -141,8 +134,10 @@ impl SavedConfig {
         admin: &AdminClient,
     ) -> Result<BTreeMap<u64, u64>> {
         let mut settings = self.settings.clone();
-        if let Some(settings) = settings.as_object_mut() {
-            settings.retain(|name, _| !REMOVED_SETTINGS.contains(&name.as_str()));
+        for name in remove_unknown(&mut settings, &admin.config().await?) {
+            cluster.note(format!(
+                "not restoring the setting {name:?}, which this cluster does not have"
+            ));
         }
         admin.patch_config(&settings).await?;
 
@@ -166,6 +161,24 @@ impl SavedConfig {
     }
 }
 
+/// Removes the settings that `known` lacks, also from groups such as `schedulers`, and returns
+/// their names. One unknown name would make the cluster reject the whole patch.
+fn remove_unknown(settings: &mut Value, known: &Value) -> Vec<String> {
+    let mut removed = Vec::new();
+    if let (Some(settings), Some(known)) = (settings.as_object_mut(), known.as_object()) {
+        settings.retain(|name, value| {
+            let Some(known) = known.get(name) else {
+                removed.push(name.clone());
+                return false;
+            };
+            let inner = remove_unknown(value, known);
+            removed.extend(inner.iter().map(|inner| format!("{name}.{inner}")));
+            true
+        });
+    }
+    removed
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -174,12 +187,22 @@ mod tests {
     use axum::http::{HeaderMap, StatusCode};
     use axum::routing::{post, put};
     use holdfast_client::{Client, ClientOptions};
+    use serde_json::json;
 
     use super::*;
     use crate::tests::Silent;
 
     const CREATED: &str = r#"{"id":1,"name":"a","role":"admin","kind":"token","created_ms":0,
         "user":"a","limits":{},"token":"new"}"#;
+
+    #[test]
+    fn settings_that_the_cluster_lacks_are_removed() {
+        let known = json!({"a": 1, "new": 1, "schedulers": {"hot": true}});
+        let mut saved = json!({"a": 2, "old": 2, "schedulers": {"cold": true, "hot": false}});
+        let removed = remove_unknown(&mut saved, &known);
+        assert_eq!(removed, ["old", "schedulers.cold"]);
+        assert_eq!(saved, json!({"a": 2, "schedulers": {"hot": false}}));
+    }
 
     #[tokio::test]
     async fn auth_is_enabled_even_if_no_admin_token_was_restored() -> Result {

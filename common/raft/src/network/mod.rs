@@ -38,8 +38,8 @@ mod tests;
 
 pub use self::inbound::{Inbound, MessageLeader, RaftGroups, is_raft};
 pub use self::outbound::{
-    AddressResolver, CanDelayCommit, GroupNetwork, HeartbeatGate, Outbound, PausedFollowers,
-    PeerReplica, PurgeWatermark,
+    AddressResolver, GroupNetwork, HeartbeatGate, Outbound, PausedFollowers, PeerReplica,
+    PurgeWatermark,
 };
 pub use self::staging::SnapshotStaging;
 pub use self::timings::RaftTimings;

@@ -280,11 +280,6 @@ impl ServerConn {
 
         // Without a certificate a peer can claim any role, so checking it would protect nothing.
         if self.authenticated && !(config.is_method_allowed)(self.peer.role, header.method) {
-            // A later release may try a new method, and use an older one after this error.
-            if crate::proto::method::is_from_later_release(header.method) {
-                let message = format!("unknown method {:#06x}", header.method);
-                return Err((ErrorCode::UnknownMethod, message));
-            }
             let role = self.peer.role;
             let name = &self.peer.name;
             let method = header.method;

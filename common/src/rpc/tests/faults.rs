@@ -433,3 +433,26 @@ async fn finalizing_disconnects_an_old_client_and_only_a_placement_member_makes_
         assert_eq!(refusal.is_some(), role == Role::Placement);
     }
 }
+
+#[tokio::test]
+async fn client_that_claims_every_version_stays_connected_to_any_release() {
+    for oldest in [ClusterVersion::V0_3, ClusterVersion(7, 0)] {
+        let newest = ClusterVersion(oldest.0, oldest.1 + 1);
+        let versions = VersionCell::new(SupportedVersions { oldest, newest });
+        versions.raise(VersionState::at(oldest));
+        let own = identity(Role::Placement).with_versions(versions.clone());
+        let server = TestServer::start_at("127.0.0.1:0", |config| config.identity = own).await;
+        let prober = Client::new(
+            ClientConfig::default(),
+            ClusterIdCell::known(CLUSTER),
+            identity(Role::Placement).with_versions(VersionCell::new(SupportedVersions::ALL)),
+        );
+        for version in [oldest, newest, newest] {
+            versions.raise(VersionState::at(version));
+            let call = prober.call(&server.addr, Lane::Fast, ECHO, number(1), far_deadline());
+            call.await.expect("the probe is accepted");
+        }
+        let requests = server.service.requests.lock();
+        assert_eq!(requests[0].conn, requests[2].conn);
+    }
+}

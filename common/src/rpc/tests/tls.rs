@@ -188,10 +188,6 @@ async fn relayed_caller_has_its_own_identity_and_rights() {
     // The relay is a store, and may call this method.
     let vote = peer.call(RAFT_VOTE, number(2), far_deadline()).await;
     assert!(matches!(vote, Err(Error::Remote { code, .. }) if code == ErrorCode::Forbidden));
-
-    // A method of a later release is not a violation.
-    let later = peer.call(0x02ff, number(3), far_deadline()).await;
-    assert!(matches!(later, Err(Error::Remote { code, .. }) if code == ErrorCode::UnknownMethod));
 }
 
 #[tokio::test]

@@ -28,7 +28,14 @@ pub(crate) async fn finalize(ctx: LeaderContext, _: NoQuery) -> Result<Response,
         failpoint::reached(CrashPoint::UpgradeRequired);
         tracing::info!(version = %next.required, "finalizing the upgrade");
     }
-    let status = ctx.with_view(upgrade::status);
+
+    let (status, unreported) =
+        ctx.with_view(|view| (upgrade::status(view), upgrade::unreported(view)));
+    if let (UpgradeState::Current, Some(process)) = (status.state, unreported) {
+        return Err(Problem::unavailable(format!(
+            "the version of {process} is unknown: start it or remove it, and retry"
+        )));
+    }
     Ok(ok_or_accepted(
         status.state != UpgradeState::Finalizing,
         status,

@@ -35,6 +35,7 @@ use tonic::Status;
 use super::call::Call;
 use super::methods::CallResult;
 use super::{kv, lease, status};
+use crate::cluster::dispatch::origin;
 use crate::data::watch::{self, WatchEvent, WatchFilter};
 use crate::problem::ProblemCode;
 
@@ -138,9 +139,9 @@ async fn acquire(
 
     // Spawned, so that the key is also deleted if the client disconnects during the put.
     let tasks = &call.sender().manager.detached_tasks;
-    let joining = tasks.spawn(Contender::join(
-        call.clone(),
-        put(&key, value.clone(), lease),
+    let joining = tasks.spawn(origin::scope(
+        origin::current(),
+        Contender::join(call.clone(), put(&key, value.clone(), lease)),
     ));
     let mut contender = joining.await.map_err(|_| status::stopped())??;
     let rev = contender.create_revision;

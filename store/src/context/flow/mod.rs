@@ -109,7 +109,8 @@ impl FlowControl {
     /// Admits or queues a write of `bytes` to `keys` keys. `origin` is `None` for background work.
     ///
     /// Returns `None` if there is no memory for it. The last quarter of the memory is for light
-    /// clients, and a write of any size fits while no other is pending.
+    /// clients and for users who have no part in the backlog. A write of any size fits while no
+    /// other is pending.
     pub(crate) fn offer(
         &self,
         origin: Option<Origin>,
@@ -122,7 +123,9 @@ impl FlowControl {
 
         // Background work has its own bounds on memory.
         let bytes = origin.map_or(0, |_| bytes);
-        let quarters = 3 + usize::from(state.queue.is_light(origin, cost));
+        let is_favored =
+            state.queue.is_light(origin, cost) || state.queue.is_behind_other_users(origin);
+        let quarters = 3 + usize::from(is_favored);
         if bytes > 0 && state.memory > 0 && state.memory + bytes > state.memory_limit / 4 * quarters
         {
             return None;
@@ -192,6 +195,8 @@ impl Drop for WritePermit {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::types::principal::PrincipalId;
+
     use super::*;
 
     const LIMIT: usize = 400_000;
@@ -206,6 +211,25 @@ mod tests {
         assert!(offer(1_000).is_none());
         drop(bulk);
         assert!(offer(10 * LIMIT).is_some(), "any size fits unused memory");
+    }
+
+    #[test]
+    fn backlog_of_one_user_leaves_memory_for_large_writes_of_another() {
+        let flow = FlowControl::new(1, LIMIT, 1 << 20);
+        flow.tick(
+            &EnginePressure {
+                l0_runs: STOP_L0_RUNS,
+                ..EnginePressure::default()
+            },
+            clock::now(),
+        );
+        let other = Origin::Client {
+            user: PrincipalId::Tenant(7),
+            connection: 1,
+        };
+        let _backlog = flow.offer(Some(Origin::default()), LIMIT / 4 * 3, 1);
+        assert!(flow.offer(Some(Origin::default()), 50_000, 1).is_none());
+        assert!(flow.offer(Some(other), 50_000, 1).is_some());
     }
 
     #[tokio::test]

@@ -113,6 +113,13 @@ impl AdmissionQueue {
         }
     }
 
+    /// Returns true if writes are waiting, and all are those of other users.
+    pub(super) fn is_behind_other_users(&self, origin: Option<Origin>) -> bool {
+        let is_absent = |user| self.waiting.get(Some(user)).is_none();
+        self.waiting.len() > 0
+            && matches!(origin, Some(Origin::Client { user, .. }) if is_absent(user))
+    }
+
     /// Admits a write, or queues it and returns the channel on which its ticket will arrive.
     pub(super) fn offer(
         &mut self,

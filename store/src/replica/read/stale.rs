@@ -31,6 +31,19 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// may have changed long ago.
 pub(crate) const UNKNOWN_STALENESS_MS: u64 = u64::MAX;
 
+/// The last time at which a follower that serves stale reads refreshed from this leader. Such a
+/// follower must learn of commits without the usual delay. Clones share the state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FollowerReads(Arc<Mutex<Option<Instant>>>);
+
+impl FollowerReads {
+    /// Returns true if a follower is still likely to serve stale reads.
+    pub(crate) fn are_recent(&self) -> bool {
+        let last = *self.0.lock();
+        last.is_some_and(|at| clock::now() < at + 2 * IDLE_AFTER)
+    }
+}
+
 /// The result of the last refresh.
 #[derive(Debug, Default)]
 pub(crate) struct StalenessCache(Mutex<CachedStaleness>);
@@ -135,6 +148,11 @@ impl Replica {
     /// this replica can confirm its leadership.
     pub(crate) async fn read_index_for_follower(self: &Arc<Self>, applied: u64) -> Option<u64> {
         self.confirm_leadership().await.ok()?;
+
+        // A router that only confirms the leadership sends the highest index.
+        if applied != u64::MAX {
+            *self.follower_reads.0.lock() = Some(clock::now());
+        }
 
         // The log end covers a split that only other replicas have applied, but metrics can lag.
         let log_end = self.metrics.borrow_watched().last_log_index?;

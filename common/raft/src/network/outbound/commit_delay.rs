@@ -11,6 +11,7 @@
 //! therefore repeat the previous commit index for a while, so that the follower applies several
 //! entries at once. A follower learns of a commit after at most twice the maximum delay.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
@@ -23,7 +24,7 @@ use crate::types::{Command, LogId, Payload, TypeConfig};
 const APPLY_BATCH_BYTES: usize = 4096;
 
 /// Returns true if followers may learn late that the given command is committed.
-pub type CanDelayCommit = fn(&Command) -> bool;
+pub(super) type CanDelayCommit = Arc<dyn Fn(&Command) -> bool + Send + Sync>;
 
 /// Commit notification state of one replication stream.
 pub(super) struct CommitDelay {

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use openraft::network::RaftNetworkFactory;
 use tokio::sync::Semaphore;
 
-pub use self::commit_delay::CanDelayCommit;
+use self::commit_delay::CanDelayCommit;
 use self::failure::SendFailure;
 pub use self::heartbeat_gate::HeartbeatGate;
 pub use self::paused::PausedFollowers;
@@ -102,14 +102,14 @@ impl Outbound {
         &self,
         range: RangeId,
         replica: ReplicaId,
-        can_delay_commit: CanDelayCommit,
+        can_delay_commit: impl Fn(&crate::types::Command) -> bool + Send + Sync + 'static,
         log: LogActivity,
     ) -> GroupNetwork {
         GroupNetwork {
             shared: self.0.clone(),
             range,
             replica,
-            can_delay_commit,
+            can_delay_commit: Arc::new(can_delay_commit),
             log,
             heartbeat_gate: HeartbeatGate::default(),
             paused: PausedFollowers::default(),

@@ -246,8 +246,10 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
             }
 
             let GroupNetwork { shared, .. } = &self.group;
-            let commit_delay =
-                CommitDelay::new(self.group.can_delay_commit, shared.timings.election_min);
+            let commit_delay = CommitDelay::new(
+                self.group.can_delay_commit.clone(),
+                shared.timings.election_min,
+            );
             let window = shared
                 .catch_up_windows
                 .get_or_create(self.store, || Semaphore::new(WINDOW_BYTES));

@@ -459,7 +459,10 @@ mod tests {
         let (input, requests) = mpsc::unbounded();
         // The pipeline borrows its transport for the lifetime of openraft's stream, so leak it.
         let leaked_transport = Box::leak(Box::new(transport.clone()));
-        let commit_delay = CommitDelay::new(|command| command.0 != "split", MAX_DELAY);
+        let commit_delay = CommitDelay::new(
+            std::sync::Arc::new(|command| command.0 != "split"),
+            MAX_DELAY,
+        );
         let disk_reads = TaskTracker::new();
         let catch_up = CatchUp::new(window.clone(), disk_reads.clone());
         let pipeline = Pipeline::new(
