@@ -191,7 +191,7 @@ sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 # Run the simulation's directed schedules, a seed with history GC and one that erases a server
 sim-directed: (sim "--directed" "--seeds" "3") (sim "--directed" "--leases" "--seeds" "3") \
     (sim "--seed" "4" "--think-ms" "80") (sim "--seed" "7") \
-    (sim "--degraded" "--seeds" "5") (sim "--upgrade" "--from" "3" "--think-ms" "200")
+    (sim "--degraded" "--seeds" "5") (sim "--upgrade" "--seed" "3" "--think-ms" "200")
 
 # Needs the repository's history. `--old PATH --new PATH` tests two binaries that are already built.
 [doc("Upgrade three servers from the previous release under load, roll back, and finalize")]
