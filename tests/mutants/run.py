@@ -232,7 +232,8 @@ def times(started, built):
 
 def check(patch, tests, unpatched, passed):
     """Prints the result for one mutant, and returns True if it was caught."""
-    named = re.search(r"^Run: (cluster|formats|model|unit) (\S+)\nExpect: (.+)$", patch.read_text(), re.M)
+    header = r"^Run: (cluster|formats|model|unit) (\S+)\nExpect: (.+)$"
+    named = re.search(header, patch.read_text(), re.M)
     try:
         if named:
             summary = check_named_test(patch, *named.groups())

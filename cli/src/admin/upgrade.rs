@@ -38,14 +38,20 @@ async fn finalize(args: &ChangeArgs) -> CliResult {
     let api = args.admin.api()?;
     let mut status = api.finalize_upgrade().await?;
     let must_wait = !args.no_wait && status.state == UpgradeState::Finalizing;
-    let progress = output::spinner();
+    let mut reported = Vec::new();
     while must_wait && !is_finished(&status) {
-        progress.set_message(format!("finalizing: {}", status.blockers().join("; ")));
-        progress.tick();
+        // Every process lacks the version at first, so the first response is not reported.
         clock::sleep(POLL_INTERVAL).await;
         status = api.polling().upgrade_status().await?;
+        let blockers = status.blockers();
+        if !blockers.is_empty() && blockers != reported {
+            output::note(format!(
+                "finalizing has begun, and waits: {}",
+                blockers.join("; ")
+            ));
+            reported = blockers;
+        }
     }
-    progress.finish_and_clear();
     print::line(&args.admin, &status, describe(&status))
 }
 
@@ -60,7 +66,7 @@ fn print_status(args: &AdminArgs, status: &UpgradeStatus) -> CliResult {
     print::report(args, status, |status| {
         output::line(describe(status))?;
         output::line("")?;
-        let header = ["ROLE", "NAME", "RELEASE", "BLOCKER"];
+        let header = ["ROLE", "NAME", "RELEASE", "BLOCKS FINALIZING"];
         print::table(args, &status.processes, &header, |it| {
             let [release, blocker] = [&it.release, &it.blocker].map(Option::as_ref);
             cells![
@@ -75,7 +81,7 @@ fn print_status(args: &AdminArgs, status: &UpgradeStatus) -> CliResult {
 
 fn describe(status: &UpgradeStatus) -> String {
     let progress = match status.state {
-        UpgradeState::Current => "nothing to finalize".to_owned(),
+        UpgradeState::Current => "finalized".to_owned(),
         UpgradeState::Mixed => "an upgrade is in progress".to_owned(),
         UpgradeState::Ready => "run `holdfast upgrade finalize` to complete the upgrade".to_owned(),
         UpgradeState::Finalizing => {
