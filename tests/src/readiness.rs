@@ -51,7 +51,7 @@ struct Sample {
     is_ready: Option<bool>,
     /// True if the router gave one of the [`RESTART_REASONS`].
     is_restarting: bool,
-    is_health_ok: bool,
+    is_health_ok: Option<bool>,
     /// True if a read of the current revision succeeded. Every etcd request depends on that.
     revision: Option<bool>,
     /// For each key prefix, true if a write succeeded.
@@ -135,7 +135,10 @@ async fn sample(client: Client, admin: Admin, at: Duration) -> Sample {
         at,
         is_ready: has_succeeded(readiness.as_ref()),
         is_restarting,
-        is_health_ok: matches!(cluster, Ok(Ok(cluster)) if cluster["health"] == "ok"),
+        is_health_ok: cluster
+            .ok()
+            .and_then(Result::ok)
+            .map(|it| it["health"] == "ok"),
         revision: has_succeeded(revision.as_ref()),
         writes: std::array::from_fn(|index| has_succeeded(writes[index].as_ref())),
     }
@@ -184,13 +187,16 @@ fn check_last(samples: &[Sample]) -> Option<&'static str> {
         return Some("the router is not ready, but requests have succeeded for 5 s");
     }
 
+    // After a reported problem, the failures may come from a new fault, which takes 5 s to detect.
+    let is_health_ok = last.is_health_ok == Some(true)
+        && throughout(HEALTH_SAMPLES, &|sample| sample.is_health_ok != Some(false));
     let is_unwritable =
         |key: usize| throughout(HEALTH_SAMPLES, &|sample| sample.writes[key] == Some(false));
-    if last.is_health_ok && (0..KEY_PREFIXES.len()).any(is_unwritable) {
+    if is_health_ok && (0..KEY_PREFIXES.len()).any(is_unwritable) {
         return Some("health is ok, but writes to a key have failed for 8 s");
     }
 
-    (last.is_health_ok && throughout(HEALTH_SAMPLES, &is_unready))
+    (is_health_ok && throughout(HEALTH_SAMPLES, &is_unready))
         .then_some("health is ok, but the router has not been ready for 8 s")
 }
 
@@ -213,7 +219,7 @@ mod tests {
                 at: Duration::ZERO,
                 is_ready: Some(is_ready),
                 is_restarting: false,
-                is_health_ok,
+                is_health_ok: Some(is_health_ok),
                 revision: Some(revision),
                 writes: [Some(writes); KEY_PREFIXES.len()],
             };
@@ -229,7 +235,7 @@ mod tests {
             at: Duration::ZERO,
             is_ready: Some(true),
             is_restarting: false,
-            is_health_ok: true,
+            is_health_ok: Some(true),
             revision: Some(true),
             writes: [Some(true); KEY_PREFIXES.len()],
         }; READINESS_SAMPLES];
