@@ -226,8 +226,8 @@ bench-smoke: build-holdfast
 compat *args: build-holdfast
     python3 -B tests/compat/main.py {{args}}
 
-# Needs root, `ip` and 15 GiB in TMPDIR, which must be on a disk.
-[doc("Run the load of a large Kubernetes cluster for two hours: `just soak --minutes 20`")]
+# Needs root, `ip`, cgroups, a loop device and 50 GB in TMPDIR, which must be on a disk.
+[doc("Grow, upgrade and shrink a loaded cluster of 10 GB: `just soak --minutes 6 --data-gb 0.3`")]
 soak *args: build-soak (compat "soak" args)
 
 # Raise the soak's node count until writes are slow, on Holdfast and on etcd

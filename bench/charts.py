@@ -14,9 +14,9 @@ from scorecard import scored
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 RESULTS = DOCS / "benchmarks"
 # From the palette of Okabe and Ito, which suits color-blind readers.
-COLORS = ["#0072b2", "#e69f00", "#009e73"]
+COLORS = ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9"]
 NUMBER = StrMethodFormatter("{x:,g}")
-SERVERS = ["kv1", "kv2", "kv3"]
+SERVERS = ["kv1", "kv2", "kv3", "kv4", "kv5"]
 
 
 def scorecard():
@@ -59,7 +59,7 @@ def soak():
     rows = list(csv.DictReader((RESULTS / "soak.csv").read_text().splitlines()))
     minutes = [int(row["seconds"]) / 60 for row in rows]
     series = {
-        "Write latency (ms)": {"p99": "write_p99_ms", "p50": "write_p50_ms"},
+        "Write latency (ms)": {name: f"write_{name}_ms" for name in ("max", "p99", "p50")},
         "Memory (MiB)": {name: f"{name}_memory_mib" for name in SERVERS},
         "Disk (MiB)": {name: f"{name}_disk_mib" for name in SERVERS},
         "Descriptors": {name: f"{name}_descriptors" for name in SERVERS},
@@ -70,7 +70,7 @@ def soak():
     panels[0].set_yscale("log")
     for axes, (title, columns) in zip(panels, series.items()):
         for label, column in columns.items():
-            values = [float(row[column] or "nan") for row in rows]
+            values = [float(row.get(column) or "nan") for row in rows]
             axes.plot(minutes, values, label=label, linewidth=0.9)
         bottom = 1 if axes is panels[0] else 0
         axes.set(ylabel=title, xlim=(0, minutes[-1]), ylim=(bottom, axes.get_ylim()[1] * 1.1))
@@ -78,15 +78,21 @@ def soak():
         axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
     panels[-1].set_xlabel("Minutes")
 
-    # Shade each fault, and name it above the first panel.
-    for fault, samples in itertools.groupby(rows, lambda row: row["fault"]):
-        if fault:
+    def periods(column):
+        for name, samples in itertools.groupby(rows, lambda row: row.get(column)):
             seconds = [int(row["seconds"]) for row in samples]
-            start, end = (seconds[0] - 10) / 60, seconds[-1] / 60
-            for axes in panels:
-                axes.axvspan(start, end, color="0.85", zorder=0)
-            above = panels[0].get_xaxis_transform()
-            panels[0].text(start, 1.02, fault.split()[0], ha="center", transform=above)
+            if name:
+                yield name, (seconds[0] - 10) / 60, seconds[-1] / 60
+
+    # Shade each fault, and name each phase above the first panel.
+    for axes in panels:
+        for _, start, end in periods("fault"):
+            axes.axvspan(start, end, color="0.85", zorder=0)
+        for _, start, _ in periods("phase"):
+            axes.axvline(start, color="0.4", linewidth=0.8, linestyle=":")
+    above = panels[0].get_xaxis_transform()
+    for phase, start, end in periods("phase"):
+        panels[0].text((start + end) / 2, 1.02, phase, ha="center", transform=above)
     return figure
 
 

@@ -130,7 +130,9 @@ impl AuthArgs {
     /// Returns the bearer token, if one is configured.
     pub(crate) fn token(&self) -> CliResult<Option<String>> {
         let raw = match (&self.token, &self.token_file) {
-            (None, Some(file)) => Some(read_text(file)?),
+            (None, Some(file)) => {
+                Some(std::fs::read_to_string(file).map_err(|error| CliError::file(file, error))?)
+            }
             (token, _) => token.clone(),
         };
         let token = raw.map(|token| token.trim().to_owned());
@@ -191,12 +193,7 @@ impl AuthArgs {
 }
 
 fn read_bytes(file: &Path) -> CliResult<Vec<u8>> {
-    std::fs::read(file).map_err(|error| CliError::usage(format!("{}: {error}", file.display())))
-}
-
-fn read_text(file: &Path) -> CliResult<String> {
-    std::fs::read_to_string(file)
-        .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))
+    std::fs::read(file).map_err(|error| CliError::file(file, error))
 }
 
 #[cfg(test)]

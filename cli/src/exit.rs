@@ -1,6 +1,7 @@
 //! Command errors and process exit codes.
 
 use std::fmt;
+use std::path::Path;
 use std::process::ExitCode;
 
 use holdfast_client::Problem;
@@ -38,7 +39,8 @@ pub(crate) enum ExitKind {
 }
 
 /// A command error: an exit code and a message for stderr.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub(crate) struct CliError {
     kind: ExitKind,
     message: String,
@@ -56,6 +58,11 @@ impl CliError {
     /// Creates a usage error.
     pub(crate) fn usage(message: impl fmt::Display) -> Self {
         Self::new(ExitKind::Usage, message)
+    }
+
+    /// Creates a usage error about a file that the user named.
+    pub(crate) fn file(path: &Path, reason: impl fmt::Display) -> Self {
+        Self::usage(format!("{}: {reason}", path.display()))
     }
 
     /// Creates an error with no message, for a failure that the command has already printed.
@@ -76,12 +83,6 @@ impl CliError {
     /// Returns the process exit code.
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.kind as u8)
-    }
-}
-
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }
 

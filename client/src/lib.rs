@@ -119,6 +119,7 @@
 pub mod admin;
 mod client;
 mod delete_range;
+mod du;
 mod error;
 mod export;
 mod history;
@@ -139,6 +140,7 @@ mod watch;
 mod write;
 
 pub use self::client::{Client, ClientOptions, Record};
+pub use self::du::{PrefixUsage, Usage};
 pub use self::error::{Error, Problem};
 pub use self::export::{Export, ExportItem};
 pub use self::history::{Change, ChangeKind, Continuity, ReadAt, Revisions, Status};

@@ -103,18 +103,11 @@ impl Scan {
 
     /// Encodes the key range as query parameters, each preceded by `&`.
     fn span_params(&self) -> String {
-        let bound = |name: &str, bytes: &Option<Bytes>| {
-            let bytes = bytes.as_ref();
-            bytes.map_or_else(String::new, |bytes| {
-                format!("&{name}={}", url_encode(bytes))
-            })
-        };
-        [
-            bound("prefix", &self.prefix),
-            bound("start", &self.start),
-            bound("end", &self.end),
-        ]
-        .concat()
+        let bounds = [&self.prefix, &self.start, &self.end];
+        let params = ["prefix", "start", "end"].into_iter().zip(bounds);
+        params
+            .filter_map(|(name, key)| Some(format!("&{name}={}", url_encode(key.as_ref()?))))
+            .collect()
     }
 
     /// Encodes the key range as a non-empty query string. All keys are selected with an explicit
@@ -148,7 +141,6 @@ impl Scan {
     /// Returns the part of the scan that remains after the key `last`.
     pub(crate) fn resume_after(&self, last: &Bytes) -> Self {
         let mut remaining = self.clone();
-        let next = || Bytes::from([&last[..], &[0]].concat());
         if let Some(prefix) = remaining.prefix.take() {
             remaining.start = Some(prefix.clone());
             remaining.end = prefix_end(&prefix);
@@ -157,7 +149,7 @@ impl Scan {
         if self.reverse {
             remaining.end = Some(last.clone());
         } else {
-            remaining.start = Some(next());
+            remaining.start = Some([&last[..], &[0]].concat().into());
         }
         remaining
     }

@@ -160,20 +160,6 @@ impl Transaction {
         self.with_rw_set(|rw_set| rw_set.buffer_write(key, Some(value), put));
     }
 
-    /// Buffers a write with a TTL in seconds (at least 1).
-    pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, seconds: u64) {
-        let (key, value) = (Bytes::copy_from_slice(key.as_ref()), value.into());
-        let put = Operation::put(key.clone(), value.clone()).ttl(seconds);
-        self.with_rw_set(|rw_set| rw_set.buffer_write(key, Some(value), put));
-    }
-
-    /// Buffers a write that attaches `key` to a lease.
-    pub fn put_with_lease(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, lease: u64) {
-        let (key, value) = (Bytes::copy_from_slice(key.as_ref()), value.into());
-        let put = Operation::put(key.clone(), value.clone()).lease(lease);
-        self.with_rw_set(|rw_set| rw_set.buffer_write(key, Some(value), put));
-    }
-
     /// Buffers a delete of `key`.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
         let key = Bytes::copy_from_slice(key.as_ref());
@@ -188,8 +174,7 @@ impl Transaction {
 
 /// Takes the read and write sets of a finished attempt.
 fn take_rw_set(rw_set: &Mutex<ReadWriteSet>) -> ReadWriteSet {
-    let mut rw_set = rw_set.lock().unwrap_or_else(PoisonError::into_inner);
-    std::mem::take(&mut *rw_set)
+    std::mem::take(&mut *rw_set.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 /// Read set and write buffer of one attempt.

@@ -58,11 +58,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
-        let path = key_path("kv", key.as_ref());
-        let (headers, _key_guard) = self.idempotency_headers(&IdempotencyMode::Generated);
-        self.send(Method::DELETE, &path, headers, Bytes::new())
-            .await?
-            .expect_no_content()
+        self.delete_key(key.as_ref(), None).await
     }
 
     /// Deletes a key if it has this revision.
@@ -75,12 +71,17 @@ impl Client {
         key: impl AsRef<[u8]>,
         revision: u64,
     ) -> Result<(), Error> {
-        let path = key_path("kv", key.as_ref());
+        self.delete_key(key.as_ref(), Some(revision)).await
+    }
+
+    async fn delete_key(&self, key: &[u8], if_revision: Option<u64>) -> Result<(), Error> {
         let (mut headers, _key_guard) = self.idempotency_headers(&IdempotencyMode::Generated);
-        insert_header(&mut headers, IF_MATCH, &format!("\"{revision}\""));
-        self.send(Method::DELETE, &path, headers, Bytes::new())
-            .await?
-            .expect_no_content()
+        if let Some(revision) = if_revision {
+            insert_header(&mut headers, IF_MATCH, &format!("\"{revision}\""));
+        }
+        let path = key_path("kv", key);
+        let response = self.send(Method::DELETE, &path, headers, Bytes::new());
+        response.await?.expect_no_content()
     }
 
     /// Returns the idempotency headers for a write and, for a generated key, the guard to hold
@@ -100,11 +101,7 @@ impl Client {
         };
         insert_header(&mut headers, IDEMPOTENCY_KEY, &guard.key);
         insert_header(&mut headers, IDEMPOTENCY_WINDOW, GENERATED_KEY_WINDOW_MS);
-        insert_header(
-            &mut headers,
-            IDEMPOTENCY_DONE,
-            &guard.done_below.to_string(),
-        );
+        headers.insert(IDEMPOTENCY_DONE, guard.done_below.into());
         (headers, Some(guard))
     }
 }

@@ -7,6 +7,7 @@ use holdfast_common::proto::{
     self, access, compaction, consistency_check as check, feed, hibernation, history, kv, lease,
     merge, method, recovery, relay, revocation, rollback, router, sequencer, store_status, txn,
 };
+use holdfast_common::types::du::Breakdown;
 use holdfast_common::types::ids::{MemberId, RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
@@ -117,6 +118,7 @@ methods! {
     LEASE "lease": lease::Request => Result<lease::Response, lease::Error>,
     RELAY_LISTEN "relay-listen": String => relay::ConnectNotice,
     RELAY_OPEN "relay-open": relay::Endpoint => relay::Ticket,
+    KV_DU "du": kv::DuRequest => Kv<Breakdown>,
 }
 
 const fn message<T: Serialize + DeserializeOwned>(method: u16, name: &'static str) -> Message {

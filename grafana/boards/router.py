@@ -51,6 +51,38 @@ TRAFFIC = [
     ),
 ]
 
+
+def by_user(metric):
+    """Returns the rate of each user. Only an authorized scrape has their names."""
+    expression = rate(f"holdfast_router_user_{metric}_total", "user, user_name")
+    return [("{{user}} {{user_name}}", active(expression))]
+
+
+USERS = [
+    chart(
+        "Requests by user",
+        "Requests and operations of the heaviest users, by ID. holdfast user ls lists the IDs.",
+        "reqps",
+        by_user("requests"),
+        width=6,
+    ),
+    chart("Bytes in by user", "Request body bytes.", "Bps", by_user("request_bytes"), width=6),
+    chart(
+        "Bytes out by user",
+        "Response body bytes, including watches and streams.",
+        "Bps",
+        by_user("response_bytes"),
+        width=6,
+    ),
+    chart(
+        "Throttled time by user",
+        "Share of time in which a rate limit rejected or delayed requests, summed over routers.",
+        "percentunit",
+        by_user("throttled_seconds"),
+        width=6,
+    ),
+]
+
 LOAD = [
     chart(
         "Requests in flight",
@@ -131,5 +163,10 @@ ROUTER = board(
     "Holdfast: router",
     "Client requests, latency, load and retries.",
     "router",
-    [("Requests", TRAFFIC), ("Load and retries", LOAD), ("etcd API, watches and leases", ETCD)],
+    [
+        ("Requests", TRAFFIC),
+        ("Users", USERS),
+        ("Load and retries", LOAD),
+        ("etcd API, watches and leases", ETCD),
+    ],
 )

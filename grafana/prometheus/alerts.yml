@@ -360,6 +360,16 @@ groups:
             At the growth rate of the last hour, the store will run out of space and reject puts
             within 4 hours.
           runbook_url: docs/operations/runbook.md#holdfastdiskfullsoon
+      - alert: HoldfastQuotaNearlyFull
+        expr: |
+          max by (job, rule) (holdfast_placement_quota_bytes{kind="used"})
+            / (max by (job, rule) (holdfast_placement_quota_bytes{kind="max"}) > 0) >= 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Rule {{ $labels.rule }} uses {{ $value | humanizePercentage }} of its quota"
+          description: "At 100%, puts under the rule's prefix are rejected."
+          runbook_url: docs/operations/runbook.md#holdfastquotanearlyfull
       - alert: HoldfastFileDescriptorsLow
         expr: |
           (process_open_fds{job=~"holdfast.*"} / process_max_fds{job=~"holdfast.*"} > 0.8)

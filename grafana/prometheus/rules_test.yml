@@ -716,6 +716,29 @@ tests:
         exp_samples: [{labels: '{}', value: 0}]
       - {expr: 'ALERTS{alertname="HoldfastNoBackup"}', eval_time: 6m, exp_samples: []}
 
+  - name: the quota alert fires at 80%, names the rule, and clears
+    interval: 1m
+    input_series:
+      - series: 'holdfast_placement_quota_bytes{job="j",rule="a",kind="used"}'
+        values: '79x5 80x5 10x5'
+      - series: 'holdfast_placement_quota_bytes{job="j",rule="a",kind="max"}'
+        values: '100x17'
+      - series: 'holdfast_placement_quota_bytes{job="j",rule="frozen",kind="used"}'
+        values: '5x17'
+      - series: 'holdfast_placement_quota_bytes{job="j",rule="frozen",kind="max"}'
+        values: '0x17'
+    alert_rule_test:
+      - {alertname: HoldfastQuotaNearlyFull, eval_time: 5m}
+      - alertname: HoldfastQuotaNearlyFull
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: j, rule: a}
+            exp_annotations:
+              summary: "Rule a uses 80% of its quota"
+              description: "At 100%, puts under the rule's prefix are rejected."
+              runbook_url: docs/operations/runbook.md#holdfastquotanearlyfull
+      - {alertname: HoldfastQuotaNearlyFull, eval_time: 14m}
+
   - name: backup alerts depend on the kind of backup, and clear
     interval: 1m
     input_series:

@@ -1,10 +1,11 @@
 //! Startup configuration of a placement member: read from TOML, overridden by flags, and validated
 //! before anything runs.
 
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_common::env::tcp::is_exposed;
 use holdfast_common::security::tls::TlsFiles;
 use holdfast_common::types::ids::{ClusterId, MemberId};
 use holdfast_common::types::version::SupportedVersions;
@@ -234,14 +235,14 @@ impl Config {
 
         let secured = self.tls_files()?.is_some() || self.insecure;
         for (field, value) in [("http", &self.http), ("rpc", &self.rpc)] {
-            if is_exposed(field, value)? && !secured {
+            if is_exposed(value).ok_or_else(|| invalid_address(field, value))? && !secured {
                 let value = value.clone();
                 return Err(ConfigError::Exposed { field, value });
             }
         }
 
-        if let Some(address) = &self.control {
-            check_host_port("control", address)?;
+        if let Some(address) = self.control.as_ref().filter(|it| !is_host_port(it)) {
+            return Err(invalid_address("control", address));
         }
         if self.raft_election_max_ms < 100 {
             return Err(ConfigError::ElectionTimeout(self.raft_election_max_ms));
@@ -299,16 +300,14 @@ impl Config {
     /// # Errors
     /// Fails if only some of them are set.
     pub fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
-        let ca = &self.tls_ca;
-        let cert = &self.tls_cert;
-        let key = &self.tls_key;
-        TlsFiles::from_paths(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| ConfigError::Tls)
+        TlsFiles::from_paths(&self.tls_ca, &self.tls_cert, &self.tls_key)
+            .map_err(|_| ConfigError::Tls)
     }
 
     /// Returns true if the admin API requires a credential from the start: either `auth` is set, or
     /// the address is reachable from other machines and `insecure` is not set.
     pub fn requires_auth(&self) -> bool {
-        self.auth || (!self.insecure && is_exposed("http", &self.http).unwrap_or(true))
+        self.auth || (!self.insecure && is_exposed(&self.http).unwrap_or(true))
     }
 
     /// Returns the Raft timings.
@@ -342,30 +341,16 @@ impl Config {
     }
 }
 
-/// Checks that `value` has the form `host:port`. The host is not resolved, because it may not exist
-/// yet.
-fn check_host_port(field: &'static str, value: &str) -> Result<(), ConfigError> {
-    let port = value.rsplit_once(':').filter(|(host, _)| !host.is_empty());
-    let is_address = port.is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    is_address
-        .then_some(())
-        .ok_or_else(|| ConfigError::Address {
-            field,
-            value: value.to_owned(),
-        })
+/// Returns whether `address` has the form `host:port`. The host is not resolved, because it may not
+/// exist yet.
+fn is_host_port(address: &str) -> bool {
+    let (host, port) = address.rsplit_once(':').unwrap_or_default();
+    !host.is_empty() && port.parse::<u16>().is_ok()
 }
 
-/// Resolves an address and returns true if it is reachable from other machines.
-fn is_exposed(field: &'static str, value: &str) -> Result<bool, ConfigError> {
-    let invalid = || ConfigError::Address {
-        field,
-        value: value.to_owned(),
-    };
-    let addresses: Vec<_> = value.to_socket_addrs().map_err(|_| invalid())?.collect();
-    if addresses.is_empty() {
-        return Err(invalid());
-    }
-    Ok(addresses.iter().any(|address| !address.ip().is_loopback()))
+fn invalid_address(field: &'static str, value: &str) -> ConfigError {
+    let value = value.to_owned();
+    ConfigError::Address { field, value }
 }
 
 #[cfg(test)]

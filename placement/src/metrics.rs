@@ -58,6 +58,9 @@ declare_metrics! {
         /// 1 for the store that leads the sequencer. Reported by the leader.
         sequencer_leader: ScopedGauge[store: "store name"] = "holdfast_placement_sequencer_leader",
 
+        /// The storage quota of a placement rule, and its use. Reported by the leader.
+        quota: ScopedGauge[rule: "rule name", kind: QuotaKind] = "holdfast_placement_quota_bytes",
+
         /// Age of the newest data in the last backup; 0 if there is none. Reported by the leader.
         backup_age: Gauge = "holdfast_placement_backup_age_seconds",
 
@@ -107,6 +110,7 @@ declare_metrics! {
 
 declare_labels! {
     pub(crate) enum VoterCount { Live, Target }
+    pub(crate) enum QuotaKind { Max, Used }
     pub(crate) enum FinalState { Done, Failed, Cancelled, TimedOut }
     pub(crate) enum WorkKind { Heartbeat, Schedule, Stats }
     pub(crate) enum ScoreKind { Replicas, Leaders, Load }

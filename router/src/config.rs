@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::ops::RangeBounds;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -29,7 +30,6 @@ pub struct Config {
     /// Address at which the placement driver reaches this router, if it differs from the listen
     /// address. It identifies the router, so it must be unique. A router on loopback does not
     /// register it, and only accepts its host in the `Host` header.
-    #[serde(default)]
     pub advertise: Option<String>,
     /// Allow plaintext on a non-loopback address.
     #[serde(default)]
@@ -39,33 +39,26 @@ pub struct Config {
     pub auth: bool,
     /// Trusted CA certificates (PEM). Together with [`Config::tls_cert`] and [`Config::tls_key`],
     /// enables TLS on all connections.
-    #[serde(default)]
     pub tls_ca: Option<PathBuf>,
     /// Certificate of this process (PEM).
-    #[serde(default)]
     pub tls_cert: Option<PathBuf>,
     /// Private key of the certificate (PEM).
-    #[serde(default)]
     pub tls_key: Option<PathBuf>,
     /// CA certificates (PEM) for clients. A certificate from them is the user in its common name,
     /// and never a node or an admin certificate. Defaults to [`Config::tls_ca`].
-    #[serde(default)]
     pub client_ca: Option<PathBuf>,
     /// Accept a password or a token without a certificate, although [`Config::client_ca`] is set.
     #[serde(default)]
     pub client_cert_optional: bool,
     /// Certificate chain (PEM) that clients receive. Defaults to [`Config::tls_cert`].
-    #[serde(default)]
     pub client_tls_cert: Option<PathBuf>,
     /// Private key of [`Config::client_tls_cert`] (PEM).
-    #[serde(default)]
     pub client_tls_key: Option<PathBuf>,
     /// Latency, in milliseconds, from which a request enters the slow-request log. 0 disables the
     /// log.
     #[serde(default = "default_slow_request_ms")]
     pub slow_request_ms: u64,
     /// URL of an OTLP/gRPC collector, such as `http://127.0.0.1:4317`. Enables tracing.
-    #[serde(default)]
     pub otlp_endpoint: Option<String>,
     /// Headers for the collector, such as an API key.
     #[serde(default)]
@@ -230,10 +223,8 @@ impl Config {
     /// # Errors
     /// Only some of the three files are set.
     pub fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
-        let ca = &self.tls_ca;
-        let cert = &self.tls_cert;
-        let key = &self.tls_key;
-        TlsFiles::from_paths(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| ConfigError::Tls)
+        TlsFiles::from_paths(&self.tls_ca, &self.tls_cert, &self.tls_key)
+            .map_err(|_| ConfigError::Tls)
     }
 
     /// Returns the TLS files for clients.
@@ -285,64 +276,56 @@ impl Config {
             ("max_watches", limits.max_watches as u64),
         ];
         for (name, value) in must_be_positive {
-            check_limit(name, value, value > 0, || "greater than 0".to_owned())?;
+            check_limit(name, value, 1.., "greater than 0")?;
         }
 
         let interval = limits.watch_progress_interval_ms;
-        let is_valid = (100..=3_600_000).contains(&interval);
-        check_limit("watch_progress_interval_ms", interval, is_valid, || {
-            "from 100 to 3600000".to_owned()
-        })?;
+        let rule = "from 100 to 3600000";
+        check_limit(
+            "watch_progress_interval_ms",
+            interval,
+            100..=3_600_000,
+            rule,
+        )?;
 
         let value = limits.max_value_bytes as u64;
-        let max = MAX_VALUE_BYTES as u64;
-        check_limit("max_value_bytes", value, value <= max, || {
-            format!("at most {max}")
-        })?;
-        let in_flight = limits.max_body_bytes_in_flight as u64;
-        check_limit(
-            "max_body_bytes_in_flight",
-            in_flight,
-            in_flight == 0 || in_flight >= value,
-            || format!("0, or at least {value} (limits.max_value_bytes)"),
-        )?;
+        let rule = format!("at most {MAX_VALUE_BYTES}");
+        check_limit("max_value_bytes", value, ..=MAX_VALUE_BYTES as u64, &rule)?;
+        if let in_flight @ 1.. = limits.max_body_bytes_in_flight as u64 {
+            let rule = format!("0, or at least {value} (limits.max_value_bytes)");
+            check_limit("max_body_bytes_in_flight", in_flight, value.., &rule)?;
+        }
 
-        let is_valid = (1..=MAX_TXN_OPS).contains(&limits.max_txn_ops);
-        check_limit("max_txn_ops", limits.max_txn_ops as u64, is_valid, || {
-            format!("from 1 to {MAX_TXN_OPS}")
-        })?;
+        let ops = limits.max_txn_ops as u64;
+        let rule = format!("from 1 to {MAX_TXN_OPS}");
+        check_limit("max_txn_ops", ops, 1..=MAX_TXN_OPS as u64, &rule)?;
 
         let window = limits.idempotency_window_ms;
-        check_limit(
-            "idempotency_window_ms",
-            window,
-            window >= MIN_IDEMPOTENCY_WINDOW_MS,
-            || format!("at least {MIN_IDEMPOTENCY_WINDOW_MS}, to outlast the clients' retries"),
-        )?;
+        let min = MIN_IDEMPOTENCY_WINDOW_MS;
+        let rule = format!("at least {min}, to outlast the clients' retries");
+        check_limit("idempotency_window_ms", window, min.., &rule)?;
 
-        let max_deadline = MAX_DEADLINE.as_millis() as u64;
+        let deadline = MAX_DEADLINE.as_millis() as u64;
         let idle = limits.idle_timeout_ms;
-        check_limit("idle_timeout_ms", idle, idle > max_deadline, || {
-            format!("greater than {max_deadline}, the maximum request deadline")
-        })
+        let rule = format!("greater than {deadline}, the maximum request deadline");
+        check_limit("idle_timeout_ms", idle, deadline + 1.., &rule)
     }
 }
 
 fn check_limit(
     name: &'static str,
     value: u64,
-    is_valid: bool,
-    must_be: impl Fn() -> String,
+    valid: impl RangeBounds<u64>,
+    must_be: &str,
 ) -> Result<(), ConfigError> {
-    if is_valid {
-        Ok(())
-    } else {
-        Err(ConfigError::Limit {
-            name,
-            value,
-            must_be: must_be(),
-        })
+    if valid.contains(&value) {
+        return Ok(());
     }
+    Err(ConfigError::Limit {
+        name,
+        value,
+        must_be: must_be.to_owned(),
+    })
 }
 
 impl Limits {

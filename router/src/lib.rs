@@ -12,7 +12,7 @@
 //! data                 reads, writes, transactions, leases and watches
 //! cluster              routing, retries and readiness: the calls to the other roles
 //! problem              client-facing errors and their codes
-//! auth                 the cached access rules and per-principal quotas
+//! auth                 the cached access rules, per-principal quotas and usage by user
 //! config, metrics      startup configuration and instrumentation
 //! ```
 //!

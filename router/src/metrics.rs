@@ -85,6 +85,23 @@ declare_metrics! {
         /// Bytes of response bodies.
         response_bytes: Counter[op: RequestOp] = "holdfast_router_response_bytes_total",
 
+        /// Requests of the 50 heaviest users, and of the rest as `other`. As in rate limits, each
+        /// operation of a batch or transaction and each request in a stream counts.
+        user_requests: ScopedCounter[user: "the user ID, `anonymous` or `other`"] =
+            "holdfast_router_user_requests_total",
+
+        /// Bytes of request bodies, by user.
+        user_request_bytes: ScopedCounter[user: "the user ID, `anonymous` or `other`"] =
+            "holdfast_router_user_request_bytes_total",
+
+        /// Bytes of response bodies, including watches and streams, by user.
+        user_response_bytes: ScopedCounter[user: "the user ID, `anonymous` or `other`"] =
+            "holdfast_router_user_response_bytes_total",
+
+        /// Time during which a rate limit rejected or delayed the user's requests.
+        user_throttled: ScopedCounter[user: "the user ID, `anonymous` or `other`"] =
+            "holdfast_router_user_throttled_seconds_total",
+
         /// Failed attempts at a store that were retried, by reason.
         retries: Counter[reason: RetryReason] = "holdfast_router_retries_total",
 

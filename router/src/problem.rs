@@ -59,7 +59,7 @@ holdfast_common::problem_codes! {
     /// The principal is not allowed to perform this request.
     Forbidden: 403, "forbidden", "Permission denied";
     /// Not applied: the principal has exceeded its quota.
-    LimitExceeded: 429, "limit_exceeded", "Credential limit exceeded";
+    LimitExceeded: 429, "limit_exceeded", "Rate limit exceeded";
     /// The requested revision is below the compact revision.
     Compacted: 410, "compacted", "Requested history has been compacted";
     /// The requested revision is above the current revision.
@@ -72,12 +72,23 @@ holdfast_common::problem_codes! {
     TooManyLeases: 429, "too_many_leases", "Too many leases";
     /// Not applied: the transaction's writes exceed a limit.
     TxnTooLarge: 413, "txn_too_large", "Transaction too large";
+    /// Not applied: a key is under a prefix whose storage quota is exceeded.
+    QuotaExceeded: 507, "quota_exceeded", "Storage quota exceeded";
 }
 
 impl ProblemCode {
     /// Returns the HTTP status.
     pub(crate) fn status(self) -> StatusCode {
         self.describe().status_code()
+    }
+
+    /// Returns the status in the request metrics. An exceeded quota is not a server error, so it
+    /// must not trigger the error alert.
+    pub(crate) fn metrics_status(self) -> StatusCode {
+        match self {
+            Self::QuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
+            _ => self.status(),
+        }
     }
 }
 

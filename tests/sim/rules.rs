@@ -38,6 +38,8 @@ pub(crate) async fn run(
                 Method::PUT,
                 json!({"prefix": prefix, "replicas": 4, "leader_preference": labels}),
             ),
+            // The workload does not write here, so the quota is exceeded without affecting it.
+            2 if rng.random() => (Method::PUT, json!({"prefix": "~quota/", "max_bytes": 0})),
             _ => (Method::PUT, json!({"prefix": prefix, "forbid": labels})),
         };
         let admin = &admins[rng.random_range(0..admins.len())];

@@ -65,8 +65,7 @@ pub(super) async fn split(args: &PresplitArgs, change: &ChangeArgs) -> CliResult
 }
 
 fn read_keys(file: &Path) -> CliResult<Vec<Vec<u8>>> {
-    let reader = std::fs::File::open(file)
-        .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
+    let reader = std::fs::File::open(file).map_err(|error| CliError::file(file, error))?;
     let lines = std::io::BufReader::new(reader).split(b'\n');
     let keys = lines.filter(|line| !matches!(line, Ok(line) if line.is_empty()));
     Ok(keys.collect::<Result<_, _>>()?)

@@ -8,8 +8,10 @@ use clap::{Args, Subcommand};
 use holdfast_client::admin::key;
 use holdfast_client::admin::rule::{Rule, RuleSpec, RuleState};
 use holdfast_common::env::clock;
+use holdfast_common::text::units::Unit;
 
-use super::print::{self, cells};
+use super::print::{self, cells, optional};
+use super::upgrade::require_0_4;
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
@@ -68,6 +70,9 @@ struct RuleArgs {
     /// Labels of the leader's store, most preferred first [default: the leader_preference setting]
     #[arg(long, value_name = "LABELS", value_delimiter = ',')]
     leader_preference: Vec<String>,
+    /// Quota on the live keys and values under the prefix, before replication, such as 10GiB
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| Unit::Bytes.parse::<u64>(text))]
+    max_bytes: Option<u64>,
 }
 
 impl RuleArgs {
@@ -85,6 +90,7 @@ impl RuleArgs {
             require: self.require.clone(),
             forbid: self.forbid.clone(),
             leader_preference: self.leader_preference.clone(),
+            max_bytes: self.max_bytes,
         })
     }
 }
@@ -104,6 +110,9 @@ pub(crate) async fn run(command: RuleCommand) -> CliResult {
 async fn set(args: SetArgs) -> CliResult {
     let api = args.change.admin.api()?;
     let spec = args.rule.to_spec()?;
+    if spec.max_bytes.is_some() {
+        require_0_4(&api, "storage quotas").await?;
+    }
     let mut rule = match args.dry_run {
         true => api.check_rule(&args.name, &spec).await?,
         false => api.set_rule(&args.name, &spec, args.force).await?,
@@ -144,7 +153,8 @@ async fn set(args: SetArgs) -> CliResult {
 
 fn print(admin: &AdminArgs, rules: &[Rule]) -> CliResult {
     let header = [
-        "NAME", "PREFIX", "REPLICAS", "REQUIRE", "FORBID", "LEADER", "RANGES", "PENDING", "STATE",
+        "NAME", "PREFIX", "REPLICAS", "REQUIRE", "FORBID", "LEADER", "USED", "QUOTA", "RANGES",
+        "PENDING", "STATE",
     ];
     print::table(admin, rules, &header, row)?;
     for Rule { name, status, .. } in rules.iter().filter(|_| admin.output == OutputFormat::Table) {
@@ -162,6 +172,8 @@ fn row(Rule { name, spec, status }: &Rule) -> Vec<String> {
         spec.require.join(","),
         spec.forbid.join(","),
         spec.leader_preference.join(","),
+        optional(status.used_bytes.map(output::bytes)),
+        optional(spec.max_bytes.map(output::bytes)),
         status.ranges,
         status.pending_ranges,
         status.state

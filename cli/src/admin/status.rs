@@ -73,6 +73,13 @@ pub(crate) async fn run(
         OutputFormat::Table => {
             output::line(format!("cluster {}: {}", cluster.id, cluster.health))?;
             print::messages("  ", &cluster.reasons)?;
+            let (shown, rest) = cluster
+                .warnings
+                .split_at(cluster.warnings.len().min(MAX_ROWS));
+            print::messages("  warning: ", shown)?;
+            if !rest.is_empty() {
+                output::line(format!("  {} more warnings: see -o json", rest.len()))?;
+            }
             // The health is known, so a failure here must not change the exit code.
             print_details(&args, &cluster, api.stores().await.unwrap_or_default())?;
             if let Ok(status) = api.upgrade_status().await {

@@ -59,6 +59,14 @@ pub(crate) struct CreateArgs {
     /// Grant the role to the client certificate with this name instead of creating a token
     #[arg(long, value_name = "NAME")]
     certificate: Option<String>,
+    #[command(flatten)]
+    limits: LimitArgs,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LimitArgs {
     /// Request rate limit per router; 0 means unlimited
     #[arg(long, value_name = "N", default_value_t = 0)]
     requests_per_second: u32,
@@ -73,8 +81,16 @@ pub(crate) struct CreateArgs {
     /// Maximum concurrent requests per router; 0 means unlimited
     #[arg(long, value_name = "N", default_value_t = 0)]
     concurrent_requests: u32,
-    #[command(flatten)]
-    admin: AdminArgs,
+}
+
+impl From<LimitArgs> for Limits {
+    fn from(args: LimitArgs) -> Self {
+        Self {
+            requests_per_second: args.requests_per_second,
+            bytes_per_second: args.bytes_per_second,
+            concurrent_requests: args.concurrent_requests,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -133,11 +149,7 @@ async fn create(args: CreateArgs) -> CliResult {
         prefixes_base64: Vec::new(),
         ttl_seconds: args.expires_in,
         certificate: args.certificate,
-        limits: Limits {
-            requests_per_second: args.requests_per_second,
-            bytes_per_second: args.bytes_per_second,
-            concurrent_requests: args.concurrent_requests,
-        },
+        limits: args.limits.into(),
     };
 
     // Count the credentials first: once there is one, this client may no longer be authorized.
@@ -160,13 +172,18 @@ async fn create(args: CreateArgs) -> CliResult {
     })
 }
 
-fn row(token: &Credential) -> Vec<String> {
-    let prefixes = token.prefixes.as_ref().or(token.prefixes_base64.as_ref());
-    let limits = json!(token.limits);
+/// Lists the limits that are not 0.
+pub(super) fn format_limits(limits: Limits) -> String {
+    let limits = json!(limits);
     let limits = print::fields(&limits)
         .into_iter()
         .filter(|(_, value)| **value != 0)
         .map(|(name, value)| format!("{name}={value}"));
+    Vec::from_iter(limits).join(" ")
+}
+
+fn row(token: &Credential) -> Vec<String> {
+    let prefixes = token.prefixes.as_ref().or(token.prefixes_base64.as_ref());
     cells![
         token.id,
         token.name,
@@ -174,7 +191,7 @@ fn row(token: &Credential) -> Vec<String> {
         token.role,
         optional(prefixes.map(|prefixes| prefixes.join(" "))),
         token.expires_ms.map_or("never".to_owned(), format_time),
-        Vec::from_iter(limits).join(" "),
+        format_limits(token.limits),
         token.user
     ]
 }

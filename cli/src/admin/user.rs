@@ -8,11 +8,14 @@ use holdfast_client::admin::auth::{AddUserRequest, PasswordLogin, User};
 use serde_json::json;
 
 use super::print::{self, cells};
+use super::token::{LimitArgs, format_limits};
+use super::upgrade::require_0_4;
 use crate::args::AdminArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
 
-const HEADER: [&str; 3] = ["NAME", "ROLES", "PASSWORD"];
+const HEADER: [&str; 4] = ["NAME", "ROLES", "PASSWORD", "LIMITS"];
+const USAGE_HEADER: [&str; 5] = ["ID", "REQUESTS/S", "IN/S", "OUT/S", "THROTTLED"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
@@ -24,7 +27,7 @@ pub(crate) enum UserCommand {
         #[arg(long)]
         no_password: bool,
     },
-    /// List users
+    /// List users, with their load in the last minute
     #[command(alias = "list")]
     Ls(AdminArgs),
     /// Show a user
@@ -34,6 +37,13 @@ pub(crate) enum UserCommand {
     Delete(UserArgs),
     /// Set a user's password and end its logins; asks for it, or reads it from standard input
     Passwd(UserArgs),
+    /// Replace the rate limits of a user and of all its tokens; an omitted limit is removed
+    Limit {
+        #[command(flatten)]
+        user: UserArgs,
+        #[command(flatten)]
+        limits: LimitArgs,
+    },
     /// Grant a role to a user
     GrantRole(GrantArgs),
     /// Revoke a role from a user
@@ -74,7 +84,9 @@ pub(crate) async fn run(command: UserCommand) -> CliResult {
             (admin.api()?.add_user(&request).await?, admin)
         }
         UserCommand::Ls(admin) => {
-            return print::table(&admin, &admin.api()?.users().await?, &HEADER, row);
+            let header = [&HEADER[..], &USAGE_HEADER].concat();
+            let row = |user: &User| [row(user), usage_cells(user)].concat();
+            return print::table(&admin, &admin.api()?.users().await?, &header, row);
         }
         UserCommand::Show(UserArgs { name, admin }) => {
             let mut users = admin.api()?.users().await?.into_iter();
@@ -88,6 +100,14 @@ pub(crate) async fn run(command: UserCommand) -> CliResult {
         UserCommand::Passwd(UserArgs { name, admin }) => {
             let password = read_password(true)?;
             (admin.api()?.set_password(&name, password).await?, admin)
+        }
+        UserCommand::Limit {
+            user: UserArgs { name, admin },
+            limits,
+        } => {
+            let api = admin.api()?;
+            require_0_4(&api, "rate limits for users").await?;
+            (api.set_limits(&name, limits.into()).await?, admin)
         }
         UserCommand::GrantRole(GrantArgs { user, role }) => (
             user.admin.api()?.grant_role(&user.name, &role).await?,
@@ -125,7 +145,21 @@ fn read_password(is_new: bool) -> CliResult<String> {
     Ok(password)
 }
 
+fn usage_cells(user: &User) -> Vec<String> {
+    let Some(usage) = &user.usage else {
+        return cells![user.id, "-", "-", "-", "-"];
+    };
+    cells![
+        user.id,
+        format!("{:.1}", usage.requests),
+        output::bytes(usage.bytes_in as u64),
+        output::bytes(usage.bytes_out as u64),
+        format!("{:.0}%", usage.throttled * 100.0)
+    ]
+}
+
 fn row(user: &User) -> Vec<String> {
     let password = if user.has_password { "set" } else { "none" };
-    cells![user.name, user.roles.join(", "), password]
+    let limits = format_limits(user.limits.unwrap_or_default());
+    cells![user.name, user.roles.join(", "), password, limits]
 }

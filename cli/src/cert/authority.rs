@@ -56,23 +56,22 @@ impl CertAuthority {
     /// that matches `ca-key.pem` is used.
     pub(super) fn read(dir: &Path) -> CliResult<Self> {
         let (path, key_path) = files::paths(dir, "ca");
-        let invalid = |path: &Path, reason: &dyn std::fmt::Display| {
-            CliError::usage(format!("{}: {reason}", path.display()))
-        };
         let chain = tls::read_chain(&path).map_err(CliError::usage)?;
-        let key = fs::read_to_string(&key_path).map_err(|error| invalid(&key_path, &error))?;
-        let key = KeyPair::from_pem(&key).map_err(|error| invalid(&key_path, &error))?;
+        let key =
+            fs::read_to_string(&key_path).map_err(|error| CliError::file(&key_path, error))?;
+        let key = KeyPair::from_pem(&key).map_err(|error| CliError::file(&key_path, error))?;
         let (der, certificate) = chain
             .iter()
             .filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)))
             .find(|(_, ca)| ca.public_key().subject_public_key.as_ref() == key.public_key_raw())
-            .ok_or_else(|| invalid(&path, &"no certificate matches ca-key.pem"))?;
+            .ok_or_else(|| CliError::file(&path, "no certificate matches ca-key.pem"))?;
         let foreign = "not a CA certificate created by `holdfast cert create-ca`";
         Ok(Self {
-            cluster: cluster_of(&certificate).ok_or_else(|| invalid(&path, &foreign))?,
+            cluster: cluster_of(&certificate).ok_or_else(|| CliError::file(&path, foreign))?,
             subject: certificate.subject().to_string(),
             not_after: certificate.validity().not_after.to_datetime(),
-            issuer: Issuer::from_ca_cert_der(der, key).map_err(|error| invalid(&path, &error))?,
+            issuer: Issuer::from_ca_cert_der(der, key)
+                .map_err(|error| CliError::file(&path, error))?,
         })
     }
 
@@ -162,19 +161,12 @@ fn host_san(host: &str) -> CliResult<SanType> {
 
 /// Extracts the cluster ID from a CA certificate.
 fn cluster_of(certificate: &X509Certificate<'_>) -> Option<ClusterId> {
-    let names = certificate.subject_alternative_name().ok()??;
-    names
-        .value
-        .general_names
-        .iter()
-        .find_map(|name| match name {
-            GeneralName::URI(uri_san) => uri_san
-                .strip_prefix(CLUSTER_SCHEME)?
-                .parse()
-                .ok()
-                .map(ClusterId),
-            _ => None,
-        })
+    let extension = certificate.subject_alternative_name().ok()??;
+    let mut names = extension.value.general_names.iter();
+    names.find_map(|name| match name {
+        GeneralName::URI(uri) => Some(ClusterId(uri.strip_prefix(CLUSTER_SCHEME)?.parse().ok()?)),
+        _ => None,
+    })
 }
 
 #[cfg(test)]

@@ -119,7 +119,7 @@ fn update_list(args: RevokeArgs) -> CliResult<PathBuf> {
 /// Returns the serial number of the first certificate in `file`. Fails if listing it in this CA's
 /// CRL would have no effect.
 fn serial_of(file: &Path, authority: &CertAuthority) -> CliResult<BigUint> {
-    let invalid = |reason| CliError::usage(format!("{}: {reason}", file.display()));
+    let invalid = |reason| CliError::file(file, reason);
     let chain = tls::read_chain(file).map_err(CliError::usage)?;
     let parsed = chain
         .first()

@@ -1,5 +1,6 @@
 //! `holdfast cert show`: prints the contents of certificates.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use holdfast_common::security::tls;
@@ -56,14 +57,11 @@ fn describe(der: &[u8]) -> CliResult<Value> {
 fn format_san(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::URI(text) | GeneralName::DNSName(text) => Some((*text).to_owned()),
-        GeneralName::IPAddress(bytes) => match bytes.len() {
-            4 => <[u8; 4]>::try_from(*bytes)
-                .ok()
-                .map(|octets| std::net::Ipv4Addr::from(octets).to_string()),
-            _ => <[u8; 16]>::try_from(*bytes)
-                .ok()
-                .map(|octets| std::net::Ipv6Addr::from(octets).to_string()),
-        },
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            let address = v4.or(<[u8; 16]>::try_from(*bytes).map(IpAddr::from));
+            Some(address.ok()?.to_string())
+        }
         _ => None,
     }
 }

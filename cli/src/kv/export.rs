@@ -39,18 +39,14 @@ pub(crate) struct ExportArgs {
 pub(crate) async fn run(args: ExportArgs) -> CliResult {
     let client = args.conn.client()?;
     let from_name = FileFormat::from_name(&args.file, Some(FileFormat::Ndjson));
-    let format = args.format.or(from_name).ok_or_else(|| {
-        CliError::usage(format!(
-            "{}: unsupported file extension: use .ndjson, .json, .tsv or .csv, or set --format",
-            args.file.display()
-        ))
-    })?;
+    let unknown = "unsupported file extension: use .ndjson, .json, .tsv or .csv, or set --format";
+    let format = args.format.or(from_name);
+    let format = format.ok_or_else(|| CliError::file(&args.file, unknown))?;
 
     let progress = indicatif::ProgressBar::new_spinner().with_style(super::import::spinner_style());
     let file = Some(args.file.as_path()).filter(|file| *file != Path::new("-"));
     let partial = file.map(create_partial).transpose();
-    let partial =
-        partial.map_err(|error| CliError::usage(format!("{}: {error}", args.file.display())))?;
+    let partial = partial.map_err(|error| CliError::file(&args.file, error))?;
     let mut out = match &partial {
         None if io::stdout().is_terminal() => ExportWriter::Terminal(io::stdout()),
         None => ExportWriter::Stdout(BufWriter::new(std::io::stdout())),

@@ -1,6 +1,7 @@
 //! `holdfast kv`: data commands, which go through a router.
 
 mod delete;
+mod du;
 mod etcd;
 mod export;
 mod file_format;
@@ -34,6 +35,8 @@ pub(crate) enum KvCommand {
     Scan(scan::ScanArgs),
     /// Count keys
     Count(scan::CountArgs),
+    /// List keys and bytes by child prefix, split at `/`, largest first
+    Du(du::DuArgs),
     /// List the retained changes to a key, newest first
     History(history::HistoryArgs),
     /// Print the current revision; JSON output adds the compact revision
@@ -54,6 +57,7 @@ pub(crate) async fn run(command: KvCommand) -> CliResult {
         KvCommand::Delete(args) => delete::run(args).await,
         KvCommand::Scan(args) => scan::run(args).await,
         KvCommand::Count(args) => scan::count(args).await,
+        KvCommand::Du(args) => du::run(args).await,
         KvCommand::History(args) => history::run(args).await,
         KvCommand::Revision(args) => history::revision(args).await,
         KvCommand::Watch(args) => watch::run(args).await,

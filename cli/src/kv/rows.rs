@@ -211,26 +211,22 @@ fn decode_field(
 /// Decodes `\t`, `\n`, `\r`, `\\` and `\xHH`.
 pub(crate) fn unescape(text: &[u8]) -> Result<Vec<u8>, Error> {
     let mut out = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
+    let mut bytes = text.iter().copied();
+    while let Some(byte) = bytes.next() {
         if byte != b'\\' {
             out.push(byte);
             continue;
         }
-        let (&kind, after) = rest.split_first().ok_or(Error::Escape)?;
-        rest = after;
-        out.push(match kind {
+
+        let mut next = || bytes.next().ok_or(Error::Escape);
+        out.push(match next()? {
             b't' => b'\t',
             b'n' => b'\n',
             b'r' => b'\r',
             b'\\' => b'\\',
             b'x' => {
-                let digits = rest
-                    .get(..2)
-                    .and_then(|digits| std::str::from_utf8(digits).ok())
-                    .ok_or(Error::Escape)?;
-                rest = &rest[2..];
+                let digits = [next()?, next()?];
+                let digits = str::from_utf8(&digits).map_err(|_| Error::Escape)?;
                 u8::from_str_radix(digits, 16).map_err(|_| Error::Escape)?
             }
             _ => return Err(Error::Escape),

@@ -118,15 +118,12 @@ pub(super) fn take<T: DeserializeOwned>(settings: &mut Table, name: &str) -> Cli
 }
 
 fn read(file: &Path) -> CliResult<Table> {
-    let text = std::fs::read_to_string(file)
-        .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
+    let text = std::fs::read_to_string(file).map_err(|error| CliError::file(file, error))?;
     let table = text.parse::<Table>().map_err(|error| {
         // The full error quotes the line, which may contain a secret.
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
         let line = 1 + before.filter(|byte| *byte == b'\n').count();
-        let file = file.display();
-        let message = error.message();
-        CliError::usage(format!("{file}: line {line}: {message}"))
+        CliError::file(file, format!("line {line}: {}", error.message()))
     })?;
     // Accept the hyphenated spelling that flags use.
     let pairs = table

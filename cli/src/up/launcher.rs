@@ -94,7 +94,7 @@ impl Launcher {
         let dir = temporary
             .as_ref()
             .map_or(args.data_dir.as_path(), TempDir::path);
-        let dir_error = |error| CliError::usage(format!("{}: {error}", dir.display()));
+        let dir_error = |error| CliError::file(dir, error);
         std::fs::create_dir_all(dir).map_err(dir_error)?;
         let dir = dir.canonicalize().map_err(dir_error)?;
         let lock = lock_data_dir(&dir)?;
@@ -259,12 +259,8 @@ impl Launcher {
     /// depends on, so that in-flight requests can finish.
     async fn stop(&mut self) -> CliResult {
         for role in [MemberRole::Router, MemberRole::Store, MemberRole::Placement] {
-            let names: Vec<String> = self
-                .members
-                .with_role(role)
-                .into_iter()
-                .map(|spec| spec.name)
-                .collect();
+            let specs = self.members.with_role(role);
+            let names = Vec::from_iter(specs.into_iter().map(|spec| spec.name));
             self.members.stop(&names).await?;
         }
         Ok(())
@@ -557,12 +553,8 @@ impl RestartQueue {
 /// Returns the store ID in a stopped store's data directory, or `None` if it would join as a new
 /// store.
 fn persisted_store_id(spec: &MemberSpec) -> Option<u64> {
-    let dir = DataDir::acquire(
-        spec.data_dir.as_ref()?,
-        &spec.name,
-        SupportedVersions::BINARY,
-    )
-    .ok()?;
+    let path = spec.data_dir.as_ref()?;
+    let dir = DataDir::acquire(path, &spec.name, SupportedVersions::BINARY).ok()?;
     dir.ids().map(|(_, store)| store.0)
 }
 

@@ -2,7 +2,7 @@
 
 use holdfast_api::auth::{
     AddUserRequest, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credential,
-    KeyRange, LoginToken, PasswordLogin, Permission, Revocation, Role, RoleName,
+    KeyRange, Limits, LoginToken, PasswordLogin, Permission, Revocation, Role, RoleName,
     SetPasswordRequest, User,
 };
 use holdfast_api::backup::{BackupStatus, Restore, RestoreStatus, SavedUser, UserRestored};
@@ -300,6 +300,12 @@ impl AdminClient {
         let path = format!("/v1/users/{}/password", url_encode(user.as_bytes()));
         self.call(Method::POST, &path, SetPasswordRequest { password })
             .await
+    }
+
+    /// Replaces a user's rate limits.
+    pub async fn set_limits(&self, user: &str, limits: Limits) -> Result<User> {
+        let path = format!("/v1/users/{}/limits", url_encode(user.as_bytes()));
+        self.call(Method::PUT, &path, limits).await
     }
 
     /// Grants a role to a user.

@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::key;
+use crate::stats::UserUsage;
 
 /// A user, without its password.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -19,6 +20,13 @@ pub struct User {
     pub roles: Vec<String>,
     /// True if it can log in with a password.
     pub has_password: bool,
+    /// Its limits, which replace those of its credentials. Absent if they were never set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<Limits>,
+    /// Its load in the last minute. Only in `GET /v1/users`, and only if it is among the 50
+    /// heaviest users of a router.
+    #[serde(default)]
+    pub usage: Option<UserUsage>,
 }
 
 /// The body of `POST /v1/users`.
@@ -135,7 +143,7 @@ pub struct LoginToken {
     pub token: String,
 }
 
-/// The limits of a credential, enforced by each router. 0 means unlimited.
+/// The limits of a user or credential, enforced by each router. 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]

@@ -69,6 +69,9 @@ pub struct SavedUser {
     pub roles: Vec<String>,
     /// Its tokens and its certificate grant.
     pub credentials: Vec<SavedCredential>,
+    /// Its limits. Absent if they were never set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<Limits>,
 }
 
 /// A credential in a backup. It has either `token_hash` or `certificate`.

@@ -20,6 +20,9 @@ pub struct Cluster {
     pub reasons: Vec<String>,
     /// The failed health checks, most severe first.
     pub problems: Vec<HealthProblem>,
+    /// Certificates that expire within 14 days, earliest first. They do not affect `health`.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// Name of the placement leader.
     pub leader: String,
     /// Holdfast version of the placement leader.

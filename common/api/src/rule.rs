@@ -1,4 +1,4 @@
-//! Placement rules: the replica count, allowed stores and leader preference of a key prefix.
+//! Placement rules: the replica count, allowed stores, leader preference and quota of a key prefix.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,10 @@ pub struct RuleSpec {
     pub forbid: Vec<String>,
     /// Labels of the leader's store, most preferred first. Defaults to the setting.
     pub leader_preference: Vec<String>,
+    /// The quota on the live keys and values under the prefix, before replication. A rule that has
+    /// only a quota does not affect placement.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_bytes: Option<u64>,
 }
 
 /// A placement rule and its status.
@@ -55,6 +59,9 @@ pub struct RuleStatus {
     pub problems: Vec<String>,
     /// Conditions that need attention, but do not make the rule unsatisfiable.
     pub warnings: Vec<String>,
+    /// The bytes that count toward `max_bytes`. Absent without a quota.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_bytes: Option<u64>,
 }
 
 /// The response of `DELETE /v1/rules/{name}`.

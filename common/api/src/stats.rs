@@ -58,6 +58,20 @@ pub struct Traffic {
     pub bytes_out: f64,
 }
 
+/// The load of one user, per second and summed over the routers.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UserUsage {
+    /// Requests, counted as in rate limits.
+    pub requests: f64,
+    /// Request bytes.
+    pub bytes_in: f64,
+    /// Response bytes.
+    pub bytes_out: f64,
+    /// Seconds during which a rate limit rejected or delayed requests.
+    pub throttled: f64,
+}
+
 /// A latency distribution, or null if nothing was measured.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -33,6 +33,16 @@ pub struct ScannedKey {
     pub cost: usize,
 }
 
+/// Keys that divide a key range into parts that are cheap to scan.
+#[derive(Clone, Debug)]
+pub struct BlockBounds {
+    /// The keys, in order. They may be deleted.
+    pub keys: Vec<Bytes>,
+    /// A part has about this many blocks of each sorted run. It is 1 unless the keys would then
+    /// take too much memory.
+    pub stride: usize,
+}
+
 /// Lower and upper bound of a scan. The lower bound must not exceed the upper bound.
 pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
@@ -183,6 +193,15 @@ pub trait Snapshot: Send + Sync {
     /// Like [`range`](Self::range), but reads no blobs. The values have no meaning.
     fn keys(&self, range: KeyRange<'_>) -> Iter {
         self.range(range)
+    }
+
+    /// Divides the keys from `start` to `end`, which must be greater, at the ends of their blocks.
+    /// Reads block indexes and memtables, but no data blocks. The default returns one part.
+    fn block_bounds(&self, _start: &[u8], _end: &[u8]) -> Result<BlockBounds> {
+        Ok(BlockBounds {
+            keys: Vec::new(),
+            stride: 1,
+        })
     }
 
     /// Returns the keys in a key range, including deleted ones, so that the work of one step is

@@ -19,9 +19,9 @@ use std::sync::Arc;
 use fjall::Result;
 
 pub use self::interface::{
-    BYTES_PER_COST, Database, GarbageFilter, Ingestion, IoDelta, Iter, KeyRange, KeyspaceId,
-    KeyspaceKind, KeyspaceWrite, Options, ReclaimMode, SEEK_COST, Scan, ScannedKey, Snapshot,
-    Stats,
+    BYTES_PER_COST, BlockBounds, Database, GarbageFilter, Ingestion, IoDelta, Iter, KeyRange,
+    KeyspaceId, KeyspaceKind, KeyspaceWrite, Options, ReclaimMode, SEEK_COST, Scan, ScannedKey,
+    Snapshot, Stats,
 };
 
 /// Opens or creates the database in `dir`. Blocks while the WAL is replayed and flushed.

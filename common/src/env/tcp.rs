@@ -2,6 +2,7 @@
 //! `simulation` feature.
 
 use std::io;
+use std::net::ToSocketAddrs;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
@@ -24,6 +25,13 @@ pub use crate::testing::simulation::tcp::adopt;
 /// Idle time before the first TCP keepalive probe, and the interval between probes. Linux closes
 /// the connection after nine unanswered probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Returns whether other machines can reach a listener at `address`, or `None` if the address does
+/// not resolve.
+pub fn is_exposed(address: &str) -> Option<bool> {
+    let resolved = address.to_socket_addrs().ok()?;
+    resolved.map(|it| !it.ip().is_loopback()).max()
+}
 
 /// Enables TCP keepalive.
 pub(crate) fn set_keepalive(connection: &TcpStream) -> io::Result<()> {

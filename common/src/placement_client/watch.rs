@@ -42,7 +42,7 @@ impl PlacementClient {
 
     /// Returns a stream that yields the full access rules on every change, with heartbeats in
     /// between. The stream never ends: it reconnects if the underlying RPC stream breaks or goes
-    /// idle.
+    /// idle. Its items are [unpacked](AccessUpdate::unpack).
     pub fn watch_access(&self) -> BoxStream<'static, AccessUpdate> {
         let watch = Watch::new(self, "access rules");
         stream::unfold(watch, |mut watch| async move {
@@ -125,7 +125,7 @@ async fn next_access_update(watch: &mut Watch) -> AccessUpdate {
             Err(_) => Err(watch.on_failure("the stream timed out")),
         };
         match update {
-            Ok(update) => return update,
+            Ok(update) => return AccessUpdate::unpack(update),
             Err(action) => watch.back_off(action).await,
         }
     }

@@ -34,7 +34,45 @@ pub enum AccessUpdate {
     /// Keepalive: the rules have not changed, and a majority of the stores knows of no newer ones.
     /// They apply even if the router has seen a higher version, which a rollback has then lost.
     Confirmed,
+    /// Like `Rules`, with the limits that its encoding omits. Since 0.4.
+    RulesWithLimits(AccessRules, UserLimits),
+    /// All exceeded storage quotas. Sent before the first rules and after each change. Since 0.4.
+    ExceededQuotas(Vec<ExceededQuota>),
 }
+
+impl AccessUpdate {
+    /// Returns the update that carries `rules` and their limits.
+    pub fn pack(rules: AccessRules) -> Self {
+        match rules.user_limits() {
+            limits if limits.is_empty() => Self::Rules(rules),
+            limits => Self::RulesWithLimits(rules, limits),
+        }
+    }
+
+    /// Turns [`Self::RulesWithLimits`] into [`Self::Rules`] that contain the limits.
+    #[must_use]
+    pub fn unpack(self) -> Self {
+        let Self::RulesWithLimits(mut rules, limits) = self else {
+            return self;
+        };
+        rules.set_user_limits(&limits);
+        Self::Rules(rules)
+    }
+}
+
+/// A key prefix under which routers reject puts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExceededQuota {
+    /// The name of the placement rule.
+    pub rule: String,
+    /// Its prefix.
+    pub prefix: Bytes,
+    /// Its quota.
+    pub max_bytes: u64,
+}
+
+/// The values of [`User::limits`] that are set, by user name.
+pub type UserLimits = BTreeMap<String, RateLimits>;
 
 /// The cluster's authentication and authorization rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +99,20 @@ impl AccessRules {
         let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
         roles.flat_map(|role| &role.permissions)
     }
+
+    /// Returns the users' limits, which the encoding of the rules omits.
+    pub fn user_limits(&self) -> UserLimits {
+        let users = self.users.iter();
+        let limited = users.filter_map(|(name, user)| user.limits.map(|it| (name.clone(), it)));
+        limited.collect()
+    }
+
+    /// Restores the result of [`Self::user_limits`] after decoding.
+    pub fn set_user_limits(&mut self, limits: &UserLimits) {
+        for (name, user) in &mut self.users {
+            user.limits = limits.get(name).copied();
+        }
+    }
 }
 
 /// Identifies a state of a user or a role: the time of its creation, or of the last change that
@@ -82,6 +134,9 @@ pub struct User {
     pub roles: BTreeSet<String>,
     /// The generation of `roles`.
     pub generation: Generation,
+    /// Once set, these apply to all of the user's requests, in place of [`Credential::limits`].
+    #[serde(skip)]
+    pub limits: Option<RateLimits>,
 }
 
 /// A hashed password. See [`crate::security::password`].
@@ -176,7 +231,7 @@ pub struct Credential {
     pub expires_ms: Option<u64>,
     /// Creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// Rate and concurrency limits.
+    /// Rate and concurrency limits, unless [`User::limits`] is set.
     pub limits: RateLimits,
 }
 
@@ -237,6 +292,8 @@ pub enum AccessChange {
     RestoreUser(String, User, Vec<Credential>),
     /// Adds revoked certificates.
     RevokeCertificates(RevokedCerts),
+    /// Sets [`User::limits`]. Since 0.4.
+    SetLimits(String, RateLimits),
 }
 
 /// A change that a client requested through a router.

@@ -529,6 +529,23 @@ pub struct CountResponse {
     pub resume_key: Option<Bytes>,
 }
 
+/// Measures a span by [child prefix](crate::types::du). The response lists children in key order.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DuRequest {
+    /// The range expected to own the span.
+    pub target: TargetRange,
+    /// The store waits for the writes up to this revision. It also counts later ones.
+    pub revision: Revision,
+    /// The keys to measure. Must lie within the range and under `prefix`.
+    pub span: Span,
+    /// The prefix whose children are listed.
+    pub prefix: Bytes,
+    /// The number of largest children to list, in addition to the first and the last child.
+    pub limit: u64,
+    /// The number of SST blocks above which the store reads only a sample.
+    pub blocks: u32,
+}
+
 /// Lists one page of the keys that exist on a range's leader now. It needs no history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeysRequest {

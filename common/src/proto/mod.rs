@@ -67,6 +67,8 @@ pub mod method {
     /// A `TargetRange` and a `Span` → `Result<Revision, kv::Error>`: the highest revision at which
     /// the replica can serve [`super::kv::Consistency::Local`].
     pub const KV_LOCAL_REVISION: u16 = 0x0113;
+    /// [`super::kv::DuRequest`] → `Result<Breakdown, kv::Error>`. Since cluster version 0.4.
+    pub const KV_DU: u16 = 0x0114;
 
     /// Raft AppendEntries. See [`super::raft`] for the messages between replicas.
     pub const RAFT_APPEND: u16 = 0x0201;

@@ -14,21 +14,10 @@ const COUNT_BUCKETS: [f64; 13] = [
     0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 1024.0, 4096.0, 16384.0,
 ];
 
-/// Bucket upper bounds for `_bytes` histograms.
-const BYTES_BUCKETS: [f64; 12] = [
-    256.0,
-    1024.0,
-    4096.0,
-    16384.0,
-    65536.0,
-    262_144.0,
-    1_048_576.0,
-    4_194_304.0,
-    16_777_216.0,
-    67_108_864.0,
-    268_435_456.0,
-    1_073_741_824.0,
-];
+/// Returns the bucket upper bounds for `_bytes` histograms: the powers of four from 256 B to 1 GiB.
+fn bytes_buckets() -> Vec<f64> {
+    (4..=15).map(|power| f64::from(4_u32.pow(power))).collect()
+}
 
 /// Bucket upper bounds for operations that take seconds to minutes: operators and snapshots.
 const LONG_BUCKETS: [f64; 12] = [
@@ -46,7 +35,7 @@ pub(super) fn recorder_builder() -> Result<PrometheusBuilder, BuildError> {
     let mut builder = PrometheusBuilder::new()
         .set_buckets(&COUNT_BUCKETS)?
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECONDS_BUCKETS)?
-        .set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &BYTES_BUCKETS)?;
+        .set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &bytes_buckets())?;
     // A full name takes precedence over a suffix.
     for name in LONG_RUNNING_METRICS {
         builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), &LONG_BUCKETS)?;

@@ -15,6 +15,9 @@ pub enum MetricKind {
     /// A gauge whose series [come and go](super::scoped).
     #[strum(serialize = "gauge")]
     ScopedGauge,
+    /// A counter whose series come and go.
+    #[strum(serialize = "counter")]
+    ScopedCounter,
     /// Counts observations in buckets.
     Histogram,
 }
@@ -84,7 +87,7 @@ pub fn describe(metrics: &[Metric]) {
         match metric.kind {
             MetricKind::Counter => metrics::describe_counter!(name, unit, help),
             MetricKind::Gauge => metrics::describe_gauge!(name, unit, help),
-            MetricKind::ScopedGauge => {}
+            MetricKind::ScopedGauge | MetricKind::ScopedCounter => {}
             MetricKind::Histogram => metrics::describe_histogram!(name, unit, help),
         }
     }

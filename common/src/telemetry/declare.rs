@@ -38,7 +38,7 @@ use metrics::SharedString;
 pub use metrics::{Counter, Gauge, Histogram};
 use strum::{VariantArray, VariantNames};
 
-pub use super::scoped::ScopedGauge;
+pub use super::scoped::{ScopedCounter, ScopedGauge};
 use crate::types::role::Role;
 
 /// Declares a struct of metric handles, and a `DEFINITIONS` constant that describes them. A field's

@@ -34,8 +34,8 @@ declare_metrics! {
         /// makes its own.
         tls_reloads: Counter[result: ReloadResult] = "holdfast_tls_reloads_total",
 
-        /// Earliest expiry time of the process's certificates and their issuers, in seconds since
-        /// the Unix epoch; absent without a certificate.
+        /// Earliest expiry time of the process's certificates, their issuers and its client CA, in
+        /// seconds since the Unix epoch; absent without a certificate.
         certificate_not_after: ScopedGauge = "holdfast_tls_certificate_not_after_seconds",
 
         /// Log lines dropped because standard error was not read fast enough.

@@ -1,4 +1,4 @@
-//! Gauges whose series exist only while a guard is held.
+//! Gauges and counters whose series exist only while a guard is held.
 //!
 //! The recorder never removes a series, so it cannot take labels for things that come and go, such
 //! as stores and ranges. These series are kept here instead, and appended to its output.
@@ -17,6 +17,10 @@ static SERIES: Mutex<BTreeMap<SeriesKey, Vec<f64>>> = Mutex::new(BTreeMap::new()
 
 /// A series that is absent unless it is [exported](Self::export).
 pub struct ScopedGauge(SeriesKey);
+
+/// A [`ScopedGauge`] that is exposed as a counter. Its owner keeps the total, and exports each new
+/// one before it drops the previous guard.
+pub type ScopedCounter = ScopedGauge;
 
 impl Handle for ScopedGauge {
     fn register(key: SeriesKey) -> Self {
@@ -65,7 +69,8 @@ pub fn render() -> String {
     for (key, values) in SERIES.lock().iter() {
         let SeriesKey { name, help, .. } = *key;
         if std::mem::replace(&mut previous, name) != name {
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
+            let kind = name.strip_suffix("_total").map_or("gauge", |_| "counter");
+            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
         }
 
         let labels = key.labels.iter();

@@ -1,5 +1,6 @@
 //! Value types that all processes share: IDs, keys, range descriptors, revisions and size limits.
 
+pub mod du;
 pub mod ids;
 pub mod key;
 pub mod limits;

@@ -16,6 +16,8 @@ pub struct ClusterVersion(pub u8, pub u8);
 impl ClusterVersion {
     /// The first version that supports rolling upgrades.
     pub const V0_3: Self = Self(0, 3);
+    /// Adds storage quotas, rate limits for all users, and usage by prefix.
+    pub const V0_4: Self = Self(0, 4);
 }
 
 impl fmt::Display for ClusterVersion {
@@ -37,7 +39,7 @@ impl SupportedVersions {
     /// The versions of this binary.
     pub const BINARY: Self = Self {
         oldest: ClusterVersion::V0_3,
-        newest: ClusterVersion::V0_3,
+        newest: ClusterVersion::V0_4,
     };
 
     /// Every version. Only for connections whose messages are the same in all releases.

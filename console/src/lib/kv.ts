@@ -195,3 +195,26 @@ export async function getHistory(key: Uint8Array, cursor: string | null): Promis
   const response = await (cursor ? request(`${url}&cursor=${cursor}`, {}, [410]) : request(url));
   return response.ok ? ((await response.json()) as HistoryPage) : { items: [], next_cursor: null };
 }
+
+/** An amount of live keys and values, before replication. */
+export interface Usage {
+  keys: number;
+  bytes: number;
+  estimated: boolean;
+}
+
+export interface PrefixUsage {
+  children: (Usage & { name?: string; name_base64?: string })[];
+  other: Usage;
+  total: Usage;
+}
+
+/** Returns the largest children of a prefix, largest first. */
+export async function getUsage(prefix: Uint8Array): Promise<PrefixUsage> {
+  const response = await request(`/router/v1/du?prefix=${percentEncode(prefix)}`);
+  return (await response.json()) as PrefixUsage;
+}
+
+/** Returns true if a child of `parent` is a prefix, rather than a single key. */
+export const isChildPrefix = (name: Uint8Array, parent: Uint8Array): boolean =>
+  name.length > parent.length && name.at(-1) === SEPARATOR;

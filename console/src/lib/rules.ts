@@ -18,6 +18,8 @@ export function toForm(rule?: Rule) {
     require: rule?.require.join(', ') ?? '',
     forbid: rule?.forbid.join(', ') ?? '',
     leader_preference: rule?.leader_preference.join(', ') ?? '',
+    // The editor has no field for the quota, but must not remove it.
+    max_bytes: rule?.max_bytes,
   };
 }
 
@@ -35,6 +37,7 @@ export function toSpec(form: RuleForm): RuleSpec {
     require: labels(form.require),
     forbid: labels(form.forbid),
     leader_preference: labels(form.leader_preference),
+    max_bytes: form.max_bytes,
   };
 }
 

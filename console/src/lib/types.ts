@@ -96,6 +96,7 @@ export interface components {
       under_replicated_ranges: number;
       unknown_spans: number;
       version: string;
+      warnings?: string[];
     };
     Compaction: {
       dead_bytes: number;
@@ -482,6 +483,7 @@ export interface components {
     Rule: {
       forbid: string[];
       leader_preference: string[];
+      max_bytes?: number;
       prefix: string | null;
       prefix_base64?: string;
       replicas: number | null;
@@ -496,6 +498,7 @@ export interface components {
     RuleSpec: {
       forbid?: string[];
       leader_preference?: string[];
+      max_bytes?: number | null;
       prefix?: string | null;
       prefix_base64?: string | null;
       replicas?: number | null;
@@ -756,9 +759,16 @@ export interface components {
       id: number;
       name: string;
       roles: string[];
+      usage?: null | components['schemas']['UserUsage'];
     };
     UserRestored: {
       id: number;
+    };
+    UserUsage: {
+      bytes_in: number;
+      bytes_out: number;
+      requests: number;
+      throttled: number;
     };
     Utilization: {
       cpu_percent: number;

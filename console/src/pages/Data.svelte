@@ -3,6 +3,7 @@
   import KeyLabel from '../components/KeyLabel.svelte';
   import Page from '../components/Page.svelte';
   import KeyTree from '../components/KeyTree.svelte';
+  import PrefixUsage from '../components/PrefixUsage.svelte';
   import ValueEditor from '../components/ValueEditor.svelte';
   import { percentEncode, toQueryValue, parseKey, formatKey } from '../lib/keys';
   import { live } from '../lib/live.svelte';
@@ -26,6 +27,11 @@
   function browse(event: SubmitEvent): void {
     event.preventDefault();
     [prefix, start] = [parseKey(prefixText), new Uint8Array()];
+    updateUrl();
+  }
+
+  function openPrefix(child: Uint8Array): void {
+    [prefix, prefixText, start] = [child, formatKey(child), new Uint8Array()];
     updateUrl();
   }
 
@@ -138,6 +144,7 @@
         {:else}
           <p class="p-4 text-fg-subtle">Select a key or create a new one.</p>
         {/if}
+        <PrefixUsage {prefix} onOpen={openPrefix} />
       </section>
     </div>
   {/if}

@@ -2,6 +2,7 @@
   import KeyLabel from '../components/KeyLabel.svelte';
   import Page from '../components/Page.svelte';
   import { get } from '../lib/api';
+  import { bytes, percent, rate } from '../lib/format';
   import { toBytes } from '../lib/keys';
   import { Poll } from '../lib/poll.svelte';
   import { session } from '../lib/session.svelte';
@@ -20,28 +21,47 @@
     INTERVAL_MS,
   );
   const [users, roles, tokens] = $derived(access.value ?? [[], [], []]);
+  const heaviestFirst = $derived(
+    [...users].sort((a, b) => (b.usage?.requests ?? 0) - (a.usage?.requests ?? 0)),
+  );
 </script>
 
 <Page
   title="Users and roles"
-  description="The same for all APIs. Change them with the holdfast command or etcdctl."
+  description="The same for all APIs. Change them with the holdfast command or etcdctl. Rates cover the last minute."
   failure={access.failure}
 >
   {#if access.value}
     <section class="panel mb-4 overflow-x-auto">
       <table class="data-table">
-        <thead><tr><th>User</th><th>Roles</th><th>Password</th><th>Credentials</th></tr></thead>
+        <thead>
+          <tr>
+            <th>User</th><th class="num">ID</th><th>Roles</th><th>Password</th><th>
+              Credentials
+            </th><th class="num">Requests/s</th><th class="num">In/s</th><th class="num">
+              Out/s
+            </th><th class="num">Throttled</th>
+          </tr>
+        </thead>
         <tbody>
-          {#each users as user (user.id)}
+          {#each heaviestFirst as user (user.id)}
+            {@const usage = user.usage}
             {@const own = tokens.filter((token) => token.user === user.name)}
             <tr data-user={user.name}>
               <td class="font-medium">{user.name}</td>
+              <td class="num">{user.id}</td>
               <td>{user.roles.join(', ') || '–'}</td>
               <td>{user.has_password ? 'set' : '–'}</td>
               <td>{own.map(({ kind, name }) => `${kind} ${name}`).join(', ') || '–'}</td>
+              <td class="num">{usage ? rate(usage.requests) : '–'}</td>
+              <td class="num">{usage ? bytes(usage.bytes_in) : '–'}</td>
+              <td class="num">{usage ? bytes(usage.bytes_out) : '–'}</td>
+              <td class="num" class:text-warn={usage?.throttled}>
+                {usage ? percent(usage.throttled) : '–'}
+              </td>
             </tr>
           {:else}
-            <tr><td colspan="4" class="text-fg-subtle">No users.</td></tr>
+            <tr><td colspan="9" class="text-fg-subtle">No users.</td></tr>
           {/each}
         </tbody>
       </table>

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use holdfast_api::rule::RuleSpec;
 use holdfast_common::proto;
 use holdfast_common::proto::access::{
-    Access, AccessChange, Authenticator, Credential, KeyRange, Password, Permission, User,
+    Access, AccessChange, Authenticator, Credential, KeyRange, Password, Permission, RateLimits,
+    User,
 };
 use holdfast_common::proto::placement::{JoinRequest, MemberKind, RegisterRequest};
 use holdfast_common::proto::revocation::{Issuer, RevokedCerts};
@@ -37,6 +38,7 @@ fn placement_apply_rules_are_frozen() {
         access(log);
         ranges_and_operators(log);
         settings_and_records(log);
+        quotas(log);
     });
 }
 
@@ -355,6 +357,31 @@ fn settings_and_records(log: &mut Log<ClusterState>) {
     );
 }
 
+fn quotas(log: &mut Log<ClusterState>) {
+    let rule = |name: &str, prefix: &str, max_bytes| {
+        let spec = RuleSpec {
+            prefix: Some(prefix.into()),
+            max_bytes,
+            ..RuleSpec::default()
+        };
+        Command::set_rule(Rule::new(name, spec).expect("a valid rule"))
+    };
+    let exceeded = || Command::SetExceededQuotas(["b".into(), "q".into(), "x".into()].into());
+    let commands = [
+        rule("q", "b", Some(9)),
+        rule("q", "q", Some(9)),
+        exceeded(),
+        rule("q", "q", Some(9)),
+        rule("q", "q", Some(10)),
+        exceeded(),
+        rule("q", "r", Some(10)),
+        exceeded(),
+        Command::SetExceededQuotas([].into()),
+        rule("q", "r", None),
+    ];
+    each(log, "quotas", commands);
+}
+
 fn access(log: &mut Log<ClusterState>) {
     use AccessChange::*;
 
@@ -398,6 +425,17 @@ fn access(log: &mut Log<ClusterState>) {
     log.limit("size of the rules", 1..=5 << 20, |len| {
         let large = permission(Access::Read, &vec![b'k'; len]);
         entries(commands([AddRole("r".into(), vec![large])]))
+    });
+    let limits = RateLimits {
+        requests_per_second: 1,
+        bytes_per_second: 2,
+        concurrent_requests: 3,
+    };
+    let limit = |user: &str| SetLimits(user.into(), limits);
+    log.limit("size of the rules with limits", 1..=5 << 20, |len| {
+        let large = permission(Access::Read, &vec![b'k'; len]);
+        let role = AddRole("r".into(), vec![large]);
+        entries(commands([add_user("u"), limit("u"), role]))
     });
     let many = std::iter::repeat_n(SetRequired(false), 1_025);
     log.undone("1,025 changes", entries(commands(many)));
@@ -455,8 +493,11 @@ fn access(log: &mut Log<ClusterState>) {
         saved("app"),
         saved("token:admin"),
         saved("old"),
+        limit("app"),
+        limit("old"),
         DeleteUser("app".into()),
         DeleteUser("app".into()),
+        limit("app"),
         RevokeCertificates(revoked),
         SetRequired(false),
     ];

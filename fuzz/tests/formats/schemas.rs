@@ -59,6 +59,7 @@ fn other_roots(tracer: &mut Tracer) -> Vec<(&'static str, String)> {
         "placement command": placement::command::Command,
         "placement result": placement::command::PlacementResult,
         "placement snapshot": placement::snapshot::StateSnapshot,
+        "placement snapshot limits": placement::snapshot::LimitsSection,
 
         "backup latest": backup::Latest,
         "backup manifest": backup::Manifest,

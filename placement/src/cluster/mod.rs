@@ -6,6 +6,7 @@ pub(crate) mod heartbeat_chunks;
 pub(crate) mod lag;
 pub(crate) mod links;
 pub(crate) mod load_history;
+pub(crate) mod quota;
 pub(crate) mod range_load;
 pub mod reports;
 pub(crate) mod routers;

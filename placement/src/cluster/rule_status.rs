@@ -39,7 +39,7 @@ pub(crate) fn evaluate<'a>(
 ) -> BTreeMap<&'a str, RuleStatus<'a>> {
     let mut statuses: BTreeMap<_, _> = rules
         .iter()
-        .map(|rule| (rule.name.as_str(), RuleStatus::new(rule, view)))
+        .map(|rule| (rule.name.as_str(), RuleStatus::new(rule, rules, view)))
         .collect();
     if statuses.is_empty() {
         return statuses;
@@ -75,23 +75,31 @@ pub(crate) fn evaluate<'a>(
     statuses
 }
 
-/// Splits `span` at the rules' bounds, and returns the rule of each part that has one.
+/// Splits `span` at the rules' bounds, and returns the rule that places each part, and those with
+/// only a quota that match it.
 fn rules_of_parts<'a>(rules: &'a Rules, span: &'a Span) -> impl Iterator<Item = &'a Rule> {
     let starts = rules
         .split_keys(span)
         .map(|key| key.as_bytes())
         .chain([span.start()]);
-    starts.filter_map(move |start| rules.matching(start).next())
+    starts.flat_map(move |start| {
+        let quotas = rules
+            .all_matching(start)
+            .filter(|it| !it.affects_placement());
+        rules.matching(start).take(1).chain(quotas)
+    })
 }
 
 impl<'a> RuleStatus<'a> {
-    fn new(rule: &'a Rule, view: &ClusterView<'a>) -> Self {
+    fn new(rule: &'a Rule, rules: &Rules, view: &ClusterView<'a>) -> Self {
         let stores = view.state.stores.values();
+        // This is `rule` itself, unless that has only a quota.
+        let placing = rules.for_span(&rule.span);
         Self {
             rule,
-            replicas: view.state.required_voters(Some(rule)),
+            replicas: view.state.required_voters(placing),
             stores: stores
-                .filter(|store| store.is_staying() && rule.allows(store))
+                .filter(|store| store.is_staying() && placing.is_none_or(|it| it.allows(store)))
                 .collect(),
             ranges: 0,
             pending: 0,
@@ -102,6 +110,17 @@ impl<'a> RuleStatus<'a> {
     }
 
     fn check_range(&mut self, range: &Descriptor, needs_split: bool, view: &ClusterView<'_>) {
+        // A quota needs only the splits.
+        if !self.rule.affects_placement() {
+            self.misplaced += usize::from(needs_split);
+            self.pending += usize::from(needs_split);
+            if needs_split && self.blocked.is_none() {
+                let reason = self.blocked_reason(range, false, view);
+                self.blocked = reason.map(|reason| (range.id, reason));
+            }
+            return;
+        }
+
         // An outgoing voter counts, because the range may still need it for a quorum.
         let voters: Vec<_> = range
             .voters()
@@ -187,7 +206,7 @@ impl<'a> RuleStatus<'a> {
         let replicas = self.replicas;
         let stores = self.stores.len();
         let mut problems = Vec::new();
-        if stores < replicas {
+        if stores < replicas && self.rule.affects_placement() {
             problems.push(format!(
                 "rule {name} needs {replicas} stores, one per replica, but allows only {stores}"
             ));
@@ -235,6 +254,12 @@ impl<'a> RuleStatus<'a> {
         let mut warnings = Vec::new();
         if let Some((range, reason)) = self.blocked {
             warnings.push(format!("range {range} cannot be changed: {reason}"));
+        }
+        if self.rule.quota.is_some_and(|quota| quota.is_exceeded) {
+            warnings.push("the quota is exceeded, so puts are rejected".into());
+        }
+        if !self.rule.affects_placement() {
+            return warnings;
         }
 
         for label in self.rule.labels() {

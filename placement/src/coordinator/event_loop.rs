@@ -31,8 +31,8 @@ use super::reconcile::ConfChangeInFlight;
 use super::{reconcile, replica_checker};
 use crate::cluster::lag::LagTracker;
 use crate::cluster::load_history::LoadHistory;
-use crate::cluster::upgrade;
 use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::cluster::{quota, upgrade};
 use crate::execution::step::next_command;
 use crate::execution::{self, OperatorProgress, check_progress};
 use crate::fsm::command::{Command, PlacementResult};
@@ -49,6 +49,9 @@ const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Minimum interval between updates of the metrics and the heatmap.
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval at which the range sizes are compared with the storage quotas.
+const QUOTA_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Delay before a new leader retries its initial ReadIndex.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -169,6 +172,7 @@ async fn coordinate(member: &Arc<Member>) {
     let mut last_stats_update = None;
     let mut schedule_interval = interval::MIN_INTERVAL;
     let mut stats_interval = STATS_INTERVAL;
+    let mut last_quota_check = None;
     loop {
         let wait_started = clock::now();
         tokio::select! {
@@ -187,6 +191,9 @@ async fn coordinate(member: &Arc<Member>) {
             advance_upgrade(member, &leader).await?;
             update_range_map(member, &leader).await?;
             advance_operators(member, &leader).await?;
+            if is_due(&mut last_quota_check, QUOTA_INTERVAL) {
+                update_quotas(member, &leader).await?;
+            }
             if is_due(&mut last_scheduled, schedule_interval) {
                 schedule_interval = schedule(member, &leader).await?;
             }
@@ -294,6 +301,16 @@ async fn advance_upgrade(member: &Member, leader: &LeaderState) -> Result<(), Er
     member.group.propose(&Command::RaiseVersion(next)).await?;
     failpoint::reached(failpoint::CrashPoint::UpgradeActivated);
     tracing::info!(%next.active, %next.required, "committed a later cluster version");
+    Ok(())
+}
+
+/// Records which storage quotas are exceeded, if that has changed.
+async fn update_quotas(member: &Member, leader: &LeaderState) -> Result<(), Error> {
+    if let Some(rules) = member.with_view(leader, quota::next_exceeded) {
+        let command = Command::SetExceededQuotas(rules.clone());
+        member.group.propose(&command).await?;
+        tracing::info!(?rules, "the set of exceeded storage quotas changed");
+    }
     Ok(())
 }
 

@@ -9,10 +9,10 @@ use holdfast_common::telemetry::scoped::GaugeGuard;
 use holdfast_common::types::ids::RangeId;
 
 use crate::cluster::health::{self, ClusterHealth};
-use crate::cluster::upgrade;
 use crate::cluster::view::{ClusterView, StoreHealth, store_state};
+use crate::cluster::{quota, upgrade};
 use crate::fsm::state::{BackupStatus, StoreRecord};
-use crate::metrics::{Direction, FinalState, METRICS, Resource, ScoreKind, VoterCount};
+use crate::metrics::{Direction, FinalState, METRICS, QuotaKind, Resource, ScoreKind, VoterCount};
 use crate::operator::{Operator, OperatorStatus};
 use crate::schedule::store_load::current_store_loads;
 
@@ -110,6 +110,7 @@ pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
     if view.has_all_reports() {
         let health = map.iter().map(|range| view.range_health(range));
         METRICS.ranges.set_counts(health);
+        gauges.extend(quotas(view));
     }
 
     let running = view.state.operators.running();
@@ -126,6 +127,19 @@ pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
         gauges.extend(leader.map(|name| METRICS.sequencer_leader.with(name).export(1)));
     }
     gauges
+}
+
+fn quotas(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
+    let gauges = view.state.rules.iter().filter_map(|rule| {
+        let max = rule.quota?.max_bytes;
+        let used = quota::usage(&rule.span, view).bytes;
+        let series = METRICS.quota.with(rule.name.clone());
+        Some([
+            series[QuotaKind::Max].export(max as f64),
+            series[QuotaKind::Used].export(used as f64),
+        ])
+    });
+    gauges.flatten().collect()
 }
 
 fn set_backup(backup: Option<BackupStatus>) {

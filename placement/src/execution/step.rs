@@ -113,19 +113,13 @@ pub fn next_command(operator: &Operator, view: &ClusterView<'_>) -> Option<(Stor
             at,
             right,
             replicas,
-        } => {
-            let bounds = *bounds;
-            let at = at.clone();
-            let right = *right;
-            let replicas = replicas.clone();
-            to_leader(Step::Split {
-                range,
-                bounds,
-                at,
-                right,
-                replicas,
-            })
-        }
+        } => to_leader(Step::Split {
+            range,
+            bounds: *bounds,
+            at: at.clone(),
+            right: *right,
+            replicas: replicas.clone(),
+        }),
         OperatorStep::DestroyReplica { replica } => {
             let store = replica.store;
             let replica = replica.id;

@@ -99,8 +99,7 @@ impl AccessControl {
         if next.rules.auth_required && self.has_admin() && !next.has_admin() {
             return Err(AccessError::LastAdmin);
         }
-        let size = proto::encoded_len(&next.rules);
-        let before = proto::encoded_len(&self.rules);
+        let (size, before) = (next.encoded_len(), self.encoded_len());
         check(
             size <= MAX_RULES_BYTES.max(before),
             "users, roles, tokens and revocations exceed 8 MiB: delete some users or tokens",
@@ -124,6 +123,13 @@ impl AccessControl {
         next.applied.truncate(REMEMBERED_CHANGES);
         *self = next;
         Ok(id)
+    }
+
+    /// Returns the size of the rules. Without limits, it is the size that version 0.3 computes.
+    fn encoded_len(&self) -> usize {
+        let limits = self.rules.user_limits();
+        let entries = limits.iter().map(|entry| proto::encoded_len(&entry));
+        proto::encoded_len(&self.rules) + entries.sum::<usize>()
     }
 
     fn change(&mut self, change: AccessChange, now: Generation) -> Result<u64> {
@@ -168,6 +174,7 @@ impl AccessControl {
                 user.password = password.filter(|_| !user.no_password);
                 renew(user, now);
             }
+            AccessChange::SetLimits(name, limits) => self.user(&name)?.limits = Some(limits),
             AccessChange::GrantRole(name, role) => self.grant_role(&name, role)?,
             AccessChange::RevokeRole(name, role) => {
                 protect_root(name == ROOT && role == ROOT)?;

@@ -10,6 +10,8 @@
 //! the state's version. Policy therefore belongs on the leader: it plans operators and validates
 //! settings and placement rules. Apply reads no setting.
 
+use std::collections::BTreeSet;
+
 use holdfast_common::proto::access::{AccessChange, AccessError, Generation};
 use holdfast_common::proto::placement::{
     Error, JoinRequest, JoinResponse, MemberKind, RegisterRequest, RegisterResponse,
@@ -152,6 +154,20 @@ pub enum Command {
     ReportBackup(BackupStatus),
     /// Raises the cluster version to at least this state.
     RaiseVersion(VersionState),
+    /// Like `SetRule`, with a quota in bytes. Since 0.4.
+    SetRuleWithQuota(Box<Rule>, u64),
+    /// Marks the quotas of exactly these rules as exceeded. Since 0.4.
+    SetExceededQuotas(BTreeSet<String>),
+}
+
+impl Command {
+    /// Returns the command that sets `rule`, including its quota.
+    pub fn set_rule(mut rule: Rule) -> Self {
+        match rule.quota.take() {
+            Some(quota) => Self::SetRuleWithQuota(Box::new(rule), quota.max_bytes),
+            None => Self::SetRule(Box::new(rule)),
+        }
+    }
 }
 
 /// Result of applying a [`Command`].
@@ -171,7 +187,7 @@ pub enum PlacementResult {
     Applied(bool),
     /// Result of `ChangeAccess`: the ID of a new user or credential, or else 0.
     Access(Result<u64, AccessError>),
-    /// Result of `SetRule` and `DeleteRule`.
+    /// Result of `SetRule`, `SetRuleWithQuota` and `DeleteRule`.
     Rule(Result<(), RuleError>),
 }
 
@@ -186,7 +202,7 @@ pub struct StateChanges {
     pub stores: Vec<StoreId>,
     /// True if operators or settings changed.
     pub scheduling: bool,
-    /// True if the access rules may have changed.
+    /// True if the access rules or the exceeded quotas may have changed.
     pub access: bool,
 }
 
@@ -271,7 +287,16 @@ impl ClusterState {
                 PlacementResult::Applied(self.update_settings(*expected_version, settings))
             }
             Command::SetRule(rule) => {
-                self.update_rules(changes, |rules| rules.set(Rule::clone(rule)))
+                self.update_rules(changes, |rules| rules.set(rule.with_quota(None)))
+            }
+            Command::SetRuleWithQuota(rule, max_bytes) => {
+                let rule = rule.with_quota(Some(*max_bytes));
+                self.update_rules(changes, |rules| rules.set(rule))
+            }
+            Command::SetExceededQuotas(names) => {
+                changes.access = true;
+                self.rules.set_exceeded(names);
+                PlacementResult::Done
             }
             Command::DeleteRule(name) => self.update_rules(changes, |rules| rules.delete(name)),
             Command::ChangeAccess(change, now) => {
@@ -639,7 +664,7 @@ impl ClusterState {
         let result = update(&mut self.rules);
         if result.is_ok() {
             self.settings_version = self.settings_version.saturating_add(1);
-            changes.scheduling = true;
+            (changes.scheduling, changes.access) = (true, true);
         }
         PlacementResult::Rule(result)
     }

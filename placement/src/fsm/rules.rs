@@ -1,9 +1,12 @@
-//! Placement rules: the replica count, allowed stores and leader preference of a key prefix.
-//! Performs no I/O.
+//! Placement rules: the replica count, allowed stores, leader preference and storage quota of a key
+//! prefix. Performs no I/O.
 //!
 //! The rule with the longest matching prefix applies to a key. A range that has not been split at a
 //! rule's bounds yet follows the innermost rule that covers all of it, so a rule never affects keys
 //! outside its prefix. The system range normally follows the rule for all keys.
+//!
+//! Quotas are independent of that: a key counts toward the quota of every rule that matches it, and
+//! a rule that has only a quota takes no part in placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -13,6 +16,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use holdfast_api::key;
 use holdfast_api::rule::RuleSpec;
+use holdfast_common::proto::access::ExceededQuota;
 use holdfast_common::types::key::{Key, Span};
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +45,31 @@ pub struct Rule {
     forbid: Vec<String>,
     /// Overrides the `leader_preference` setting, unless it is empty.
     pub(crate) leader_preference: Vec<String>,
+    /// Commands and snapshots carry it separately, because version 0.3 lacks it.
+    #[serde(skip)]
+    pub(crate) quota: Option<Quota>,
 }
+
+/// The storage quota of a rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Quota {
+    /// The size of the keys and values at which puts are rejected.
+    pub(crate) max_bytes: u64,
+    /// True while puts are rejected. It is replicated, because a new leader knows no sizes.
+    pub(crate) is_exceeded: bool,
+}
+
+impl Quota {
+    fn new(max_bytes: u64) -> Self {
+        Self {
+            max_bytes,
+            is_exceeded: false,
+        }
+    }
+}
+
+/// The quotas of all rules, by prefix.
+pub type Quotas = BTreeMap<Bytes, Quota>;
 
 /// Reason for rejecting a change to the rules.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -125,6 +153,7 @@ impl Rule {
             require,
             forbid: spec.forbid,
             leader_preference: spec.leader_preference,
+            quota: spec.max_bytes.map(Quota::new),
         })
     }
 
@@ -142,7 +171,26 @@ impl Rule {
             require: require.collect(),
             forbid: self.forbid.clone(),
             leader_preference: self.leader_preference.clone(),
+            max_bytes: self.quota.map(|quota| quota.max_bytes),
         }
+    }
+
+    /// Returns the rule with this quota in place of its own.
+    pub(super) fn with_quota(&self, max_bytes: Option<u64>) -> Self {
+        let quota = max_bytes.map(Quota::new);
+        Self {
+            quota,
+            ..self.clone()
+        }
+    }
+
+    /// Returns false if the rule has only a quota.
+    pub(crate) fn affects_placement(&self) -> bool {
+        self.quota.is_none()
+            || self.replicas.is_some()
+            || !self.require.is_empty()
+            || !self.forbid.is_empty()
+            || !self.leader_preference.is_empty()
     }
 
     /// Returns true if the store's labels allow it to hold replicas under this rule.
@@ -199,11 +247,15 @@ impl Rules {
     ///
     /// # Errors
     /// Fails if another rule has the same prefix, or if there are too many rules.
-    pub fn set(&mut self, rule: Rule) -> Result<(), RuleError> {
-        if let Some(other) = self.by_prefix.get(rule.span.start())
-            && other.name != rule.name
-        {
-            return Err(RuleError::PrefixTaken(other.name.clone()));
+    pub fn set(&mut self, mut rule: Rule) -> Result<(), RuleError> {
+        if let Some(other) = self.by_prefix.get(rule.span.start()) {
+            if other.name != rule.name {
+                return Err(RuleError::PrefixTaken(other.name.clone()));
+            }
+            // Only a higher quota admits puts again.
+            if let (Some(new), Some(old)) = (&mut rule.quota, other.quota) {
+                new.is_exceeded = old.is_exceeded && new.max_bytes <= old.max_bytes;
+            }
         }
         if self.delete(&rule.name).is_err() && self.by_prefix.len() >= MAX_RULES {
             return Err(RuleError::TooMany);
@@ -221,8 +273,48 @@ impl Rules {
         Ok(())
     }
 
-    /// Returns the rules whose prefix matches `key`, longest prefix first.
+    /// Marks the quotas of exactly the rules in `names` as exceeded.
+    pub(super) fn set_exceeded(&mut self, names: &BTreeSet<String>) {
+        for rule in self.by_prefix.values_mut() {
+            if let Some(quota) = &mut rule.quota {
+                quota.is_exceeded = names.contains(&rule.name);
+            }
+        }
+    }
+
+    /// Returns the exceeded quotas in the form that routers receive.
+    pub(crate) fn exceeded(&self) -> Vec<ExceededQuota> {
+        Vec::from_iter(self.iter().filter_map(|rule| {
+            let quota = rule.quota.filter(|quota| quota.is_exceeded)?;
+            Some(ExceededQuota {
+                rule: rule.name.clone(),
+                prefix: rule.span.start().clone(),
+                max_bytes: quota.max_bytes,
+            })
+        }))
+    }
+
+    /// Returns the quotas, which the encoding of the rules omits.
+    pub(super) fn quotas(&self) -> Quotas {
+        let rules = self.by_prefix.iter();
+        Quotas::from_iter(rules.filter_map(|(prefix, rule)| Some((prefix.clone(), rule.quota?))))
+    }
+
+    /// Restores the result of [`Self::quotas`] after decoding.
+    pub(super) fn set_quotas(&mut self, quotas: &Quotas) {
+        for (prefix, rule) in &mut self.by_prefix {
+            rule.quota = quotas.get(prefix).copied();
+        }
+    }
+
+    /// Returns the rules that match `key` and affect its placement, longest prefix first.
     pub(crate) fn matching<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a Rule> {
+        self.all_matching(key)
+            .filter(|rule| rule.affects_placement())
+    }
+
+    /// Returns the rules whose prefix matches `key`, longest prefix first.
+    pub(crate) fn all_matching<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a Rule> {
         let mut rest = Some(key);
         std::iter::from_fn(move || {
             loop {
@@ -255,7 +347,8 @@ impl Rules {
         self.matching(b"").next()?;
         let missing =
             |rule: &&Rule| 3_u8.saturating_sub(rule.replicas.unwrap_or(replication_factor));
-        self.iter().min_by_key(missing)
+        let placing = self.iter().filter(|rule| rule.affects_placement());
+        placing.min_by_key(missing)
     }
 
     /// Returns the keys at which a range with this span must be split, in order.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! "HFPLACE" format(1) length(8, LE) xxh3-64(8, LE) body
-//! body = major(1) minor(1) snapshot
+//! body = major(1) minor(1) snapshot [limits]
 //! ```
 //!
 //! The snapshot is a postcard-encoded [`StateSnapshot`]: the in-memory state as of one log entry.
@@ -12,6 +12,7 @@
 //! The body starts with the cluster version that introduced its layout. A later version appends a
 //! section with its new fields, which the existing types skip when they are serialized. It writes
 //! that layout only once the state's version is active, and keeps reading the earlier ones.
+//! Version 0.4 appends a [`LimitsSection`], unless that is empty.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_common::env::data_dir;
 use holdfast_common::proto;
+use holdfast_common::proto::access::UserLimits;
 use holdfast_common::proto::raft as wire;
 use holdfast_common::types::version::{ClusterVersion, SupportedVersions, VersionError};
 use holdfast_raft::network::convert;
@@ -29,6 +31,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::rules::Quotas;
 use super::state::ClusterState;
 
 const MAGIC: &[u8; 7] = b"HFPLACE";
@@ -36,7 +39,7 @@ const FORMAT_VERSION: u8 = 7;
 const HEADER_BYTES: usize = 24;
 
 /// The cluster version that introduced the latest layout of the body.
-const LAYOUT: ClusterVersion = ClusterVersion::V0_3;
+const LAYOUT: ClusterVersion = ClusterVersion::V0_4;
 
 /// Maximum accepted body size. Far more than a map of a million ranges needs.
 const MAX_BODY_BYTES: u64 = 4 << 30;
@@ -80,6 +83,13 @@ pub struct StateSnapshot {
     pub state: ClusterState,
 }
 
+/// The fields that version 0.4 has added to the state.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct LimitsSection {
+    quotas: Quotas,
+    users: UserLimits,
+}
+
 impl StateSnapshot {
     /// Creates a snapshot of `state` at the log position in `meta`.
     pub fn new(meta: &SnapshotMeta, state: ClusterState) -> Self {
@@ -107,8 +117,17 @@ impl StateSnapshot {
 
     /// Encodes the complete file, including the header.
     pub fn encode(&self) -> Bytes {
-        let body = proto::ROW.encode(self);
-        let body = [&[LAYOUT.0, LAYOUT.1], &body[..]].concat();
+        let limits = LimitsSection {
+            quotas: self.state.rules.quotas(),
+            users: self.state.access.rules.user_limits(),
+        };
+        // No command adds to the section before version 0.4 is active.
+        let (layout, body) = match limits == LimitsSection::default() {
+            true => (ClusterVersion::V0_3, proto::ROW.encode(self)),
+            false => (ClusterVersion::V0_4, proto::ROW.encode(&(self, limits))),
+        };
+
+        let body = [&[layout.0, layout.1], &body[..]].concat();
         let mut file = Vec::with_capacity(HEADER_BYTES + body.len());
         file.extend_from_slice(MAGIC);
         file.push(FORMAT_VERSION);
@@ -160,9 +179,17 @@ impl StateSnapshot {
         if required > LAYOUT {
             return Err(too_old(required).into());
         }
-        proto::ROW
-            .decode(body)
-            .map_err(|error| corrupt(&error.to_string()))
+        Self::decode(required, body).map_err(|error| corrupt(&error.to_string()))
+    }
+
+    fn decode(layout: ClusterVersion, body: &[u8]) -> Result<Self, proto::DecodeError> {
+        if layout < ClusterVersion::V0_4 {
+            return proto::ROW.decode(body);
+        }
+        let (mut snapshot, limits): (Self, LimitsSection) = proto::ROW.decode(body)?;
+        snapshot.state.rules.set_quotas(&limits.quotas);
+        snapshot.state.access.rules.set_user_limits(&limits.users);
+        Ok(snapshot)
     }
 }
 
@@ -299,6 +326,33 @@ mod tests {
         let mut snapshot = sample_snapshot();
         let admin = crate::fsm::access::tests::token("root", true);
         snapshot.state.access.apply(&admin, (1, 1)).unwrap();
+        snapshots.save(&snapshot).unwrap();
+        assert_eq!(snapshots.load().unwrap().unwrap(), snapshot);
+    }
+
+    #[test]
+    fn limits_are_stored_in_the_layout_of_0_4() {
+        use holdfast_common::proto::access::AccessChange::{AddUser, SetLimits};
+
+        use crate::fsm::rules::Rule;
+
+        let layout = |snapshot: &StateSnapshot| snapshot.encode()[HEADER_BYTES + 1];
+        let mut snapshot = sample_snapshot();
+        let state = &mut snapshot.state;
+        let add_user = AddUser("u".into(), None, false);
+        state.access.apply(&add_user, (1, 1)).unwrap();
+        assert_eq!(layout(&snapshot), 3);
+
+        let state = &mut snapshot.state;
+        let limit = SetLimits("u".into(), Default::default());
+        state.access.apply(&limit, (1, 2)).unwrap();
+        let spec = serde_json::from_str(r#"{"prefix": "a", "max_bytes": 9}"#).unwrap();
+        state.rules.set(Rule::new("a", spec).unwrap()).unwrap();
+        state.rules.set_exceeded(&["a".into()].into());
+        assert_eq!(layout(&snapshot), 4);
+
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = SnapshotStore::open(dir.path()).unwrap();
         snapshots.save(&snapshot).unwrap();
         assert_eq!(snapshots.load().unwrap().unwrap(), snapshot);
     }

@@ -98,7 +98,8 @@ impl EvacuationPlanner<'_> {
                  {replication_factor}: add a store first"
             ));
         }
-        for rule in state.rules.iter().filter(|rule| rule.allows(store)) {
+        let placing = state.rules.iter().filter(|rule| rule.affects_placement());
+        for rule in placing.filter(|rule| rule.allows(store)) {
             let others = state.stores.values().filter(stays);
             let allowed = others.filter(|other| rule.allows(other)).count();
             let name = &rule.name;

@@ -1,4 +1,4 @@
-//! Streams the access rules to routers.
+//! Streams the access rules and the exceeded storage quotas to routers.
 //!
 //! The stream carries the full rules at the start and after each change, and an "unchanged"
 //! keepalive every second. Prompt revocation of tokens depends on it, so a member sends only after
@@ -11,6 +11,7 @@ use holdfast_common::proto;
 use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::rpc::StreamReply;
+use holdfast_common::types::version::ClusterVersion;
 
 use crate::cluster::view::ClusterView;
 use crate::coordinator::leader_state::LeaderState;
@@ -31,6 +32,7 @@ pub(crate) async fn stream_rules(
     let shared = member.group.shared();
     let mut changed = shared.hub().access.subscribe();
     let mut sent = None;
+    let mut sent_quotas = None;
     let mut keepalives = clock::every(KEEPALIVE_INTERVAL);
 
     loop {
@@ -48,7 +50,7 @@ pub(crate) async fn stream_rules(
             Some(match sent.replace(current) == Some(current) {
                 true if are_rules_confirmed(view) => AccessUpdate::Confirmed,
                 true => AccessUpdate::Unchanged,
-                false => AccessUpdate::Rules(AccessRules {
+                false => AccessUpdate::pack(AccessRules {
                     auth_required,
                     ..rules.clone()
                 }),
@@ -59,8 +61,18 @@ pub(crate) async fn stream_rules(
                 `holdfast token require on`, or run `holdfast token require off`";
             return Some(Error::Unavailable(reason.to_owned()));
         };
-        let message = proto::encode(&Ok::<AccessUpdate, Error>(item));
-        stream.send(message).await.ok()?;
+
+        // The quotas come first, because a router admits requests as soon as it has the rules.
+        let quotas = member.with_view(leader, |view| {
+            let is_supported = view.state.version.active >= ClusterVersion::V0_4;
+            let exceeded = is_supported.then(|| view.state.rules.exceeded())?;
+            let is_new = sent_quotas.replace(exceeded.clone()).as_ref() != Some(&exceeded);
+            is_new.then_some(AccessUpdate::ExceededQuotas(exceeded))
+        });
+        for item in quotas.into_iter().chain([item]) {
+            let message = proto::encode(&Ok::<AccessUpdate, Error>(item));
+            stream.send(message).await.ok()?;
+        }
 
         tokio::select! {
             _ = keepalives.tick() => {}

@@ -51,13 +51,20 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>) -> Infallible {
             continue;
         }
 
-        let scraped = scrape(member.with_view(&leader, targets), tls.as_ref()).await;
+        let processes = member.with_view(&leader, targets);
+        let scraped = scrape(processes.clone(), tls.as_ref()).await;
+
+        let processes = processes.into_iter().map(|(target, _)| target);
+        let history = &leader.stats_history;
+        history.lock().certificates.update(processes, &scraped);
 
         let at_ms = clock::wall_ms();
         if let Some(sample) = sampler.sample(scraped, clock::now(), at_ms)
             && let Some((seconds, increases)) = sampler.last_interval()
         {
-            let mut history = leader.stats_history.lock();
+            let users = sampler.user_rates();
+            let mut history = history.lock();
+            history.users = users;
             history.push(sample);
             history.rollups.add(increases, *seconds, at_ms);
         }
@@ -78,7 +85,7 @@ fn targets(view: &ClusterView<'_>) -> Vec<(ScrapeTarget, String)> {
     let stores = view.state.live_stores().map(|store| {
         let target = match servers.contains(&store.name) {
             true => ScrapeTarget::Server(store.name.clone(), store.id),
-            false => ScrapeTarget::Store(store.id),
+            false => ScrapeTarget::Store(store.name.clone(), store.id),
         };
         (target, store.http_address.clone())
     });
@@ -98,7 +105,7 @@ async fn scrape(
     let scrape_one = |(source, address): (ScrapeTarget, String)| async move {
         let role = match source {
             ScrapeTarget::Router(_) => Role::Router,
-            ScrapeTarget::Store(_) | ScrapeTarget::Server(..) => Role::Store,
+            ScrapeTarget::Store(..) | ScrapeTarget::Server(..) => Role::Store,
             ScrapeTarget::Placement(_) => Role::Placement,
         };
         let tls_role = tls.map(|tls| (tls, role));
@@ -127,6 +134,7 @@ mod tests {
         assert_eq!(targets(&cluster.view()).len(), 4);
 
         let name = cluster.state.stores[&StoreId(1)].name.clone();
+        let other = cluster.state.stores[&StoreId(2)].name.clone();
         cluster.state.routers.get_mut(ROUTER).unwrap().name = name.clone();
         for member in cluster.state.members.values_mut() {
             (member.name, member.is_server) = (name.clone(), true);
@@ -136,7 +144,7 @@ mod tests {
             targets,
             [
                 ScrapeTarget::Server(name, StoreId(1)),
-                ScrapeTarget::Store(StoreId(2))
+                ScrapeTarget::Store(other, StoreId(2))
             ]
         );
     }

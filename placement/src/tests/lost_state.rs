@@ -181,10 +181,13 @@ async fn first_access_update(placement: &TestPlacement) -> Option<AccessUpdate> 
     let deadline = clock::now() + TIMEOUT;
     let opened = client.stream(address, Lane::Fast, method, body, deadline);
     let mut items = opened.await.unwrap();
-    let item = items.next().await.unwrap().unwrap();
-    proto::decode::<Result<AccessUpdate, PlacementError>>(&item)
-        .unwrap()
-        .ok()
+    loop {
+        let item = items.next().await.unwrap().unwrap();
+        match proto::decode::<Result<AccessUpdate, PlacementError>>(&item).unwrap() {
+            Ok(AccessUpdate::ExceededQuotas(_)) => {}
+            update => return update.ok(),
+        }
+    }
 }
 
 /// Restarts the sole member, and waits for it without a credential.

@@ -13,17 +13,19 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::access::{AccessRules, AccessUpdate};
+use holdfast_common::proto::access::{AccessRules, AccessUpdate, ExceededQuota};
 use holdfast_common::security::acl::{AccessDenied, AccessTable, Principal};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::password::PasswordHasher;
 use holdfast_common::security::tls::CertIdentity;
+use holdfast_common::types::principal::PrincipalId;
 use http::{HeaderMap, Uri};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::quota::{QuotaExceeded, QuotaGuard, Quotas};
 use super::revocations::Revocations;
+use super::usage::{Meter, Usage};
 use crate::metrics::METRICS;
 
 /// Reason for rejecting a request at admission.
@@ -45,7 +47,7 @@ pub(crate) enum AuthError {
     QuotaExceeded(#[from] QuotaExceeded),
 }
 
-/// Authenticates requests and enforces per-credential quotas.
+/// Authenticates requests and enforces rate limits.
 pub(crate) struct Authorizer {
     /// True if requests need no credential. On an open cluster, most requests read only this flag.
     allows_anonymous: AtomicBool,
@@ -53,6 +55,9 @@ pub(crate) struct Authorizer {
     /// Version of the rules in `table`, once there are any.
     version: watch::Sender<Option<u64>>,
     quotas: Quotas,
+    /// The storage quotas that are exceeded. They stay in force without the placement driver.
+    exceeded: RwLock<Vec<ExceededQuota>>,
+    pub usage: Usage,
     pub hasher: PasswordHasher,
     /// The last rules received, if they are older than the cached ones. See
     /// [`Authorizer::screen`].
@@ -77,6 +82,8 @@ impl Authorizer {
             table: RwLock::default(),
             hasher: PasswordHasher::default(),
             quotas: Quotas::default(),
+            exceeded: RwLock::default(),
+            usage: Usage::default(),
             version: watch::Sender::new(None),
             unconfirmed: Mutex::default(),
             revocations: Mutex::default(),
@@ -108,6 +115,10 @@ impl Authorizer {
 
     /// Applies one update from the placement driver.
     pub(crate) fn apply_update(&self, update: AccessUpdate) {
+        if let AccessUpdate::ExceededQuotas(exceeded) = update {
+            *self.exceeded.write() = exceeded;
+            return;
+        }
         let Some(update) = self.screen(update) else {
             return;
         };
@@ -135,7 +146,7 @@ impl Authorizer {
                 "access rules updated"
             );
             METRICS.access_version.set(version as f64);
-            self.quotas.retain_credentials(&rules);
+            self.quotas.update(&rules, clock::now());
             let allows_anonymous = !table.is_required();
             *self.table.write() = Some(table);
             self.allows_anonymous
@@ -167,6 +178,8 @@ impl Authorizer {
                 Some(received)
             }
             AccessUpdate::Unchanged => unconfirmed.is_none().then_some(received),
+            // The placement client unpacks the first, and the caller handles the second.
+            AccessUpdate::RulesWithLimits(..) | AccessUpdate::ExceededQuotas(_) => None,
             AccessUpdate::Confirmed => {
                 Some(unconfirmed.take().map_or(received, AccessUpdate::Rules))
             }
@@ -188,7 +201,7 @@ impl Authorizer {
             .await;
     }
 
-    /// Authenticates a request and charges it to its principal's quota.
+    /// Authenticates a request and charges it to its principal's usage and quota.
     ///
     /// # Errors
     /// The credential is missing or invalid, the quota is exceeded, or the rules are missing or
@@ -197,17 +210,30 @@ impl Authorizer {
         &self,
         authorization: Option<&str>,
         identity: Option<&CertIdentity>,
-    ) -> Result<(Principal, Option<QuotaGuard>), AuthError> {
+    ) -> Result<(Principal, Meter, Option<QuotaGuard>), AuthError> {
         if authorization.is_none() && identity.is_none() && self.allows_anonymous() {
-            return Ok((Principal::Anonymous, None));
+            let meter = self.usage.begin(&Principal::Anonymous);
+            return Ok((Principal::Anonymous, meter, None));
         }
         let table = self.fresh_table()?;
         let principal = table.authenticate(authorization, identity, clock::wall_ms())?;
-        let quota_guard = match principal.credential() {
-            Some(credential) => self.quotas.begin(credential, clock::now())?,
-            None => None,
+        let meter = self.usage.begin(&principal);
+        let credential = principal.credential().map(|it| it.id);
+        let quota_guard = match principal.id() {
+            PrincipalId::Tenant(user) | PrincipalId::Admin(user) => {
+                self.quotas.begin(user, credential, clock::now())
+            }
+            PrincipalId::Anonymous => Ok(None),
         };
-        Ok((principal, quota_guard))
+        let quota_guard = quota_guard.inspect_err(|it| meter.add_throttled(it.retry_after))?;
+        Ok((principal, meter, quota_guard))
+    }
+
+    /// Returns an exceeded storage quota whose prefix matches `key`.
+    pub(crate) fn exceeded_quota(&self, key: &[u8]) -> Option<ExceededQuota> {
+        let exceeded = self.exceeded.read();
+        let mut matching = exceeded.iter().filter(|it| key.starts_with(&it.prefix));
+        matching.next_back().cloned()
     }
 
     /// Returns the version of the access rules in force.

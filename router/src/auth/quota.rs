@@ -5,21 +5,23 @@
 //! after admission, so a bucket can go negative. Until it has refilled, streams wait and requests
 //! are rejected.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::access::{AccessRules, Credential, RateLimits};
-use parking_lot::Mutex;
+use holdfast_common::proto::access::{AccessRules, RateLimits};
+use parking_lot::{Mutex, RwLock};
+
+use super::usage::Meter;
 
 /// Minimum size into which a limited stream is divided, in bytes.
 const MIN_CHUNK_BYTES: usize = 256;
 
 /// A principal has exceeded one of its limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("credential exceeded its limit of {limit}")]
+#[error("the user or credential exceeded its limit of {limit}")]
 pub(crate) struct QuotaExceeded {
     /// Name of the limit.
     pub limit: &'static str,
@@ -95,6 +97,16 @@ impl QuotaUsage {
         }
     }
 
+    /// Starts with full buckets if the limits have changed.
+    fn set_limits(&mut self, limits: RateLimits, now: Instant) {
+        if limits != self.limits {
+            *self = Self {
+                in_flight: self.in_flight,
+                ..Self::new(limits, now)
+            };
+        }
+    }
+
     fn begin(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
         let max_concurrent = self.limits.concurrent_requests;
         if max_concurrent > 0 && self.in_flight >= max_concurrent {
@@ -116,48 +128,72 @@ impl QuotaUsage {
     }
 }
 
-/// Quota usage by credential ID. Only credentials with limits have an entry.
+/// The ID of a user, and of one of its credentials if that has limits of its own.
+type Owner = (u64, Option<u64>);
+
 #[derive(Debug, Default)]
-pub(crate) struct Quotas(Mutex<HashMap<u64, Arc<Mutex<QuotaUsage>>>>);
+struct QuotaTable {
+    /// Every user has an entry, so that new limits reach the streams that are already open.
+    usage: HashMap<Owner, Arc<Mutex<QuotaUsage>>>,
+    /// The users whose limits replace those of their credentials.
+    limited_users: HashSet<u64>,
+}
+
+/// The quota usage of all users.
+#[derive(Debug, Default)]
+pub(crate) struct Quotas(RwLock<QuotaTable>);
 
 impl Quotas {
-    /// Charges a new request to `credential`. Returns `None` if the credential has no limits.
+    /// Charges a new request to `user` or its `credential`. Returns `None` for an unknown user.
     ///
     /// # Errors
-    /// One of its limits is exceeded.
+    /// A limit is exceeded.
     pub(crate) fn begin(
         &self,
-        credential: &Credential,
+        user: u64,
+        credential: Option<u64>,
         now: Instant,
     ) -> Result<Option<QuotaGuard>, QuotaExceeded> {
-        if credential.limits == RateLimits::default() {
+        let table = self.0.read();
+        let credential = credential.filter(|_| !table.limited_users.contains(&user));
+        let own = table.usage.get(&(user, credential));
+        let Some(usage) = own.or_else(|| table.usage.get(&(user, None))) else {
             return Ok(None);
-        }
-        let usage = {
-            let mut by_credential = self.0.lock();
-            let new_usage = || Arc::new(Mutex::new(QuotaUsage::new(credential.limits, now)));
-            by_credential
-                .entry(credential.id)
-                .or_insert_with(new_usage)
-                .clone()
         };
         usage.lock().begin(now)?;
-        Ok(Some(QuotaGuard(usage)))
+        Ok(Some(QuotaGuard(usage.clone())))
     }
 
-    /// Drops the entries of credentials that are no longer in `rules`.
-    pub(crate) fn retain_credentials(&self, rules: &AccessRules) {
-        let exists = |id: &u64| {
-            rules
-                .credentials
-                .iter()
-                .any(|credential| credential.id == *id)
+    /// Applies the limits in `rules`, also to requests in flight. Calls must not overlap.
+    pub(crate) fn update(&self, rules: &AccessRules, now: Instant) {
+        let users = rules.users.values();
+        let of_users = users
+            .clone()
+            .map(|user| ((user.id, None), user.limits.unwrap_or_default()));
+        let of_credentials = rules.credentials.iter().filter_map(|credential| {
+            let user = rules.users.get(&credential.user)?;
+            let limits = user.limits.unwrap_or(credential.limits);
+            let has_own = credential.limits != RateLimits::default();
+            has_own.then_some(((user.id, Some(credential.id)), limits))
+        });
+
+        let previous = self.0.read();
+        let usage = of_users.chain(of_credentials).map(|(owner, limits)| {
+            let new = || Arc::new(Mutex::new(QuotaUsage::new(limits, now)));
+            let usage = previous.usage.get(&owner).cloned().unwrap_or_else(new);
+            usage.lock().set_limits(limits, now);
+            (owner, usage)
+        });
+        let table = QuotaTable {
+            usage: usage.collect(),
+            limited_users: users.filter_map(|it| it.limits.map(|_| it.id)).collect(),
         };
-        self.0.lock().retain(|id, _| exists(id));
+        drop(previous);
+        *self.0.write() = table;
     }
 }
 
-/// An in-flight request of a principal with limits. Releases its concurrency slot on drop.
+/// An in-flight request of a user. Releases its concurrency slot on drop.
 #[derive(Debug)]
 pub(crate) struct QuotaGuard(Arc<Mutex<QuotaUsage>>);
 
@@ -189,11 +225,12 @@ impl QuotaGuard {
     }
 
     /// Waits until a stream may send more. It leaves half of the bucket for other requests.
-    pub(crate) async fn wait_for_bytes(&self) {
+    pub(crate) async fn wait_for_bytes(&self, meter: &Meter) {
         loop {
             let Some(delay) = self.0.lock().bytes.time_until_half_full(clock::now()) else {
                 return;
             };
+            meter.add_throttled(delay);
             clock::sleep(delay).await;
         }
     }
@@ -236,46 +273,51 @@ mod tests {
         assert!(usage.begin(later).is_err());
     }
 
+    /// Returns rules in which user 1 has these limits, and its token 1 allows one request at once.
+    fn rules(limits: Option<RateLimits>) -> AccessRules {
+        let mut rules = crate::tests::access::rules(1);
+        rules.credentials[0].limits.concurrent_requests = 1;
+        rules.users.get_mut("admin").expect("user 1").limits = limits;
+        rules
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn bytes_are_charged_after_the_transfer() {
-        let quotas = Quotas::default();
-        let credential = Credential {
-            id: 1,
-            name: "c".into(),
-            authenticator: holdfast_common::proto::access::Authenticator::Token([0; 32]),
-            user: String::new(),
-            expires_ms: None,
-            created_ms: 0,
-            limits: RateLimits {
-                bytes_per_second: 100,
-                concurrent_requests: 1,
-                ..RateLimits::default()
-            },
-        };
-        let start = clock::now();
-        let quota_guard = quotas
-            .begin(&credential, start)
-            .expect("within the limit")
-            .expect("the credential has limits");
-        assert!(
-            quotas.begin(&credential, start).is_err(),
-            "only one concurrent request is allowed"
-        );
-        quota_guard.charge_bytes(1_000);
-        drop(quota_guard);
-        let rejected = quotas
-            .begin(&credential, start)
-            .expect_err("the byte bucket is negative");
-        assert!(
-            rejected.retry_after > Duration::from_secs(8),
-            "{rejected:?}"
-        );
+    async fn new_limit_applies_to_bytes_of_a_request_in_flight() {
+        let (quotas, start) = (Quotas::default(), clock::now());
+        quotas.update(&rules(None), start);
+        let stream = quotas.begin(1, None, start).unwrap().unwrap();
+        stream.charge_bytes(1 << 30);
+
+        let limited = rules(Some(RateLimits {
+            bytes_per_second: 100,
+            ..RateLimits::default()
+        }));
+        quotas.update(&limited, start);
+        stream.charge_bytes(1_000);
+        // Another change to the rules must not refill the bucket.
+        quotas.update(&limited, start);
+        let rejected = quotas.begin(1, Some(1), start).unwrap_err();
+        assert_eq!(rejected.retry_after.as_secs(), 9);
+        assert!(quotas.begin(2, Some(2), start).is_ok());
         assert!(
             quotas
-                .begin(&credential, start + Duration::from_secs(10))
+                .begin(1, None, start + Duration::from_secs(10))
                 .is_ok()
         );
-        quotas.retain_credentials(&AccessRules::default());
-        assert!(quotas.0.lock().is_empty());
+
+        quotas.update(&AccessRules::default(), start);
+        assert!(quotas.0.read().usage.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn limits_of_a_user_replace_those_of_its_credentials() {
+        let (quotas, now) = (Quotas::default(), clock::now());
+        quotas.update(&rules(None), now);
+        let _in_flight = quotas.begin(1, Some(1), now).unwrap();
+        assert!(quotas.begin(1, Some(1), now).is_err());
+        assert!(quotas.begin(1, None, now).is_ok());
+
+        quotas.update(&rules(Some(RateLimits::default())), now);
+        assert!(quotas.begin(1, Some(1), now).is_ok());
     }
 }

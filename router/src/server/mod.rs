@@ -227,6 +227,8 @@ impl Router {
         let mut tasks = JoinSet::new();
         let mut until_shutdown = JoinSet::new();
         tasks.spawn(authorizer.follow_updates(self.access));
+        let authorizer = service.authorizer.clone();
+        tasks.spawn(async move { authorizer.usage.run().await });
         tasks.spawn(map_feed::apply_events(self.events, sender.routing.clone()));
         let placement = membership.placement.clone();
         let authorizer = service.authorizer.clone();

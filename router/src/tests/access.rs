@@ -233,6 +233,23 @@ async fn start_with_auth_and_limits(
 }
 
 #[tokio::test]
+async fn du_needs_the_right_to_read_the_whole_prefix() {
+    let (_cluster, _router, mut client) = start_with_auth().await;
+    // The mock has no cluster version, so a request that is allowed gets 503.
+    for (prefix, status) in [
+        ("a/", 503),
+        ("a/b/", 503),
+        ("a", 403),
+        ("b/", 403),
+        ("", 403),
+    ] {
+        let path = format!("/v1/du?prefix={prefix}&timeout_ms=1");
+        let response = send_as(&mut client, "writer-a", "GET", &path, b"").await;
+        assert_eq!(response.status, status, "{prefix}");
+    }
+}
+
+#[tokio::test]
 async fn etcd_range_without_a_valid_key_needs_rights() {
     let (_cluster, _router, mut client) = start_with_auth().await;
     // In base64, the starts are "a/k" and "b/k", each repetition is "kkk", and the end is "a".
@@ -419,8 +436,6 @@ async fn rate_limited_principal_gets_retry_after() {
     let (_cluster, router, mut client) = start_with_auth().await;
     let mut limited = rules(2);
     limited.credentials[1].limits.requests_per_second = 1;
-    // Limits are immutable, so new limits need a new credential ID.
-    limited.credentials[1].id = 77;
     send_rules(&router, limited);
     let rejected = loop {
         let response = send_as(&mut client, "writer", "GET", "/v1/kv/x", b"").await;
@@ -444,8 +459,6 @@ async fn rate_limited_principal_gets_retry_after() {
 /// Sets the limits of `admin` and waits until the router has applied them.
 async fn limit_admin(router: &TestRouter, client: &mut TestClient, limits: RateLimits) {
     let mut limited = rules(2);
-    // Limits are immutable, so new limits need a new credential ID.
-    limited.credentials[0].id = 77;
     limited.credentials[0].limits = limits;
     limited
         .credentials
@@ -490,15 +503,14 @@ async fn batch_counts_as_its_operations() {
 
 #[tokio::test(start_paused = true)]
 async fn stream_is_slowed_down_to_the_byte_limit() {
-    let mut credential = rules(1).credentials.remove(0);
-    credential.limits.bytes_per_second = 1_000;
-    let started = tokio::time::Instant::now();
-    let quota = Quotas::default()
-        .begin(&credential, started)
-        .unwrap()
-        .unwrap();
+    let mut limited = rules(1);
+    limited.credentials[0].limits.bytes_per_second = 1_000;
+    let (quotas, started) = (Quotas::default(), tokio::time::Instant::now());
+    quotas.update(&limited, started);
+    let quota = quotas.begin(1, Some(1), started).unwrap().unwrap();
     let body = Body::stream(futures::stream::iter([Bytes::from(vec![0; 10_000])]));
-    let sent = body.with_quota(quota).collect().await.unwrap().to_bytes();
+    let body = body.with_quota(quota, &Default::default());
+    let sent = body.collect().await.unwrap().to_bytes();
     assert_eq!((sent.len(), started.elapsed().as_secs()), (10_000, 9));
 }
 

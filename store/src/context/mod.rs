@@ -107,6 +107,8 @@ pub(crate) struct StoreContext {
     /// Permits for key counts. A count also takes a `history_reads` permit, so this lower limit
     /// leaves some of those for watches.
     pub count_reads: Semaphore,
+    /// Held while a `kv du` request reads, so that all of them together use at most one thread.
+    pub du_mutex: tokio::sync::Mutex<()>,
     /// State of the latest manual compaction.
     pub manual_compaction: watch::Sender<CompactionState>,
     /// Hibernation and failure detection state.

@@ -2,10 +2,10 @@
 //! startup.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_common::env::tcp::is_exposed;
 use holdfast_common::proto::placement::RegisterRequest;
 use holdfast_common::security::tls::TlsFiles;
 use holdfast_common::types::ids::{ClusterId, StoreId};
@@ -233,10 +233,8 @@ impl Config {
     /// # Errors
     /// Fails if only some of the three files are set.
     pub fn tls_files(&self) -> Result<Option<TlsFiles>, ConfigError> {
-        let ca = &self.tls_ca;
-        let cert = &self.tls_cert;
-        let key = &self.tls_key;
-        TlsFiles::from_paths(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| ConfigError::Tls)
+        TlsFiles::from_paths(&self.tls_ca, &self.tls_cert, &self.tls_key)
+            .map_err(|_| ConfigError::Tls)
     }
 
     /// Validates the settings without touching the disk or opening connections. Host names are
@@ -257,10 +255,11 @@ impl Config {
 
         let secured = self.tls_files()?.is_some() || self.insecure;
         for (field, value) in [("http", &self.http), ("rpc", &self.rpc)] {
-            let mut addresses = resolve(field, value)?.into_iter();
-            if addresses.any(|address| !address.ip().is_loopback()) && !secured {
-                let value = value.clone();
-                return Err(ConfigError::Exposed { field, value });
+            let value = value.clone();
+            match is_exposed(&value) {
+                None => return Err(ConfigError::Address { field, value }),
+                Some(true) if !secured => return Err(ConfigError::Exposed { field, value }),
+                Some(_) => {}
             }
         }
 
@@ -301,19 +300,6 @@ impl Config {
     /// Returns how long shutdown waits for in-flight requests.
     pub(crate) fn shutdown_grace(&self) -> Duration {
         Duration::from_millis(self.shutdown_grace_ms)
-    }
-}
-
-fn resolve(field: &'static str, value: &str) -> Result<Vec<SocketAddr>, ConfigError> {
-    let invalid = || ConfigError::Address {
-        field,
-        value: value.to_owned(),
-    };
-    let addresses: Vec<_> = value.to_socket_addrs().map_err(|_| invalid())?.collect();
-    if addresses.is_empty() {
-        Err(invalid())
-    } else {
-        Ok(addresses)
     }
 }
 

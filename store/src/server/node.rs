@@ -214,6 +214,7 @@ impl Store {
             flow: FlowControl::new(workers, pending_writes, engine.memtable_bytes()),
             history_reads: Arc::new(tokio::sync::Semaphore::new(MAX_HISTORY_READS)),
             count_reads: tokio::sync::Semaphore::new(MAX_HISTORY_READS / 2),
+            du_mutex: Default::default(),
             locks_blocking_expiry: Default::default(),
             uncommitted_since: Default::default(),
             long_scan_mutex: Default::default(),

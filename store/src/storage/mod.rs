@@ -2,6 +2,7 @@
 
 pub(crate) mod codec;
 pub mod corruption;
+pub(crate) mod du;
 pub mod engine;
 pub mod history;
 pub mod keys;

@@ -1,114 +1,179 @@
-"""Runs the load of a large Kubernetes cluster on three servers, with a backup and faults.
+"""Grows, upgrades and shrinks a cluster with many ranges, under load, a backup and faults.
 
-Fails unless the watchers, the acknowledged writes and a restore all equal a scan. Writes latency
-and resource use to soak.csv, next to the logs.
+"Soak" in docs/internals/testing.md lists the phases and the checks. Writes latency and resource use
+to soak.csv, next to the logs.
 """
 
 import contextlib
 import csv
-import itertools
-import time
+import shutil
+import subprocess
+import sys
+from pathlib import Path
 
+import cgroup
+import tools
 from harness import HOLDFAST, NETWORK_ERRORS, Loops, Sandbox, assert_equal, command, log
+from launcher import Holdfast
 
-from .cluster import HOSTS, HoldfastCluster
+from .cluster import FOUNDERS, HOSTS, JOB_TIMEOUT, MEMORY_BYTES, URLS, LimitedCluster
+from .faults import Faults
 from .load import Load
+from .phases import Phases
+from .size import FULL_GB, GB, Size, largest_gb
 
-FAULT_SECONDS = 30
-RESTORE_TIMEOUT = 3600
+MAX_WRITE_MS = 10_000
+SAMPLE_SECONDS = 10
+# The stage has no planned end. It is stopped after the last phase.
+STAGE_SECONDS = 7 * 86_400
 # A node creates an event every 100 s. Its lease lasts 600 s, or twice that after a leader change.
 MAX_EVENTS_PER_NODE = 15
 LATENCIES = [("write", "p50"), ("write", "p99"), ("write", "max"), ("event", "p99")]
 RESOURCES = ["memory_mib", "disk_mib", "descriptors", "cpu_seconds"]
-COLUMNS = ["seconds", "fault", "ranges", "backup_memory_mib"]
+COLUMNS = ["seconds", "phase", "fault", "ranges", "backup_memory_mib"]
 COLUMNS += [f"{operation}_{statistic}_ms" for operation, statistic in LATENCIES]
 COLUMNS += [f"{name}_{resource}" for resource in RESOURCES for name in HOSTS]
 
 
 def add_arguments(parser):
-    parser.add_argument("--minutes", type=int, default=120, help="duration of the soak")
-    parser.add_argument("--fault-minutes", type=int, default=10, help="interval between faults")
-    parser.add_argument("--nodes", type=int, default=5000)
-    parser.add_argument("--pods", type=int, default=150_000, help="objects of 4 KiB")
+    add = parser.add_argument
+    add("--minutes", type=float, default=90, help="minimum duration of the load and the faults")
+    add("--data-gb", type=float, help=f"live data; by default {FULL_GB}, or as much as fits")
+    add("--nodes", type=int, default=2000, help="Kubernetes nodes, which set the request rates")
+    add("--old", type=Path, help="the binary of the previous release; by default it is built")
+    add("--cgroup", type=Path, default=cgroup.current(), help="the parent cgroup")
 
 
-class Faults:
-    """Alternates between a kill and a broken link of the leader. `current` names the fault."""
+class Recorder:
+    """Writes a row for each of the load's samples, and collects the slow writes in `stalls`."""
 
-    def __init__(self, cluster):
-        self.cluster, self.current, self.turns = cluster, "", itertools.count()
+    def __init__(self, phases, file):
+        self.phases, self.seconds, self.stalls = phases, 0, []
+        self.table = csv.DictWriter(file, COLUMNS, lineterminator="\n")
+        self.table.writeheader()
 
-    def inject(self):
-        leader, turn = self.cluster.leader(), next(self.turns)
-        follower = [name for name in HOSTS if name != leader][turn // 2 % 2]
-        if turn % 2:
-            name = f"cut {leader}-{follower}"
-            fault = self.cluster.network.disconnected(leader, follower)
-        else:
-            # One server is never killed, because a restart would hide a leak.
-            victim = follower if leader == self.cluster.stable else leader
-            name = f"kill {victim}"
-            fault = self.cluster.killed(victim)
+    def read_report(self):
+        phases = self.phases
+        report = phases.load.read()
+        if report["kind"] == "deleted":
+            phases.deleted.set()
+            return
 
-        log(f"{name}; {leader} leads")
-        self.current = name
-        with fault:
-            time.sleep(FAULT_SECONDS)
-        self.current = ""
-        log(f"{name}: over")
+        self.seconds += SAMPLE_SECONDS
+        row = {"seconds": self.seconds, "phase": phases.current, "fault": phases.faults.current}
+        self.check_writes(report, f"at {self.seconds} s, in the phase '{phases.current}'")
+        for operation, statistic in LATENCIES:
+            if operation in report:
+                row[f"{operation}_{statistic}_ms"] = round(report[operation][statistic], 1)
+
+        # The backup and the admin API are each restarted once.
+        with contextlib.suppress(OSError, TypeError):
+            row["backup_memory_mib"] = phases.backup.memory_mib()[0]
+        with contextlib.suppress(*NETWORK_ERRORS):
+            row["ranges"] = phases.cluster.admin("cluster")["counts"]["ranges"]
+        self.table.writerow(row | phases.cluster.usage())
+
+    def check_writes(self, report, when):
+        """Judges the slowest write, so that an outage of a single range counts too."""
+        slowest = max(report.get(name, {}).get("max", 0) for name in ("write", "delete"))
+        if slowest > MAX_WRITE_MS:
+            self.stalls.append(f"a write took {slowest / 1000:.1f} s {when}")
+            log(f"{self.stalls[-1]}; errors: {report['errors'] or 'none'}")
 
 
-def soak(cluster, options, location):
-    """Returns the final contents of the cluster, which the backup in `location` also has."""
-    log(f"creating {options.pods} objects")
-    load, faults = Load(cluster, f"--pods={options.pods}"), Faults(cluster)
-    reports = load.stage(options.nodes, options.minutes * 60)
-    next(reports)
+def soak(cluster, size, minutes, location):
+    """Returns the final contents of the cluster, which the backup also has, and the stalls."""
+    cluster.cli("config", "set", *size.settings())
+    log(f"loading {size.gb:g} GB: {size.pods} pods and {size.config_maps} config maps")
+    load = Load(cluster, f"--servers={FOUNDERS}", *size.load_flags(), urls=URLS.values())
+    load.send("stage", size.nodes, STAGE_SECONDS)
+    load.read_until("started")
 
-    log(f"running {options.nodes} nodes for {options.minutes} minutes")
-    argv = [HOLDFAST, "backup", "create", location, "--follow"]
-    backup = cluster.sandbox.spawn("backup", *argv, env=cluster.cli_environment)
+    log(f"running {size.nodes} nodes for at least {minutes:g} minutes")
+    backup = cluster.spawn_cli("backup", "backup", "create", location, "--follow")
+    faults = Faults(cluster, minutes * 60)
     with open(cluster.sandbox.logs / "soak.csv", "w", buffering=1) as file, Loops() as loops:
-        loops.repeat(faults.inject, options.fault_minutes * 60 - FAULT_SECONDS)
-        table = csv.DictWriter(file, COLUMNS, lineterminator="\n")
-        table.writeheader()
-        for seconds, report in zip(range(10, options.minutes * 60 + 1, 10), reports):
-            loops.raise_failure()
-            assert backup.is_running(), backup.output()[-2000:]
-            row = {"seconds": seconds, "fault": faults.current, **measure(cluster, report)}
-            table.writerow({**row, "backup_memory_mib": backup.memory_mib()[0]})
-    log(f"latencies in ms: {next(reports)}")
+        phases = Phases(cluster, size, load, backup, faults, loops)
+        recorder = Recorder(phases, file)
+        loops.repeat(recorder.read_report, 0)
+        loops.repeat(faults.inject, faults.pause_seconds)
+        phases.run(minutes * 60)
+
+    load.stop()
+    report = load.read_until("stage")
+    log(f"latencies in ms: {report}")
+    recorder.check_writes(report, "at worst")
+    assert faults.count >= 2, "too few faults occurred: raise --minutes"
 
     contents = load.finish()
-    log(f"the watchers and the acknowledged writes equal a scan of {contents['keys']} keys")
-    events = contents["keys"] - options.pods - options.nodes
-    assert events <= MAX_EVENTS_PER_NODE * options.nodes, f"leases do not expire: {events} events"
+    keys = {prefix: resource["keys"] for prefix, resource in contents["resources"].items()}
+    log(f"the watchers and the acknowledged writes equal a scan of {sum(keys.values())} keys")
+    events = keys["/registry/events/"]
+    assert events <= MAX_EVENTS_PER_NODE * size.nodes, f"leases do not expire: {events} events"
     assert backup.interrupt() == 0, backup.output()[-2000:]
+
     cluster.check_replicas()
+    cluster.check_processes()
     for name, server in cluster.servers.items():
-        assert server.is_running() and "panicked" not in server.output(), f"{name} crashed"
-    return contents
+        assert "panicked" not in server.output(), f"{name} panicked"
+    log("the replicas agree")
+    return contents, recorder.stalls
 
 
-def measure(cluster, report):
-    row = cluster.usage()
-    for operation, statistic in LATENCIES:
-        if operation in report:
-            row[f"{operation}_{statistic}_ms"] = round(report[operation][statistic], 1)
-    with contextlib.suppress(*NETWORK_ERRORS):
-        row["ranges"] = cluster.admin("cluster")["counts"]["ranges"]
-    return row
+def check_restore(sandbox, parent_cgroup, location, contents):
+    """Restores onto one server, which takes a third of the time and the space."""
+    limit = cgroup.Cgroup(sandbox, parent_cgroup, MEMORY_BYTES)
+    cluster = Holdfast(sandbox, size=1, wrapper=lambda role, number: limit.wrapper)
+    environment = {**cluster.cli_environment, "TMPDIR": sandbox.directory}
+    # Leases can expire between the scan and the end of the backup.
+    argv = [HOLDFAST, "backup", "restore", location, f"--to-revision={contents['revision']}"]
+    try:
+        log(command(*argv, env=environment, timeout=JOB_TIMEOUT).strip())
+        assert_equal(Load(cluster, "--digest").finish()["resources"], contents["resources"])
+    finally:
+        assert not limit.oom_kills(), "the restored server was killed for lack of memory"
+    log("the restore equals the scan")
+
+
+def old_binary(options):
+    builder = tools.REPOSITORY / "tests/tests/upgrade/run.py"
+    argv = [sys.executable, "-B", builder, "--optimized-old"]
+    old = Path(options.old or subprocess.check_output(argv, text=True).splitlines()[-1]).resolve()
+    versions = [command(program, "--version").split()[1] for program in (old, HOLDFAST)]
+    assert len({it.rpartition(".")[0] for it in versions}) == 2, f"no minor upgrade: {versions}"
+    log(f"the upgrade is from {versions[0]} to {versions[1]}")
+    return old
+
+
+def choose_size(directory, options):
+    free = shutil.disk_usage(directory).free
+    fits = largest_gb(free, options.minutes, options.nodes)
+    room = f"the {free / GB:.0f} GB that are free in {directory.parent} suffice for {fits:g} GB"
+    gb = options.data_gb or min(FULL_GB, fits)
+    assert 0 < gb <= fits, f"not enough disk space: {room} of data"
+    if not options.data_gb and gb < FULL_GB:
+        log(f"REDUCED SIZE: {room} of data, not {FULL_GB}")
+    return Size(gb, options.nodes)
 
 
 def run(sandbox, options):
-    assert options.fault_minutes <= options.minutes, "no fault would occur: lower --fault-minutes"
+    # Build first, because that takes disk space.
+    old = old_binary(options)
+    size = choose_size(sandbox.directory, options)
     location = sandbox.directory / "backup"
+
+    # Closing this sandbox deletes the cluster, which makes room for the restore.
     with Sandbox(f"{sandbox.logs.name}/run") as inner:
-        contents = soak(HoldfastCluster(inner), options, location)
+        cluster = LimitedCluster(inner, old, options.cgroup, size.disk_bytes)
+        try:
+            contents, stalls = soak(cluster, size, options.minutes, location)
+        finally:
+            # A dead server is the likely cause of any other failure.
+            cluster.check_processes()
 
     with Sandbox(f"{sandbox.logs.name}/restore") as inner:
-        cluster = HoldfastCluster(inner)
-        argv = [HOLDFAST, "backup", "restore", location]
-        log(command(*argv, env=cluster.cli_environment, timeout=RESTORE_TIMEOUT).strip())
-        assert_equal(Load(cluster, "--digest").finish(), contents)
-        log("the restore equals the scan")
+        check_restore(inner, options.cgroup, location, contents)
+
+    # Stalls fail the test last, so that a long run still reports the other checks.
+    assert not stalls, "\n".join(["writes stopped for too long:", *stalls])
+    log(f"all checks hold with {size.gb:g} GB")

@@ -1,16 +1,28 @@
-"""Three servers of Holdfast or of etcd, each in a network namespace. Needs root and `ip`."""
+"""Servers of Holdfast or of etcd, each in a network namespace. Needs root and `ip`."""
 
+import collections
 import contextlib
 import os
+import shutil
+import signal
+import tempfile
 from pathlib import Path
 
+import cgroup
 import tools
-from harness import HOLDFAST, command, wait_for
+from harness import TIMEOUT, command, http_get, wait_for
 from launcher import Etcd, Holdfast
 from zones import CLONE_NEWNET, libc
 
-HOSTS = {f"kv{number}": f"10.79.0.{number}" for number in (1, 2, 3)}
-CHECK_TIMEOUT = 600
+HOSTS = {f"kv{number}": f"10.79.0.{number}" for number in range(1, 6)}
+PORT = 7400
+URLS = {name: f"http://{host}:{PORT}" for name, host in HOSTS.items()}
+# The servers that found the cluster.
+FOUNDERS = 3
+MEMORY_BYTES = 2 << 30
+DISK_RESERVE_BYTES = 1 << 30
+# Bound on a job whose time grows with the data, in seconds.
+JOB_TIMEOUT = 2400
 
 
 class Network:
@@ -63,33 +75,135 @@ class Network:
         neighbor("delete")
 
 
-def disk_mib(directory):
+def file_bytes(directory, parents=None):
+    """Returns the space of all files, or of those in subdirectories with one of these names."""
     blocks = 0
     for parent, _, names in os.walk(directory):
-        for name in names:
+        for name in names if not parents or Path(parent).name in parents else []:
             with contextlib.suppress(FileNotFoundError):
                 blocks += Path(parent, name).stat().st_blocks
-    return blocks * 512 >> 20
+    return blocks * 512
+
+
+def mount_disk(sandbox, directory, size):
+    """Mounts an empty file system, which takes only as much real space as its files."""
+    image = directory.with_suffix(".img")
+    command("truncate", f"--size={size}", image)
+    command("mkfs.ext4", "-q", "-m0", "-N65536", image)
+    # Without direct I/O, the data would be cached twice in the server's cgroup.
+    device = command("losetup", "--find", "--show", "--direct-io=on", image).strip()
+    sandbox.callback(command, "losetup", "--detach", device)
+    directory.mkdir()
+    command("mount", "-o", "discard", device, directory)
+    sandbox.callback(command, "umount", "--lazy", directory)
+    (directory / "lost+found").rmdir()
 
 
 class HoldfastCluster(Holdfast):
-    """Servers with default settings. No fault kills `stable`, which serves the `admin` calls."""
+    """Three servers with default settings."""
 
-    stable = "kv3"
-
-    def __init__(self, sandbox):
+    def __init__(self, sandbox, **options):
         self.network = Network(sandbox)
-        super().__init__(sandbox, hosts=self.network.hosts, wrapper=self.network.wrapper)
-        self.servers = {server.name: server for server in self.processes}
+        super().__init__(sandbox, FOUNDERS, hosts=self.network.hosts, wrapper=self._wrap, **options)
+
+    def _wrap(self, role, number):
+        return self.network.wrapper(role, number)
+
+    def _address(self, number, ports=1):
+        # Each host has its own ports, so a server's address is known before it starts.
+        return f"{self.hosts[number - 1]}:{PORT}"
+
+
+class LimitedCluster(HoldfastCluster):
+    """Up to five servers, each with MEMORY_BYTES of memory and `disk_bytes` of disk.
+
+    `members` names those that are meant to stay.
+    """
+
+    # No fault kills this server, which serves the `admin` calls.
+    stable = "kv3"
+    # This server has a file system of its own, which can be filled.
+    isolated = "kv4"
+
+    def __init__(self, sandbox, program, parent_cgroup, disk_bytes):
+        self.cgroups = {name: cgroup.Cgroup(sandbox, parent_cgroup, MEMORY_BYTES) for name in HOSTS}
+        self.members = list(HOSTS)[:FOUNDERS]
+        self.expected_exits = set()
+        mount_disk(sandbox, sandbox.directory / self.isolated, disk_bytes)
+
+        # The other servers share a disk. With its size as their capacity, a large disk that is
+        # mostly in use would count as nearly full, and no replica would move.
+        environment = {
+            "HOLDFAST_SERVER_DISK_SOFT_LIMIT_BYTES": str(disk_bytes),
+            "HOLDFAST_SERVER_DISK_RESERVE_BYTES": str(DISK_RESERVE_BYTES),
+        }
+        super().__init__(sandbox, program=program, environment=environment)
         self.cli_environment["TMPDIR"] = sandbox.directory
+
+    def _wrap(self, role, number):
+        return [*self.cgroups[f"kv{number}"].wrapper, *super()._wrap(role, number)]
+
+    @property
+    def servers(self):
+        return {server.name: server for server in self.processes}
+
+    def check_processes(self):
+        """Fails if a server has exited, unless it was stopped or removed."""
+        for name, server in self.servers.items():
+            assert not self.cgroups[name].oom_kills(), f"{name} was killed for lack of memory"
+            # Another thread can restart the server, so test one of its processes.
+            child = server.child
+            assert child.poll() is None or child in self.expected_exits, (
+                f"{name} exited with {child.returncode}:\n{server.output()[-2000:]}"
+            )
+
+    def expect_exit(self, name):
+        self.check_processes()
+        self.expected_exits.add(self.servers[name].child)
+        return self.servers[name]
+
+    def wait_for_server(self, name):
+        """Waits until a server has caught up, so that another one may stop."""
+
+        def is_ready():
+            self.check_processes()
+            return http_get(f"{URLS[name]}/ready") is not None
+
+        wait_for(f"{name} to be ready", is_ready, JOB_TIMEOUT)
 
     @contextlib.contextmanager
     def killed(self, name):
-        assert self.servers[name].is_running(), f"{name} crashed"
-        self.servers[name].kill()
+        self.expect_exit(name).kill()
         yield
         self.servers[name].start()
-        self.wait_until_ready()
+        self.wait_for_server(name)
+
+    def erase(self, name):
+        shutil.rmtree(self.sandbox.directory / name)
+
+    def restart_with(self, name, program):
+        """Stops a server as a service manager does, and starts it with another binary."""
+        server = self.expect_exit(name)
+        server.child.send_signal(signal.SIGTERM)
+        assert server.child.wait(TIMEOUT) == 0, f"{name}:\n{server.output()[-2000:]}"
+        server.argv[server.argv.index("server") - 1] = str(program)
+        server.start()
+        self.wait_for_server(name)
+
+    @contextlib.contextmanager
+    def filler(self):
+        """Yields a function that fills the disk of `isolated` until it is below its reserve."""
+        directory = self.sandbox.directory / self.isolated
+        # The file has no name, so the store does not count it as its own.
+        with tempfile.TemporaryFile(dir=directory) as file:
+
+            def fill():
+                # Below three quarters of the reserve, a store may drop what its watchers need.
+                excess = shutil.disk_usage(directory).free - DISK_RESERVE_BYTES * 7 // 8
+                if excess > 0:
+                    os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, excess)
+
+            yield fill
 
     def usage(self):
         """Returns the resources that each running server uses, as columns of a table."""
@@ -99,23 +213,47 @@ class HoldfastCluster(Holdfast):
             with contextlib.suppress(OSError, TypeError):
                 columns |= {
                     f"{name}_memory_mib": server.memory_mib()[0],
-                    f"{name}_disk_mib": disk_mib(self.sandbox.directory / name),
+                    f"{name}_disk_mib": file_bytes(self.sandbox.directory / name) >> 20,
                     f"{name}_descriptors": len(os.listdir(f"/proc/{server.child.pid}/fd")),
                     f"{name}_cpu_seconds": server.cpu_seconds(),
                 }
         return columns
 
+    def disk_bytes(self):
+        """Returns the space of the members' SSTs and blob files, and that of all their files."""
+        directories = [self.sandbox.directory / name for name in self.members]
+        data = sum(file_bytes(it / "store/data", ["tables", "blobs"]) for it in directories)
+        return data, sum(map(file_bytes, directories))
+
+    def stores_up(self):
+        """Returns the stores that are up, by name. A replaced store has the same name."""
+        return {it["name"]: it for it in self.admin("stores")["items"] if it["state"] == "up"}
+
+    def replica_bytes(self):
+        """Returns the size of the replicas on each store that is up, by name."""
+        sizes = collections.Counter()
+        for item in self.cli_json("range", "ls"):
+            sizes.update({replica["store_id"]: item["size_bytes"] for replica in item["replicas"]})
+        return {name: sizes[store["id"]] for name, store in self.stores_up().items()}
+
     def check_replicas(self):
         """Fails unless the cluster is healthy and its replicas agree. Scans read only leaders."""
+        # The check takes minutes, and would miss a range that is merged or moved meanwhile.
+        self.cli("config", "set", "schedulers.merge=false", "schedulers.balance=false")
+        wait_for("the last operators", self.has_no_operators)
         wait_for("a healthy cluster", lambda: self.admin("cluster")["health"] == "ok")
-        argv = [HOLDFAST, "range", "check", "--all"]
-        table = command(*argv, env=self.cli_environment, timeout=CHECK_TIMEOUT)
+        argv = [self.program, "range", "check", "--all"]
+        table = command(*argv, env=self.cli_environment, timeout=JOB_TIMEOUT)
         assert {row.split()[1] for row in table.splitlines()[1:]} == {"agree"}, table
 
     def leader(self):
         """Returns the name of the server that leads the sequencer."""
-        store = wait_for("a leader", lambda: self.admin("cluster")["sequencer"]["leader_store"])
-        return self.admin(f"stores/{store}")["name"]
+
+        def name():
+            store = (self.admin("cluster")["sequencer"] or {}).get("leader_store")
+            return store and self.admin(f"stores/{store}")["name"]
+
+        return wait_for("a leader", name)
 
 
 def start_etcd(sandbox):
@@ -123,4 +261,4 @@ def start_etcd(sandbox):
     program = tools.install("etcd-latest") / "etcd"
     network = Network(sandbox)
     options = {"program": program, "hosts": network.hosts, "wrapper": network.wrapper}
-    return Etcd(sandbox, *Etcd.BENCHMARK_FLAGS, members=len(HOSTS), **options)
+    return Etcd(sandbox, *Etcd.BENCHMARK_FLAGS, members=FOUNDERS, **options)

@@ -10,25 +10,37 @@ PROGRAM = os.environ.get("HOLDFAST_SOAK", tools.TARGET / "release/holdfast-soak"
 
 
 class Load:
-    def __init__(self, cluster, *flags):
+    def __init__(self, cluster, *flags, urls=None):
+        argv = [PROGRAM, *flags, *(urls or cluster.urls)]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        self.child = subprocess.Popen([PROGRAM, *flags, *cluster.urls], text=True, **pipes)
+        self.child = subprocess.Popen(argv, text=True, **pipes)
         cluster.sandbox.callback(self.child.kill)
         self.log = cluster.sandbox.enter_context(open(cluster.sandbox.logs / "load.ndjson", "w"))
 
+    def send(self, *words):
+        """Starts a command. tests/soak/src/main.rs lists them."""
+        print(*words, file=self.child.stdin, flush=True)
+
     def stage(self, nodes, seconds):
-        """Yields a `started` report, a `sample` every ten seconds, and that of the `stage`."""
-        print(nodes, seconds, file=self.child.stdin, flush=True)
-        while (report := self._read())["kind"] != "stage":
-            yield report
-        yield report
+        """Runs a stage to its end, and returns its report."""
+        self.send("stage", nodes, seconds)
+        return self.read_until("stage")
+
+    def stop(self):
+        """Ends the stage, and starts the checks of the watchers and the writes."""
+        self.child.stdin.close()
 
     def finish(self):
-        """Checks the watchers and the writes. Returns the number and the digest of the keys."""
-        self.child.stdin.close()
-        return self._read()
+        """Waits for those checks. Returns the key count and the digest of each resource."""
+        self.stop()
+        return self.read_until("contents")
 
-    def _read(self):
+    def read_until(self, kind):
+        while (report := self.read())["kind"] != kind:
+            pass
+        return report
+
+    def read(self):
         line = self.child.stdout.readline()
         assert line, "the load generator failed; its error is above"
         print(line, end="", file=self.log, flush=True)

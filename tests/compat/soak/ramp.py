@@ -27,11 +27,11 @@ def ramp(cluster, seconds):
     """Yields the node count and the write latency of each step."""
     load = Load(cluster)
     # Let the background work of the initial load finish.
-    list(load.stage(FIRST_NODES, seconds))
+    load.stage(FIRST_NODES, seconds)
 
     nodes, failures = FIRST_NODES, 0
     while failures < ATTEMPTS:
-        *_, report = load.stage(nodes, seconds)
+        report = load.stage(nodes, seconds)
         log(f"{nodes} nodes: {report['write']}, errors: {report['errors'] or 'none'}")
         yield {"nodes": nodes, **report["write"]}
         if report["write"]["p99"] > MAX_P99_MS:

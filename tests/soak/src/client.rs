@@ -1,5 +1,6 @@
 //! An etcd client that uses the servers in turn, as etcd's Go client does, and retries.
 
+use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -20,6 +21,14 @@ pub(crate) const GIVE_UP_AFTER: Duration = Duration::from_secs(120);
 /// Pause after every server has failed once.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// Limits all clients to this many of the first servers, while the others are not in the cluster.
+static SERVERS: AtomicUsize = AtomicUsize::new(usize::MAX);
+
+/// Makes later requests use only the first `count` servers.
+pub(crate) fn use_servers(count: NonZeroUsize) {
+    SERVERS.store(count.get(), Ordering::Relaxed);
+}
+
 /// One connection to each server.
 pub(crate) struct Client {
     channels: Vec<Channel>,
@@ -38,6 +47,12 @@ impl Client {
         })
     }
 
+    /// Sends the first request to the server with this index.
+    pub(crate) fn starting_at(mut self, index: usize) -> Self {
+        *self.requests.get_mut() = index;
+        self
+    }
+
     /// Repeats `send` until it succeeds. A failed attempt may have been applied.
     pub(crate) async fn call<T, F>(&self, mut send: impl FnMut(Channel) -> F) -> Result<T>
     where
@@ -46,8 +61,9 @@ impl Client {
         let first = self.requests.fetch_add(1, Ordering::Relaxed);
         let started = Instant::now();
         loop {
-            for index in first..first + self.channels.len() {
-                let status = match send(self.channels[index % self.channels.len()].clone()).await {
+            let servers = self.channels.len().min(SERVERS.load(Ordering::Relaxed));
+            for index in first..first + servers {
+                let status = match send(self.channels[index % servers].clone()).await {
                     Ok(response) => return Ok(response.into_inner()),
                     Err(status) => status,
                 };

@@ -1,9 +1,15 @@
 //! The load generator of `just soak`. It uses the etcd API as the API servers of a large Kubernetes
 //! cluster do, and checks the responses. It is a separate crate so that it is quick to optimize.
 //!
-//! Each line of standard input, `NODES SECONDS`, runs one stage. At the end of the input, the
-//! watchers and the acknowledged writes are compared with a scan. The output is one JSON object per
-//! line, whose `kind` is `started`, `sample`, `stage` or `contents`.
+//! Each line of standard input starts a command, without waiting for the earlier ones:
+//!
+//! * `stage NODES SECONDS` sends the requests of that many nodes.
+//! * `servers COUNT` limits the requests to that many of the first URLs.
+//! * `delete COUNT` deletes that many config maps.
+//!
+//! The end of the input ends the stage. The watchers and the acknowledged writes are then compared
+//! with a scan. The output is one JSON object per line, whose `kind` is `started`, `sample`,
+//! `stage`, `deleted` or `contents`.
 #![forbid(unsafe_code)]
 
 mod client;
@@ -13,12 +19,15 @@ mod objects;
 mod watcher;
 mod workload;
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use clap::Parser;
+use futures::channel::mpsc;
 use futures::future::try_join_all;
-use serde_json::json;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use serde_json::{Map, Value, json};
 
 use crate::client::Client;
 use crate::contents::Contents;
@@ -27,14 +36,26 @@ use crate::workload::{RESOURCES, Workload};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Number of watchers of each resource, as with three API servers.
+const WATCHERS: usize = 3;
+
 #[derive(Parser)]
 struct Args {
     /// URLs of the servers
     #[arg(required = true)]
     urls: Vec<String>,
+    /// Number of those that are in the cluster at first [default: all]
+    #[arg(long)]
+    servers: Option<NonZeroUsize>,
     /// Number of objects of 4 KiB
     #[arg(long, default_value_t = 150_000)]
     pods: usize,
+    /// Number of objects of 16 KiB
+    #[arg(long, default_value_t = 0)]
+    config_maps: usize,
+    /// Interval between compactions of the history
+    #[arg(long, default_value_t = 300)]
+    compact_seconds: u64,
     /// Only print the digest of the cluster's contents
     #[arg(long)]
     digest: bool,
@@ -43,46 +64,63 @@ struct Args {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let args = Args::parse();
-    let revision = if args.digest { 0 } else { run(&args).await? };
-
-    let (contents, _) = Contents::scan(&Client::new(&args.urls)?, "/registry/", revision).await?;
-    let keys = contents.len();
-    let digest = contents.digest();
-    println!(
-        "{}",
-        json!({"kind": "contents", "keys": keys, "digest": digest})
-    );
+    if let Some(count) = args.servers {
+        client::use_servers(count);
+    }
+    let mut digests = Map::new();
+    let revision = if args.digest {
+        digest(&args, &mut digests).await?
+    } else {
+        run(&args, &mut digests).await?
+    };
+    let report = json!({"kind": "contents", "revision": revision, "resources": digests});
+    println!("{report}");
     Ok(())
 }
 
-/// Runs the stages and checks the result. Returns the revision of the last write.
-async fn run(args: &Args) -> Result<i64> {
-    let workload = Workload::create(&args.urls, args.pods).await?;
+fn describe(contents: &Contents) -> Value {
+    json!({"keys": contents.len(), "digest": contents.digest()})
+}
 
-    // Each server gets one watcher of each resource, as with three API servers.
-    let mut watchers = Vec::new();
+/// Describes each resource in `digests`, and returns the revision of the scans.
+async fn digest(args: &Args, digests: &mut Map<String, Value>) -> Result<i64> {
+    let client = Client::new(&args.urls)?;
+    let mut revision = 0;
     for prefix in RESOURCES {
-        let listed = Contents::scan(&Client::new(&args.urls)?, prefix, 0).await?;
-        for first in 0..args.urls.len() {
-            let mut urls = args.urls.clone();
-            urls.rotate_left(first);
-            let task = tokio::spawn(watcher::follow(Client::new(&urls)?, prefix, listed.clone()));
+        let (scanned, scanned_at) = Contents::scan(&client, prefix, revision).await?;
+        digests.insert(prefix.to_owned(), describe(&scanned));
+        revision = scanned_at;
+    }
+    Ok(revision)
+}
+
+/// Runs the commands and checks the result. Then acts as [`digest`], as of the last write.
+async fn run(args: &Args, digests: &mut Map<String, Value>) -> Result<i64> {
+    let compact_every = Duration::from_secs(args.compact_seconds);
+    let workload = Workload::create(&args.urls, args.pods, args.config_maps, compact_every).await?;
+
+    let client = Client::new(&args.urls)?;
+    let mut watchers = Vec::new();
+    for &prefix in workload.resources() {
+        let listed = Contents::scan(&client, prefix, 0).await?;
+        for first in 0..WATCHERS {
+            let client = Client::new(&args.urls)?.starting_at(first);
+            let task = tokio::spawn(watcher::follow(client, prefix, listed.clone()));
             watchers.push(async move { task.await?.context(prefix) });
         }
     }
 
-    let stages = async {
-        while let Some(line) = read_line().await? {
-            let (nodes, seconds) = line.split_once(' ').context("expected `NODES SECONDS`")?;
-            let duration = Duration::from_secs(seconds.parse()?);
-            workload.run_stage(nodes.parse()?, duration).await?;
-        }
+    let commands = async {
+        let end = stream::once(async { Ok("stop".to_owned()) });
+        read_lines()
+            .chain(end)
+            .try_for_each_concurrent(None, |line| execute(&workload, line))
+            .await?;
         workload.finish().await
     };
-    let (revision, watched) = tokio::try_join!(stages, try_join_all(watchers))?;
+    let (revision, watched) = tokio::try_join!(commands, try_join_all(watchers))?;
 
-    let client = Client::new(&args.urls)?;
-    for (prefix, watched) in RESOURCES.into_iter().zip(watched.chunks(args.urls.len())) {
+    for (&prefix, watched) in workload.resources().iter().zip(watched.chunks(WATCHERS)) {
         let (scanned, _) = Contents::scan(&client, prefix, revision).await?;
         for contents in watched {
             contents
@@ -90,11 +128,34 @@ async fn run(args: &Args) -> Result<i64> {
                 .context("a watcher differs from a scan")?;
         }
         workload.check_writes(prefix, &scanned)?;
+        digests.insert(prefix.to_owned(), describe(&scanned));
     }
     Ok(revision)
 }
 
-async fn read_line() -> Result<Option<String>> {
-    let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?;
-    Ok(line.transpose()?)
+async fn execute(workload: &Workload, line: String) -> Result<()> {
+    match Vec::from_iter(line.split(' '))[..] {
+        ["stage", nodes, seconds] => {
+            let duration = Duration::from_secs(seconds.parse()?);
+            workload.run_stage(nodes.parse()?, duration).await?;
+        }
+        ["servers", count] => client::use_servers(count.parse()?),
+        ["delete", count] => {
+            workload.delete_config_maps(count.parse()?).await?;
+            println!("{}", json!({"kind": "deleted"}));
+        }
+        ["stop"] => workload.stop(),
+        _ => bail!("unknown command {line:?}"),
+    }
+    Ok(())
+}
+
+/// Reads standard input on its own thread. After a failure, the runtime would wait for the read.
+fn read_lines() -> impl Stream<Item = Result<String>> {
+    let (sender, receiver) = mpsc::unbounded();
+    std::thread::spawn(move || {
+        let mut lines = std::io::stdin().lines();
+        lines.try_for_each(|line| sender.unbounded_send(line))
+    });
+    receiver.err_into()
 }

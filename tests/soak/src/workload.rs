@@ -14,8 +14,9 @@ use holdfast_grpc::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
     RequestOp, TxnRequest,
 };
-use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep_until};
+use rand::seq::SliceRandom;
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tonic::{Code, Response};
 
 use crate::client::{self, Client};
@@ -27,11 +28,14 @@ use crate::watcher::END;
 const NODES: &str = "/registry/leases/kube-node-lease/";
 const PODS: &str = "/registry/pods/";
 const EVENTS: &str = "/registry/events/";
-pub(crate) const RESOURCES: [&str; 3] = [NODES, PODS, EVENTS];
+const CONFIG_MAPS: &str = "/registry/configmaps/";
+pub(crate) const RESOURCES: [&str; 4] = [NODES, PODS, EVENTS, CONFIG_MAPS];
 
 const NODE_BYTES: usize = 512;
 const POD_BYTES: usize = 4096;
 const EVENT_BYTES: usize = 768;
+/// Config maps are most of the data. They are large because the checks keep a record for each key.
+const CONFIG_MAP_BYTES: usize = 16_384;
 const NAMESPACES: usize = 300;
 
 /// Kubernetes keeps events for an hour. With a shorter time, the data stops growing early in a run.
@@ -43,6 +47,9 @@ const LEASE_REUSE: Duration = Duration::from_secs(60);
 /// Concurrent requests of one kind. Further requests wait, which counts toward their latency.
 const MAX_IN_FLIGHT: usize = 1000;
 const LOADING_CLIENTS: usize = 64;
+const DELETING_CLIENTS: usize = 16;
+/// Watchers receive each deleted value, so an unlimited rate would leave them far behind.
+const DELETE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The lease that new events get.
 struct SharedLease {
@@ -56,34 +63,69 @@ pub(crate) struct Workload {
     node_client: Client,
     pod_client: Client,
     event_client: Client,
+    config_map_client: Client,
     nodes: RefCell<Vec<Rc<Mutex<Object>>>>,
     pods: Vec<Mutex<Object>>,
     /// The indexes of deleted pods, which the next changes replace.
     deleted_pods: RefCell<Vec<usize>>,
+    /// The config maps, in key order.
+    config_maps: Vec<Mutex<Object>>,
     lease: Mutex<Option<SharedLease>>,
     /// The events, by the grant time and the ID of their lease.
     events: RefCell<BTreeMap<(Instant, i64), Vec<Object>>>,
     /// The revision at which the next compaction ends.
     compact_at: Cell<i64>,
+    compact_every: Duration,
+    stop: Notify,
 }
 
 impl Workload {
-    /// Creates `pods` pods in an empty cluster.
-    pub(crate) async fn create(urls: &[String], pods: usize) -> Result<Self> {
+    /// Creates this many pods and config maps in an empty cluster.
+    pub(crate) async fn create(
+        urls: &[String],
+        pods: usize,
+        config_maps: usize,
+        compact_every: Duration,
+    ) -> Result<Self> {
+        let mut keys = Vec::from_iter((0..config_maps).map(|_| new_key(CONFIG_MAPS)));
+        keys.sort_unstable();
         let workload = Self {
             node_client: Client::new(urls)?,
             pod_client: Client::new(urls)?,
             event_client: Client::new(urls)?,
+            config_map_client: Client::new(urls)?,
             nodes: RefCell::default(),
             pods: (0..pods).map(|_| Mutex::new(new_object(PODS))).collect(),
             deleted_pods: RefCell::default(),
+            config_maps: Vec::from_iter(keys.into_iter().map(Object::absent).map(Mutex::new)),
             lease: Mutex::default(),
             events: RefCell::default(),
             compact_at: Cell::new(0),
+            compact_every,
+            stop: Notify::new(),
         };
         load(&workload.pod_client, workload.pods.iter(), POD_BYTES).await?;
+
+        // In random order, each file gets keys of all ranges, which makes it hard to free.
+        let mut shuffled = Vec::from_iter(&workload.config_maps);
+        shuffled.shuffle(&mut rand::rng());
+        let client = &workload.config_map_client;
+        load(client, shuffled.into_iter(), CONFIG_MAP_BYTES).await?;
         workload.compact().await?;
         Ok(workload)
+    }
+
+    /// Returns the prefixes that are written. On etcd, a watcher of any other would seem stuck.
+    pub(crate) fn resources(&self) -> &'static [&'static str] {
+        match self.config_maps.is_empty() {
+            true => &RESOURCES[..RESOURCES.len() - 1],
+            false => &RESOURCES,
+        }
+    }
+
+    /// Ends the running stage early.
+    pub(crate) fn stop(&self) {
+        self.stop.notify_waiters();
     }
 
     /// Sends the requests of `nodes` nodes for `duration`, and prints their latencies.
@@ -101,16 +143,25 @@ impl Workload {
         let stage = Stage {
             start: Instant::now(),
             duration,
+            stop: &self.stop,
+        };
+        let update_config_maps = async {
+            if self.config_maps.is_empty() {
+                return Ok(());
+            }
+            let update = |_| self.update_config_map();
+            stage.every(seconds(100) / nodes, "write", update).await
         };
         tokio::try_join!(
             stage.every(seconds(10) / nodes, "write", |turn| self
                 .renew_node(turn % nodes)),
             stage.every(seconds(50) / nodes, "write", |_| self.change_pod()),
             stage.every(seconds(100) / nodes, "write", |_| self.create_event()),
+            update_config_maps,
             stage.every(seconds(100) / nodes, "get", |_| self.read_pod()),
             stage.every(seconds(2), "list", |_| self.list_namespace()),
             stage.every(seconds(20), "count", |turn| self.count(turn as usize)),
-            stage.every(seconds(300), "compact", |_| self.compact()),
+            stage.every(self.compact_every, "compact", |_| self.compact()),
             stage.every(seconds(420), "list_all", |_| self.list_all_pods()),
             // The latency of this step shows whether the load generator itself keeps up.
             stage.every(seconds(10), "timer", |_| async {
@@ -143,6 +194,39 @@ impl Workload {
             return Ok(());
         }
         pod.put(&self.pod_client, POD_BYTES, 0).await
+    }
+
+    /// Updates a random config map. The deleted ones come first, so it retries with a later one.
+    async fn update_config_map(&self) -> Result<()> {
+        let client = &self.config_map_client;
+        let mut first = rand::random_range(0..self.config_maps.len());
+        loop {
+            let mut object = self.config_maps[first].lock().await;
+            if object.exists() {
+                return object.put(client, CONFIG_MAP_BYTES, 0).await;
+            }
+            ensure!(first + 1 < self.config_maps.len(), "no config map is left");
+            first = rand::random_range(first + 1..self.config_maps.len());
+        }
+    }
+
+    /// Deletes the first `count` config maps in key order, which empties their ranges.
+    pub(crate) async fn delete_config_maps(&self, count: usize) -> Result<()> {
+        let mut ticks = interval(DELETE_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let ticks = stream::poll_fn(move |context| ticks.poll_tick(context).map(Some));
+
+        let delete = async |object: &Mutex<Object>| -> Result<()> {
+            let started = Instant::now();
+            object.lock().await.delete(&self.config_map_client).await?;
+            latency::record("delete", started.elapsed());
+            Ok(())
+        };
+        stream::iter(self.config_maps.iter().take(count))
+            .zip(ticks)
+            .map(|(object, _)| Ok(object))
+            .try_for_each_concurrent(DELETING_CLIENTS, &delete)
+            .await
     }
 
     async fn read_pod(&self) -> Result<()> {
@@ -199,9 +283,10 @@ impl Workload {
     }
 
     async fn count(&self, turn: usize) -> Result<()> {
+        let resources = self.resources();
         let request = RangeRequest {
             count_only: true,
-            ..client::under(RESOURCES[turn % RESOURCES.len()])
+            ..client::under(resources[turn % resources.len()])
         };
         self.pod_client.range(&request).await.map(drop)
     }
@@ -255,7 +340,7 @@ impl Workload {
             })),
         };
         let request = TxnRequest {
-            success: RESOURCES.map(put).into(),
+            success: self.resources().iter().map(put).collect(),
             ..TxnRequest::default()
         };
         let send = |channel| async { KvClient::new(channel).txn(request.clone()).await };
@@ -279,6 +364,10 @@ impl Workload {
                 .pods
                 .iter()
                 .try_for_each(|it| check(&*it.try_lock()?))?,
+            CONFIG_MAPS => self
+                .config_maps
+                .iter()
+                .try_for_each(|it| check(&*it.try_lock()?))?,
             _ => self
                 .events
                 .borrow()
@@ -296,12 +385,13 @@ impl Workload {
     }
 }
 
-struct Stage {
+struct Stage<'a> {
     start: Instant,
     duration: Duration,
+    stop: &'a Notify,
 }
 
-impl Stage {
+impl Stage<'_> {
     /// Starts `operation` once per `period`, without waiting for earlier ones. Latency counts from
     /// the scheduled time, so a stall is not hidden by the requests that it delays.
     async fn every<F: Future<Output = Result<()>>>(
@@ -325,6 +415,7 @@ impl Stage {
         };
         stream::iter(turns)
             .then(&wait)
+            .take_until(self.stop.notified())
             .try_for_each_concurrent(MAX_IN_FLIGHT, &run)
             .await
     }
@@ -348,10 +439,11 @@ fn random_namespace(prefix: &str) -> String {
     )
 }
 
+fn new_key(prefix: &str) -> String {
+    let namespace = random_namespace(prefix);
+    format!("{namespace}app-{:016x}", rand::random::<u64>())
+}
+
 fn new_object(prefix: &str) -> Object {
-    Object::absent(format!(
-        "{}app-{:016x}",
-        random_namespace(prefix),
-        rand::random::<u64>()
-    ))
+    Object::absent(new_key(prefix))
 }

@@ -105,13 +105,12 @@ fn all_dependencies_are_published_crates() {
 
 #[test]
 fn every_patch_applies() {
-    let mut patches: Vec<_> = fs::read_dir(Path::new(ROOT).join("tests/mutants"))
+    let patches: Vec<_> = fs::read_dir(Path::new(ROOT).join("tests/mutants"))
         .expect("read tests/mutants")
         .map(|entry| entry.expect("read directory entry").path())
         .filter(|path| path.extension() == Some("patch".as_ref()))
         .collect();
     assert!(!patches.is_empty());
-    patches.push(Path::new(ROOT).join("tests/fixtures/next-version.patch"));
     for patch in patches {
         let output = Command::new("git")
             .args(["apply", "--check"])

@@ -18,9 +18,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{TIMEOUT, client_command, expect_exit, urls};
 
-/// The prefix of the keys whose apply rule `next-version.patch` changes.
-pub(crate) const PATCHED_PREFIX: &str = "next-version/";
-
 /// The pause of each client between two operations. Unoptimized servers must not be saturated.
 const THINK_TIME: Duration = Duration::from_millis(200);
 
@@ -53,7 +50,7 @@ impl Load {
         let stop = CancellationToken::new();
         let mut counters = JoinSet::new();
         for number in 0..routers.len() {
-            let key = format!("{PATCHED_PREFIX}counter-{number}");
+            let key = format!("numbers/counter-{number}");
             counters.spawn(count(new_client()?, key, stop.clone()));
         }
 

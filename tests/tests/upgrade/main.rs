@@ -18,15 +18,12 @@ use holdfast_tests::{Admin, Cluster, ClusterOptions, MemberRole, liveness, repli
 use reqwest::Method;
 use serde_json::Value;
 
-use self::load::{Load, PATCHED_PREFIX};
+use self::load::Load;
 
 /// A generous timeout for every wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
-
-/// The line that a replica logs when it applies the command that `next-version.patch` adds.
-const PATCHED_COMMAND: &str = "applied a command of the next version";
 
 /// Tests a rolling upgrade between two binaries.
 #[derive(Parser)]
@@ -226,33 +223,45 @@ impl UpgradeTest<'_> {
 
         // A later snapshot would hide a replica that has diverged.
         replica_check::check_all_ranges(&admin).await?;
-        self.check_patch().await
+        self.check_new_features().await
     }
 
-    /// Checks that the changes of `next-version.patch` take effect with finalizing, and not before.
-    async fn check_patch(&self) -> Result<()> {
-        // Without the patch, the new binary is the working tree's release.
-        if self.new.release == env!("CARGO_PKG_VERSION") {
+    /// Checks that the features of 0.4 are refused until the upgrade is finalized, and that a quota
+    /// is enforced afterwards. It stays exceeded, so the final restore must not be blocked by it.
+    async fn check_new_features(&self) -> Result<()> {
+        if self.old.version != "0.3" {
+            return Ok(());
+        }
+        let admin = self.cluster.admin();
+        let command = |line| client_command(self.cluster, &self.new.path, line);
+        let set_quota = command("rule set quota --prefix quota/ --max-bytes 1KiB");
+
+        if !self.is_finalized {
+            for command in [set_quota, command("user limit u --requests-per-second 1")] {
+                let output = expect_exit(command, 4).await?;
+                ensure!(output.contains("upgrade finalize"), "{output}");
+            }
+
+            // The placement leader must not rely on the CLI's check.
+            let rule = serde_json::json!({"prefix": "quota/", "max_bytes": 1});
+            let path = "/v1/rules/quota";
+            let (code, body) = admin.send_json(Method::PUT, path, &rule).await?;
+            ensure!(matches!(code, 400 | 409), "{code}: {body}");
+            let rules = admin.get("/v1/rules").await?;
+            ensure!(rules["items"][0].is_null(), "{rules}");
             return Ok(());
         }
 
-        let key = format!("{PATCHED_PREFIX}probe-{}", self.turn);
-        self.load.client.put(&key, "first").await?;
-        self.load.client.put(&key, "second").await?;
-        let record = self.load.client.get(&key).await?.context("no probe")?;
-        let expected = if self.is_finalized { 3 } else { 2 };
-        ensure!(
-            record.version == expected,
-            "expected version {expected}: {record:?}"
-        );
-
-        // The consistency checks have proposed the command, if it is enabled.
-        for name in SERVERS {
-            let is_applied = self.cluster.log(name)?.contains(PATCHED_COMMAND);
-            ensure!(
-                is_applied == self.is_finalized,
-                "{name} has applied the new command: {is_applied}"
-            );
+        expect_exit(set_quota, 0).await?;
+        for url in urls(self.cluster, MemberRole::Router) {
+            let client = holdfast_tests::Client::new(url);
+            let is_rejected = async || {
+                let response = client.put("quota/k", vec![0; 2_048]).await?;
+                Ok(response.code().as_deref() == Some("quota_exceeded"))
+            };
+            admin
+                .wait_until("the quota is enforced", TIMEOUT, is_rejected)
+                .await?;
         }
         Ok(())
     }

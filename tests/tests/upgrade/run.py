@@ -60,7 +60,7 @@ def check_frozen_files(releases):
             sys.exit(f"frozen files differ from commit {commit}: {' '.join(changed)}")
 
 
-def build(files, binary, patch=None):
+def build(files, binary, optimized=False):
     """Builds `holdfast` from these files, and copies it to `binary`."""
     print(f"building {binary}", flush=True)
     for path in list(SOURCE.rglob("*")):
@@ -74,48 +74,63 @@ def build(files, binary, patch=None):
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(contents)
 
-    # Git must not treat the copy as a subdirectory of the repository.
-    env = os.environ | {"GIT_CEILING_DIRECTORIES": str(SCRATCH)}
-    env |= {"CARGO_TARGET_DIR": str(TARGET), "CARGO_BUILD_BUILD_DIR": str(TARGET)}
-    if patch:
-        subprocess.run(["git", "apply", patch], cwd=SOURCE, env=env, check=True)
-    subprocess.run(["cargo", "build", "--bin", "holdfast"], cwd=SOURCE, env=env, check=True)
+    env = os.environ | {"CARGO_TARGET_DIR": str(TARGET), "CARGO_BUILD_BUILD_DIR": str(TARGET)}
+    flags, profile = (["--release"], "release") if optimized else ([], "debug")
+    subprocess.run(["cargo", "build", *flags, "--bin", "holdfast"], cwd=SOURCE, env=env, check=True)
 
     # An interrupted copy must not pass for a cached binary.
-    os.replace(shutil.copy(TARGET / "debug/holdfast", SCRATCH / "partial"), binary)
+    os.replace(shutil.copy(TARGET / profile / "holdfast", SCRATCH / "partial"), binary)
     return binary
 
 
-def build_both(releases):
-    """Returns the paths of the old and the new binary."""
+def lock_scratch():
     SOURCE.mkdir(parents=True, exist_ok=True)
     # Concurrent runs would mix their sources. The lock is held until the process exits.
     fcntl.flock(os.open(SCRATCH, os.O_RDONLY), fcntl.LOCK_EX)
 
-    files = working_files()
-    current = parse_version(re.search(r'^version = "(.+)"', files["Cargo.toml"].decode(), re.M)[1])
-    earlier = [version for version in releases if version[:2] < current[:2]]
-    if releases:
-        commit = releases[max(earlier or releases)]
-        old = SCRATCH / f"holdfast-{commit}"
-        if not old.exists():
-            build(commit_files(commit), old)
-    else:
-        old = build(files, SCRATCH / "holdfast-old")
 
-    patch = None if earlier else FIXTURES / "next-version.patch"
-    return old, build(files, SCRATCH / "holdfast-new", patch)
+def previous_commit(releases):
+    """Returns the commit of the last release before the working tree's minor release."""
+    manifest = (ROOT / "Cargo.toml").read_text()
+    current = parse_version(re.search(r'^version = "(.+)"', manifest, re.M)[1])
+    return releases[max(version for version in releases if version[:2] < current[:2])]
+
+
+def build_optimized_old(releases):
+    """Returns the path of an optimized binary of the previous minor release."""
+    lock_scratch()
+    commit = previous_commit(releases)
+    old = SCRATCH / f"holdfast-{commit}-optimized"
+    return old if old.exists() else build(commit_files(commit), old, optimized=True)
+
+
+def build_both(releases):
+    """Returns the paths of the old and the new binary."""
+    lock_scratch()
+    commit = previous_commit(releases)
+    old = SCRATCH / f"holdfast-{commit}"
+    if not old.exists():
+        build(commit_files(commit), old)
+    return old, build(working_files(), SCRATCH / "holdfast-new")
 
 
 def main():
     parser = argparse.ArgumentParser(prog="just upgrade-test", description=__doc__)
     parser.add_argument("--old", type=Path, help="the binary of the previous release")
     parser.add_argument("--new", type=Path, help="the binary of the next minor release")
+    parser.add_argument(
+        "--optimized-old",
+        action="store_true",
+        help="only build the previous release with optimizations, and print its path",
+    )
     options = parser.parse_args()
     if bool(options.old) != bool(options.new):
         parser.error("--old and --new require each other")
 
     releases = read_releases()
+    if options.optimized_old:
+        print(build_optimized_old(releases))
+        return 0
     check_frozen_files(releases)
     old, new = (options.old, options.new) if options.old else build_both(releases)
     command = ["cargo", "test", "--workspace", "--test", "upgrade", "--"]

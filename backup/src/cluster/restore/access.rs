@@ -96,6 +96,7 @@ impl SavedAccess {
                 no_password: true,
                 roles: vec![if is_admin { ROOT.into() } else { name.clone() }],
                 credentials: vec![credential],
+                limits: None,
             });
 
             let access = match role {

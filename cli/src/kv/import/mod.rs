@@ -225,10 +225,8 @@ fn open(file: &Path) -> CliResult<Box<dyn Read + Send>> {
     if file == Path::new("-") {
         return Ok(Box::new(io::stdin()));
     }
-    match File::open(file) {
-        Ok(source) => Ok(Box::new(source)),
-        Err(error) => Err(CliError::usage(format!("{}: {error}", file.display()))),
-    }
+    let source = File::open(file).map_err(|error| CliError::file(file, error))?;
+    Ok(Box::new(source))
 }
 
 /// Returns the progress style for a transfer of unknown length.

@@ -62,7 +62,7 @@ const MAX_MEMTABLE_BYTES: u64 = 512 << 20;
 
 /// Size of an SST's data blocks before compression, in bytes. With fjall's 4 KiB, a scan of typical
 /// objects looks up a block for every second value.
-const BLOCK_BYTES: u32 = 16 << 10;
+pub(super) const BLOCK_BYTES: u32 = 16 << 10;
 
 /// Length from which a value in a [`KeyspaceKind::Blobs`] goes to a blob file, in bytes.
 const MIN_BLOB_BYTES: u32 = 64;

@@ -9,6 +9,7 @@
 mod blob;
 mod compaction;
 mod database;
+mod index;
 mod keyspace;
 mod level_locks;
 mod levels;

@@ -118,7 +118,11 @@ fn merge(snapshot: &VersionAt, range: &OwnedRange, reverse: bool) -> BoxedIterat
     }
 }
 
-fn read_memtable<'a>(memtable: &'a Memtable, (start, end): &OwnedRange) -> BoxedIterator<'a> {
+/// Returns all entries of a memtable in a key range.
+pub(super) fn read_memtable<'a>(
+    memtable: &'a Memtable,
+    (start, end): &OwnedRange,
+) -> BoxedIterator<'a> {
     // lsm-tree exports no constructor for its keys, and the one for entries rejects an empty key.
     let template = InternalValue::from_components("-", "", 0, ValueType::Value).key;
     let at = |key: &Slice, seqno| {

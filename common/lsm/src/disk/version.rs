@@ -19,7 +19,7 @@ use super::SENTINEL;
 use super::blob::{self, BlobFile};
 use super::levels::Shape;
 use super::scan::{KeyScan, OwnedRange};
-use crate::{Iter, KeyRange, Scan, Snapshot};
+use crate::{BlockBounds, Iter, KeyRange, Scan, Snapshot};
 
 type ReadEntries = dyn Fn(KeyRange<'_>, SeqNo) -> BoxedIterator<'static> + Send + Sync;
 
@@ -31,7 +31,7 @@ pub(super) struct Run {
 
 impl Run {
     /// Returns the positions of the SSTs that overlap the keys from `first` to `last`, inclusive.
-    fn overlapping(&self, first: &[u8], last: &[u8]) -> Range<usize> {
+    pub(super) fn overlapping(&self, first: &[u8], last: &[u8]) -> Range<usize> {
         let start = self
             .ssts
             .partition_point(|sst| **sst.metadata.key_range.max() < *first);
@@ -278,6 +278,10 @@ impl Snapshot for VersionAt {
 
     fn keys(&self, range: KeyRange<'_>) -> Iter {
         self.pairs(range, false)
+    }
+
+    fn block_bounds(&self, start: &[u8], end: &[u8]) -> Result<BlockBounds> {
+        super::index::block_bounds(&self.version, start, end)
     }
 
     fn scan(&self, range: KeyRange<'_>, reverse: bool) -> Scan {

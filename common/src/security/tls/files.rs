@@ -4,7 +4,6 @@ use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -75,9 +74,9 @@ impl TlsFiles {
     /// # Errors
     /// Returns [`Error::Incomplete`] if only some are set.
     pub fn from_paths(
-        ca: Option<&PathBuf>,
-        cert: Option<&PathBuf>,
-        key: Option<&PathBuf>,
+        ca: &Option<PathBuf>,
+        cert: &Option<PathBuf>,
+        key: &Option<PathBuf>,
     ) -> Result<Option<Self>, Error> {
         match (ca, cert, key) {
             (None, None, None) => Ok(None),
@@ -89,20 +88,6 @@ impl TlsFiles {
             _ => Err(Error::Incomplete),
         }
     }
-}
-
-/// Reads the CA certificates from a PEM file.
-///
-/// # Errors
-/// Fails if the file cannot be read or contains no certificate.
-pub fn read_roots(path: &Path) -> Result<RootCertStore, Error> {
-    let mut roots = RootCertStore::empty();
-    for certificate in read_chain(path)? {
-        roots
-            .add(certificate)
-            .map_err(|error| invalid_file(path, error))?;
-    }
-    Ok(roots)
 }
 
 /// Reads the certificates from a PEM file, in order.

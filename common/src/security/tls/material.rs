@@ -3,7 +3,7 @@
 use rustls::Side;
 use rustls::pki_types::CertificateDer;
 
-use super::chain::{OwnChain, common_name, describe, parse};
+use super::chain::{OwnChain, common_name, describe, not_after, parse};
 use super::files::{ClientTlsFiles, Error, TlsFiles, invalid_file};
 use super::identity::{CertIdentity, IdentityKind};
 use super::revocation::{RevokedSet, read_revoked};
@@ -111,6 +111,14 @@ impl TlsMaterial {
     pub(super) fn not_after(&self) -> i64 {
         let public = self.public.iter().map(|chain| chain.not_after);
         public.fold(self.node.chain.not_after, i64::min)
+    }
+
+    /// Returns the time at which the last certificate of a separate client CA expires. Earlier ones
+    /// may have been replaced already.
+    pub(super) fn client_ca_not_after(&self) -> Option<i64> {
+        let certificates = self.client_roots.iter().flat_map(|it| &it.certificates);
+        let parsed = certificates.flat_map(|der| parse(der));
+        parsed.map(|it| not_after(&it)).max()
     }
 
     /// Returns the CA files from which a peer's certificate can be.

@@ -27,9 +27,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-pub use self::files::{
-    CRL_FILE, ClientTlsFiles, Error, TlsFiles, read_chain, read_key, read_roots,
-};
+pub use self::files::{CRL_FILE, ClientTlsFiles, Error, TlsFiles, read_chain, read_key};
 pub use self::identity::{CertIdentity, IdentityKind};
 use self::material::TlsMaterial;
 pub use self::revocation::{format_serial, parse_serial, read_crls};
@@ -215,7 +213,8 @@ fn wall_seconds() -> i64 {
 
 /// The roles of a server each load their own files, and the gauge shows the earliest expiry.
 fn export_expiry(material: &TlsMaterial) -> GaugeGuard {
-    let not_after = material.not_after();
+    let client_ca = material.client_ca_not_after().unwrap_or(i64::MAX);
+    let not_after = material.not_after().min(client_ca);
     METRICS.certificate_not_after.export(not_after as f64)
 }
 

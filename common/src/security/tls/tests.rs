@@ -18,6 +18,12 @@ use super::handshake::Handshake;
 use super::material::PeerKind;
 use super::*;
 
+fn read_roots(path: &Path) -> rustls::RootCertStore {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add_parsable_certificates(read_chain(path).unwrap());
+    roots
+}
+
 const ROUTER: &str = "holdfast://7/router/r1";
 const ADMIN: &str = "holdfast://7/admin/ops";
 const ALICE: &str = "holdfast://7/external/alice";
@@ -527,7 +533,7 @@ fn clients_get_the_server_certificate_and_must_own_their_key() {
             let key = owner.key.serialize_der().try_into().unwrap();
             let own = SingleCertAndKey::from(certified(vec![alice.der.clone()], &key));
             let config = ClientConfig::builder_with_protocol_versions(&[version])
-                .with_root_certificates(read_roots(&client.files().ca).unwrap())
+                .with_root_certificates(read_roots(&client.files().ca))
                 .with_client_cert_resolver(Arc::new(own));
             assert_eq!(shake_hands(&tls, config.into()).is_ok(), is_accepted);
         }

@@ -2,8 +2,8 @@
 
 use holdfast_api::auth::{
     AddUserRequest, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credentials,
-    KeyRange, LoginRequest, LoginToken, PasswordLogin, Permission, Revocation, Role, RoleName,
-    Session, SetPasswordRequest, User,
+    KeyRange, Limits, LoginRequest, LoginToken, PasswordLogin, Permission, Revocation, Role,
+    RoleName, Session, SetPasswordRequest, User,
 };
 use holdfast_api::backup::{
     BackupConfig, BackupStatus, Restore, RestoreStatus, SavedUser, UserRestored,
@@ -290,6 +290,11 @@ pub(super) fn all() -> Vec<Endpoint> {
         Endpoint::new("POST /v1/users/{name}/password")
             .summary("Set a user's password, and end its logins")
             .body::<SetPasswordRequest>(json!({"password": "example"}))
+            .ok::<User>()
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("PUT /v1/users/{name}/limits")
+            .summary("Replace the rate limits of a user and of all its credentials")
+            .body::<Limits>(json!({"requests_per_second": 1000}))
             .ok::<User>()
             .problems(MUTATION_ERRORS),
         Endpoint::new("POST /v1/users/{name}/grant")

@@ -11,6 +11,7 @@ use holdfast_api::cluster::{
     MembersAdded, Outcome, RemoveMemberRequest, RemoveRouterRequest, Router, RouterRemoved,
     TransferLeaderRequest,
 };
+use holdfast_common::env::clock;
 use holdfast_common::types::ids::{MemberId, ReplicaId};
 use holdfast_raft::types::Membership;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -39,7 +40,10 @@ pub(crate) async fn show(
 ) -> Json<Cluster> {
     let members = members(&ctx);
     let problems = ctx.member.member_problems();
-    Json(ctx.with_view(|view| status(&ctx, &admin, members, problems, view)))
+    let mut cluster = ctx.with_view(|view| status(&ctx, &admin, members, problems, view));
+    let history = ctx.leader_state.stats_history.lock();
+    cluster.warnings = history.certificates.warnings(clock::wall_ms());
+    Json(cluster)
 }
 
 /// Returns the cluster status. The caller collects the members first, because that takes a lock
@@ -78,6 +82,7 @@ fn status(
         health: health.status(),
         reasons: health.reasons(),
         problems: health.problems,
+        warnings: Vec::new(),
         leader: ctx.member.name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         has_launcher: admin.config.control.is_some(),

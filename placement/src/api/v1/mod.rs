@@ -92,6 +92,7 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/users/{name}", delete(users::delete))
         .route("/v1/users/{name}/grant", post(users::grant))
         .route("/v1/users/{name}/revoke", post(users::revoke))
+        .route("/v1/users/{name}/limits", put(users::set_limits))
         .route("/v1/users/{name}/password", post(users::set_password))
         .route("/v1/tokens", get(tokens::list))
         .route("/v1/tokens", post(tokens::create))

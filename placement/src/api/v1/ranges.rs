@@ -156,10 +156,7 @@ pub(crate) async fn scatter(
     Id(id): Id<RangeId>,
     Wait(wait): Wait,
 ) -> Result<Response, Problem> {
-    let mut pick = |bound: usize| {
-        let bound = u64::try_from(bound.max(1)).unwrap_or(1);
-        usize::try_from(clock::random_id() % bound).unwrap_or(0)
-    };
+    let mut pick = |bound: usize| clock::random_below(bound as u64) as usize;
     let kind = ctx.with_view(|view| {
         let range = view.state.map.get(id)?;
         Some(schedule::scatter(range, view, &mut pick))

@@ -62,20 +62,11 @@ pub(crate) async fn show(
 fn known_processes(state: &ClusterState) -> Vec<Process> {
     let members = state.members.values().map(|member| {
         let router = state.routers.iter().find(|(_, it)| it.name == member.name);
+        let http = &member.http_address;
         match (member.is_server, router) {
             (true, Some((address, _))) => ("server", Role::Router, &member.name, address),
-            (true, None) => (
-                "server",
-                Role::Placement,
-                &member.name,
-                &member.http_address,
-            ),
-            (false, _) => (
-                "placement",
-                Role::Placement,
-                &member.name,
-                &member.http_address,
-            ),
+            (true, None) => ("server", Role::Placement, &member.name, http),
+            (false, _) => ("placement", Role::Placement, &member.name, http),
         }
     });
     let stores = state.live_stores().filter(|it| !state.is_server(&it.name));

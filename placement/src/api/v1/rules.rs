@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::{Path, RawQuery};
 use holdfast_api::{Page, rule as api};
 use holdfast_common::http::query::Query;
+use holdfast_common::types::version::ClusterVersion;
 use serde_json::Value;
 
 use crate::api::extract::{JsonBody, NoQuery, parse_value};
@@ -11,6 +12,7 @@ use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
 use crate::api::state::LeaderContext;
+use crate::cluster::quota;
 use crate::cluster::rule_status::{self, RuleStatus};
 use crate::cluster::view::ClusterView;
 use crate::fsm::command::{Command, PlacementResult, unexpected_result};
@@ -54,6 +56,11 @@ pub(crate) async fn set(
     let (dry_run, force) = (query.flag("dry_run")?, query.flag("force")?);
     remove_response_fields(&mut body);
     let rule = Rule::new(&name, parse_value(body)?)?;
+    if rule.quota.is_some() {
+        ctx.state()
+            .require_version(ClusterVersion::V0_4, "storage quotas")
+            .map_err(Problem::conflict)?;
+    }
 
     // Evaluate the rule on a copy of the rules, to find its problems before it takes effect.
     let (problems, body) = ctx.with_view(|view| {
@@ -70,7 +77,7 @@ pub(crate) async fn set(
                 "{problems}: add stores, change the rule, or force it"
             )));
         }
-        propose(&ctx, Command::SetRule(Box::new(rule))).await?;
+        propose(&ctx, Command::set_rule(rule)).await?;
         tracing::info!(rule = name, "placement rule set");
     }
     Ok(Json(body))
@@ -113,6 +120,7 @@ fn status_of<'a>(
 }
 
 fn render_rule(status: &RuleStatus<'_>, rules: &Rules, view: &ClusterView<'_>) -> api::Rule {
+    let used_bytes = |_| quota::usage(&status.rule.span, view).bytes;
     api::Rule {
         name: status.rule.name.clone(),
         spec: status.rule.spec(),
@@ -124,6 +132,7 @@ fn render_rule(status: &RuleStatus<'_>, rules: &Rules, view: &ClusterView<'_>) -
             pending_ranges: status.pending,
             problems: status.problems(),
             warnings: status.warnings(rules, view),
+            used_bytes: status.rule.quota.map(used_bytes),
         },
     }
 }

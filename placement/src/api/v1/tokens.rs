@@ -76,11 +76,7 @@ pub(super) fn to_saved(credential: &Credential) -> SavedCredential {
         certificate,
         created_ms: credential.created_ms,
         expires_ms: credential.expires_ms,
-        limits: Limits {
-            requests_per_second: credential.limits.requests_per_second,
-            bytes_per_second: credential.limits.bytes_per_second,
-            concurrent_requests: credential.limits.concurrent_requests,
-        },
+        limits: render_limits(credential.limits),
     }
 }
 
@@ -109,6 +105,16 @@ pub(crate) async fn create(
     if request.certificate.is_some() && admin.tls.is_none() {
         return Err(Problem::conflict(
             "certificate credentials require TLS, which is not enabled: create a token instead",
+        ));
+    }
+
+    let has_limits = |name: &String| {
+        let users = &ctx.state().access.rules.users;
+        users.get(name).is_some_and(|user| user.limits.is_some())
+    };
+    if request.limits != Limits::default() && request.user.as_ref().is_some_and(has_limits) {
+        return Err(Problem::conflict(
+            "the user's own limits apply to all of its tokens: use `holdfast user limit`",
         ));
     }
 
@@ -252,7 +258,15 @@ pub(crate) fn build_credential(
     Ok(AccessChange::AddCredentialWithUser(credential, permissions))
 }
 
-fn rate_limits(limits: Limits) -> RateLimits {
+pub(super) fn render_limits(limits: RateLimits) -> Limits {
+    Limits {
+        requests_per_second: limits.requests_per_second,
+        bytes_per_second: limits.bytes_per_second,
+        concurrent_requests: limits.concurrent_requests,
+    }
+}
+
+pub(super) fn rate_limits(limits: Limits) -> RateLimits {
     RateLimits {
         requests_per_second: limits.requests_per_second,
         bytes_per_second: limits.bytes_per_second,
@@ -263,6 +277,7 @@ fn rate_limits(limits: Limits) -> RateLimits {
 /// Returns a credential without the hash of its token.
 fn render_credential(credential: &Credential, rules: &AccessRules) -> Option<auth::Credential> {
     let saved = to_saved(credential);
+    let user = rules.users.get(&credential.user)?;
     let bytes = render::prefixes(rules, &credential.user);
     let prefixes: Option<_> = bytes.clone().and_then(|all| {
         all.into_iter()
@@ -274,7 +289,7 @@ fn render_credential(credential: &Credential, rules: &AccessRules) -> Option<aut
         id: saved.id,
         name: saved.name,
         user: credential.user.clone(),
-        role: render::role(&acl::Rights::of(rules.users.get(&credential.user)?, rules)),
+        role: render::role(&acl::Rights::of(user, rules)),
         kind: match credential.authenticator {
             Authenticator::Token(_) => CredentialKind::Token,
             Authenticator::Certificate(_) => CredentialKind::Certificate,
@@ -286,6 +301,6 @@ fn render_credential(credential: &Credential, rules: &AccessRules) -> Option<aut
         prefixes,
         created_ms: saved.created_ms,
         expires_ms: saved.expires_ms,
-        limits: saved.limits,
+        limits: user.limits.map_or(saved.limits, render_limits),
     })
 }

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use holdfast_api::Page;
-use holdfast_api::auth::{AddUserRequest, RoleName, SetPasswordRequest, User};
+use holdfast_api::auth::{AddUserRequest, Limits, RoleName, SetPasswordRequest, User};
 use holdfast_api::backup::{SavedUser, UserRestored};
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::{self, AccessChange, AccessError, AccessRules, Password};
@@ -16,10 +16,15 @@ use crate::api::extract::{JsonBody, NoQuery};
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
 use crate::api::state::{AdminState, LeaderContext};
+use crate::coordinator::access::check_limits_supported;
 
 /// `GET /v1/users`
 pub(crate) async fn list(ctx: LeaderContext, _: NoQuery) -> Json<Page<User>> {
-    let items = ctx.state().access.rules.users.iter().map(render).collect();
+    let mut items = Vec::from_iter(ctx.state().access.rules.users.iter().map(render));
+    let history = ctx.leader_state.stats_history.lock();
+    for user in &mut items {
+        user.usage = history.users.get(&user.id).cloned();
+    }
     Json(Page {
         items,
         next_cursor: None,
@@ -75,6 +80,19 @@ pub(crate) async fn set_password(
     show(&ctx, name)
 }
 
+/// `PUT /v1/users/{name}/limits`
+pub(crate) async fn set_limits(
+    ctx: LeaderContext,
+    Path(name): Path<String>,
+    _: NoQuery,
+    JsonBody(limits): JsonBody<Limits>,
+) -> Reply<User> {
+    check_limits_supported(&ctx.member).map_err(Problem::conflict)?;
+    let change = AccessChange::SetLimits(name.clone(), tokens::rate_limits(limits));
+    ctx.change_access(change).await?;
+    show(&ctx, name)
+}
+
 /// `POST /v1/users/{name}/grant`
 pub(crate) async fn grant(
     ctx: LeaderContext,
@@ -105,7 +123,22 @@ pub(crate) async fn restore(
     _: NoQuery,
     JsonBody(saved): JsonBody<SavedUser>,
 ) -> Reply<UserRestored> {
+    let limits = saved.limits.map(tokens::rate_limits);
+    if limits.is_some() {
+        check_limits_supported(&ctx.member).map_err(Problem::conflict)?;
+    }
     let id = ctx.change_access(from_saved(saved)?).await?;
+
+    // The user may have been renamed.
+    let name = {
+        let users = &ctx.state().access.rules.users;
+        let restored = users.iter().find(|(_, user)| user.id == id);
+        restored.map(|(name, _)| name.clone())
+    };
+    if let Some((name, limits)) = name.zip(limits) {
+        ctx.change_access(AccessChange::SetLimits(name, limits))
+            .await?;
+    }
     Ok(Json(UserRestored { id }))
 }
 
@@ -136,6 +169,8 @@ fn render((name, user): (&String, &access::User)) -> User {
         name: name.clone(),
         roles: user.roles.iter().cloned().collect(),
         has_password: user.password.is_some(),
+        limits: user.limits.map(tokens::render_limits),
+        usage: None,
     }
 }
 
@@ -152,6 +187,7 @@ pub(super) fn to_saved(rules: &AccessRules) -> Vec<SavedUser> {
             no_password: user.no_password,
             roles: user.roles.iter().cloned().collect(),
             credentials: Vec::new(),
+            limits: user.limits.map(tokens::render_limits),
         }
     }));
     for credential in &rules.credentials {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::convergence::build_cluster;
 use crate::cluster::health::ClusterHealth;
-use crate::cluster::rule_status;
+use crate::cluster::{quota, rule_status};
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::rules::Rule;
 use crate::fsm::state::StoreIntent;
@@ -28,7 +28,7 @@ fn parse_rule(name: &str, spec: Value) -> Rule {
 }
 
 fn set(cluster: &mut MockCluster, name: &str, spec: Value) {
-    let command = Command::SetRule(Box::new(parse_rule(name, spec)));
+    let command = Command::set_rule(parse_rule(name, spec));
     assert_eq!(cluster.apply(command), PlacementResult::Rule(Ok(())));
 }
 
@@ -293,4 +293,68 @@ fn prefix_rule_leaves_the_sequencer_and_warns() {
     let view = cluster.view();
     let warnings = rule_status::evaluate(rules, &view)["m"].warnings(rules, &view);
     assert!(warnings.concat().contains("sequencer"), "{warnings:?}");
+}
+
+#[test]
+fn quota_alone_splits_ranges_but_leaves_placement_to_the_outer_rule() {
+    let mut cluster = six_stores(2);
+    set(&mut cluster, "outer", json!({"prefix": "t", "replicas": 5}));
+    set(
+        &mut cluster,
+        "quota",
+        json!({"prefix": "t/", "max_bytes": 9}),
+    );
+    cluster.converge();
+
+    let range = range_of(&cluster, "t/x");
+    assert_eq!(&range.span.start()[..], b"t/");
+    assert_eq!(range.voters().count(), 5);
+    let statuses = rule_status::evaluate(&cluster.state.rules, &cluster.view());
+    let status = &statuses["quota"];
+    assert_eq!((status.replicas, status.ranges, status.pending), (5, 1, 0));
+}
+
+#[test]
+fn quota_counts_nested_rules_and_is_released_only_with_all_sizes() {
+    /// Applies the leader's decision, and returns the names of the exceeded rules.
+    fn exceeded(cluster: &mut MockCluster) -> String {
+        if let Some(names) = quota::next_exceeded(&cluster.view()) {
+            cluster.apply(Command::SetExceededQuotas(names));
+        }
+        let exceeded = cluster.state.rules.exceeded().into_iter();
+        Vec::from_iter(exceeded.map(|it| it.rule)).join(" ")
+    }
+    fn resize(cluster: &mut MockCluster, sizes: [u64; 4]) {
+        for (key, size) in ["t/a", "t/m/x", "t/z", "u"].into_iter().zip(sizes) {
+            let range = range_of(cluster, key).id;
+            cluster.stores.range_mut(range).size_bytes = size;
+        }
+        // New leaders report complete sizes only after their warm-up.
+        (0..10).for_each(|_| cluster.heartbeats());
+    }
+
+    let mut cluster = six_stores(2);
+    let outer = |max_bytes: u64| json!({"prefix": "t/", "max_bytes": max_bytes});
+    set(&mut cluster, "outer", outer(100));
+    set(
+        &mut cluster,
+        "inner",
+        json!({"prefix": "t/m/", "max_bytes": 60}),
+    );
+    cluster.converge();
+    resize(&mut cluster, [20, 59, 20, 1_000]);
+    assert_eq!(exceeded(&mut cluster), "");
+    resize(&mut cluster, [20, 59, 21, 0]);
+    assert_eq!(exceeded(&mut cluster), "outer");
+    resize(&mut cluster, [0, 60, 0, 0]);
+    assert_eq!(exceeded(&mut cluster), "inner");
+    resize(&mut cluster, [50, 60, 0, 0]);
+    assert_eq!(exceeded(&mut cluster), "outer inner");
+
+    // A new placement leader has no reports.
+    cluster.reports = Default::default();
+    set(&mut cluster, "outer", outer(100));
+    assert_eq!(exceeded(&mut cluster), "outer inner");
+    set(&mut cluster, "outer", outer(200));
+    assert_eq!(exceeded(&mut cluster), "inner");
 }

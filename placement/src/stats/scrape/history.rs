@@ -1,9 +1,10 @@
 //! Ring buffer of recent statistics samples. Performs no I/O.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use holdfast_api::stats::StatsSample;
+use holdfast_api::stats::{StatsSample, UserUsage};
 
+use super::certificates::CertificateExpiries;
 use super::rollup::Rollups;
 
 /// Maximum number of samples: 15 minutes while a console is polling.
@@ -15,6 +16,10 @@ pub(crate) struct StatsHistory {
     samples: VecDeque<StatsSample>,
     /// Older statistics at lower resolutions.
     pub(crate) rollups: Rollups,
+    /// The rates of the last minute, by user ID.
+    pub(crate) users: BTreeMap<u64, UserUsage>,
+    /// The expiry times in the latest scrapes.
+    pub(crate) certificates: CertificateExpiries,
 }
 
 impl StatsHistory {

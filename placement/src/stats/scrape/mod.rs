@@ -4,8 +4,11 @@
 //! [`scraper`](crate::server::scraper) scrapes the metrics while this member is the leader, and
 //! [`exposition`] parses them. [`histogram`] and [`sample`] compute statistics from two consecutive
 //! scrapes, and [`history`] keeps the recent samples. [`rollup`] keeps a day at lower resolutions.
+//! [`certificates`] warns of those that expire soon.
+//!
 //! This does not replace a monitoring system; it gives the console data without one.
 
+pub(crate) mod certificates;
 pub(crate) mod exposition;
 pub(crate) mod histogram;
 pub(crate) mod history;

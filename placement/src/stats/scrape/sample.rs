@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use holdfast_api::stats::{
-    IntervalStats, Latency, Process, ProcessUsage, StatsSample, StoreStats, Traffic,
+    IntervalStats, Latency, Process, ProcessUsage, StatsSample, StoreStats, Traffic, UserUsage,
 };
 use holdfast_common::env::clock::Instant;
 use holdfast_common::types::ids::StoreId;
@@ -33,6 +33,11 @@ const ROUTER_OUT: &str = "holdfast_router_response_bytes_total";
 const STORE_WRITES: &str = "holdfast_store_key_writes_total";
 const CPU_SECONDS: &str = "process_cpu_seconds_total";
 const MEMORY_BYTES: &str = "process_resident_memory_bytes";
+const CERTIFICATE_EXPIRY: &str = "holdfast_tls_certificate_not_after_seconds";
+const USER_REQUESTS: &str = "holdfast_router_user_requests_total";
+const USER_IN: &str = "holdfast_router_user_request_bytes_total";
+const USER_OUT: &str = "holdfast_router_user_response_bytes_total";
+const USER_THROTTLED: &str = "holdfast_router_user_throttled_seconds_total";
 
 /// Classes into which the console groups request latencies.
 const OP_CLASSES: [&str; 5] = ["read", "write", "batch", "scan", "other"];
@@ -51,8 +56,8 @@ pub(super) type Scrape = BTreeMap<ScrapeTarget, ScrapedMetrics>;
 pub(crate) enum ScrapeTarget {
     /// A router, by address.
     Router(String),
-    /// A store.
-    Store(StoreId),
+    /// A store, by name, with its ID.
+    Store(String, StoreId),
     /// A placement member, by name.
     Placement(String),
     /// A server, by name, with the ID of its store.
@@ -71,6 +76,10 @@ enum Layer {
 pub(crate) struct ScrapedMetrics {
     histograms: BTreeMap<(Layer, &'static str), ScrapedHistogram>,
     counters: BTreeMap<&'static str, f64>,
+    /// Requests, bytes in, bytes out and throttled seconds, by user ID.
+    users: BTreeMap<u64, [f64; 4]>,
+    /// Earliest expiry time of the process's certificates, in Unix milliseconds.
+    pub(super) certificate_expiry_ms: Option<u64>,
     /// Resident memory. For an interval, the largest value that was scraped.
     memory_bytes: u64,
     /// The part of an interval during which the process was scraped. Zero for a single scrape.
@@ -103,6 +112,11 @@ impl ScrapedMetrics {
             STORE_WRITES => *self.counters.entry("stored").or_default() += series.value,
             CPU_SECONDS => *self.counters.entry("cpu").or_default() += series.value,
             MEMORY_BYTES => self.memory_bytes = series.value as u64,
+            CERTIFICATE_EXPIRY => self.certificate_expiry_ms = Some((series.value * 1e3) as u64),
+            USER_REQUESTS => self.set_user_counter(series, 0),
+            USER_IN => self.set_user_counter(series, 1),
+            USER_OUT => self.set_user_counter(series, 2),
+            USER_THROTTLED => self.set_user_counter(series, 3),
             // Health checks and scrapes are not client traffic.
             ROUTER_IN | ROUTER_OUT if series.label("op") == Some("other") => {}
             ROUTER_IN => *self.counters.entry("in").or_default() += series.value,
@@ -126,6 +140,12 @@ impl ScrapedMetrics {
         }
     }
 
+    fn set_user_counter(&mut self, series: &Series<'_>, position: usize) {
+        if let Some(id) = series.label("user").and_then(|id| id.parse().ok()) {
+            self.users.entry(id).or_default()[position] = series.value;
+        }
+    }
+
     /// Returns the increase since `earlier`, or the full values if the process has restarted.
     fn since(&self, earlier: &Self, seconds: f64) -> Self {
         let mut increase = Self {
@@ -140,6 +160,17 @@ impl ScrapedMetrics {
         for (name, count) in &mut increase.counters {
             *count -= earlier.counter(name);
         }
+        // A user's series start at zero whenever it becomes one of the router's heaviest users.
+        for (id, counts) in &mut increase.users {
+            let before = earlier.users.get(id).copied().unwrap_or_default();
+            if counts
+                .iter()
+                .zip(before)
+                .all(|(now, before)| *now >= before)
+            {
+                *counts = std::array::from_fn(|i| counts[i] - before[i]);
+            }
+        }
         for (name, histogram) in &mut increase.histograms {
             if let Some(before) = earlier.histograms.get(name) {
                 *histogram = histogram.since(before);
@@ -148,7 +179,7 @@ impl ScrapedMetrics {
         increase
     }
 
-    /// Adds the increase of another interval or process.
+    /// Adds the increase of another interval or process, except for its users.
     pub(super) fn add(&mut self, other: &Self) {
         self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
         self.seconds += other.seconds;
@@ -257,6 +288,23 @@ impl Sampler {
         self.intervals.back()
     }
 
+    /// Returns the rates of each user in the window, by user ID.
+    pub(crate) fn user_rates(&self) -> BTreeMap<u64, UserUsage> {
+        let seconds: f64 = self.intervals.iter().map(|(length, _)| length).sum();
+        let increases = self.intervals.iter().flat_map(|(_, it)| it.values());
+        let mut users = BTreeMap::<u64, UserUsage>::new();
+        for (id, counts) in increases.flat_map(|it| &it.users) {
+            let [requests, bytes_in, bytes_out, throttled] =
+                counts.map(|count| count / seconds.max(0.001));
+            let user = users.entry(*id).or_default();
+            user.requests += requests;
+            user.bytes_in += bytes_in;
+            user.bytes_out += bytes_out;
+            user.throttled += throttled;
+        }
+        users
+    }
+
     /// Adds an interval to the window and returns the window's statistics.
     fn advance_window(&mut self, increases: Scrape, seconds: f64) -> IntervalStats {
         self.intervals.push_back((seconds, increases));
@@ -292,7 +340,7 @@ pub(super) fn summarize(
         if let ScrapeTarget::Router(_) | ScrapeTarget::Server(..) = source {
             routers += 1;
         }
-        if let ScrapeTarget::Store(id) | ScrapeTarget::Server(_, id) = source {
+        if let ScrapeTarget::Store(_, id) | ScrapeTarget::Server(_, id) = source {
             stores.push(StoreStats {
                 id: id.0,
                 writes: delta.counter("stored") / seconds,
@@ -302,7 +350,7 @@ pub(super) fn summarize(
 
         let process = match source {
             ScrapeTarget::Router(address) => Process::Router(address.clone()),
-            ScrapeTarget::Store(id) => Process::Store(id.0),
+            ScrapeTarget::Store(_, id) => Process::Store(id.0),
             ScrapeTarget::Placement(name) => Process::Placement(name.clone()),
             ScrapeTarget::Server(name, _) => Process::Server(name.clone()),
         };
@@ -366,6 +414,10 @@ mod tests {
         ))
     }
 
+    fn store_target(id: u64) -> ScrapeTarget {
+        ScrapeTarget::Store(String::new(), StoreId(id))
+    }
+
     fn store(writes: u32) -> ScrapedMetrics {
         ScrapedMetrics::parse(&format!(
             "holdfast_store_op_duration_seconds_bucket{{op=\"write\",le=\"+Inf\"}} {writes}\n\
@@ -391,6 +443,31 @@ mod tests {
         assert_eq!(sample["traffic"]["reads"], 0.0);
         assert_eq!(sample["latency"]["write"]["count"], 20.0);
         assert_eq!(sample["latency"]["read"], Value::Null);
+    }
+
+    #[test]
+    fn user_rates_sum_over_routers_and_handle_new_series() {
+        let mut sampler = Sampler::default();
+        let mut now = clock::now();
+        // On `b`, user 2 replaces user 1, whose series later start again.
+        for scrape in [
+            [(1, 100), (1, 500)],
+            [(1, 110), (2, 30)],
+            [(1, 120), (1, 20)],
+        ] {
+            let scrape = ["a", "b"]
+                .into_iter()
+                .zip(scrape)
+                .map(|(name, (id, count))| {
+                    let text = format!("{USER_REQUESTS}{{user=\"{id}\"}} {count}");
+                    let target = ScrapeTarget::Router(name.to_owned());
+                    (target, ScrapedMetrics::parse(&text))
+                });
+            sampler.sample(scrape.collect(), now, 0);
+            now += Duration::from_secs(5);
+        }
+        let rates = sampler.user_rates();
+        assert_eq!((rates[&1].requests, rates[&2].requests), (4.0, 3.0));
     }
 
     #[test]
@@ -434,7 +511,7 @@ mod tests {
                 "holdfast_wal_fsync_seconds_bucket{{le=\"0.001\"}} {fast}\n\
                  holdfast_wal_fsync_seconds_bucket{{le=\"1\"}} {all}\n"
             ));
-            Scrape::from([(ScrapeTarget::Store(StoreId(1)), metrics)])
+            Scrape::from([(store_target(1), metrics)])
         });
         let samples = samples(scrapes, 30);
         let fsync = |i: usize| &samples[i]["last_minute"]["stages"]["fsync"];
@@ -467,14 +544,8 @@ mod tests {
 
     #[test]
     fn stages_are_per_store_and_handle_restarts() {
-        let before = BTreeMap::from([
-            (ScrapeTarget::Store(StoreId(1)), store(5)),
-            (ScrapeTarget::Store(StoreId(2)), store(50)),
-        ]);
-        let now = BTreeMap::from([
-            (ScrapeTarget::Store(StoreId(1)), store(8)),
-            (ScrapeTarget::Store(StoreId(2)), store(4)),
-        ]);
+        let before = BTreeMap::from([(store_target(1), store(5)), (store_target(2), store(50))]);
+        let now = BTreeMap::from([(store_target(1), store(8)), (store_target(2), store(4))]);
         let sample = &samples([before, now], 1)[0];
         assert_eq!(sample["stages"]["write"]["count"], 7.0);
         assert_eq!(

@@ -202,8 +202,12 @@ impl CallState {
             RequestOp::Lease => QuotaGuard::charge_keep_alive,
             _ => QuotaGuard::charge_request,
         };
+        self.meter.add_requests(1);
         while let Some(Err(exceeded)) = self.quota_guard.as_ref().map(charge) {
-            clock::sleep(exceeded.retry_after.max(Duration::from_millis(1))).await;
+            // The limit may be raised during a long wait.
+            let delay = exceeded.retry_after.min(Duration::from_secs(1));
+            self.meter.add_throttled(delay);
+            clock::sleep(delay.max(Duration::from_millis(1))).await;
         }
     }
 
@@ -217,7 +221,7 @@ impl CallState {
     /// Charges and counts the bytes of a request.
     pub(super) fn record_received(&self, bytes: usize) {
         self.charge_bytes(bytes);
-        self.service.metrics.request_bytes[self.method.op].increment(bytes as u64);
+        self.count_received(self.method.op, bytes);
     }
 
     /// Reserves memory for an open stream. A quarter of that pool is left for lease keep-alives.

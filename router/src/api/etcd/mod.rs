@@ -372,7 +372,7 @@ async fn unary_response(call: &Call, mut reply: Box<dyn Reply>) -> Result<Respon
     {
         let sent = wire::PREFIX_BYTES + size;
         call.charge_bytes(sent);
-        call.service.metrics.response_bytes[method.op].increment(sent as u64);
+        call.count_sent(method.op, sent);
         memory.shrink_to(call.response_bytes(range.kvs.len(), size));
 
         let chunks = wire::frame_in_parts(size, kv::split(mem::take(range)));

@@ -66,7 +66,7 @@ impl From<Problem> for Status {
             P::OutcomeUnknown => timed_out(),
             P::Unavailable => no_leader(),
             P::Overloaded | P::LimitExceeded => too_many_requests(),
-            P::DiskFull => no_space(),
+            P::DiskFull | P::QuotaExceeded => no_space(),
             P::ValueTooLarge | P::TxnTooLarge => request_too_large(),
             P::Compacted => compacted(),
             P::FutureRevision => future_revision(),

@@ -244,7 +244,7 @@ impl ResponseStream {
         let next = async {
             let message = self.messages.try_next().await?;
             if let (Some(quota), Some(_)) = (quota, &message) {
-                quota.wait_for_bytes().await;
+                quota.wait_for_bytes(&self.call.meter).await;
             }
             Ok(message)
         };
@@ -261,8 +261,7 @@ impl ResponseStream {
             chunk = self.append_ready(chunk.into()).await.freeze();
         }
         self.call.charge_bytes(chunk.len());
-        let metrics = &self.call.service.metrics;
-        metrics.response_bytes[self.call.method.op].increment(chunk.len() as u64);
+        self.call.count_sent(self.call.method.op, chunk.len());
         Ok(Some(chunk))
     }
 

@@ -283,6 +283,10 @@ async fn write(
     ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
     let sender = &ctx.service.sender;
     let deadline = clock::now() + DEFAULT_DEADLINE;
+    if matches!(mutation, Mutation::Put { .. }) {
+        ctx.admit_put(&key, idempotency_key.as_ref(), deadline)
+            .await?;
+    }
     let mut write =
         WriteOp::new(sender, key, Condition::None, mutation).with_idempotency_key(idempotency_key);
     Ok(sender.send(&mut write, deadline).await?)

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use crate::api::request::{RequestContext, Service};
 use crate::api::transport::body::{Body, JSON};
+use crate::api::transport::timeout_io::ConnState;
 use crate::cluster::membership::ETCD_VERSION;
 use crate::problem::{Problem, ProblemCode};
 
@@ -108,10 +109,17 @@ pub(super) fn ready(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem>
     }
 }
 
-/// Returns all metrics of the process in the Prometheus text format.
-pub(super) fn metrics(ctx: &RequestContext<'_>) -> Response<Body> {
-    Body::full(ctx.service.process.render_metrics())
-        .respond("text/plain; version=0.0.4; charset=utf-8")
+/// Returns all metrics of the process in the Prometheus text format. They include the names of
+/// users if the client may read all keys, as the slow-request log does.
+pub(super) fn metrics(ctx: &RequestContext<'_>, conn_state: &ConnState) -> Response<Body> {
+    let mut text = ctx.service.process.render_metrics();
+    if ctx.may_read_all(conn_state)
+        && let Ok(public) = str::from_utf8(&text)
+        && ctx.response_memory.cover(text.len()).is_ok()
+    {
+        text = ctx.service.authorizer.usage.with_names(public).into();
+    }
+    Body::full(text).respond("text/plain; version=0.0.4; charset=utf-8")
 }
 
 /// Returns the committed OpenAPI document, which a test in `openapi.rs` keeps up to date.

@@ -57,7 +57,7 @@ pub(crate) async fn handle(
 
     // A read whose response does not fit in memory starts again once it does.
     loop {
-        let problem = match call_handler(ctx, resource).await {
+        let problem = match call_handler(ctx, conn_state, resource).await {
             Err(it) if it.code == ProblemCode::Overloaded && ctx.head.method.is_safe() => it,
             result => return result,
         };
@@ -71,6 +71,7 @@ pub(crate) async fn handle(
 
 async fn call_handler(
     ctx: &mut RequestContext<'_>,
+    conn_state: &ConnState,
     resource: Resource,
 ) -> Result<Response<Body>, Problem> {
     // The other async handlers are boxed to keep the future of single-key requests small.
@@ -81,6 +82,7 @@ async fn call_handler(
         Resource::Revision => Box::pin(v1::revision::handle(ctx)).await,
         Resource::Hold => Box::pin(v1::holds::handle(ctx)).await,
         Resource::Keys => Box::pin(v1::scan::handle(ctx)).await,
+        Resource::Du => Box::pin(v1::du::handle(ctx)).await,
         Resource::Export => Box::pin(v1::export::handle(ctx)).await,
         Resource::Batch => Box::pin(v1::batch::handle(ctx)).await,
         Resource::Marks => Box::pin(v1::marks::handle(ctx)).await,
@@ -89,6 +91,7 @@ async fn call_handler(
         Resource::Leases(route) => Box::pin(v1::leases::handle(ctx, route)).await,
         Resource::Watch => Box::pin(v1::watch::handle(ctx)).await,
         Resource::Operational(handler) => handler(ctx),
+        Resource::Metrics => Ok(health::metrics(ctx, conn_state)),
         Resource::Compat(route) => Box::pin(compat::handle(ctx, route)).await,
         Resource::Unknown => Err(Problem::unknown_path()),
     }

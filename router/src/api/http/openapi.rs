@@ -404,6 +404,45 @@ fn explain() {}
 )]
 fn history() {}
 
+/// An amount of live keys and values, before replication.
+#[derive(ToSchema)]
+struct Usage {
+    /// For a child, its full prefix or key. One that is not UTF-8 is in `name_base64`.
+    name: Option<String>,
+    name_base64: Option<String>,
+    keys: u64,
+    bytes: u64,
+    /// True unless every key was counted.
+    estimated: bool,
+}
+
+/// The children of a prefix, largest first, then all its other keys, and the sum.
+#[derive(ToSchema)]
+struct PrefixUsage {
+    children: Vec<Usage>,
+    other: Usage,
+    total: Usage,
+}
+
+#[utoipa::path(
+    get,
+    path = "/v1/du",
+    tag = "Key ranges",
+    summary = "List keys and bytes by child prefix, split at the next slash",
+    params(
+        ("prefix" = Option<String>, Query, description = "The parent; all keys by default"),
+        (
+            "limit" = Option<u64>,
+            Query,
+            minimum = 1,
+            maximum = 1_000,
+            description = "Maximum number of children; default 100",
+        ),
+    ),
+    responses((status = 200, description = "The largest children", body = PrefixUsage)),
+)]
+fn du() {}
+
 #[utoipa::path(
     get,
     path = "/v1/revision",
@@ -819,7 +858,7 @@ fn compat_leave() {}
         504 means that a write may or may not have been applied."),
     paths(
         get_key, head_key, put_key, delete_key, explain, list, delete_many, export, watch, batch,
-        txn, history, revision, live, health, ready, metrics, document,
+        txn, history, du, revision, live, health, ready, metrics, document,
         put_hold, release_hold,
         create_mark,
         advance_revision, grant_lease, list_leases, get_lease, keep_lease_alive, revoke_lease,
@@ -996,7 +1035,7 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
         ProblemCode::LeaseNotFound => can_attach || path.starts_with("/v1/leases/"),
         ProblemCode::PreconditionFailed if path == "/v1/ingest" => true,
         ProblemCode::LeaseExists | ProblemCode::TooManyLeases => is_grant,
-        ProblemCode::NotImplemented if is_grant => true,
+        ProblemCode::NotImplemented if is_grant || path == "/v1/du" => true,
         ProblemCode::InvalidKey | ProblemCode::KeyTooLong | ProblemCode::IdempotencyKeyReused
             if path.starts_with("/v1/leases") || matches!(path, "/v1/revision" | "/v1/marks") =>
         {
@@ -1038,6 +1077,9 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
                     path,
                     "/v1/kv/{key}" | "/v1/history/{key}" | "/v1/kv" | "/v1/export" | "/v1/watch"
                 )
+        }
+        ProblemCode::QuotaExceeded => {
+            (has_key_in_path && *method == Method::PUT) || matches!(path, "/v1/txn" | "/set")
         }
         ProblemCode::OutcomeUnknown | ProblemCode::DiskFull => is_write && !is_batch,
         ProblemCode::IdempotencyKeyReused => is_write && path != "/v1/kv" && !is_batch,

@@ -27,6 +27,8 @@ pub(crate) enum Resource {
     Marks,
     /// The key collection: scan, count and range delete.
     Keys,
+    /// Keys and bytes by child prefix.
+    Du,
     /// Export of a consistent snapshot.
     Export,
     Batch,
@@ -38,6 +40,8 @@ pub(crate) enum Resource {
     Watch,
     /// An operational endpoint, with its handler.
     Operational(fn(&RequestContext<'_>) -> Result<Response<Body>, Problem>),
+    /// `/metrics`
+    Metrics,
     /// A compatibility route.
     Compat(compat::CompatRoute),
     Unknown,
@@ -52,6 +56,7 @@ impl Resource {
     pub(crate) fn from_path(path: &str) -> Self {
         match path {
             "/v1/kv" => Self::Keys,
+            "/v1/du" => Self::Du,
             "/v1/export" => Self::Export,
             "/v1/revision" => Self::Revision,
             "/v1/batch" => Self::Batch,
@@ -62,7 +67,7 @@ impl Resource {
             "/health" => Self::Operational(|ctx| Ok(health::health(ctx))),
             "/ready" => Self::Operational(health::ready),
             "/version" => Self::Operational(|_| Ok(health::version())),
-            "/metrics" => Self::Operational(|ctx| Ok(health::metrics(ctx))),
+            "/metrics" => Self::Metrics,
             "/openapi.json" => Self::Operational(|_| Ok(health::openapi())),
             path if path.starts_with(KEY_PREFIX) => Self::Key(KEY_PREFIX.len()),
             path if path.starts_with(EXPLAIN_PREFIX) => Self::Explain(EXPLAIN_PREFIX.len()),
@@ -82,8 +87,8 @@ impl Resource {
     fn allow(&self) -> Option<&'static str> {
         Some(match self {
             Self::Key(_) => "GET, HEAD, PUT, DELETE",
-            Self::Explain(_) | Self::Export | Self::Watch => "GET",
-            Self::History(_) | Self::Operational(_) => "GET, HEAD",
+            Self::Explain(_) | Self::Du | Self::Export | Self::Watch => "GET",
+            Self::History(_) | Self::Operational(_) | Self::Metrics => "GET, HEAD",
             Self::Revision => "GET, HEAD, POST",
             Self::Hold => "PUT, DELETE",
             Self::Keys => "GET, HEAD, DELETE",
@@ -114,7 +119,7 @@ impl Resource {
             },
             Self::Explain(_) => RequestOp::Get,
             Self::Keys if method == Method::DELETE => RequestOp::DeleteRange,
-            Self::Keys | Self::Export | Self::History(_) => RequestOp::Scan,
+            Self::Keys | Self::Du | Self::Export | Self::History(_) => RequestOp::Scan,
             Self::Batch | Self::Ingest => RequestOp::Batch,
             Self::Txn => RequestOp::Txn,
             Self::Watch => RequestOp::Watch,
@@ -123,13 +128,14 @@ impl Resource {
             Self::Revision | Self::Marks | Self::Hold | Self::Operational(_) | Self::Unknown => {
                 RequestOp::Other
             }
+            Self::Metrics => RequestOp::Other,
         }
     }
 
     /// Returns true if the resource needs no credential: it reveals no keys, and monitoring tools
     /// have no token.
     pub(crate) fn is_public(&self) -> bool {
-        matches!(self, Self::Operational(_) | Self::Unknown)
+        matches!(self, Self::Operational(_) | Self::Metrics | Self::Unknown)
     }
 
     /// Handles `OPTIONS`.

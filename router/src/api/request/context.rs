@@ -9,6 +9,7 @@ use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::security::acl::Principal;
 use holdfast_common::security::acl::{AccessDenied, NO_CERTIFICATE_HEADER};
 use holdfast_common::security::csrf;
+use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue};
 use http::request::Parts;
@@ -23,6 +24,7 @@ use crate::api::transport::timeout_io::ConnState;
 use crate::api::transport::upload::{BodyReadLimits, ReceivedBody, Upload};
 use crate::auth::authorizer::AuthError;
 use crate::auth::quota::QuotaGuard;
+use crate::auth::usage::Meter;
 use crate::cluster::diagnostics::Recording;
 use crate::cluster::dispatch::{origin, progress};
 use crate::metrics::RequestMetricsGuard;
@@ -98,6 +100,7 @@ impl<'a> RequestContext<'a> {
             requester: Requester {
                 service: service.clone(),
                 principal: Principal::Anonymous,
+                meter: Meter::default(),
                 method: head.method.clone(),
                 grpc_path: None,
                 remote_addr: conn_state.addr,
@@ -141,7 +144,8 @@ impl<'a> RequestContext<'a> {
         }
 
         match admitted {
-            Ok((principal, quota_guard)) => {
+            Ok((principal, meter, quota_guard)) => {
+                self.requester.meter = meter;
                 if let Err(exceeded) = conn_state.owner.assign(principal.id()) {
                     self.close_connection = true;
                     return Err(AuthError::from(exceeded).into());
@@ -161,24 +165,45 @@ impl<'a> RequestContext<'a> {
         }
     }
 
+    /// Returns true if a request that needs no credential has one that may read all keys.
+    pub(crate) fn may_read_all(&self, conn_state: &ConnState) -> bool {
+        let header = self.head.headers.get(AUTHORIZATION);
+        let header = header.map(|value| value.to_str().unwrap_or_default());
+        let identity = conn_state.identity.as_ref();
+        let principal = self
+            .service
+            .authorizer
+            .fresh_table()
+            .ok()
+            .and_then(|table| table.authenticate(header, identity, clock::wall_ms()).ok());
+        let principal = principal.filter(|it| it.name().is_some());
+        principal.is_some_and(|it| it.rights().read.covers(&Span::everything()))
+            && self.certificate_denial(conn_state).is_none()
+    }
+
     /// Rejects a client that lacks a required certificate, or whose certificate has been revoked.
     pub(crate) fn check_certificate(&self, conn_state: &ConnState) -> Result<(), Problem> {
-        let is_missing = || {
-            conn_state.identity.is_none() || self.head.headers.contains_key(NO_CERTIFICATE_HEADER)
-        };
-        let denied = if self.service.requires_certificate && is_missing() {
-            AccessDenied::NoCertificate
-        } else if conn_state.trust.has_ended() {
-            AccessDenied::RevokedCertificate
-        } else {
+        let Some(denied) = self.certificate_denial(conn_state) else {
             return Ok(());
         };
         self.audit_unauthenticated(denied);
         Err(AuthError::from(denied).into())
     }
 
+    fn certificate_denial(&self, conn_state: &ConnState) -> Option<AccessDenied> {
+        let is_missing = || {
+            conn_state.identity.is_none() || self.head.headers.contains_key(NO_CERTIFICATE_HEADER)
+        };
+        if self.service.requires_certificate && is_missing() {
+            return Some(AccessDenied::NoCertificate);
+        }
+        let has_ended = conn_state.trust.has_ended();
+        has_ended.then_some(AccessDenied::RevokedCertificate)
+    }
+
     /// Counts each of the request's `operations` toward the principal's request rate.
     pub(crate) fn charge_operations(&self, operations: usize) {
+        self.meter.add_requests(operations.saturating_sub(1));
         if let Some(quota_guard) = &self.quota_guard {
             quota_guard.charge_operations(operations);
         }
@@ -242,9 +267,7 @@ impl<'a> RequestContext<'a> {
         self.metrics_guard.started = now;
         progress::restart(now);
 
-        let op = self.metrics_guard.op;
-        let len = received.bytes.len();
-        self.service.metrics.request_bytes[op].increment(len as u64);
+        self.count_received(self.metrics_guard.op, received.bytes.len());
         Ok(received)
     }
 
@@ -278,6 +301,7 @@ impl<'a> RequestContext<'a> {
         result: Result<Response<Body>, Problem>,
         conn_state: &ConnState,
     ) -> Response<Body> {
+        let failure = result.as_ref().err().map(|it| it.code.metrics_status());
         let mut response = result.unwrap_or_else(|problem| {
             self.service.record_rejection(&problem);
             problem.into_response(self.id.as_str()).map(Body::full)
@@ -292,7 +316,7 @@ impl<'a> RequestContext<'a> {
         if self.close_connection {
             conn_state.request_close();
         }
-        let status = response.status();
+        let status = failure.unwrap_or(response.status());
         let headers = response.headers_mut();
         if has_unread_body || (self.close_connection && is_http1) {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
@@ -307,7 +331,7 @@ impl<'a> RequestContext<'a> {
             strip_body(&mut response);
         }
         let bytes = response.body().known_len().unwrap_or(0);
-        self.service.metrics.response_bytes[self.metrics_guard.op].increment(bytes as u64);
+        self.count_sent(self.metrics_guard.op, bytes);
 
         // A large body keeps its memory until the client has read it.
         if bytes > SMALL_BYTES {
@@ -319,7 +343,7 @@ impl<'a> RequestContext<'a> {
             response = response.map(|body| body.with_guard(memory));
         }
         match self.quota_guard.take() {
-            Some(quota_guard) => response.map(|body| body.with_quota(quota_guard)),
+            Some(quota_guard) => response.map(|body| body.with_quota(quota_guard, &self.meter)),
             None => response,
         }
     }

@@ -12,6 +12,7 @@ mod lease_access;
 pub(crate) mod page_size;
 mod requester;
 pub(crate) mod service;
+mod storage_quota;
 pub(crate) mod stores;
 
 pub(crate) use self::context::{RequestBody, RequestContext};

@@ -20,7 +20,8 @@ use http::Method;
 use super::Service;
 use super::id::RequestId;
 use crate::api::memory::ResponseMemory;
-use crate::metrics::RejectionReason;
+use crate::auth::usage::Meter;
+use crate::metrics::{RejectionReason, RequestOp};
 use crate::problem::{Problem, ProblemCode};
 
 /// Rate limit for denials in the audit log. Further denials in the same second are only counted.
@@ -32,6 +33,8 @@ pub(crate) struct Requester {
     pub service: Arc<Service>,
     /// The authenticated principal; `Anonymous` until the request is admitted.
     pub principal: Principal,
+    /// Records the principal's usage.
+    pub meter: Meter,
     pub method: Method,
     /// Replaces `method` in the audit log.
     pub grpc_path: Option<&'static str>,
@@ -48,6 +51,18 @@ impl Requester {
             user: self.principal.id(),
             connection: hasher.hash_one(self.remote_addr) as u32,
         }
+    }
+
+    /// Counts bytes of a request body in the metrics.
+    pub(crate) fn count_received(&self, op: RequestOp, bytes: usize) {
+        self.service.metrics.request_bytes[op].increment(bytes as u64);
+        self.meter.add_received(bytes);
+    }
+
+    /// Counts bytes of a response body in the metrics.
+    pub(crate) fn count_sent(&self, op: RequestOp, bytes: usize) {
+        self.service.metrics.response_bytes[op].increment(bytes as u64);
+        self.meter.add_sent(bytes);
     }
 
     /// Returns the principal's share of a resource.

@@ -12,6 +12,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
 pub(crate) use crate::api::memory::SMALL_BYTES;
 use crate::auth::quota::QuotaGuard;
+use crate::auth::usage::Meter;
 
 /// Content type of JSON bodies.
 pub(crate) const JSON: &str = "application/json";
@@ -59,9 +60,9 @@ impl Body {
 
     /// Charges the body to a quota as it is sent. A streamed response counts as an in-flight
     /// request until the stream ends.
-    pub(crate) fn with_quota(self, quota_guard: QuotaGuard) -> Self {
+    pub(crate) fn with_quota(self, quota_guard: QuotaGuard, meter: &Meter) -> Self {
         match self {
-            Self::Stream(chunks) => Self::try_stream(throttle(chunks, quota_guard)),
+            Self::Stream(chunks) => Self::try_stream(throttle(chunks, quota_guard, meter.clone())),
             complete => {
                 quota_guard.charge_bytes(complete.known_len().unwrap_or(0));
                 complete
@@ -108,9 +109,11 @@ impl Body {
 fn throttle(
     chunks: BoxStream<'static, Result<Bytes, BodyAborted>>,
     quota: QuotaGuard,
+    meter: Meter,
 ) -> impl Stream<Item = Result<Bytes, BodyAborted>> {
-    let state = (chunks, quota, None::<Bytes>);
-    futures::stream::try_unfold(state, |(mut chunks, quota, mut rest)| async move {
+    let state = (chunks, (quota, meter), None::<Bytes>);
+    futures::stream::try_unfold(state, |(mut chunks, user, mut rest)| async move {
+        let (quota, meter) = &user;
         if rest.is_none() {
             rest = chunks.try_next().await?;
         }
@@ -120,9 +123,9 @@ fn throttle(
         let limit = quota.max_chunk_bytes();
         let rest = (chunk.len() > limit).then(|| chunk.split_off(limit));
 
-        quota.wait_for_bytes().await;
+        quota.wait_for_bytes(meter).await;
         quota.charge_bytes(chunk.len());
-        Ok(Some((chunk, (chunks, quota, rest))))
+        Ok(Some((chunk, (chunks, user, rest))))
     })
 }
 

@@ -226,6 +226,7 @@ impl CallRecord {
             method::KV_WRITE | method::KV_WRITE_IDEMPOTENT => "write",
             method::KV_SCAN => "scan",
             method::KV_COUNT => "count",
+            method::KV_DU => "du",
             method::KV_KEYS => "keys",
             method::KV_HISTORY => "history",
             method::SEQUENCER => "sequencer",

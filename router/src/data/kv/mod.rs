@@ -1,6 +1,7 @@
-//! Point reads, point writes, scans, counts and key history.
+//! Point reads, point writes, scans, counts, usage by prefix and key history.
 
 pub(crate) mod count;
+pub(crate) mod du;
 pub(crate) mod history;
 pub(crate) mod key_list;
 pub(crate) mod point;

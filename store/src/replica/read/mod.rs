@@ -14,6 +14,7 @@
 //! reports unknown staleness.
 
 pub(crate) mod count;
+pub(crate) mod du;
 pub(crate) mod history;
 pub(crate) mod key_list;
 pub(crate) mod lease;

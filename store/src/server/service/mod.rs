@@ -16,8 +16,8 @@ use holdfast_common::proto::consistency_check::ConsistencyCheckRequest;
 use holdfast_common::proto::hibernation::{PingRequest, SupportRequest};
 use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
-    CountRequest, Error, GetRequest, IdempotentWriteRequest, KeysRequest, Origin, RangeProbe,
-    ScanRequest, TargetRange, WriteRequest,
+    CountRequest, DuRequest, Error, GetRequest, IdempotentWriteRequest, KeysRequest, Origin,
+    RangeProbe, ScanRequest, TargetRange, WriteRequest,
 };
 use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
@@ -36,7 +36,7 @@ use crate::fsm::state_machine::RangeStateMachine;
 use crate::host::Host;
 use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::read::{count, history, key_list, scan};
+use crate::replica::read::{count, du, history, key_list, scan};
 use crate::sequencer::Sequencer;
 use crate::worker::reclaim;
 
@@ -118,6 +118,16 @@ impl StoreService {
         {
             let deadline = request.deadline.unwrap_or(request.arrived);
             count::start(replica, query, deadline, reply);
+        }
+    }
+
+    fn du(&self, request: &Request, reply: Reply) {
+        if let Some((query, reply)) = decode::<DuRequest>(request, reply)
+            && let Some((replica, reply)) =
+                self.find_reader(Op::Scan, query.target, query.span.start(), reply)
+        {
+            let deadline = request.deadline.unwrap_or(request.arrived);
+            du::start(replica, query, deadline, reply);
         }
     }
 
@@ -275,6 +285,7 @@ impl StoreService {
             method::KV_FEED_POLL => self.delegate(request, reply, feed::poll),
             method::KV_SCAN => self.scan(request, reply),
             method::KV_COUNT => self.count(request, reply),
+            method::KV_DU => self.du(request, reply),
             method::KV_KEYS => self.keys(request, reply),
             method::KV_LOCAL_REVISION => respond(
                 request,

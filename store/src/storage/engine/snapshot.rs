@@ -58,6 +58,12 @@ impl EngineSnapshot {
         RowIter { rows, failure }.map(|row| Ok(row?.0))
     }
 
+    /// Divides a non-empty interval into blocks. An error does not count as an engine failure.
+    pub(crate) fn block_bounds(&self, interval: &Interval) -> Result<lsm::BlockBounds, Error> {
+        let Interval { start, end } = interval;
+        Ok(self.keyspaces[keyspace_of(start)].block_bounds(start, end)?)
+    }
+
     /// Returns the revision below which this snapshot may lack history rows.
     pub(crate) fn gc_revision(&self) -> Revision {
         self.gc_revision

@@ -6,11 +6,12 @@ use std::fs::File;
 use std::iter::Sum;
 
 use fjall::{Result, SeqNo};
-use lsm_tree::table::{Block, BlockHandle, IndexBlock};
+use lsm_tree::table::BlockHandle;
 use lsm_tree::{InternalValue, KeyRange, Table};
 
 use crate::disk::blob::BlobPointer;
 use crate::disk::compaction::CompactionControl;
+use crate::disk::index;
 use crate::disk::keyspace::Keyspace;
 use crate::disk::levels::LAST_LEVEL;
 use crate::disk::version::{Run, Version, search};
@@ -209,12 +210,10 @@ fn replaced_by(
 fn read_samples(sst: &Table) -> Result<Vec<Sample>> {
     let file = File::open(&*sst.path)?;
     let read_index = |handle: BlockHandle| -> Result<Vec<Sample>> {
-        let block = Block::from_file(&file, handle, sst.metadata.index_block_compression)?;
-        let index = IndexBlock::new(block);
-        // Index blocks have no prefix compression.
-        let samples = index.iter().map(|item| Sample {
-            key: index.as_slice()[item.end_key.0..item.end_key.1].into(),
-            block: BlockHandle::new(item.offset, item.size),
+        let entries = index::read_index(sst, &file, handle)?.into_iter();
+        let samples = entries.map(|(key, block)| Sample {
+            key,
+            block,
             is_tombstone: false,
             is_dead: false,
         });

@@ -120,7 +120,10 @@ async fn commit(
         let (bounds, mut evaluation) = select_on_snapshot(call, txn, deadline).await?;
         plan(&mut evaluation, txn, Some(bounds)).await?;
         Ok((bounds.current, evaluation))
-    } else if let Some(native) = native_txn(txn) {
+    } else if let Some(native) = native_txn(txn)
+        // Only the branch that is taken can exceed a quota, and it is known only under locks.
+        && call.check_quotas(native.actions()).is_ok()
+    {
         commit_native(call, native, deadline).await
     } else {
         // Boxed to keep the future of a native transaction small.
@@ -375,6 +378,8 @@ async fn commit_locked(
             let planned = plan(&mut evaluation, txn, bounds).await;
             planned.map_err(|status| Failure::of_plan(status, &evaluation.writes))?;
             evaluation.reader.locked_until = None;
+            let admitted = call.check_quotas(&evaluation.writes);
+            admitted.map_err(|exceeded| Failure::of_plan(exceeded.into(), &[]))?;
 
             let written = evaluation.ops(txn).into_iter().filter_map(Op::written_span);
             for span in written.filter(|span| single_key(span).is_none()) {

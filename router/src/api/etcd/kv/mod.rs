@@ -106,6 +106,7 @@ async fn snapshot(
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
     let put = Put::new(request)?;
     execute::admit_put(call, &put)?;
+    call.check_quota(&put.key)?;
     call.authorize_attachments(put.lease.zip(Some(&put.key)), call.deadline())
         .await?;
 
@@ -176,8 +177,10 @@ pub(super) async fn delete_range(
 pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Status> {
     let txn = Transaction::new(request, call.service.max_txn_ops)?;
     execute::admit(call, &txn)?;
+    let operations = txn.all_ops().count().max(txn.compared_spans().count());
+    call.meter.add_requests(operations.saturating_sub(1));
     if let Some(quota_guard) = &call.quota_guard {
-        quota_guard.charge_operations(txn.all_ops().count().max(txn.compared_spans().count()));
+        quota_guard.charge_operations(operations);
     }
 
     let puts = txn.all_ops().filter_map(|op| match op {

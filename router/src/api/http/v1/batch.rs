@@ -203,8 +203,13 @@ impl BatchExecutor<'_> {
         // recorded result of each.
         let sender = &self.ctx.service.sender;
         let batch_key = self.idempotency_key.as_ref();
-        let mut write = WriteOp::new(sender, key, condition, mutation)
-            .with_idempotency_key(batch_key.map(|it| idempotency::for_operation(it, index)));
+        let own_key = batch_key.map(|it| idempotency::for_operation(it, index));
+        if matches!(mutation, Mutation::Put { .. }) {
+            let admitted = self.ctx.admit_put(&key, own_key.as_ref(), self.deadline);
+            admitted.await?;
+        }
+        let mut write =
+            WriteOp::new(sender, key, condition, mutation).with_idempotency_key(own_key);
         let (status, revision) = kv::write_status(sender.send(&mut write, self.deadline).await?)?;
         Ok(BatchOpResult::Written(status.as_u16(), revision))
     }
@@ -256,7 +261,7 @@ impl BatchExecutor<'_> {
             return metrics.record_operations(kind, outcome.status(), 1);
         };
 
-        let status = service.counted_status(Some(problem.code.status()), self.ctx.timeout);
+        let status = service.counted_status(Some(problem.code.metrics_status()), self.ctx.timeout);
         if let Some(status) = status {
             metrics.record_operations(kind, status.as_u16(), 1);
         }

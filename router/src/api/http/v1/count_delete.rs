@@ -143,8 +143,8 @@ impl BulkOp {
                     progress::scope(clock::now(), lines).await
                 }
             };
-            op.requester.service.metrics.response_bytes[op.op_kind.request_op()]
-                .increment(lines.len() as u64);
+            op.requester
+                .count_sent(op.op_kind.request_op(), lines.len());
             Some((lines, ((!is_last).then_some(op), None)))
         });
         Ok(response.map(|_| Body::stream(lines)))

@@ -164,6 +164,8 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
         ctx.authorize_attachments([(lease, &key)], clock::now() + timeout)
             .await?;
     }
+    ctx.admit_put(&key, idempotency_key.as_ref(), clock::now() + timeout)
+        .await?;
 
     let mutation = Mutation::Put {
         value: body.bytes,

@@ -2,6 +2,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod count_delete;
+pub(crate) mod du;
 pub(crate) mod explain;
 pub(crate) mod export;
 pub(crate) mod history;

@@ -348,8 +348,7 @@ impl ScanResponder {
 
             let (gzip, bytes) = gzip::compress(scan.gzip.take(), chunk, scan.is_ended).await;
             scan.gzip = gzip;
-            let metrics = &scan.requester.service.metrics;
-            metrics.response_bytes[RequestOp::Scan].increment(bytes.len() as u64);
+            scan.requester.count_sent(RequestOp::Scan, bytes.len());
             Ok(Some((bytes, (scan, None))))
         });
         let chunks = chunks.try_filter(|bytes| future::ready(!bytes.is_empty()));

@@ -64,7 +64,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
             ctx.service.max_txn_ops
         )));
     }
-    let txn = validate(request)?;
+    let mut txn = validate(request)?;
     ctx.charge_operations(longest);
 
     // Check both branches, because the branch is chosen only during the commit.
@@ -90,7 +90,11 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let puts = txn.actions().map(|it| (it.kind.lease(), &it.key));
     ctx.authorize_attachments(puts, deadline).await?;
     let conditions = txn.conditions.len();
+    let blocked = apply_quotas(ctx, &mut txn, idempotency_key.as_ref(), deadline).await?;
     let txn_result = run(ctx, &txn, idempotency_key, deadline, reservation).await?;
+    if let Some((_, exceeded)) = blocked.filter(|(branch, _)| *branch == txn_result.succeeded) {
+        return Err(exceeded);
+    }
 
     let is_get = |result: &&ActionResult| matches!(result, ActionResult::Read(_));
     let gets = txn_result.results.iter().filter(is_get).count();
@@ -107,6 +111,41 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     metrics.record_operations(OperationKind::Read, status, conditions + gets);
     metrics.record_operations(OperationKind::Write, status, writes);
     Ok(response)
+}
+
+/// Rejects a transaction that puts keys under an exceeded storage quota. If only one branch does,
+/// empties that branch instead. Returns it (true for `then`), and the error if it is taken.
+async fn apply_quotas(
+    ctx: &RequestContext<'_>,
+    txn: &mut Txn,
+    idempotency_key: Option<&IdempotencyKey>,
+    deadline: Instant,
+) -> Result<Option<(bool, Problem)>, Problem> {
+    let has_conditions = !txn.conditions.is_empty();
+    let then = ctx.check_quotas(&txn.then).err();
+    let otherwise = ctx.check_quotas(&txn.otherwise).err();
+    let otherwise = otherwise.filter(|_| has_conditions);
+    match (
+        then,
+        otherwise,
+        idempotency_key.zip(txn.keys().min().cloned()),
+    ) {
+        (None, None, _) => Ok(None),
+        // The range would record a changed transaction, and then reject a retry of the original.
+        (Some(exceeded), _, Some((key, anchor))) | (_, Some(exceeded), Some((key, anchor))) => {
+            ctx.admit_retry(&anchor, key, exceeded, deadline).await?;
+            Ok(None)
+        }
+        (Some(exceeded), None, None) if has_conditions => {
+            txn.then.clear();
+            Ok(Some((true, exceeded)))
+        }
+        (None, Some(exceeded), None) => {
+            txn.otherwise.clear();
+            Ok(Some((false, exceeded)))
+        }
+        (Some(exceeded), _, None) => Err(exceeded),
+    }
 }
 
 /// Executes an authorized transaction, and charges it to the principal's shares of transaction

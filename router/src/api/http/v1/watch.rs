@@ -187,7 +187,7 @@ impl WatchResponder {
         }
         self.next_keepalive_at = now + self.requester.service.keepalive_interval;
         self.next_check_at = now + interval;
-        metrics.response_bytes[RequestOp::Watch].increment(out.len() as u64);
+        self.requester.count_sent(RequestOp::Watch, out.len());
         Some(out.into())
     }
 

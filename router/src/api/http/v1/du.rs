@@ -1,0 +1,109 @@
+//! `GET /v1/du`: keys and bytes by child prefix, largest first.
+
+use std::time::Duration;
+
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::router::HEARTBEAT_INTERVAL;
+use holdfast_common::security::acl::AccessAction;
+use holdfast_common::types::du::{Breakdown, MAX_CHILDREN, Usage};
+use holdfast_common::types::version::{ClusterVersion, VersionCell};
+use http::Response;
+
+use super::{kv, scan};
+use crate::api::http::codec::json;
+use crate::api::http::codec::query::Query;
+use crate::api::request::RequestContext;
+use crate::api::transport::body::{Body, JSON};
+use crate::cluster::dispatch::revisions::ReadPoint;
+use crate::data::kv::du::Du;
+use crate::problem::{Problem, ProblemCode};
+
+const DEFAULT_LIMIT: u64 = 100;
+
+/// Responds with the largest children of a prefix.
+pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    let query = Query::parse(ctx.head.uri.query(), &["prefix", "limit", "timeout_ms"])?;
+    let limit = query.number_in("limit", 1..=MAX_CHILDREN)?;
+    let deadline = ctx.started + query.timeout()?;
+    ctx.authorize_span(AccessAction::Read, scan::parse_span(&query)?.as_ref())?;
+    let _permit = ctx.reserve_scan()?;
+    check_version(ctx.service.membership.placement.versions(), deadline).await?;
+
+    let sender = &ctx.service.sender;
+    let snapshot = sender.resolve_snapshot(ReadPoint::Latest, deadline).await?;
+    let du = Du {
+        sender,
+        prefix: query.owned("prefix").unwrap_or_default(),
+        limit: limit.unwrap_or(DEFAULT_LIMIT),
+        revision: snapshot.revision,
+        deadline,
+    };
+    let json = to_json(&du.run().await?);
+    Ok(kv::value_body(ctx, json.into())?.respond(JSON))
+}
+
+/// Fails unless all stores support the request. Finalizing does not wait for routers, so this waits
+/// for the next heartbeat before it fails.
+async fn check_version(versions: &VersionCell, deadline: Instant) -> Result<(), Problem> {
+    let deadline = deadline.min(clock::now() + 2 * HEARTBEAT_INTERVAL);
+    while versions.active() < ClusterVersion::V0_4 {
+        if clock::now() >= deadline {
+            return Err(match versions.state() {
+                Some(_) => Problem::new(
+                    ProblemCode::NotImplemented,
+                    "du needs cluster version 0.4; upgrade all processes, and then run \
+                     `holdfast upgrade finalize`",
+                ),
+                None => Problem::new(
+                    ProblemCode::Unavailable,
+                    "the router has not learned the cluster version from the placement driver",
+                ),
+            });
+        }
+        clock::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
+}
+
+fn to_json(breakdown: &Breakdown) -> Vec<u8> {
+    let members = |usage: Usage| {
+        format!(
+            r#""keys":{},"bytes":{},"estimated":{}"#,
+            usage.keys, usage.bytes, usage.estimated
+        )
+    };
+    let mut out = b"{\"children\":[".to_vec();
+    for (index, (name, usage)) in breakdown.children.iter().enumerate() {
+        out.extend_from_slice(if index == 0 { b"{" } else { b",{" });
+        json::write_member(&mut out, "name", name);
+        out.extend(format!(",{}}}", members(*usage)).bytes());
+    }
+    let (other, total) = (members(breakdown.other), members(breakdown.total()));
+    out.extend(format!("],\"other\":{{{other}}},\"total\":{{{total}}}}}\n").bytes());
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::types::version::{SupportedVersions, VersionState};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn request_is_rejected_until_the_upgrade_is_finalized() {
+        let versions = VersionCell::new(SupportedVersions::BINARY);
+        let check = || check_version(&versions, clock::now());
+        let raise = |active| {
+            let required = ClusterVersion::V0_4;
+            versions.raise(VersionState { active, required });
+        };
+        assert_eq!(check().await.unwrap_err().code, ProblemCode::Unavailable);
+
+        raise(ClusterVersion::V0_3);
+        let detail = check().await.unwrap_err().detail;
+        assert!(detail.contains("`holdfast upgrade finalize`"), "{detail}");
+
+        raise(ClusterVersion::V0_4);
+        assert_eq!(check().await, Ok(()));
+    }
+}

@@ -1,0 +1,138 @@
+//! Keys and bytes by [child prefix](holdfast_common::types::du). The ranges share one budget of
+//! blocks, so the work hardly depends on the amount of data.
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::kv::DuRequest;
+use holdfast_common::proto::{self, method};
+use holdfast_common::rpc::Lane;
+use holdfast_common::types::du::{self, Breakdown, Sample, Tally};
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
+
+use crate::cluster::dispatch::sender::{Operation, RequestError, RequestSender};
+use crate::cluster::routing::directory::RouteKey;
+use crate::cluster::routing::range_cache::CachedRoute;
+
+/// Number of ranges above which only a sample of them is measured.
+const MAX_RANGES: usize = 1_024;
+
+/// The budget of all ranges, in blocks of 16 KiB, and the least that one range gets.
+const TOTAL_BLOCKS: usize = 8_192;
+const MIN_BLOCKS: usize = 16;
+
+/// Maximum number of ranges that one request measures concurrently.
+const MAX_CONCURRENT_RANGES: usize = 8;
+
+/// A request for the largest children of a prefix.
+pub(crate) struct Du<'a> {
+    pub sender: &'a RequestSender,
+    pub prefix: Bytes,
+    pub limit: u64,
+    /// The result includes the writes up to this revision, and perhaps later ones.
+    pub revision: Revision,
+    pub deadline: Instant,
+}
+
+impl Du<'_> {
+    /// Returns the children, largest first. Fails if any range that it needs does.
+    pub(crate) async fn run(&self) -> Result<Breakdown, RequestError> {
+        let span = Span::prefix(self.prefix.clone());
+        let mut parts = self.sender.routing.split_by_range(&span, false, usize::MAX);
+        // The sender waits for missing routes.
+        let unrouted = match parts.last() {
+            Some(last) => span.after(last),
+            None => Some(span),
+        };
+        parts.extend(unrouted);
+        let samples = du::choose_samples(&self.prefix, &parts, &[], MAX_RANGES);
+
+        // If most ranges turn out to be small, the others can have their part of the budget.
+        let share = |ranges: usize| (TOTAL_BLOCKS / ranges).clamp(MIN_BLOCKS, du::MAX_BLOCKS);
+        let blocks = share(samples.len().max(1));
+        let (breakdown, estimated) = self.measure_all(&samples, blocks).await?;
+        if estimated > 0 && share(estimated) >= 2 * blocks {
+            return Ok(self.measure_all(&samples, share(estimated)).await?.0);
+        }
+        Ok(breakdown)
+    }
+
+    /// Also returns the number of samples whose usage is itself an estimate.
+    async fn measure_all(
+        &self,
+        samples: &[Sample],
+        blocks: usize,
+    ) -> Result<(Breakdown, usize), RequestError> {
+        let mut results = stream::iter(0..samples.len())
+            .map(|at| self.measure(samples[at].span.clone(), blocks))
+            .buffered(MAX_CONCURRENT_RANGES)
+            .enumerate();
+        let mut tally = Tally::new(self.prefix.clone(), self.limit);
+        let mut estimated = 0;
+        while let Some((at, measured)) = results.next().await {
+            let measured = measured?;
+            estimated += usize::from(measured.total().estimated);
+            tally.extrapolate(&samples[at], measured);
+        }
+        Ok((tally.largest(), estimated))
+    }
+
+    /// Measures one range. That takes several requests if it has split.
+    async fn measure(&self, span: Span, blocks: usize) -> Result<Breakdown, RequestError> {
+        let mut tally = Tally::new(self.prefix.clone(), self.limit);
+        let mut rest = Some(span);
+        while let Some(remaining) = rest {
+            let mut op = DuOp {
+                du: self,
+                requested: remaining.clone(),
+                remaining,
+                blocks: blocks as u32,
+            };
+            tally.merge(self.sender.send(&mut op, self.deadline).await?);
+            rest = op.remaining.after(&op.requested);
+        }
+        Ok(tally.finish())
+    }
+}
+
+/// A request to the range in which a span starts.
+struct DuOp<'a> {
+    du: &'a Du<'a>,
+    remaining: Span,
+    /// Span requested by the last attempt.
+    requested: Span,
+    blocks: u32,
+}
+
+impl Operation for DuOp<'_> {
+    type Response = Breakdown;
+    const METHOD: u16 = method::KV_DU;
+
+    fn route_key(&self) -> RouteKey<'_> {
+        RouteKey::At(self.remaining.start())
+    }
+
+    fn lane(&self) -> Lane {
+        Lane::Bulk
+    }
+
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
+        if let Some(in_range) = self.remaining.intersection(&route.span) {
+            self.requested = in_range;
+        }
+        proto::encode(&DuRequest {
+            target: route.target(),
+            revision: self.du.revision,
+            span: self.requested.clone(),
+            prefix: self.du.prefix.clone(),
+            limit: self.du.limit,
+            blocks: self.blocks,
+        })
+    }
+
+    fn is_valid_response(&self, response: &Breakdown) -> bool {
+        let mut names = response.children.iter().map(|child| &child.0);
+        names.all(|name| name.starts_with(&self.du.prefix))
+    }
+}

@@ -1,0 +1,62 @@
+//! A range's part of `holdfast kv du`. It adds nothing to the range's load, so it causes no split.
+
+use std::sync::Arc;
+
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::kv::{DuRequest, Error};
+use holdfast_common::rpc::Reply;
+use holdfast_common::types::du::{Breakdown, Usage, enclosing_child};
+
+use super::history::{read_blocking, spawn_read};
+use crate::replica::Replica;
+use crate::storage::{du, keys};
+
+/// A range with more keys than this for each block of the budget is too large to count.
+const KEYS_PER_BLOCK: u64 = 512;
+
+/// Starts serving a request. The sender stops waiting at `deadline`.
+pub(crate) fn start(replica: Arc<Replica>, request: DuRequest, deadline: Instant, reply: Reply) {
+    spawn_read(
+        reply,
+        async move { measure(&replica, request, deadline).await },
+    );
+}
+
+async fn measure(
+    replica: &Arc<Replica>,
+    request: DuRequest,
+    deadline: Instant,
+) -> Result<Breakdown, Error> {
+    let span = request.span.clone();
+    replica
+        .resolve(request.target, &span, request.revision)
+        .await?;
+    let _turn = clock::timeout_at(deadline, replica.ctx.du_mutex.lock())
+        .await
+        .map_err(|_| Error::NotReady("too many du requests are running".to_owned()))?;
+
+    // The statistics cover the whole range, so they must not be used for a part of it.
+    let (is_whole_range, key_count, size_bytes) = {
+        let state = replica.shared.read();
+        let is_whole_range = state.descriptor.as_ref().is_some_and(|it| it.span == span);
+        (is_whole_range, state.keys, state.size_bytes)
+    };
+    let is_large = key_count > KEYS_PER_BLOCK * u64::from(request.blocks);
+    let only_child = enclosing_child(&request.prefix, &span).filter(|_| is_whole_range && is_large);
+
+    read_blocking(replica, &span, move |view| {
+        if let Some(child) = only_child {
+            let usage = du::from_statistics(view, &request.span, key_count, size_bytes)?;
+            return Ok(Ok(Breakdown {
+                children: vec![(child, usage)],
+                other: Usage::default(),
+            }));
+        }
+        match view.block_bounds(&keys::records(&request.span)) {
+            Ok(bounds) => Ok(Ok(du::measure(view, &request, &bounds)?)),
+            // This opens files, and a lack of file descriptors must not stop the store.
+            Err(error) => Ok(Err(Error::NotReady(error.to_string()))),
+        }
+    })
+    .await?
+}

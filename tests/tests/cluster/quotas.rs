@@ -1,0 +1,170 @@
+//! Checks storage quotas and the rate limits of users, on one server.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::{Client, Cluster, ClusterOptions};
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use crate::start_cluster;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs the CLI, and returns its output.
+async fn cli(cluster: &Cluster, line: &str) -> Result<String> {
+    let output = Command::new(cluster.program())
+        .args(line.split(' '))
+        .current_dir(cluster.dir())
+        .env("HOLDFAST_ROUTER", cluster.client().url())
+        .env("HOLDFAST_PLACEMENT", cluster.member("placement-1")?.http)
+        .output()
+        .await?;
+    ensure!(output.status.success(), "{line}: {output:?}");
+    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
+
+/// Sends a POST, and returns the status and the body.
+async fn post(client: &Client, path: &str, body: Value) -> Result<(u16, String)> {
+    let request = client.request(Method::POST, path).json(&body);
+    let response = client.send(request).await?;
+    Ok((response.status, String::from_utf8(response.body)?))
+}
+
+/// Waits until a put under the quota's prefix has one of these statuses.
+async fn await_put(cluster: &Cluster, statuses: &[u16]) -> Result<()> {
+    let client = cluster.client();
+    let has_status = async || Ok(statuses.contains(&client.put("t/probe", "v").await?.status));
+    let description = format!("a put returns {statuses:?}");
+    let admin = cluster.admin();
+    admin.wait_until(&description, TIMEOUT, has_status).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quota_rejects_only_puts_under_its_prefix() -> Result<()> {
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
+    let client = cluster.client();
+    cli(&cluster, "rule set tenant --prefix t/ --max-bytes 10KiB").await?;
+    let fill = async |idempotency_key: &str| {
+        let request = client.request(Method::PUT, "/v1/kv/t/large");
+        let request = request.header("idempotency-key", idempotency_key);
+        client.send(request.body(vec![0; 20_000])).await
+    };
+    let first = fill("first").await?;
+    ensure!(first.status == 201 && first.revision.is_some());
+    await_put(&cluster, &[507]).await?;
+
+    // A retry gets its outcome. A new write is rejected every time, so nothing was recorded.
+    let retry = fill("first").await?;
+    ensure!((retry.status, retry.revision) == (201, first.revision));
+    for _ in 0..2 {
+        let rejected = fill("second").await?;
+        ensure!(rejected.code().as_deref() == Some("quota_exceeded"));
+        ensure!(String::from_utf8(rejected.body)?.contains("rule tenant"));
+    }
+
+    // In base64, `dC9r` is `t/k`.
+    let put = json!({"put": {"key": "t/k", "value": "v"}});
+    let txn = |exists| json!({"if": [{"key": "t/large", "exists": exists}], "then": [put]});
+    let etcd_txn = |result| {
+        json!({
+            "compare": [{"key": "dC9r", "target": "VERSION", "result": result, "version": "0"}],
+            "success": [{"requestPut": {"key": "dC9r"}}],
+            "failure": [{"requestDeleteRange": {"key": "dC9r"}}],
+        })
+    };
+    let no_space = "etcdserver: mvcc: database space exceeded";
+    for (path, body, status, text) in [
+        ("/v1/batch", json!({"ops": [put]}), 200, "quota_exceeded"),
+        ("/v1/txn", json!({"then": [put]}), 507, "rule tenant"),
+        ("/v1/txn", txn(true), 507, "rule tenant"),
+        ("/v1/txn", txn(false), 200, ""),
+        ("/set", json!({"key": "t/k", "value": "v"}), 507, ""),
+        ("/v3/kv/put", json!({"key": "dC9r"}), 429, no_space),
+        ("/v3/kv/txn", etcd_txn("EQUAL"), 429, no_space),
+        ("/v3/kv/txn", etcd_txn("GREATER"), 200, ""),
+    ] {
+        let response = post(&client, path, body.clone()).await?;
+        let is_expected = response.0 == status && response.1.contains(text);
+        ensure!(is_expected, "{path} {body}: {response:?}");
+    }
+    ensure!(client.get("t/k").await?.status == 404);
+    ensure!(client.put("u", "v").await?.status == 201);
+    ensure!(
+        cli(&cluster, "rule ls")
+            .await?
+            .contains("quota is exceeded")
+    );
+
+    // No put is admitted after a restart, although no store has reported a size yet.
+    cluster.kill("server-1")?;
+    cluster.spawn("server-1")?;
+    let is_rejected = async || {
+        let status = client.put("t/k", "v").await.map_or(503, |it| it.status);
+        ensure!(matches!(status, 503 | 507), "{status}");
+        Ok(status == 507)
+    };
+    let admin = cluster.admin();
+    admin.wait_until("it serves", TIMEOUT, is_rejected).await?;
+
+    ensure!(client.delete("t/large").await?.status == 204);
+    await_put(&cluster, &[201, 204]).await?;
+    ensure!(fill("second").await?.status == 201);
+    await_put(&cluster, &[507]).await?;
+
+    // A restore loads the keys despite their quota, and then enforces it.
+    let backup = cluster.dir().join("backup");
+    cli(
+        &cluster,
+        &format!("backup create file://{}", backup.display()),
+    )
+    .await?;
+    let target = cluster.start_another(ClusterOptions::servers(1)).await?;
+    cli(
+        &target,
+        &format!("backup restore file://{}", backup.display()),
+    )
+    .await?;
+    ensure!(target.client().get("t/large").await?.status == 200);
+    await_put(&target, &[507]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limits_of_a_user_apply_to_tokens_and_logins() -> Result<()> {
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
+    let (admin, client) = (cluster.admin(), cluster.client());
+    let login = json!({"name": "root", "password": "secret"});
+    ensure!(admin.post_json("/v1/users", &login).await?.0 == 200);
+    cli(&cluster, "user grant-role root root").await?;
+    let token = cli(&cluster, "token create --name t --user root").await?;
+
+    // With one byte per second, a put leaves the user over its limit for hours.
+    let put = async |token: &str| {
+        let request = client.request(Method::PUT, "/v1/kv/k").bearer_auth(token);
+        anyhow::Ok(client.send(request.body(vec![0; 10_000])).await?.status)
+    };
+    let await_status = async |token: &str, status| {
+        let has_status = async || Ok(put(token).await? == status);
+        let description = format!("a put returns {status}");
+        admin.wait_until(&description, TIMEOUT, has_status).await
+    };
+    await_status(&token, 204).await?;
+    for (flags, status) in [(" --bytes-per-second 1", 429), ("", 204)] {
+        cli(&cluster, &format!("user limit root{flags}")).await?;
+        await_status(&token, status).await?;
+    }
+
+    cli(&cluster, "user limit root --bytes-per-second 1").await?;
+    let saved = admin.get("/v1/backup/config").await?;
+    ensure!(saved["users"][0]["limits"]["bytes_per_second"] == 1);
+    cli(&cluster, "token require on").await?;
+    let mut response = Value::Null;
+    let logs_in = async || {
+        let (status, body) = post(&client, "/v3/auth/authenticate", login.clone()).await?;
+        response = serde_json::from_str(&body)?;
+        Ok(status == 200)
+    };
+    admin.wait_until("a login works", TIMEOUT, logs_in).await?;
+    await_status(response["token"].as_str().context("no token")?, 429).await
+}
