@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use holdfast_client::admin::AdminClient;
-use holdfast_client::admin::upgrade::{UpgradeRole, UpgradeState, UpgradeStatus};
+use holdfast_client::admin::upgrade::{UpgradeState, UpgradeStatus};
 use holdfast_common::env::clock;
 use holdfast_common::types::version::ClusterVersion;
 
@@ -70,11 +70,10 @@ async fn finalize(args: &ChangeArgs) -> CliResult {
     print::line(&args.admin, &status, describe(&status))
 }
 
-/// A new placement leader knows that finalizing has ended only once all members and stores report.
+/// A new placement leader knows that finalizing has ended only once all processes report.
 fn is_finished(status: &UpgradeStatus) -> bool {
     let mut processes = status.processes.iter();
-    status.state != UpgradeState::Finalizing
-        && processes.all(|it| it.release.is_some() || it.role == UpgradeRole::Router)
+    status.state != UpgradeState::Finalizing && processes.all(|it| it.release.is_some())
 }
 
 fn print_status(args: &AdminArgs, status: &UpgradeStatus) -> CliResult {
@@ -130,7 +129,7 @@ pub(super) fn summary(status: &UpgradeStatus) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_client::admin::upgrade::UpgradeProcess;
+    use holdfast_client::admin::upgrade::{UpgradeProcess, UpgradeRole};
 
     use super::*;
 

@@ -341,7 +341,9 @@ pub struct IdempotencyKey {
     /// scoped to the write's key: the same bytes on another key identify a different write. The
     /// router prefixes it with its owner ([`crate::types::principal::PrincipalId::scope`]).
     pub bytes: Bytes,
-    /// Deduplication window in milliseconds, on the sequencer clock. At least 1.
+    /// Deduplication window in milliseconds, on the sequencer clock. Since 0.4, a write with 0 can
+    /// only get a recorded outcome. If there is none, it fails with
+    /// [`Error::IdempotencyTableFull`].
     pub window_ms: u64,
     /// For an idempotency key of the form `prefix/number`, the client's promise not to resend any
     /// write with that prefix and a number below this value. The range may discard those entries,

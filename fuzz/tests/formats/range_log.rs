@@ -18,7 +18,9 @@ use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 use holdfast_raft::types::{LogId, StoredMembership};
 use holdfast_store::fsm::apply::{self, ApplyEffect, CommandResult, RowReader};
-use holdfast_store::fsm::command::{BatchHeader, Command, CommitMerge, Split, Write};
+use holdfast_store::fsm::command::{
+    BatchHeader, Command, CommitMerge, SizeCorrection, Split, Write,
+};
 use holdfast_store::fsm::range_row;
 use holdfast_store::fsm::sequencer::{Sample, SequencerCommand, SequencerOp};
 use holdfast_store::fsm::state::RangeState;
@@ -606,6 +608,12 @@ fn idempotency_keys(log: &mut Log<Store>, writer: &Writer) {
         let retry = writer.at(after_ms, [idempotent("id", 0, put("i", 1))]);
         log.undone(&format!("retry after {after_ms} ms"), retry);
     }
+    for after_ms in [59_999, 60_000] {
+        let mut write = idempotent("id", 0, put("i", 1));
+        write.idempotency_key.as_mut().expect("a key").window_ms = 0;
+        let name = format!("retry without a window after {after_ms} ms");
+        log.undone(&name, writer.at(after_ms, [write]));
+    }
 }
 
 fn size_limits(log: &mut Log<Store>, writer: &Writer) {
@@ -698,6 +706,17 @@ fn splits_and_merges(log: &mut Log<Store>, writer: &Writer) {
     };
     log.push("writes after the split", [in_child(2)]);
 
+    let correct = |bounds, bytes, keys| {
+        let correction = SizeCorrection {
+            bounds,
+            bytes,
+            keys,
+        };
+        entry(CHILD, &Command::CorrectSize(correction))
+    };
+    log.push("size correction", [correct(1, 9, 9), correct(2, -70, 3)]);
+    log.undone("largest size correction", [correct(2, i64::MIN, i64::MAX)]);
+
     let freeze = |range, bounds| entry(range, &Command::Freeze { bounds });
     let unfreeze = |bounds| entry(CHILD, &Command::Unfreeze { bounds });
     let yield_range = |bounds| entry(CHILD, &Command::Yield { bounds });
@@ -720,6 +739,7 @@ fn splits_and_merges(log: &mut Log<Store>, writer: &Writer) {
     log.push("freeze", [freeze(CHILD, 2)]);
     let rejected = [
         in_child(3),
+        correct(3, 9, 9),
         freeze(CHILD, 3),
         split(CHILD, 3, "n", &[1]),
         merge(CHILD, 3, 5),

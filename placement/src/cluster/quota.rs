@@ -1,8 +1,9 @@
 //! Derives the use of storage quotas from the sizes that range leaders report. Performs no I/O.
 //!
 //! Ranges are split at the bounds of every rule, so the size under a prefix is a sum of range
-//! sizes. While a size is missing, the sum is a lower bound. It can then show that a quota is
-//! exceeded, but not that it no longer is.
+//! sizes. While a size is missing, the sum is a lower bound. Puts then resume only if the missing
+//! ranges could not fill the quota. Waiting for all sizes could take as long as the merges that
+//! follow a large delete.
 
 use std::collections::BTreeSet;
 
@@ -11,31 +12,44 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
 use super::view::ClusterView;
+use crate::fsm::rules::Quota;
 
 /// The size of the live records in a span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Usage {
     pub(crate) bytes: u64,
-    /// False if `bytes` may omit a part of the span.
-    is_complete: bool,
+    /// The number of ranges whose size `bytes` may omit.
+    unknown_ranges: u64,
+}
+
+impl Usage {
+    /// Returns true if puts must be rejected, given that no range exceeds `max_range_bytes`.
+    fn exceeds(self, quota: Quota, max_range_bytes: u64) -> bool {
+        let omitted = match quota.is_exceeded {
+            true => self.unknown_ranges.saturating_mul(max_range_bytes),
+            false => 0,
+        };
+        self.bytes.saturating_add(omitted) >= quota.max_bytes
+    }
 }
 
 /// Returns the usage of `span`.
 pub(crate) fn usage(span: &Span, view: &ClusterView<'_>) -> Usage {
     let ranges = view.state.map.iter_from(span.start());
-    let inside = ranges.take_while(|range| span.covers(&range.span));
-
-    // A range that is skipped leaves a gap before the next one, or at the end.
-    let (mut bytes, mut end, mut has_gap) = (0_u64, None, false);
-    for (range, stats) in inside.filter_map(|range| Some((range, leader_stats(range, view)?))) {
-        // A new leader may not have applied its whole log yet.
-        has_gap |= !stats.is_measured || range.span.start() != end.unwrap_or(span.start());
-        bytes = bytes.saturating_add(stats.size_bytes);
+    let (mut bytes, mut unknown_ranges, mut end) = (0_u64, 0, None);
+    for range in ranges.take_while(|range| span.covers(&range.span)) {
+        // A gap is a range that crosses a bound, or whose split the map has only in part.
+        unknown_ranges += u64::from(range.span.start() != end.unwrap_or(span.start()));
         end = Some(range.span.end());
+
+        // A new leader may not have applied its whole log yet.
+        let stats = leader_stats(range, view);
+        unknown_ranges += u64::from(stats.is_none_or(|stats| !stats.is_measured));
+        bytes = bytes.saturating_add(stats.map_or(0, |stats| stats.size_bytes));
     }
     Usage {
         bytes,
-        is_complete: !has_gap && end == Some(span.end()),
+        unknown_ranges: unknown_ranges + u64::from(end != Some(span.end())),
     }
 }
 
@@ -49,13 +63,45 @@ fn leader_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a Le
 
 /// Returns the rules whose quotas are exceeded, if that differs from the replicated state.
 pub(crate) fn next_exceeded(view: &ClusterView<'_>) -> Option<BTreeSet<String>> {
+    // Ranges can outgrow `split_bytes` without limit while there is no placement leader.
+    let max_range_bytes = match view.has_all_reports() {
+        true => view.state.settings.split_bytes.saturating_mul(2),
+        false => u64::MAX,
+    };
+
     let (mut names, mut has_changed) = (BTreeSet::new(), false);
     for rule in view.state.rules.iter() {
         let Some(quota) = rule.quota else { continue };
-        let used = usage(&rule.span, view);
-        let is_exceeded = used.bytes >= quota.max_bytes || (quota.is_exceeded && !used.is_complete);
+        let is_exceeded = usage(&rule.span, view).exceeds(quota, max_range_bytes);
         has_changed |= is_exceeded != quota.is_exceeded;
         names.extend(is_exceeded.then(|| rule.name.clone()));
     }
     has_changed.then_some(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_ranges_keep_a_quota_exceeded_only_if_they_could_fill_it() {
+        for (is_exceeded, bytes, unknown_ranges, max_range_bytes, expected) in [
+            (false, 100, 5, 10, true),
+            (false, 99, 5, 10, false),
+            (true, 50, 5, 10, true),
+            (true, 49, 5, 10, false),
+            (true, 1, 2, u64::MAX, true),
+            (true, 99, 0, u64::MAX, false),
+        ] {
+            let usage = Usage {
+                bytes,
+                unknown_ranges,
+            };
+            let quota = Quota {
+                max_bytes: 100,
+                is_exceeded,
+            };
+            assert_eq!(usage.exceeds(quota, max_range_bytes), expected, "{usage:?}");
+        }
+    }
 }

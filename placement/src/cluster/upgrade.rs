@@ -34,6 +34,12 @@ impl Participant<'_> {
         self.has_data() && self.synced().is_none_or(|it| it.merge(state) != it)
     }
 
+    /// Returns true if the process is a router that has reported an earlier active version.
+    fn is_router_behind(&self, state: VersionState) -> bool {
+        let used = self.report.and_then(|report| report.synced);
+        !self.has_data() && used.is_some_and(|it| it.active < state.active)
+    }
+
     /// Returns the reason why the process may not be able to run at `version`.
     fn obstacle(&self, version: ClusterVersion) -> Option<String> {
         match self.report {
@@ -94,10 +100,11 @@ pub(crate) fn status(view: &ClusterView<'_>) -> UpgradeStatus {
     let target = target(view);
     // Silence does not count, or every new leader would report an upgrade.
     let is_finalizing = version.active < version.required
-        || participants(view).any(|it| it.synced().is_some() && it.lacks(version));
+        || participants(view).any(|it| it.synced().is_some() && it.lacks(version))
+        || participants(view).any(|it| it.is_router_behind(version));
 
     let blocker = |it: &Participant<'_>| match is_finalizing {
-        true if it.lacks(version) => {
+        true if it.lacks(version) || it.is_router_behind(version) => {
             let waiting = || format!("has not recorded version {} yet", version.required);
             Some(it.obstacle(version.required).unwrap_or_else(waiting))
         }
@@ -147,10 +154,10 @@ pub(crate) fn finalize(view: &ClusterView<'_>) -> Result<Option<VersionState>, S
     }
 }
 
-/// Returns a member or store that has not reported to this leader. Only its report can show that
-/// there is nothing to finalize.
+/// Returns a process that has not reported to this leader. Only its report can show that there is
+/// nothing to finalize.
 pub(crate) fn unreported(view: &ClusterView<'_>) -> Option<String> {
-    let silent = participants(view).find(|it| it.has_data() && it.report.is_none())?;
+    let silent = participants(view).find(|it| it.report.is_none())?;
     Some(format!("{} {}", silent.role, silent.name))
 }
 
@@ -266,8 +273,7 @@ mod tests {
                 reports[i] = report;
                 let mixed = cluster(BEFORE, reports);
                 assert_eq!(blocked(&mixed), [i]);
-                let is_unreported = report.is_none() && i < 3;
-                assert_eq!(unreported(&mixed.view()).is_some(), is_unreported);
+                assert_eq!(unreported(&mixed.view()).is_some(), report.is_none());
                 assert!(finalize(&mixed.view()).is_err());
             }
         }
@@ -286,7 +292,7 @@ mod tests {
     fn each_step_waits_for_every_member_and_store() {
         for (version, earlier, next) in [(FENCING, BEFORE, Some(AFTER)), (AFTER, FENCING, None)] {
             let mut synced = [Some((NEW, version)); 4];
-            synced[3] = Some((NEW, BEFORE));
+            synced[3] = Some((NEW, VersionState::at(version.active)));
             let done = cluster(version, synced);
             assert_eq!(next_state(&done.view(), NEW_BINARY), next);
             assert_eq!(status(&done.view()).finalizing_to.is_some(), next.is_some());
@@ -306,6 +312,19 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn finalizing_ends_once_running_routers_use_the_version() {
+        let mut reports = [Some((NEW, AFTER)); 4];
+        reports[3] = Some((NEW, FENCING));
+        let mut cluster = cluster(AFTER, reports);
+        assert_eq!(status(&cluster.view()).state, UpgradeState::Finalizing);
+        assert_eq!(blocked(&cluster), [3]);
+
+        // The router is down.
+        cluster.now += 3_600_000;
+        assert_eq!(status(&cluster.view()).state, UpgradeState::Current);
     }
 
     #[test]

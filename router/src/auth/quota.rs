@@ -213,7 +213,10 @@ impl QuotaGuard {
 
     /// Counts each of the request's `operations` as a request. Admission has counted the first.
     pub(crate) fn charge_operations(&self, operations: usize) {
-        self.0.lock().requests.level -= operations.saturating_sub(1) as f64;
+        // Refill first, or the time that the body took to arrive would cancel the debt.
+        let mut usage = self.0.lock();
+        usage.requests.refill(clock::now());
+        usage.requests.level -= operations.saturating_sub(1) as f64;
     }
 
     /// Returns the most bytes that a stream should send at once, to keep its pauses short.
@@ -271,6 +274,17 @@ mod tests {
         let later = start + Duration::from_secs(100);
         assert!(usage.begin(later).is_ok() && usage.begin(later).is_ok());
         assert!(usage.begin(later).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_upload_saves_no_requests_beyond_the_burst() {
+        let guard = QuotaGuard(Arc::new(Mutex::new(usage_with(RateLimits {
+            requests_per_second: 2,
+            ..RateLimits::default()
+        }))));
+        clock::sleep(Duration::from_secs(100)).await;
+        guard.charge_operations(100);
+        assert!(guard.charge_request().is_err());
     }
 
     /// Returns rules in which user 1 has these limits, and its token 1 allows one request at once.

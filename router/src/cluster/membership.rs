@@ -219,6 +219,10 @@ impl Membership {
             *is_registered |= result.is_ok();
 
             let delay = match result {
+                // Finalizing an upgrade waits for the report of the new version.
+                Ok(()) if heartbeat.versions.synced != self.placement.versions().state() => {
+                    Duration::ZERO
+                }
                 Ok(()) if heartbeat.not_ready.is_none() => HEARTBEAT_INTERVAL,
                 Ok(()) | Err(Error::DeadlineExceeded { .. }) => NOT_READY_INTERVAL,
                 Err(error) => {

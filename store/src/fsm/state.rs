@@ -38,9 +38,10 @@ pub struct RangeState {
     pub descriptor: Arc<Descriptor>,
     /// The highest revision of any applied entry.
     pub last_revision: Revision,
-    /// Approximate size of keys and records, in bytes.
+    /// Size of keys and records, in bytes. It is an estimate from a split until the next recount
+    /// (`worker::recount`).
     pub size_bytes: u64,
-    /// Approximate number of keys.
+    /// Number of keys. A split estimates it too.
     pub keys: u64,
     /// Outcomes of recent writes, for deduplicating router retries.
     pub sessions: SessionTable,

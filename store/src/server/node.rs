@@ -53,7 +53,7 @@ use crate::lifecycle::{startup, unsafe_recovery};
 use crate::sequencer::Sequencer;
 use crate::storage::engine;
 use crate::storage::engine::Engine;
-use crate::worker::{consistency_check, expiry, history_gc, lost_leases, reclaim, tick};
+use crate::worker::{consistency_check, expiry, history_gc, lost_leases, reclaim, recount, tick};
 use crate::{hibernate, lifecycle};
 
 /// Failure to start a store.
@@ -348,6 +348,7 @@ impl Store {
         self.spawn(history_gc::run);
         self.spawn(lost_leases::run);
         self.spawn(reclaim::run);
+        self.spawn(recount::run);
 
         self.spawn(|host, stop| async move {
             let peers = || host.ctx.addresses.peers_of(host.ctx.store);

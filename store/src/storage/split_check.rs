@@ -40,9 +40,8 @@ impl SplitPoint {
     /// Estimates the right range's `(bytes, keys)`, given the current totals of the whole range.
     ///
     /// Writes continue during the scan and their side is unknown, so they are attributed in
-    /// proportion to the scanned data. If the left range got all of them, its size could
-    /// permanently exceed the split threshold regardless of its contents, and it would be split
-    /// down to a single key.
+    /// proportion to the scanned data. If the left range got all of them, its size could exceed the
+    /// split threshold regardless of its contents until `worker::recount` corrects it.
     pub(crate) fn estimate_right(&self, size_bytes: u64, keys: u64) -> (u64, u64) {
         (
             share(size_bytes, self.left_size, self.right_size),

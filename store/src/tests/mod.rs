@@ -21,6 +21,7 @@ mod mutations;
 mod overload;
 mod process;
 mod reads;
+mod recount;
 mod restart;
 mod rollback;
 mod scan_cursors;

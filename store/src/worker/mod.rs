@@ -1,9 +1,10 @@
-//! Background jobs: the store tick, space reclamation, history GC, expiry, lost leases and
-//! consistency checks.
+//! Background jobs: the store tick, space reclamation, history GC, expiry, lost leases, recounts
+//! and consistency checks.
 
 pub(crate) mod consistency_check;
 pub(crate) mod expiry;
 pub(crate) mod history_gc;
 pub(crate) mod lost_leases;
 pub(crate) mod reclaim;
+pub(crate) mod recount;
 pub(crate) mod tick;

@@ -279,12 +279,12 @@ async fn write(
     key: Key,
     mutation: Mutation,
 ) -> Result<WriteOutcome, Problem> {
-    let idempotency_key = idempotency::key(ctx)?;
+    let mut idempotency_key = idempotency::key(ctx)?;
     ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
     let sender = &ctx.service.sender;
     let deadline = clock::now() + DEFAULT_DEADLINE;
     if matches!(mutation, Mutation::Put { .. }) {
-        ctx.admit_put(&key, idempotency_key.as_ref(), deadline)
+        ctx.admit_put(&key, idempotency_key.as_mut(), deadline)
             .await?;
     }
     let mut write =

@@ -39,7 +39,7 @@ impl Requester {
     pub(crate) async fn admit_put(
         &self,
         key: &Key,
-        idempotency_key: Option<&IdempotencyKey>,
+        idempotency_key: Option<&mut IdempotencyKey>,
         deadline: Instant,
     ) -> Result<(), Problem> {
         match (self.check_quota(key), idempotency_key) {
@@ -51,12 +51,12 @@ impl Requester {
         }
     }
 
-    /// Fails with `exceeded`, unless the range has seen `idempotency_key` for `key`. The write then
-    /// gets its recorded outcome and changes nothing, so the caller can send it.
+    /// Fails with `exceeded`, unless the range has seen `idempotency_key` for `key`. Then
+    /// changes it so that the write, which the caller sends, can only get a recorded outcome.
     pub(crate) async fn admit_retry(
         &self,
         key: &Key,
-        idempotency_key: &IdempotencyKey,
+        idempotency_key: &mut IdempotencyKey,
         exceeded: Problem,
         deadline: Instant,
     ) -> Result<(), Problem> {
@@ -83,7 +83,11 @@ impl Requester {
             return Err(exceeded);
         };
         match error.failure {
-            AttemptFailure::IdempotencyKeyReused => Ok(()),
+            AttemptFailure::IdempotencyKeyReused => {
+                // The record may expire before the write arrives, and a client can arrange that.
+                idempotency_key.window_ms = 0;
+                Ok(())
+            }
             AttemptFailure::TxnAborted { .. } | AttemptFailure::IdempotencyTableFull => {
                 Err(exceeded)
             }

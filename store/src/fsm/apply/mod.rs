@@ -159,6 +159,16 @@ pub(crate) fn apply_with_changes(
             effects: vec![ApplyEffect::ConsistencyCheck(*check_id, *history_from)],
             ..CommandResult::ConsistencyCheck.into()
         }),
+        Command::CorrectSize(correction) => {
+            // A frozen range must not change, because its replicas are merged at different indexes.
+            let is_valid = state.merge == MergeState::Normal
+                && state.descriptor.epoch.bounds == correction.bounds;
+            if is_valid {
+                state.size_bytes = state.size_bytes.saturating_add_signed(correction.bytes);
+                state.keys = state.keys.saturating_add_signed(correction.keys);
+            }
+            Ok(CommandResult::CorrectSize(is_valid).into())
+        }
     }
 }
 

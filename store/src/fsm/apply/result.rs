@@ -88,6 +88,8 @@ pub enum CommandResult {
     Leases(bool),
     /// The result of a consistency check command, which changes nothing. Encoded as `()`.
     ConsistencyCheck,
+    /// The result of a size correction: true if it was applied.
+    CorrectSize(bool),
 }
 
 impl CommandResult {
@@ -105,7 +107,7 @@ impl CommandResult {
             Self::Writes(results) => proto::encode(results),
             Self::Split(result) => proto::encode(result),
             Self::Sequencer(result) => proto::encode(result),
-            Self::Leases(result) => proto::encode(result),
+            Self::Leases(result) | Self::CorrectSize(result) => proto::encode(result),
             Self::Merge(result) => proto::encode(result),
             Self::ConsistencyCheck => proto::encode(&()),
         }

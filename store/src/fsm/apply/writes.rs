@@ -13,6 +13,7 @@ use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_raft::types::LogId;
 
 use super::record_buffer::{ChangeOrder, RecordBuffer};
@@ -238,6 +239,11 @@ impl ApplyContext<'_> {
                 return Ok(Err(kv::Error::IdempotencyKeyReused));
             }
             IdempotencyAdmission::Full => {
+                return Ok(Err(kv::Error::IdempotencyTableFull));
+            }
+            IdempotencyAdmission::New
+                if idempotency_key.window_ms == 0 && state.version >= ClusterVersion::V0_4 =>
+            {
                 return Ok(Err(kv::Error::IdempotencyTableFull));
             }
             IdempotencyAdmission::New => {}

@@ -73,6 +73,19 @@ pub enum Command {
         /// The oldest revision whose history is compared.
         history_from: Revision,
     },
+    /// Corrects the range's size and key count. Since 0.4.
+    CorrectSize(SizeCorrection),
+}
+
+/// The amounts by which a range's records exceed its recorded size and key count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SizeCorrection {
+    /// The bounds version that was scanned. The command is rejected on a mismatch.
+    pub bounds: u64,
+    /// The bytes to add.
+    pub bytes: i64,
+    /// The keys to add.
+    pub keys: i64,
 }
 
 /// The revisions of a batch of writes, and the conditions under which they are valid.

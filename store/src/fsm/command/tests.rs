@@ -239,6 +239,13 @@ fn any_command() -> impl Strategy<Value = Command> {
             check_id,
             history_from: Revision(from)
         }),
+        any::<(u64, i64, i64)>().prop_map(|(bounds, bytes, keys)| {
+            Command::CorrectSize(SizeCorrection {
+                bounds,
+                bytes,
+                keys,
+            })
+        }),
         any::<[u64; 4]>().prop_map(|[bounds, membership, source, frozen]| {
             let source = RangeId(source);
             Command::CommitMerge(CommitMerge {

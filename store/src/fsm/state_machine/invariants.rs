@@ -38,6 +38,7 @@ pub(super) fn check_transition(before: &AppliedState, after: &RangeState, log_id
         debug_assert_eq!(old.span, new.span);
         debug_assert_eq!(before.version, Some(after.version));
         debug_assert_eq!(before.last_revision, after.last_revision);
+        debug_assert_eq!(before.size_bytes, after.size_bytes);
         debug_assert_eq!(&before.locks, after.transactions.locks());
     }
     if matches!(before.merge, MergeState::Yielded { .. }) {

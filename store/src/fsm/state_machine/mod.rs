@@ -388,7 +388,7 @@ impl RangeStateMachine {
         Ok(applied.result)
     }
 
-    /// Applies an admin command: a split, a merge command or a consistency check.
+    /// Applies an admin command, such as a split, a merge command or a consistency check.
     async fn apply_command(
         &mut self,
         log_id: LogId,

@@ -203,9 +203,9 @@ impl BatchExecutor<'_> {
         // recorded result of each.
         let sender = &self.ctx.service.sender;
         let batch_key = self.idempotency_key.as_ref();
-        let own_key = batch_key.map(|it| idempotency::for_operation(it, index));
+        let mut own_key = batch_key.map(|it| idempotency::for_operation(it, index));
         if matches!(mutation, Mutation::Put { .. }) {
-            let admitted = self.ctx.admit_put(&key, own_key.as_ref(), self.deadline);
+            let admitted = self.ctx.admit_put(&key, own_key.as_mut(), self.deadline);
             admitted.await?;
         }
         let mut write =

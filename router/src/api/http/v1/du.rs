@@ -1,9 +1,5 @@
 //! `GET /v1/du`: keys and bytes by child prefix, largest first.
 
-use std::time::Duration;
-
-use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::router::HEARTBEAT_INTERVAL;
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::du::{Breakdown, MAX_CHILDREN, Usage};
 use holdfast_common::types::version::{ClusterVersion, VersionCell};
@@ -27,7 +23,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let deadline = ctx.started + query.timeout()?;
     ctx.authorize_span(AccessAction::Read, scan::parse_span(&query)?.as_ref())?;
     let _permit = ctx.reserve_scan()?;
-    check_version(ctx.service.membership.placement.versions(), deadline).await?;
+    check_version(ctx.service.membership.placement.versions())?;
 
     let sender = &ctx.service.sender;
     let snapshot = sender.resolve_snapshot(ReadPoint::Latest, deadline).await?;
@@ -42,27 +38,20 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     Ok(kv::value_body(ctx, json.into())?.respond(JSON))
 }
 
-/// Fails unless all stores support the request. Finalizing does not wait for routers, so this waits
-/// for the next heartbeat before it fails.
-async fn check_version(versions: &VersionCell, deadline: Instant) -> Result<(), Problem> {
-    let deadline = deadline.min(clock::now() + 2 * HEARTBEAT_INTERVAL);
-    while versions.active() < ClusterVersion::V0_4 {
-        if clock::now() >= deadline {
-            return Err(match versions.state() {
-                Some(_) => Problem::new(
-                    ProblemCode::NotImplemented,
-                    "du needs cluster version 0.4; upgrade all processes, and then run \
-                     `holdfast upgrade finalize`",
-                ),
-                None => Problem::new(
-                    ProblemCode::Unavailable,
-                    "the router has not learned the cluster version from the placement driver",
-                ),
-            });
-        }
-        clock::sleep(Duration::from_millis(50)).await;
+/// Fails unless all stores support the request.
+fn check_version(versions: &VersionCell) -> Result<(), Problem> {
+    match versions.state() {
+        Some(state) if state.active >= ClusterVersion::V0_4 => Ok(()),
+        Some(_) => Err(Problem::new(
+            ProblemCode::NotImplemented,
+            "du needs cluster version 0.4; upgrade all processes, and then run \
+             `holdfast upgrade finalize`",
+        )),
+        None => Err(Problem::new(
+            ProblemCode::Unavailable,
+            "the router has not learned the cluster version from the placement driver",
+        )),
     }
-    Ok(())
 }
 
 fn to_json(breakdown: &Breakdown) -> Vec<u8> {
@@ -89,21 +78,21 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn request_is_rejected_until_the_upgrade_is_finalized() {
+    #[test]
+    fn request_is_rejected_until_the_upgrade_is_finalized() {
         let versions = VersionCell::new(SupportedVersions::BINARY);
-        let check = || check_version(&versions, clock::now());
+        let check = || check_version(&versions);
         let raise = |active| {
             let required = ClusterVersion::V0_4;
             versions.raise(VersionState { active, required });
         };
-        assert_eq!(check().await.unwrap_err().code, ProblemCode::Unavailable);
+        assert_eq!(check().unwrap_err().code, ProblemCode::Unavailable);
 
         raise(ClusterVersion::V0_3);
-        let detail = check().await.unwrap_err().detail;
+        let detail = check().unwrap_err().detail;
         assert!(detail.contains("`holdfast upgrade finalize`"), "{detail}");
 
         raise(ClusterVersion::V0_4);
-        assert_eq!(check().await, Ok(()));
+        assert_eq!(check(), Ok(()));
     }
 }

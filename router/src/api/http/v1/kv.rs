@@ -145,7 +145,7 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     let query = Query::parse(head.uri.query(), &PUT_PARAMETERS)?;
     let ttl_ms = query.number_in("ttl", 1..=MAX_TTL_SECONDS)?.unwrap_or(0) * 1_000;
     let timeout = query.timeout()?;
-    let idempotency_key = idempotency::key(ctx)?;
+    let mut idempotency_key = idempotency::key(ctx)?;
     let explain_requested = query.flag("explain")?;
     let lease = LeaseId(query.number_in("lease", 1..=u64::MAX)?.unwrap_or(0));
     if lease.is_some() && ttl_ms != 0 {
@@ -164,7 +164,7 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
         ctx.authorize_attachments([(lease, &key)], clock::now() + timeout)
             .await?;
     }
-    ctx.admit_put(&key, idempotency_key.as_ref(), clock::now() + timeout)
+    ctx.admit_put(&key, idempotency_key.as_mut(), clock::now() + timeout)
         .await?;
 
     let mutation = Mutation::Put {

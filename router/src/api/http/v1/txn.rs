@@ -50,7 +50,7 @@ pub(crate) struct TxnRequest {
 /// Handles a transaction request.
 pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let timeout = Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
-    let idempotency_key = idempotency::key(ctx)?;
+    let mut idempotency_key = idempotency::key(ctx)?;
     let (request, reservation): (TxnRequest, _) = operations::read_json_body(ctx).await?;
     let longest = request
         .conditions
@@ -90,7 +90,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let puts = txn.actions().map(|it| (it.kind.lease(), &it.key));
     ctx.authorize_attachments(puts, deadline).await?;
     let conditions = txn.conditions.len();
-    let blocked = apply_quotas(ctx, &mut txn, idempotency_key.as_ref(), deadline).await?;
+    let blocked = apply_quotas(ctx, &mut txn, idempotency_key.as_mut(), deadline).await?;
     let txn_result = run(ctx, &txn, idempotency_key, deadline, reservation).await?;
     if let Some((_, exceeded)) = blocked.filter(|(branch, _)| *branch == txn_result.succeeded) {
         return Err(exceeded);
@@ -118,7 +118,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
 async fn apply_quotas(
     ctx: &RequestContext<'_>,
     txn: &mut Txn,
-    idempotency_key: Option<&IdempotencyKey>,
+    idempotency_key: Option<&mut IdempotencyKey>,
     deadline: Instant,
 ) -> Result<Option<(bool, Problem)>, Problem> {
     let has_conditions = !txn.conditions.is_empty();

@@ -9,7 +9,7 @@ use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 
 use super::*;
-use crate::fsm::command::{BatchHeader, Write};
+use crate::fsm::command::{BatchHeader, SizeCorrection, Write};
 use crate::fsm::sessions::SessionTable;
 use crate::fsm::transactions::TxnTable;
 use crate::storage::record_index::{EXPIRY_INDEX, keys_for_row};
@@ -579,4 +579,34 @@ fn wall_clock_does_not_end_an_idempotency_window() {
     let first = send(5, 1_000);
     assert_eq!(send(9_000_000, 1_099), first);
     assert_ne!(send(6, 1_100), first);
+}
+
+#[test]
+fn write_without_a_window_only_repeats_an_outcome() {
+    let mut range = TestRange::new(Span::everything());
+    range.state.version = ClusterVersion::V0_4;
+    let write = |window_ms| txns::idempotent("id", window_ms, put("a", "1"));
+    let first = range.write(5, write(100));
+    assert!(first.is_ok());
+    assert_eq!(range.write(104, write(0)), first);
+    let expired = range.write(105, write(0));
+    assert_eq!(expired, Err(kv::Error::IdempotencyTableFull));
+}
+
+#[test]
+fn size_correction_needs_the_scanned_bounds_and_an_unfrozen_range() {
+    let mut range = TestRange::new(Span::new("a", "z").unwrap());
+    (range.state.size_bytes, range.state.keys) = (100, 10);
+    let correct = |range: &mut TestRange, bounds| {
+        range.apply(&Command::CorrectSize(SizeCorrection {
+            bounds,
+            bytes: -30,
+            keys: 2,
+        }));
+        (range.state.size_bytes, range.state.keys)
+    };
+    assert_eq!(correct(&mut range, 2), (100, 10));
+    assert_eq!(correct(&mut range, 3), (70, 12));
+    range.state.merge = MergeState::Frozen { freeze_index: 1 };
+    assert_eq!(correct(&mut range, 3), (70, 12));
 }

@@ -1,0 +1,89 @@
+//! Tests that sizes become exact again after a split has divided them wrongly.
+
+use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::version::{ClusterVersion, VersionState};
+
+use super::merge::merge;
+use super::split::RIGHT;
+use super::{Cluster, FIRST, eventually, key, replica};
+use crate::fsm::apply::SplitResult;
+use crate::fsm::command::{Command, Split};
+use crate::storage::split_check;
+
+impl Cluster {
+    /// Splits the first range at `m`, and attributes all of its data to the right half.
+    async fn split_with_wrong_estimate(&self, right: RangeId) {
+        let leader = self.await_leader(FIRST).await;
+        let parent = self.store(leader).host.replica(FIRST).unwrap().descriptor();
+        let replicas = (1..=3).map(|store| (StoreId(store as u64), replica(right, store)));
+        let split = Command::Split(Split {
+            bounds: parent.unwrap().epoch.bounds,
+            at: key("m"),
+            right,
+            replicas: replicas.collect(),
+            right_size: u64::MAX,
+            right_keys: u64::MAX,
+        });
+
+        // A repeated split is rejected, because its bounds are stale.
+        eventually("the split", || async {
+            let leader = self.store(self.leader(FIRST)?).host.replica(FIRST)?;
+            let proposed = leader.propose_in_term::<SplitResult>(leader.term(), &split, || {});
+            proposed.await.is_ok().then_some(())
+        })
+        .await;
+        self.await_leader(right).await;
+    }
+
+    /// Waits until every running replica of `range` has `keys` keys, and the size of its records.
+    async fn await_exact_size(&self, range: RangeId, keys: u64) {
+        for (_, store) in self.running() {
+            eventually("an exact size", || async {
+                let state = store.host.replica(range)?.shared.get();
+                let span = state.descriptor?.span.clone();
+                let engine = &store.host.ctx.engine;
+                let scanned = engine.read(move |view| split_check::span_size(view, &span));
+                let scanned = scanned.await.unwrap();
+                (state.keys == keys && scanned == (state.size_bytes, keys)).then_some(())
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn sizes_become_exact_after_an_upgrade_and_after_each_split() {
+    let mut cluster = Cluster::with_first_range(3).await;
+    for (name, length) in [("a", 10), ("b", 5_000), ("c", 0), ("z", 100)] {
+        cluster.write(name, &"v".repeat(length)).await;
+    }
+    cluster.split_with_wrong_estimate(RIGHT).await;
+    cluster.write("d", "after the split").await;
+
+    // The leader of the split remembers nothing, and version 0.3 has corrected nothing.
+    let leader = cluster.await_leader(FIRST).await;
+    cluster.stop(leader).await;
+    cluster.start(leader).await;
+    cluster.write("y", "after the restart").await;
+    let leader = cluster.await_leader(RIGHT).await;
+    let right = cluster.store(leader).host.replica(RIGHT).unwrap();
+    assert!(right.shared.get().keys >= 4);
+    drop(right);
+
+    for (_, store) in cluster.running() {
+        let finalized = VersionState::at(ClusterVersion::V0_4);
+        store.host.ctx.versions.raise(finalized);
+    }
+    cluster.await_exact_size(FIRST, 4).await;
+    cluster.await_exact_size(RIGHT, 2).await;
+
+    cluster.step_on_leader(RIGHT, merge(2)).await;
+    cluster.await_one_range().await;
+    cluster.await_exact_size(FIRST, 6).await;
+
+    let right = RangeId(3);
+    cluster.split_with_wrong_estimate(right).await;
+    cluster.await_exact_size(FIRST, 4).await;
+    cluster.await_exact_size(right, 2).await;
+    cluster.stop_all().await;
+}

@@ -1,0 +1,142 @@
+//! Recount: makes the size and key count of each range exact, like CockroachDB's `RecomputeStats`.
+//!
+//! Apply keeps both exact, except that a split divides them by an estimate. So the leader compares
+//! them with the records in one engine snapshot, and proposes the difference. Later writes change
+//! both sides equally, unless a size that is too low stops at zero. The leader therefore repeats
+//! this until it finds no difference, and again after the bounds change.
+//!
+//! Nothing is stored, so a store scans a range once more when it first leads it after a restart.
+//! That covers interrupted recounts and the splits of version 0.3. An exact range is not woken.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_common::env::clock;
+use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_common::types::version::ClusterVersion;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::fsm::command::{Command, SizeCorrection};
+use crate::fsm::range_row::RangeRow;
+use crate::fsm::state::MergeState;
+use crate::host::Host;
+use crate::replica::Replica;
+use crate::storage::engine::{EngineSnapshot, Error};
+use crate::storage::{keys, split_check};
+
+/// Pause between two rounds, and the time after which a round starts no further scan.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Pause after a scan, as a multiple of its duration. Scans thus use at most 5% of one thread.
+const PAUSE_FACTOR: u32 = 20;
+
+/// Limit of that pause, because the duration includes any stall of the engine.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+
+/// Runs until `shutdown`, or until the engine fails.
+pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
+    let mut worker = RecountWorker::default();
+    let rounds = async {
+        loop {
+            clock::sleep(INTERVAL).await;
+            if host.ctx.versions.active() >= ClusterVersion::V0_4
+                && let Err(error) = worker.run_round(&host).await
+            {
+                host.ctx.engine.report_failure(error);
+                return;
+            }
+        }
+    };
+    shutdown.run_until_cancelled(rounds).await;
+    worker.proposals.shutdown().await;
+}
+
+#[derive(Default)]
+struct RecountWorker {
+    /// The bounds version at which each replica was found to be exact.
+    exact: BTreeMap<ReplicaId, u64>,
+    /// The corrections that may still be applied in the terms of their proposers.
+    proposals: JoinSet<ReplicaId>,
+    /// The replicas in `proposals`. Another scan would find the same difference again.
+    busy: BTreeSet<ReplicaId>,
+}
+
+impl RecountWorker {
+    async fn run_round(&mut self, host: &Host) -> Result<(), Error> {
+        while let Some(Ok(replica)) = self.proposals.try_join_next() {
+            self.busy.remove(&replica);
+        }
+        let mut due = Vec::from_iter(host.replicas().iter().cloned());
+        let present = BTreeSet::from_iter(due.iter().map(|replica| replica.id));
+        self.exact.retain(|replica, _| present.contains(replica));
+
+        // Small ranges go first, so that an emptied prefix does not wait for a backlog.
+        due.retain(|replica| self.is_due(replica));
+        due.sort_by_cached_key(|replica| replica.shared.read().size_bytes);
+        let due = Vec::from_iter(due.into_iter().map(|replica| replica.range));
+
+        let end = clock::now() + INTERVAL;
+        for replica in due.into_iter().filter_map(|range| host.replica(range)) {
+            let started = clock::now();
+            if started >= end {
+                break;
+            }
+            self.recount(replica).await?;
+            clock::sleep((PAUSE_FACTOR * started.elapsed()).min(MAX_PAUSE)).await;
+        }
+        Ok(())
+    }
+
+    fn is_due(&self, replica: &Replica) -> bool {
+        replica.descriptor().is_some_and(|range| {
+            self.exact.get(&replica.id) != Some(&range.epoch.bounds)
+                && !range.span.is_system()
+                && !self.busy.contains(&replica.id)
+                && replica.is_leader()
+                && replica.shared.merge_state() == MergeState::Normal
+        })
+    }
+
+    async fn recount(&mut self, replica: Arc<Replica>) -> Result<(), Error> {
+        // The snapshot must include the corrections of all earlier leaders.
+        let (range, term) = (replica.range, replica.leader_status().term);
+        if replica.applied_term() != term {
+            return Ok(());
+        }
+        let engine = &replica.ctx.engine;
+        let Some(correction) = engine.read(move |view| measure(view, range)).await? else {
+            return Ok(());
+        };
+        if (correction.bytes, correction.keys) == (0, 0) {
+            self.exact.insert(replica.id, correction.bounds);
+            return Ok(());
+        }
+
+        // The next scan shows whether the correction was applied.
+        self.busy.insert(replica.id);
+        self.proposals.spawn(async move {
+            let command = Command::CorrectSize(correction);
+            let result = replica.propose_in_term::<bool>(term, &command, || {}).await;
+            tracing::debug!(%range, ?correction, ?result, "proposed a size correction");
+            replica.id
+        });
+        Ok(())
+    }
+}
+
+/// Compares a range's records with its range row, if it has one. Scans the whole range, except for
+/// separate values.
+fn measure(view: &EngineSnapshot, range: RangeId) -> Result<Option<SizeCorrection>, Error> {
+    let Some(row) = view.get(&keys::range_row(range))? else {
+        return Ok(None);
+    };
+    let row = RangeRow::decode(row)?;
+    let (size_bytes, keys) = split_check::span_size(view, &row.span)?;
+    Ok(Some(SizeCorrection {
+        bounds: row.bounds,
+        bytes: size_bytes.wrapping_sub(row.size_bytes).cast_signed(),
+        keys: keys.wrapping_sub(row.keys).cast_signed(),
+    }))
+}
