@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashSet};
 use holdfast_api::range::RangeHealth;
 use holdfast_api::store::StoreState;
 use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
-use holdfast_common::proto::placement::PeerProgress;
+use holdfast_common::proto::placement::{Capacity, PeerProgress};
 use holdfast_common::proto::store_status::{Fitness, StoreStatus};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica};
@@ -25,8 +25,11 @@ use crate::operator::Operator;
 /// Milliseconds on the placement leader's monotonic clock.
 pub type Millis = u64;
 
-/// A store should keep `1 / FREE_SPACE_DIVISOR` of its capacity free.
-pub const FREE_SPACE_DIVISOR: u64 = 20;
+/// Returns the bytes that a store should keep free, so that its replicas can move away before it
+/// rejects puts: 5% of the space that it can use. Other files on its file system do not count.
+pub(crate) fn headroom(capacity: Capacity) -> u64 {
+    (capacity.used.saturating_add(capacity.available) / 20).max(1)
+}
 
 /// The reason for rejecting a request until [`ClusterView::has_all_reports`].
 pub(crate) const AWAITING_HEARTBEATS: &str =
@@ -307,12 +310,25 @@ impl<'a> ClusterView<'a> {
         stores.filter(move |store| self.is_valid_target(store, range))
     }
 
+    /// Like [`Self::candidates`], but lets the replica use a store's [`headroom`].
+    pub(crate) fn last_resorts(&self, range: &Descriptor) -> impl Iterator<Item = &'a StoreRecord> {
+        let needed = self.replica_bytes(range.id).saturating_mul(2);
+        self.state.stores.values().filter(move |store| {
+            let report = self.reports.store(store.id);
+            self.is_eligible(store, range)
+                && report.is_some_and(|it| it.capacity.available > needed)
+        })
+    }
+
     /// Returns true if a store can receive a new replica of `range`.
     pub fn is_valid_target(&self, store: &StoreRecord, range: &Descriptor) -> bool {
+        self.is_eligible(store, range) && self.has_space_for(store.id, range.id)
+    }
+
+    fn is_eligible(&self, store: &StoreRecord, range: &Descriptor) -> bool {
         store.intent == StoreIntent::Active
             && self.store_health(store.id) == StoreHealth::Up
             && range.replica_on(store.id).is_none()
-            && self.has_space_for(store.id, range.id)
             && self.rule(range).is_none_or(|rule| rule.allows(store))
     }
 
@@ -327,13 +343,13 @@ impl<'a> ClusterView<'a> {
         self.can_store(store, self.replica_bytes(range).saturating_mul(2))
     }
 
-    /// Returns true if a store can take `bytes` and keep its reserve of free space.
+    /// Returns true if a store can take `bytes` and keep its [`headroom`].
     pub(crate) fn can_store(&self, store: StoreId, bytes: u64) -> bool {
         let Some(report) = self.reports.store(store) else {
             return false;
         };
-        let reserve = report.capacity.total / FREE_SPACE_DIVISOR;
-        report.capacity.total == 0 || report.capacity.available > reserve.saturating_add(bytes)
+        let needed = headroom(report.capacity).saturating_add(bytes);
+        report.capacity.total == 0 || report.capacity.available > needed
     }
 
     /// Returns true if a store reports no free space. Such a store rejects puts and new replicas.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use holdfast_common::types::ids::StoreId;
 
-use crate::cluster::view::{ClusterView, FREE_SPACE_DIVISOR};
+use crate::cluster::view::{ClusterView, headroom};
 use crate::operator::OperatorStep;
 
 /// Projected disk space of every store that has reported its capacity.
@@ -37,7 +37,7 @@ impl ProjectedSpace {
         let space = reported.map(|(store, report)| {
             let capacity = report.capacity;
             let disk = StoreSpace {
-                reserve: capacity.total / FREE_SPACE_DIVISOR,
+                reserve: headroom(capacity),
                 free: capacity.available,
                 usable: capacity.used.saturating_add(capacity.available),
             };

@@ -9,7 +9,7 @@ use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::selector::{
-    can_remove_voter, count_zone_peers, preference_rank, rank_targets, score_tier,
+    can_remove_voter, count_zone_peers, preference_rank, rank_stores, rank_targets, score_tier,
 };
 use super::{Proposal, StoreScore, limit_proposals};
 use crate::cluster::view::{ClusterView, StoreHealth};
@@ -216,7 +216,11 @@ fn add_voter(
     reason: String,
     view: &ClusterView<'_>,
 ) -> Proposal {
-    let scores = rank_targets(range, replaced, view);
+    let mut scores = rank_targets(range, replaced, view);
+    if scores.is_empty() {
+        // `balance` cannot undo this until another store has space, which is then a better target.
+        scores = rank_stores(view.last_resorts(range), range, replaced, view);
+    }
     let change = match (replaced.map(|it| it.store), choose_target(&scores, view)) {
         (Some(from), Some(to)) => OperatorKind::MoveReplica { from, to },
         (None, Some(to)) => OperatorKind::AddReplica { to },
@@ -402,6 +406,17 @@ mod tests {
             .size_bytes = 600 << 30;
         cluster.heartbeats();
         assert_eq!(changes(&cluster), [None]);
+    }
+
+    #[test]
+    fn headroom_is_used_only_as_a_last_resort() {
+        let mut cluster = MockCluster::new(&["a", "b", "a"]);
+        cluster.stores.range_mut(RangeId(1)).size_bytes = 100 << 30;
+        cluster.stores.usable_bytes.insert(StoreId(2), 205 << 30);
+        cluster.heartbeats();
+        assert_eq!(changes(&cluster), add(3));
+        cluster.replicate(&[3]);
+        assert_eq!(changes(&cluster), add(2));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::{Proposal, StoreScore};
 use crate::cluster::view::{ClusterView, StoreHealth, count_by_store};
-use crate::fsm::state::StoreIntent;
+use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::{Operator, OperatorKind, source};
 
 /// Cost of another replica in the same zone. It exceeds any store's replica count, so zone spread
@@ -31,7 +31,17 @@ pub(super) fn rank_targets(
     leaving: Option<Replica>,
     view: &ClusterView<'_>,
 ) -> Vec<StoreScore> {
-    ranked(view.candidates(range).map(|store| {
+    rank_stores(view.candidates(range), range, leaving, view)
+}
+
+/// Ranks `stores` as [`rank_targets`] does.
+pub(super) fn rank_stores<'a>(
+    stores: impl Iterator<Item = &'a StoreRecord>,
+    range: &Descriptor,
+    leaving: Option<Replica>,
+    view: &ClusterView<'_>,
+) -> Vec<StoreScore> {
+    ranked(stores.map(|store| {
         let zone_peers = count_zone_peers(range, leaving, store.id, view);
         let score = target_score(zone_peers, view.replica_count(store.id));
         let penalty = f64::from(view.is_penalized(store.id)) * PENALTY_COST;

@@ -41,12 +41,12 @@ fn set_free_space(cluster: &mut MockCluster, store: u64, held: u64, free: u64) {
 fn nearly_full_store_sheds_replicas_and_converges() {
     let mut cluster = balanced_cluster(&["a", "a", "a"], &["a"]);
     assert_eq!(replica_counts(&cluster), [18, 18, 18, 18]);
-    set_free_space(&mut cluster, 4, 18, 30 << 30);
+    set_free_space(&mut cluster, 4, 18, 1 << 30);
     run_until_converged(&mut cluster, balance::propose);
     assert_eq!(
         replica_counts(&cluster)[3],
-        16,
-        "5% of the disk is free again"
+        17,
+        "5% of the usable space is free again"
     );
     assert_eq!(
         run_until_converged(&mut cluster, balance::propose),
@@ -61,26 +61,27 @@ fn full_store_sheds_leaders_first_and_gets_none_back() {
     run_until_converged(&mut cluster, balance_leaders::propose);
     let leader_count = leader_counts(&cluster)[3];
     assert!(leader_count >= 5, "{leader_count}");
-    set_free_space(&mut cluster, 4, 18, 0);
-    let mut proposals = balance::propose(&cluster.view());
-    proposals.retain(|proposal| {
-        matches!(
-            proposal.change,
-            Some(OperatorKind::MoveReplica {
-                from: StoreId(4),
-                ..
-            })
-        )
-    });
-    assert_eq!(proposals.len(), 5, "five ranges are 5% of the disk");
-    for proposal in proposals {
+    for held in (14..=18).rev() {
+        set_free_space(&mut cluster, 4, held, 0);
+        let mut proposals = balance::propose(&cluster.view());
+        proposals.retain(|proposal| {
+            matches!(
+                proposal.change,
+                Some(OperatorKind::MoveReplica {
+                    from: StoreId(4),
+                    ..
+                })
+            )
+        });
+        assert_eq!(proposals.len(), 1, "one range is 5% of the usable space");
+        let proposal = proposals.remove(0);
         let leader = cluster.view().leader(proposal.range).unwrap().store;
         assert_eq!(leader, StoreId(4), "{proposal:?}");
         cluster
             .start(proposal.range.0, proposal.change.unwrap())
             .unwrap();
+        cluster.run();
     }
-    cluster.run();
     set_free_space(&mut cluster, 4, 13, 0);
     assert_eq!(leader_counts(&cluster)[3], leader_count - 5);
     run_until_converged(&mut cluster, balance_leaders::propose);
@@ -113,18 +114,27 @@ fn small_disk_gets_equal_share_while_space_lasts() {
     assert_eq!(replica_counts(&cluster), [18, 18, 18, 18]);
     assert_eq!(run_until_converged(&mut cluster, balance::propose), 0);
     // The ranges grow until only the small disk is nearly full.
-    set_range_size(&mut cluster, 9 << 30);
+    set_range_size(&mut cluster, 11 << 30);
     run_until_converged(&mut cluster, balance::propose);
     assert_eq!(
         replica_counts(&cluster)[3],
-        16,
-        "5% of the disk is free again"
+        17,
+        "5% of the usable space is free again"
     );
     assert_eq!(
         run_until_converged(&mut cluster, balance::propose),
         0,
         "no replica moves back"
     );
+}
+
+#[test]
+fn other_files_on_the_disk_do_not_exclude_a_store() {
+    let mut cluster = build_cluster(&["a", "a", "a"], 24, &["a"]);
+    cluster.stores.usable_bytes.insert(StoreId(4), 40 << 30);
+    set_range_size(&mut cluster, 512 << 20);
+    run_until_converged(&mut cluster, balance::propose);
+    assert_eq!(replica_counts(&cluster), [18, 18, 18, 18]);
 }
 
 #[test]
