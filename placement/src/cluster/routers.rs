@@ -76,6 +76,19 @@ impl<'a> ClusterView<'a> {
         addresses.map(|address| (address.as_str(), self.router_state(address)))
     }
 
+    /// Returns the incarnation of a down router whose server has left the cluster. Removing a
+    /// server removes its router, but another heartbeat registers the router again.
+    pub(crate) fn router_of_removed_server(&self) -> Option<u64> {
+        let state = self.state;
+        let (_, router) = state.routers.iter().find(|(address, router)| {
+            self.router_state(address) == RouterState::Down
+                && state.stores.values().any(|store| store.name == router.name)
+                && state.store_named(&router.name).is_none()
+                && !state.is_server(&router.name)
+        })?;
+        Some(router.incarnation)
+    }
+
     /// Returns the state of the router that is registered at `address`.
     pub(crate) fn router_state(&self, address: &str) -> RouterState<'a> {
         let report = self.reports.routers.get(address);
@@ -93,8 +106,37 @@ impl<'a> ClusterView<'a> {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::types::ids::StoreId;
+
     use super::*;
+    use crate::fsm::state::{RouterRecord, StoreIntent};
     use crate::tests::mock_cluster::{MockCluster, ROUTER};
+
+    #[test]
+    fn down_router_is_dropped_only_if_its_server_has_left() {
+        for (name, is_running, expected) in [
+            ("store-2", false, Some(9)),
+            ("store-2", true, None),
+            ("store-1", false, None),
+            ("router", false, None),
+        ] {
+            let mut cluster = MockCluster::new(&["a", "b"]);
+            cluster.state.stores.get_mut(&StoreId(2)).unwrap().intent = StoreIntent::Removed;
+            let router = RouterRecord {
+                name: name.to_owned(),
+                incarnation: 9,
+            };
+            cluster.state.routers.insert(ROUTER.to_owned(), router);
+            if !is_running {
+                cluster.now += DOWN_AFTER_MS;
+            }
+            assert_eq!(
+                cluster.view().router_of_removed_server(),
+                expected,
+                "{name}"
+            );
+        }
+    }
 
     #[test]
     fn access_change_waits_for_a_router_that_shares_its_address() {

@@ -197,6 +197,11 @@ async fn coordinate(member: &Arc<Member>) {
             if is_due(&mut last_scheduled, schedule_interval) {
                 schedule_interval = schedule(member, &leader).await?;
             }
+            let leftover = member.with_view(&leader, |view| view.router_of_removed_server());
+            if let Some(incarnation) = leftover {
+                let command = Command::RemoveRouter { incarnation };
+                member.group.propose(&command).await?;
+            }
             Ok::<(), Error>(())
         };
         if let Err(error) = round.await {
