@@ -193,11 +193,8 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
     }
 
     fn verify_files(&mut self, database: &Path) {
-        let ssts = self
-            .report
-            .ok_or_record(wal::list_files(database))
-            .unwrap_or_default();
-        for sst in ssts {
+        // Opening the database reports a corrupt manifest or a missing file.
+        for sst in wal::list_files(database).unwrap_or_default() {
             self.report.ssts += 1;
             (self.progress)(&self.report);
             let verified = wal::verify_file(&sst).map_err(|error| match error {

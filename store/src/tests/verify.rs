@@ -124,6 +124,17 @@ async fn damaged_and_unowned_value_rows_are_reported() {
 }
 
 #[tokio::test]
+async fn missing_file_is_reported_once() {
+    let cluster = stopped_store_with_rows(10).await;
+    let data = cluster.members[0].dir.path().join("data");
+    let file = holdfast_lsm::wal::list_files(&data).unwrap().pop().unwrap();
+    std::fs::remove_file(file.path).unwrap();
+    let report = verify_store(&cluster).await;
+    assert_eq!(report.corrupt, 1, "{report:?}");
+    assert!(report.corruptions[0].contains("is missing"), "{report:?}");
+}
+
+#[tokio::test]
 async fn orphan_rows_are_counted() {
     let cluster = stopped_store_with_rows(10).await;
     let dir = cluster.members[0].dir.path();
