@@ -239,7 +239,8 @@ class LimitedCluster(HoldfastCluster):
     def check_replicas(self):
         """Fails unless the cluster is healthy and its replicas agree. Scans read only leaders."""
         # The check takes minutes, and would miss a range that is merged or moved meanwhile.
-        self.cli("config", "set", "schedulers.merge=false", "schedulers.balance=false")
+        schedulers = ["split", "split_by_load", "merge", "balance", "balance_leaders", "hot"]
+        self.cli("config", "set", *(f"schedulers.{name}=false" for name in schedulers))
         wait_for("the last operators", self.has_no_operators)
         wait_for("a healthy cluster", lambda: self.admin("cluster")["health"] == "ok")
         argv = [self.program, "range", "check", "--all"]

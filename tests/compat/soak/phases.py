@@ -17,6 +17,8 @@ BALANCED_SHARE = 0.7
 # A fault can interrupt `server remove`, which is safe to repeat.
 REMOVE_ATTEMPTS = 5
 REPLACED = "kv2"
+# The disk is kept low for this many times the duration of a fault.
+LOW_DISK_FAULTS = 4
 
 
 class Phases:
@@ -64,12 +66,13 @@ class Phases:
 
     def upgrade(self):
         cluster = self.cluster
-        # The faults continue between the restarts, on a cluster of both releases.
         for name in cluster.members:
             with self.without_faults():
                 log(f"upgrading {name}")
                 cluster.restart_with(name, HOLDFAST)
-            self.pause()
+            # The periodic faults could all miss the cluster of both releases.
+            if name in cluster.members[1:3]:
+                self.faults.inject()
         cluster.program = HOLDFAST
 
         with self.without_faults():
@@ -103,6 +106,11 @@ class Phases:
             held = self.wait("its replicas", lambda: cluster.replica_bytes().get(name))
             self.wait(f"{name} to reject puts", rejects_puts)
             log(f"{name} rejects puts")
+
+            # Otherwise, reclamation alone could end the phase within seconds.
+            for _ in range(round(LOW_DISK_FAULTS * self.faults.seconds / POLL_SECONDS)):
+                fill()
+                self.pause()
             self.wait(f"{name} to make room", has_recovered)
         self.wait_for_balance()
 

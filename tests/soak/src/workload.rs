@@ -47,7 +47,7 @@ const LEASE_REUSE: Duration = Duration::from_secs(60);
 /// Concurrent requests of one kind. Further requests wait, which counts toward their latency.
 const MAX_IN_FLIGHT: usize = 1000;
 const LOADING_CLIENTS: usize = 64;
-const DELETING_CLIENTS: usize = 16;
+const DELETING_CLIENTS: usize = 64;
 /// Watchers receive each deleted value, so an unlimited rate would leave them far behind.
 const DELETE_INTERVAL: Duration = Duration::from_millis(2);
 
