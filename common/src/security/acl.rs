@@ -141,6 +141,8 @@ pub enum Principal {
 #[derive(Debug)]
 pub struct Authenticated {
     id: PrincipalId,
+    /// See [`Principal::usage_id`].
+    usage_id: u64,
     proof: Proof,
     /// The name of the user, or else of the certificate.
     name: Arc<str>,
@@ -255,6 +257,12 @@ impl Principal {
     /// Returns the ID to which this principal's state and resources are charged.
     pub fn id(&self) -> PrincipalId {
         self.client().map_or(PrincipalId::Anonymous, |it| it.id)
+    }
+
+    /// Returns the ID under which requests are counted and rate limited. For a certificate that
+    /// names a user, that is the user's ID even while authentication is off.
+    pub fn usage_id(&self) -> Option<u64> {
+        Some(self.client()?.usage_id)
     }
 
     /// Returns the name of the user, or of a certificate that has all rights without being a user.
@@ -440,13 +448,18 @@ impl AccessTable {
     /// # Errors
     /// Returns the reason for rejecting the request.
     pub fn resolve(&self, proof: Proof, now_ms: u64) -> Result<Principal, AccessDenied> {
+        let user_of = |name: &str| {
+            let user = self.rules.users.get(name);
+            user.filter(|_| !name.starts_with(TOKEN_NAME_PREFIX))
+        };
+
         // Find the name of the user, unless the client has all rights without being one.
         let (name, credential) = match &proof {
             Proof::None | Proof::Login(_) if !self.required => return Ok(Principal::Anonymous),
             Proof::None => return Err(AccessDenied::Missing),
-            Proof::AdminCertificate(name) => return Ok(with_all_rights(name, &proof)),
+            Proof::AdminCertificate(name) => return Ok(with_all_rights(name, &proof, None)),
             Proof::ExternalCertificate(name) if !self.rules.auth_required => {
-                return Ok(with_all_rights(name, &proof));
+                return Ok(with_all_rights(name, &proof, user_of(name)));
             }
             Proof::Login(password) => (
                 self.users_by_password
@@ -464,7 +477,9 @@ impl AccessTable {
                     .credentials
                     .get(&Authenticator::Certificate(name.clone()))
                 {
-                    None if !self.required => return Ok(with_all_rights(name, &proof)),
+                    None if !self.required => {
+                        return Ok(with_all_rights(name, &proof, user_of(name)));
+                    }
                     None if name.is_empty() => return Err(AccessDenied::Missing),
                     None if name.starts_with(TOKEN_NAME_PREFIX) => {
                         return Err(AccessDenied::NoGrant);
@@ -492,6 +507,7 @@ impl AccessTable {
                 true => PrincipalId::Admin(user.id),
                 false => PrincipalId::Tenant(user.id),
             },
+            usage_id: user.id,
             name: name.clone(),
             credential: credential.cloned(),
             rights: Mutex::new(rights.clone()),
@@ -518,11 +534,14 @@ impl AccessTable {
     }
 }
 
-/// Returns the principal for a certificate that needs no user. A renewal keeps its ID.
-fn with_all_rights(name: &str, proof: &Proof) -> Principal {
+/// Returns the principal for a certificate that needs no user. A renewal keeps its ID, and so does
+/// the creation of a `user` with its name, because leases and idempotency keys belong to that ID.
+fn with_all_rights(name: &str, proof: &Proof, user: Option<&User>) -> Principal {
     let digest = Sha256::digest(crate::proto::HASH.encode(proof));
+    let id = u64::from_be_bytes(std::array::from_fn(|i| digest[i]));
     Principal::Authenticated(Arc::new(Authenticated {
-        id: PrincipalId::Admin(u64::from_be_bytes(std::array::from_fn(|i| digest[i]))),
+        id: PrincipalId::Admin(id),
+        usage_id: user.map_or(id, |user| user.id),
         proof: proof.clone(),
         name: name.into(),
         credential: None,

@@ -18,7 +18,6 @@ use holdfast_common::security::acl::{AccessDenied, AccessTable, Principal};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::password::PasswordHasher;
 use holdfast_common::security::tls::CertIdentity;
-use holdfast_common::types::principal::PrincipalId;
 use http::{HeaderMap, Uri};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -219,11 +218,9 @@ impl Authorizer {
         let principal = table.authenticate(authorization, identity, clock::wall_ms())?;
         let meter = self.usage.begin(&principal);
         let credential = principal.credential().map(|it| it.id);
-        let quota_guard = match principal.id() {
-            PrincipalId::Tenant(user) | PrincipalId::Admin(user) => {
-                self.quotas.begin(user, credential, clock::now())
-            }
-            PrincipalId::Anonymous => Ok(None),
+        let quota_guard = match principal.usage_id() {
+            Some(user) => self.quotas.begin(user, credential, clock::now()),
+            None => Ok(None),
         };
         let quota_guard = quota_guard.inspect_err(|it| meter.add_throttled(it.retry_after))?;
         Ok((principal, meter, quota_guard))
@@ -284,6 +281,11 @@ impl Authorizer {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::proto::access::RateLimits;
+    use holdfast_common::security::tls::IdentityKind;
+    use holdfast_common::types::ids::ClusterId;
+    use holdfast_common::types::role::Role;
+
     use super::*;
 
     fn rules(auth_required: bool) -> AccessUpdate {
@@ -354,5 +356,34 @@ mod tests {
             strict.admit(None, None).is_err(),
             "credentials are required by configuration"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificate_has_the_limits_of_its_user_while_authentication_is_off() {
+        for (kind, name, is_limited) in [
+            (IdentityKind::External, "writer", true),
+            (IdentityKind::Client, "writer", true),
+            (IdentityKind::External, "other", false),
+            (IdentityKind::Node(Role::Admin), "writer", false),
+        ] {
+            let mut rules = crate::tests::access::rules(1);
+            rules.auth_required = false;
+            rules.users.get_mut("writer").unwrap().limits = Some(RateLimits {
+                requests_per_second: 1,
+                ..RateLimits::default()
+            });
+            let authorizer = Authorizer::new(false, None);
+            authorizer.apply_update(AccessUpdate::Rules(rules));
+
+            let identity = CertIdentity {
+                cluster: ClusterId(7),
+                kind,
+                name: name.into(),
+            };
+            let admit = || authorizer.admit(None, Some(&identity));
+            let (principal, ..) = admit().unwrap();
+            assert_eq!(principal.usage_id() == Some(2), is_limited, "{identity:?}");
+            assert_eq!(admit().is_err(), is_limited, "{identity:?}");
+        }
     }
 }

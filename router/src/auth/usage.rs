@@ -16,7 +16,6 @@ use std::time::Duration;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::security::acl::Principal;
 use holdfast_common::telemetry::scoped::GaugeGuard;
-use holdfast_common::types::principal::PrincipalId;
 use parking_lot::{Mutex, RwLock};
 
 use crate::metrics::METRICS;
@@ -144,11 +143,7 @@ pub(crate) struct Usage {
 impl Usage {
     /// Counts a request of `principal`, and returns the meter for the rest of it.
     pub(crate) fn begin(&self, principal: &Principal) -> Meter {
-        let id = match principal.id() {
-            PrincipalId::Anonymous => None,
-            PrincipalId::Tenant(id) | PrincipalId::Admin(id) => Some(id),
-        };
-        let meter = self.meter(id, principal.name());
+        let meter = self.meter(principal.usage_id(), principal.name());
         meter.add_requests(1);
         meter
     }
