@@ -22,7 +22,7 @@ use http::{HeaderMap, Uri};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-use super::quota::{QuotaExceeded, QuotaGuard, Quotas};
+use super::quota::{QuotaExceeded, QuotaGuard, Quotas, RequestClass};
 use super::revocations::Revocations;
 use super::usage::{Meter, Usage};
 use crate::metrics::METRICS;
@@ -209,6 +209,7 @@ impl Authorizer {
         &self,
         authorization: Option<&str>,
         identity: Option<&CertIdentity>,
+        class: RequestClass,
     ) -> Result<(Principal, Meter, Option<QuotaGuard>), AuthError> {
         if authorization.is_none() && identity.is_none() && self.allows_anonymous() {
             let meter = self.usage.begin(&Principal::Anonymous);
@@ -219,7 +220,7 @@ impl Authorizer {
         let meter = self.usage.begin(&principal);
         let credential = principal.credential().map(|it| it.id);
         let quota_guard = match principal.usage_id() {
-            Some(user) => self.quotas.begin(user, credential, clock::now()),
+            Some(user) => self.quotas.begin(user, credential, class, clock::now()),
             None => Ok(None),
         };
         let quota_guard = quota_guard.inspect_err(|it| meter.add_throttled(it.retry_after))?;
@@ -286,6 +287,7 @@ mod tests {
     use holdfast_common::types::ids::ClusterId;
     use holdfast_common::types::role::Role;
 
+    use super::RequestClass::Normal;
     use super::*;
 
     fn rules(auth_required: bool) -> AccessUpdate {
@@ -298,7 +300,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn requests_are_rejected_while_rules_are_missing_or_stale() {
         let authorizer = Authorizer::new(false, Some(Duration::from_secs(60)));
-        let admit = |header| authorizer.admit(header, None).map(|_| ());
+        let admit = |header| authorizer.admit(header, None, Normal).map(|_| ());
         assert_eq!(admit(None), Err(AuthError::RulesNotLoaded));
         authorizer.apply_update(rules(false));
         assert_eq!(admit(None), Ok(()));
@@ -316,7 +318,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn updates_after_placement_state_loss_are_ignored() {
         let authorizer = Authorizer::new(false, Some(Duration::from_secs(60)));
-        let admit = |header| authorizer.admit(header, None).map(|_| ());
+        let admit = |header| authorizer.admit(header, None, Normal).map(|_| ());
         authorizer.apply_update(rules(true));
         authorizer.apply_update(AccessUpdate::Rules(AccessRules::default()));
         assert_eq!(admit(None), Err(AccessDenied::Missing.into()));
@@ -349,11 +351,11 @@ mod tests {
         let authorizer = Authorizer::new(false, Some(Duration::from_secs(1)));
         authorizer.apply_update(rules(false));
         clock::sleep(Duration::from_secs(3600)).await;
-        assert!(authorizer.admit(None, None).is_ok());
+        assert!(authorizer.admit(None, None, Normal).is_ok());
         let strict = Authorizer::new(true, None);
         strict.apply_update(rules(false));
         assert!(
-            strict.admit(None, None).is_err(),
+            strict.admit(None, None, Normal).is_err(),
             "credentials are required by configuration"
         );
     }
@@ -380,7 +382,7 @@ mod tests {
                 kind,
                 name: name.into(),
             };
-            let admit = || authorizer.admit(None, Some(&identity));
+            let admit = || authorizer.admit(None, Some(&identity), Normal);
             let (principal, ..) = admit().unwrap();
             assert_eq!(principal.usage_id() == Some(2), is_limited, "{identity:?}");
             assert_eq!(admit().is_err(), is_limited, "{identity:?}");

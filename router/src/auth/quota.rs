@@ -29,6 +29,18 @@ pub(crate) struct QuotaExceeded {
     pub retry_after: Duration,
 }
 
+/// The limits that apply to a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestClass {
+    /// Counts toward all limits.
+    Normal,
+    /// Waits for other requests, so it takes no concurrency slot. The waiters for a lock could
+    /// otherwise take all slots, and keep its holder from ever releasing it.
+    Waiting,
+    /// Renews leases. It takes no slot and has its own rate, so other load cannot expire them.
+    KeepAlive,
+}
+
 /// A token bucket that refills at a constant rate. A rate of zero is no limit.
 #[derive(Debug)]
 struct TokenBucket {
@@ -115,12 +127,15 @@ impl QuotaUsage {
                 retry_after: Duration::from_secs(1),
             });
         }
-        self.charge_request(now)?;
+        self.charge(RequestClass::Normal, now)?;
         self.in_flight += 1;
         Ok(())
     }
 
-    fn charge_request(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
+    fn charge(&mut self, class: RequestClass, now: Instant) -> Result<(), QuotaExceeded> {
+        if class == RequestClass::KeepAlive {
+            return self.keep_alives.take_request(now);
+        }
         if self.bytes.refill(now).is_some_and(|level| level <= 0.0) {
             return Err(self.bytes.exceeded("bytes per second"));
         }
@@ -152,6 +167,7 @@ impl Quotas {
         &self,
         user: u64,
         credential: Option<u64>,
+        class: RequestClass,
         now: Instant,
     ) -> Result<Option<QuotaGuard>, QuotaExceeded> {
         let table = self.0.read();
@@ -160,8 +176,11 @@ impl Quotas {
         let Some(usage) = own.or_else(|| table.usage.get(&(user, None))) else {
             return Ok(None);
         };
-        usage.lock().begin(now)?;
-        Ok(Some(QuotaGuard(usage.clone())))
+        match class {
+            RequestClass::Normal => usage.lock().begin(now)?,
+            RequestClass::Waiting | RequestClass::KeepAlive => usage.lock().charge(class, now)?,
+        }
+        Ok(Some(QuotaGuard(usage.clone(), class)))
     }
 
     /// Applies the limits in `rules`, also to requests in flight. Calls must not overlap.
@@ -193,22 +212,17 @@ impl Quotas {
     }
 }
 
-/// An in-flight request of a user. Releases its concurrency slot on drop.
+/// An in-flight request of a user. Releases its concurrency slot, if any, on drop.
 #[derive(Debug)]
-pub(crate) struct QuotaGuard(Arc<Mutex<QuotaUsage>>);
+pub(crate) struct QuotaGuard(Arc<Mutex<QuotaUsage>>, RequestClass);
 
 impl QuotaGuard {
-    /// Charges a further request that shares this concurrency slot.
+    /// Charges a further request of the same stream.
     ///
     /// # Errors
     /// The request or byte rate is exceeded.
     pub(crate) fn charge_request(&self) -> Result<(), QuotaExceeded> {
-        self.0.lock().charge_request(clock::now())
-    }
-
-    /// Like [`Self::charge_request`], for a message of a keep-alive stream.
-    pub(crate) fn charge_keep_alive(&self) -> Result<(), QuotaExceeded> {
-        self.0.lock().keep_alives.take_request(clock::now())
+        self.0.lock().charge(self.1, clock::now())
     }
 
     /// Counts each of the request's `operations` as a request. Admission has counted the first.
@@ -248,13 +262,16 @@ impl QuotaGuard {
 
 impl Drop for QuotaGuard {
     fn drop(&mut self) {
-        let mut usage = self.0.lock();
-        usage.in_flight = usage.in_flight.saturating_sub(1);
+        if self.1 == RequestClass::Normal {
+            let mut usage = self.0.lock();
+            usage.in_flight = usage.in_flight.saturating_sub(1);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::RequestClass::{KeepAlive, Normal, Waiting};
     use super::*;
 
     fn usage_with(limits: RateLimits) -> QuotaUsage {
@@ -278,10 +295,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_upload_saves_no_requests_beyond_the_burst() {
-        let guard = QuotaGuard(Arc::new(Mutex::new(usage_with(RateLimits {
+        let usage = usage_with(RateLimits {
             requests_per_second: 2,
             ..RateLimits::default()
-        }))));
+        });
+        let guard = QuotaGuard(Arc::new(Mutex::new(usage)), Normal);
         clock::sleep(Duration::from_secs(100)).await;
         guard.charge_operations(100);
         assert!(guard.charge_request().is_err());
@@ -299,7 +317,7 @@ mod tests {
     async fn new_limit_applies_to_bytes_of_a_request_in_flight() {
         let (quotas, start) = (Quotas::default(), clock::now());
         quotas.update(&rules(None), start);
-        let stream = quotas.begin(1, None, start).unwrap().unwrap();
+        let stream = quotas.begin(1, None, Normal, start).unwrap().unwrap();
         stream.charge_bytes(1 << 30);
 
         let limited = rules(Some(RateLimits {
@@ -310,12 +328,12 @@ mod tests {
         stream.charge_bytes(1_000);
         // Another change to the rules must not refill the bucket.
         quotas.update(&limited, start);
-        let rejected = quotas.begin(1, Some(1), start).unwrap_err();
+        let rejected = quotas.begin(1, Some(1), Normal, start).unwrap_err();
         assert_eq!(rejected.retry_after.as_secs(), 9);
-        assert!(quotas.begin(2, Some(2), start).is_ok());
+        assert!(quotas.begin(2, Some(2), Normal, start).is_ok());
         assert!(
             quotas
-                .begin(1, None, start + Duration::from_secs(10))
+                .begin(1, None, Normal, start + Duration::from_secs(10))
                 .is_ok()
         );
 
@@ -327,11 +345,31 @@ mod tests {
     async fn limits_of_a_user_replace_those_of_its_credentials() {
         let (quotas, now) = (Quotas::default(), clock::now());
         quotas.update(&rules(None), now);
-        let _in_flight = quotas.begin(1, Some(1), now).unwrap();
-        assert!(quotas.begin(1, Some(1), now).is_err());
-        assert!(quotas.begin(1, None, now).is_ok());
+        let _in_flight = quotas.begin(1, Some(1), Normal, now).unwrap();
+        assert!(quotas.begin(1, Some(1), Normal, now).is_err());
+        assert!(quotas.begin(1, None, Normal, now).is_ok());
 
         quotas.update(&rules(Some(RateLimits::default())), now);
-        assert!(quotas.begin(1, Some(1), now).is_ok());
+        assert!(quotas.begin(1, Some(1), Normal, now).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiters_take_no_slot_and_keep_alives_have_their_own_rate() {
+        let (quotas, now) = (Quotas::default(), clock::now());
+        let limits = RateLimits {
+            requests_per_second: 3,
+            bytes_per_second: 0,
+            concurrent_requests: 1,
+        };
+        quotas.update(&rules(Some(limits)), now);
+        let begin = |class| quotas.begin(1, None, class, now);
+
+        let waiters = [begin(Waiting).unwrap(), begin(Waiting).unwrap()];
+        let _holder = begin(Normal).unwrap();
+        drop(waiters);
+        assert_eq!(begin(Normal).unwrap_err().limit, "concurrent requests");
+        assert_eq!(begin(Waiting).unwrap_err().limit, "requests per second");
+        let admitted = [(); 4].map(|()| begin(KeepAlive).is_ok());
+        assert_eq!(admitted, [true, true, true, false]);
     }
 }

@@ -13,7 +13,7 @@ use super::http_client::TestResponse;
 use super::mock_cluster::Fault;
 use super::*;
 use crate::api::transport::body::Body;
-use crate::auth::quota::Quotas;
+use crate::auth::quota::{Quotas, RequestClass};
 
 const TOKENS: [(&str, Access, &[&str]); 7] = [
     ("admin", Access::ReadWrite, &[""]),
@@ -507,7 +507,10 @@ async fn stream_is_slowed_down_to_the_byte_limit() {
     limited.credentials[0].limits.bytes_per_second = 1_000;
     let (quotas, started) = (Quotas::default(), tokio::time::Instant::now());
     quotas.update(&limited, started);
-    let quota = quotas.begin(1, Some(1), started).unwrap().unwrap();
+    let quota = quotas
+        .begin(1, Some(1), RequestClass::Normal, started)
+        .unwrap()
+        .unwrap();
     let body = Body::stream(futures::stream::iter([Bytes::from(vec![0; 10_000])]));
     let body = body.with_quota(quota, &Default::default());
     let sent = body.collect().await.unwrap().to_bytes();

@@ -198,10 +198,7 @@ impl CallState {
     /// Charges one message of a stream as a request. Waits while the principal is over its rate,
     /// because an error would end all the watches or keep-alives on the stream.
     pub(super) async fn throttle(&self) {
-        let charge = match self.method.op {
-            RequestOp::Lease => QuotaGuard::charge_keep_alive,
-            _ => QuotaGuard::charge_request,
-        };
+        let charge = QuotaGuard::charge_request;
         self.meter.add_requests(1);
         while let Some(Err(exceeded)) = self.quota_guard.as_ref().map(charge) {
             // The limit may be raised during a long wait.

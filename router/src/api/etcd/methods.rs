@@ -17,6 +17,7 @@ use tonic_prost::ProstDecoder;
 
 use super::streams::Frames;
 use super::{Call, auth, cluster, concurrency, kv, lease, snapshot, watch, wire};
+use crate::auth::quota::RequestClass;
 use crate::metrics::{GrpcMethodMetrics, RequestOp};
 
 /// A response message of any type.
@@ -243,6 +244,16 @@ impl Method {
         self.kind == Kind::LongLived
     }
 
+    /// Returns the class of a call for the rate limits. etcd's client libraries wait for a lock
+    /// with a watch.
+    pub(super) fn class(&self) -> RequestClass {
+        match (self.kind, self.op) {
+            (Kind::LongLived, RequestOp::Lease) => RequestClass::KeepAlive,
+            (Kind::LongLived, RequestOp::Lock | RequestOp::Watch) => RequestClass::Waiting,
+            _ => RequestClass::Normal,
+        }
+    }
+
     pub(super) fn is_stream(&self) -> bool {
         matches!(self.handler, Handler::Stream(_))
     }
@@ -299,5 +310,20 @@ mod tests {
                 assert_eq!(method.is_stream(), declared.is_server_streaming(), "{path}");
             }
         }
+    }
+
+    #[test]
+    fn calls_that_wait_for_a_lock_take_no_concurrency_slot() {
+        let class = |route| Method::by_route(route).expect(route).class();
+        for route in [
+            "lock/lock",
+            "election/campaign",
+            "election/observe",
+            "watch",
+        ] {
+            assert_eq!(class(route), RequestClass::Waiting, "{route}");
+        }
+        assert_eq!(class("lease/keepalive"), RequestClass::KeepAlive);
+        assert_eq!(class("lease/grant"), RequestClass::Normal);
     }
 }

@@ -272,7 +272,7 @@ fn admit(
             table.is_ok_and(|it| it.is_open_to(conn_state.identity.as_ref()))
         };
         normalize_token(&mut ctx.head.headers, is_open);
-        ctx.admit(conn_state)?;
+        ctx.admit(conn_state, method.class())?;
     } else if !method.path.starts_with("/grpc.health.") {
         ctx.check_certificate(conn_state)?;
     }

@@ -35,7 +35,7 @@ pub(crate) async fn handle(
     ctx.check_origin()?;
     if !resource.is_public() {
         ctx.timeout = codec::query::requested_timeout(ctx.head.uri.query());
-        ctx.admit(conn_state)?;
+        ctx.admit(conn_state, resource.class())?;
     }
     ctx.check_host()?;
 

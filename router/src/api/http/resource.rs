@@ -7,6 +7,7 @@ use super::v1::{holds, kv, leases};
 use super::{compat, health};
 use crate::api::request::RequestContext;
 use crate::api::transport::body::Body;
+use crate::auth::quota::RequestClass;
 use crate::metrics::RequestOp;
 use crate::problem::Problem;
 
@@ -129,6 +130,14 @@ impl Resource {
                 RequestOp::Other
             }
             Self::Metrics => RequestOp::Other,
+        }
+    }
+
+    /// Returns the class of a request for the rate limits.
+    pub(super) fn class(&self) -> RequestClass {
+        match self {
+            Self::Leases(leases::LeaseRoute::KeepAlive(_)) => RequestClass::KeepAlive,
+            _ => RequestClass::Normal,
         }
     }
 

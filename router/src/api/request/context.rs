@@ -23,7 +23,7 @@ use crate::api::transport::incoming_body::IncomingBody;
 use crate::api::transport::timeout_io::ConnState;
 use crate::api::transport::upload::{BodyReadLimits, ReceivedBody, Upload};
 use crate::auth::authorizer::AuthError;
-use crate::auth::quota::QuotaGuard;
+use crate::auth::quota::{QuotaGuard, RequestClass};
 use crate::auth::usage::Meter;
 use crate::cluster::diagnostics::Recording;
 use crate::cluster::dispatch::{origin, progress};
@@ -125,7 +125,11 @@ impl<'a> RequestContext<'a> {
 
     /// Authenticates the request and applies its quotas. A router that is starting rejects it at
     /// once, so that the client tries another.
-    pub(crate) fn admit(&mut self, conn_state: &ConnState) -> Result<(), Problem> {
+    pub(crate) fn admit(
+        &mut self,
+        conn_state: &ConnState,
+        class: RequestClass,
+    ) -> Result<(), Problem> {
         if self.service.membership.is_starting() {
             let detail =
                 "this router is starting, or cannot reach the placement driver: try another";
@@ -137,7 +141,7 @@ impl<'a> RequestContext<'a> {
         let header = self.head.headers.get(AUTHORIZATION);
         let header = header.map(|value| value.to_str().unwrap_or_default());
         let identity = conn_state.identity.as_ref();
-        let admitted = self.service.authorizer.admit(header, identity);
+        let admitted = self.service.authorizer.admit(header, identity, class);
         if let Some(recording) = &mut self.recording {
             recording.is_authenticated =
                 matches!(admitted, Ok(_) | Err(AuthError::QuotaExceeded(_)));
