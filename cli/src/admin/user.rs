@@ -37,7 +37,7 @@ pub(crate) enum UserCommand {
     Delete(UserArgs),
     /// Set a user's password and end its logins; asks for it, or reads it from standard input
     Passwd(UserArgs),
-    /// Replace the rate limits of a user and of all its tokens; an omitted limit is removed
+    /// Replace a user's rate limits, which override those of its tokens; no flags removes them
     Limit {
         #[command(flatten)]
         user: UserArgs,

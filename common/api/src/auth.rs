@@ -20,7 +20,7 @@ pub struct User {
     pub roles: Vec<String>,
     /// True if it can log in with a password.
     pub has_password: bool,
-    /// Its limits, which replace those of its credentials. Absent if they were never set.
+    /// Its limits, which replace those of its credentials. Absent if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<Limits>,
     /// Its load in the last minute. Only in `GET /v1/users`, and only if it is among the 50

@@ -69,7 +69,7 @@ pub struct SavedUser {
     pub roles: Vec<String>,
     /// Its tokens and its certificate grant.
     pub credentials: Vec<SavedCredential>,
-    /// Its limits. Absent if they were never set.
+    /// Its limits. Absent if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<Limits>,
 }

@@ -134,7 +134,7 @@ pub struct User {
     pub roles: BTreeSet<String>,
     /// The generation of `roles`.
     pub generation: Generation,
-    /// Once set, these apply to all of the user's requests, in place of [`Credential::limits`].
+    /// While set, these apply to all of the user's requests, in place of [`Credential::limits`].
     #[serde(skip)]
     pub limits: Option<RateLimits>,
 }
@@ -292,7 +292,7 @@ pub enum AccessChange {
     RestoreUser(String, User, Vec<Credential>),
     /// Adds revoked certificates.
     RevokeCertificates(RevokedCerts),
-    /// Sets [`User::limits`]. Since 0.4.
+    /// Sets [`User::limits`], or unsets them if all are 0. Since 0.4.
     SetLimits(String, RateLimits),
 }
 

@@ -10,7 +10,7 @@ use std::slice::from_ref;
 use holdfast_common::proto;
 use holdfast_common::proto::access::{
     Access, AccessChange, AccessError, AccessRole, AccessRules, Authenticator, Credential,
-    Generation, Permission, ROOT, TOKEN_NAME_PREFIX, User,
+    Generation, Permission, ROOT, RateLimits, TOKEN_NAME_PREFIX, User,
 };
 use holdfast_common::security::redact::without_secrets;
 use holdfast_common::types::limits::MAX_KEY_BYTES;
@@ -174,7 +174,9 @@ impl AccessControl {
                 user.password = password.filter(|_| !user.no_password);
                 renew(user, now);
             }
-            AccessChange::SetLimits(name, limits) => self.user(&name)?.limits = Some(limits),
+            AccessChange::SetLimits(name, limits) => {
+                self.user(&name)?.limits = (limits != RateLimits::default()).then_some(limits);
+            }
             AccessChange::GrantRole(name, role) => self.grant_role(&name, role)?,
             AccessChange::RevokeRole(name, role) => {
                 protect_root(name == ROOT && role == ROOT)?;
@@ -585,6 +587,20 @@ pub(crate) mod tests {
                 (access.rules.users.len(), access.rules.roles.len()),
                 expected
             );
+        }
+    }
+
+    #[test]
+    fn limits_that_are_all_zero_are_unset() {
+        let mut access = AccessControl::default();
+        apply(&mut access, AccessChange::AddUser("u".into(), None, false)).unwrap();
+        let limited = RateLimits {
+            requests_per_second: 1,
+            ..RateLimits::default()
+        };
+        for (limits, expected) in [(limited, Some(limited)), (RateLimits::default(), None)] {
+            apply(&mut access, AccessChange::SetLimits("u".into(), limits)).unwrap();
+            assert_eq!(access.rules.users["u"].limits, expected);
         }
     }
 

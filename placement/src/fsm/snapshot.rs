@@ -344,7 +344,8 @@ mod tests {
         assert_eq!(layout(&snapshot), 3);
 
         let state = &mut snapshot.state;
-        let limit = SetLimits("u".into(), Default::default());
+        let limits = serde_json::from_str(r#"{"requests_per_second": 1}"#).unwrap();
+        let limit = SetLimits("u".into(), limits);
         state.access.apply(&limit, (1, 2)).unwrap();
         let spec = serde_json::from_str(r#"{"prefix": "a", "max_bytes": 9}"#).unwrap();
         state.rules.set(Rule::new("a", spec).unwrap()).unwrap();

@@ -349,8 +349,14 @@ mod tests {
         assert!(quotas.begin(1, Some(1), Normal, now).is_err());
         assert!(quotas.begin(1, None, Normal, now).is_ok());
 
-        quotas.update(&rules(Some(RateLimits::default())), now);
+        let limits = RateLimits {
+            requests_per_second: 9,
+            ..RateLimits::default()
+        };
+        quotas.update(&rules(Some(limits)), now);
         assert!(quotas.begin(1, Some(1), Normal, now).is_ok());
+        quotas.update(&rules(None), now);
+        assert!(quotas.begin(1, Some(1), Normal, now).is_err());
     }
 
     #[tokio::test(start_paused = true)]
