@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum RuleCommand {
     /// List placement rules and their status
     Ls(AdminArgs),
-    /// Create or replace a placement rule, and wait until it is satisfied
+    /// Set a rule's placement, its quota or both, and wait until it is satisfied
     Set(SetArgs),
     /// Delete a placement rule
     Delete {
@@ -70,7 +70,7 @@ struct RuleArgs {
     /// Labels of the leader's store, most preferred first [default: the leader_preference setting]
     #[arg(long, value_name = "LABELS", value_delimiter = ',')]
     leader_preference: Vec<String>,
-    /// Quota on the live keys and values under the prefix, before replication, such as 10GiB
+    /// Quota on the live keys and values, before replication, such as 10GiB; 0 removes it
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| Unit::Bytes.parse::<u64>(text))]
     max_bytes: Option<u64>,
 }
@@ -95,6 +95,31 @@ impl RuleArgs {
     }
 }
 
+/// Returns the rule that results from the flags in `given`. Placement and quota are independent, so
+/// setting one keeps the other from the `existing` rule, if that has the same prefix.
+fn merge(given: RuleSpec, existing: Option<RuleSpec>) -> CliResult<RuleSpec> {
+    let has_placement = |it: &RuleSpec| {
+        let labels = [&it.require, &it.forbid, &it.leader_preference];
+        it.replicas.is_some() || labels.iter().any(|list| !list.is_empty())
+    };
+    let existing =
+        existing.filter(|it| it.prefix == given.prefix && it.prefix_base64 == given.prefix_base64);
+    let Some(max_bytes) = given.max_bytes else {
+        let max_bytes = existing.and_then(|it| it.max_bytes);
+        return Ok(RuleSpec { max_bytes, ..given });
+    };
+
+    let mut spec = existing.filter(|_| !has_placement(&given)).unwrap_or(given);
+    spec.max_bytes = (max_bytes > 0).then_some(max_bytes);
+    // Unlike a rule with only a quota, an empty rule overrides the placement of shorter prefixes.
+    if max_bytes == 0 && !has_placement(&spec) {
+        return Err(CliError::usage(
+            "--max-bytes 0 would leave the rule empty: use `holdfast rule delete`",
+        ));
+    }
+    Ok(spec)
+}
+
 /// Runs a rule command.
 pub(crate) async fn run(command: RuleCommand) -> CliResult {
     match command {
@@ -109,7 +134,10 @@ pub(crate) async fn run(command: RuleCommand) -> CliResult {
 
 async fn set(args: SetArgs) -> CliResult {
     let api = args.change.admin.api()?;
-    let spec = args.rule.to_spec()?;
+    let given = args.rule.to_spec()?;
+    let rules = api.rules().await?;
+    let existing = rules.into_iter().find(|rule| rule.name == args.name);
+    let spec = merge(given, existing.map(|rule| rule.spec))?;
     if spec.max_bytes.is_some() {
         require_0_4(&api, "storage quotas").await?;
     }
@@ -178,4 +206,34 @@ fn row(Rule { name, spec, status }: &Rule) -> Vec<String> {
         status.pending_ranges,
         status.state
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placement_and_quota_are_set_independently() {
+        let spec = |prefix: &str, (replicas, max_bytes): (Option<u8>, Option<u64>)| RuleSpec {
+            prefix: Some(prefix.to_owned()),
+            replicas,
+            max_bytes,
+            ..RuleSpec::default()
+        };
+        let existing = || Some(spec("a", (Some(5), Some(10))));
+        for (prefix, given, expected) in [
+            ("a", (None, Some(20)), (Some(5), Some(20))),
+            ("a", (Some(3), None), (Some(3), Some(10))),
+            ("a", (Some(3), Some(20)), (Some(3), Some(20))),
+            ("a", (None, Some(0)), (Some(5), None)),
+            ("a", (None, None), (None, Some(10))),
+            ("b", (None, Some(20)), (None, Some(20))),
+        ] {
+            let merged = merge(spec(prefix, given), existing());
+            assert_eq!(merged.ok(), Some(spec(prefix, expected)));
+        }
+
+        let only_quota = spec("a", (None, Some(10)));
+        assert!(merge(spec("a", (None, Some(0))), Some(only_quota)).is_err());
+    }
 }
