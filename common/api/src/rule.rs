@@ -59,7 +59,7 @@ pub struct RuleStatus {
     pub problems: Vec<String>,
     /// Conditions that need attention, but do not make the rule unsatisfiable.
     pub warnings: Vec<String>,
-    /// The bytes that count toward `max_bytes`. Absent without a quota.
+    /// The bytes that count toward `max_bytes`. Absent without a quota, or while unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_bytes: Option<u64>,
 }

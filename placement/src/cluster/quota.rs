@@ -16,10 +16,12 @@ use crate::fsm::rules::Quota;
 
 /// The size of the live records in a span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Usage {
-    pub(crate) bytes: u64,
+struct Usage {
+    bytes: u64,
     /// The number of ranges whose size `bytes` may omit.
     unknown_ranges: u64,
+    /// True if the ranges are split at both bounds of the span.
+    is_split: bool,
 }
 
 impl Usage {
@@ -33,23 +35,34 @@ impl Usage {
     }
 }
 
+/// Returns the size of `span` for reports, or `None` until it is split off and has a size.
+pub(crate) fn used_bytes(span: &Span, view: &ClusterView<'_>) -> Option<u64> {
+    let usage = usage(span, view);
+    let has_size = usage.bytes > 0 || usage.unknown_ranges == 0;
+    (usage.is_split && has_size).then_some(usage.bytes)
+}
+
 /// Returns the usage of `span`.
-pub(crate) fn usage(span: &Span, view: &ClusterView<'_>) -> Usage {
+fn usage(span: &Span, view: &ClusterView<'_>) -> Usage {
     let ranges = view.state.map.iter_from(span.start());
     let (mut bytes, mut unknown_ranges, mut end) = (0_u64, 0, None);
+    let mut has_start = false;
     for range in ranges.take_while(|range| span.covers(&range.span)) {
         // A gap is a range that crosses a bound, or whose split the map has only in part.
         unknown_ranges += u64::from(range.span.start() != end.unwrap_or(span.start()));
         end = Some(range.span.end());
+        has_start |= range.span.start() == span.start();
 
         // A new leader may not have applied its whole log yet.
         let stats = leader_stats(range, view);
         unknown_ranges += u64::from(stats.is_none_or(|stats| !stats.is_measured));
         bytes = bytes.saturating_add(stats.map_or(0, |stats| stats.size_bytes));
     }
+    let has_end = end == Some(span.end());
     Usage {
         bytes,
-        unknown_ranges: unknown_ranges + u64::from(end != Some(span.end())),
+        unknown_ranges: unknown_ranges + u64::from(!has_end),
+        is_split: has_start && has_end,
     }
 }
 
@@ -96,6 +109,7 @@ mod tests {
             let usage = Usage {
                 bytes,
                 unknown_ranges,
+                is_split: true,
             };
             let quota = Quota {
                 max_bytes: 100,

@@ -132,12 +132,11 @@ pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
 fn quotas(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
     let gauges = view.state.rules.iter().filter_map(|rule| {
         let max = rule.quota?.max_bytes;
-        let used = quota::usage(&rule.span, view).bytes;
+        let used = quota::used_bytes(&rule.span, view);
         let series = METRICS.quota.with(rule.name.clone());
-        Some([
-            series[QuotaKind::Max].export(max as f64),
-            series[QuotaKind::Used].export(used as f64),
-        ])
+        let used = used.map(|used| series[QuotaKind::Used].export(used as f64));
+        let max = series[QuotaKind::Max].export(max as f64);
+        Some(used.into_iter().chain([max]))
     });
     gauges.flatten().collect()
 }

@@ -120,7 +120,7 @@ fn status_of<'a>(
 }
 
 fn render_rule(status: &RuleStatus<'_>, rules: &Rules, view: &ClusterView<'_>) -> api::Rule {
-    let used_bytes = |_| quota::usage(&status.rule.span, view).bytes;
+    let used_bytes = |_| quota::used_bytes(&status.rule.span, view);
     api::Rule {
         name: status.rule.name.clone(),
         spec: status.rule.spec(),
@@ -132,7 +132,7 @@ fn render_rule(status: &RuleStatus<'_>, rules: &Rules, view: &ClusterView<'_>) -
             pending_ranges: status.pending,
             problems: status.problems(),
             warnings: status.warnings(rules, view),
-            used_bytes: status.rule.quota.map(used_bytes),
+            used_bytes: status.rule.quota.and_then(used_bytes),
         },
     }
 }

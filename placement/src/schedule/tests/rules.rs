@@ -341,8 +341,11 @@ fn quota_counts_nested_rules_and_is_released_only_with_all_sizes() {
         "inner",
         json!({"prefix": "t/m/", "max_bytes": 60}),
     );
+    let span = cluster.state.rules.iter().next().unwrap().span.clone();
+    assert_eq!(quota::used_bytes(&span, &cluster.view()), None);
     cluster.converge();
     resize(&mut cluster, [20, 59, 20, 1_000]);
+    assert_eq!(quota::used_bytes(&span, &cluster.view()), Some(99));
     assert_eq!(exceeded(&mut cluster), "");
     resize(&mut cluster, [20, 59, 21, 0]);
     assert_eq!(exceeded(&mut cluster), "outer");
