@@ -38,6 +38,11 @@ struct LegacyCredential {
 }
 
 impl SavedAccess {
+    /// Returns true if a user has rate limits of its own.
+    pub(super) fn has_user_limits(&self) -> bool {
+        self.users.iter().any(|user| user.limits.is_some())
+    }
+
     /// Keeps only the access that `other` also grants. Returns descriptions of what only one had.
     pub(super) fn intersect(&mut self, other: &Self) -> Vec<String> {
         let mut omitted = Vec::new();

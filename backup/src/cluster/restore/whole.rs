@@ -68,6 +68,7 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
         revision: point.revision.to_string(),
     };
     let config = SavedConfig::read(restore, target, &point, access).await?;
+    config.check_version(&cluster.admin).await?;
     let state = State::read(&point, Span::everything()).await?;
     let mut leases = point.leases().await?;
 
