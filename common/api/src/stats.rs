@@ -62,13 +62,13 @@ pub struct Traffic {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UserUsage {
-    /// Requests, counted as in rate limits.
+    /// Requests, counted as in rate limits. Includes rejected ones.
     pub requests: f64,
     /// Request bytes.
     pub bytes_in: f64,
     /// Response bytes.
     pub bytes_out: f64,
-    /// Seconds during which a rate limit rejected or delayed requests.
+    /// Share of the time, 0 to 1, with rejected or delayed requests on the most throttled router.
     pub throttled: f64,
 }
 

@@ -291,16 +291,23 @@ impl Sampler {
     /// Returns the rates of each user in the window, by user ID.
     pub(crate) fn user_rates(&self) -> BTreeMap<u64, UserUsage> {
         let seconds: f64 = self.intervals.iter().map(|(length, _)| length).sum();
-        let increases = self.intervals.iter().flat_map(|(_, it)| it.values());
+        let increases = self.intervals.iter().flat_map(|(_, it)| it);
+        let counts =
+            increases.flat_map(|(router, it)| it.users.iter().map(move |user| (router, user)));
         let mut users = BTreeMap::<u64, UserUsage>::new();
-        for (id, counts) in increases.flat_map(|it| &it.users) {
+        let mut throttled_by_router = BTreeMap::<_, f64>::new();
+        for (router, (id, counts)) in counts {
             let [requests, bytes_in, bytes_out, throttled] =
                 counts.map(|count| count / seconds.max(0.001));
             let user = users.entry(*id).or_default();
             user.requests += requests;
             user.bytes_in += bytes_in;
             user.bytes_out += bytes_out;
-            user.throttled += throttled;
+
+            // Routers count throttled time in advance, so even one router's share can exceed 1.
+            let share = throttled_by_router.entry((router, id)).or_default();
+            *share += throttled;
+            user.throttled = user.throttled.max(*share).min(1.0);
         }
         users
     }
@@ -468,6 +475,25 @@ mod tests {
         }
         let rates = sampler.user_rates();
         assert_eq!((rates[&1].requests, rates[&2].requests), (4.0, 3.0));
+    }
+
+    #[test]
+    fn throttled_share_is_that_of_the_most_throttled_router() {
+        let mut sampler = Sampler::default();
+        let mut now = clock::now();
+        for (seconds, expected) in [([0, 0], None), ([2, 1], Some(0.5)), ([20, 2], Some(1.0))] {
+            let scrape = ["a", "b"].into_iter().zip(seconds).map(|(name, seconds)| {
+                let text = format!("{USER_THROTTLED}{{user=\"1\"}} {seconds}");
+                let target = ScrapeTarget::Router(name.to_owned());
+                (target, ScrapedMetrics::parse(&text))
+            });
+            sampler.sample(scrape.collect(), now, 0);
+            now += Duration::from_secs(4);
+            if expected.is_some() {
+                let rates = sampler.user_rates();
+                assert_eq!(rates.get(&1).map(|it| it.throttled), expected);
+            }
+        }
     }
 
     #[test]
