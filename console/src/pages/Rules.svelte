@@ -5,7 +5,7 @@
   import StatusBadge from '../components/StatusBadge.svelte';
   import { listAll, remove } from '../lib/api';
   import { feedback } from '../lib/feedback.svelte';
-  import { count } from '../lib/format';
+  import { bytes, count } from '../lib/format';
   import { toBytes } from '../lib/keys';
   import { Poll } from '../lib/poll.svelte';
   import { rulePath } from '../lib/rules';
@@ -61,6 +61,7 @@
           <th>Required</th>
           <th>Forbidden</th>
           <th>Leader preference</th>
+          <th class="num">Quota used</th>
           <th>State</th>
           <th class="num">Ranges placed</th>
           <th aria-label="Actions"></th>
@@ -70,6 +71,7 @@
         {#each rules.value ?? [] as rule (rule.name)}
           {@const { state, replicas, ranges, pending_ranges, problems, warnings } = rule.status}
           {@const prefix = toBytes(rule.prefix, rule.prefix_base64)}
+          {@const used = rule.status.used_bytes == null ? '?' : bytes(rule.status.used_bytes)}
           {@const hasNotes = problems.length + warnings.length > 0}
           <tr data-rule={rule.name} class={hasNotes ? '*:border-b-0' : ''}>
             <td class="font-medium">{rule.name}</td>
@@ -82,6 +84,9 @@
                 {#each labels as label}<div>{label}</div>{:else}–{/each}
               </td>
             {/each}
+            <td class="num">
+              {rule.max_bytes == null ? '–' : `${used} of ${bytes(rule.max_bytes)}`}
+            </td>
             <td><StatusBadge {state} /></td>
             <td class="num">{count(ranges - pending_ranges)} of {count(ranges)}</td>
             <td class="text-right whitespace-nowrap">
@@ -103,7 +108,7 @@
           </tr>
           {#if hasNotes}
             <tr>
-              <td colspan="9" class="pt-0 text-sm">
+              <td colspan="10" class="pt-0 text-sm">
                 {#each problems as text}<p class="text-error">{text}</p>{/each}
                 {#each warnings as text}<p class="text-warn">{text}</p>{/each}
               </td>
@@ -111,7 +116,7 @@
           {/if}
         {:else}
           <tr>
-            <td colspan="9" class="text-fg-subtle">
+            <td colspan="10" class="text-fg-subtle">
               {rules.value ? "No rules. All keys follow the cluster's settings." : 'Loading…'}
             </td>
           </tr>
