@@ -38,8 +38,8 @@ pub struct ScannedKey {
 pub struct BlockBounds {
     /// The keys, in order. They may be deleted.
     pub keys: Vec<Bytes>,
-    /// A part has about this many blocks of each sorted run. It is 1 unless the keys would then
-    /// take too much memory.
+    /// A part has about this many blocks of each sorted run. It exceeds the requested stride if the
+    /// keys would take too much memory.
     pub stride: usize,
 }
 
@@ -195,12 +195,13 @@ pub trait Snapshot: Send + Sync {
         self.range(range)
     }
 
-    /// Divides the keys from `start` to `end`, which must be greater, at the ends of their blocks.
-    /// Reads block indexes and memtables, but no data blocks. The default returns one part.
-    fn block_bounds(&self, _start: &[u8], _end: &[u8]) -> Result<BlockBounds> {
+    /// Divides the keys from `start` to `end`, which must be greater, after every `stride` blocks.
+    /// Reads memtables and block indexes: only their top level, if that is precise enough. The
+    /// default returns one part.
+    fn block_bounds(&self, _start: &[u8], _end: &[u8], stride: usize) -> Result<BlockBounds> {
         Ok(BlockBounds {
             keys: Vec::new(),
-            stride: 1,
+            stride,
         })
     }
 

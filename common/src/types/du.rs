@@ -1,8 +1,8 @@
 //! Keys and bytes by child prefix, for `holdfast kv du`. Performs no I/O.
 //!
 //! A *child* of a prefix is a longer prefix that ends at the next `/`, or a key without one. To
-//! bound the work, a span is divided into *parts* of similar size, and only a sample of them is
-//! measured. The router's parts are ranges, and a store's parts are about one SST block each.
+//! bound the work, a store divides a range into *parts* of about one SST block, and measures only a
+//! sample of them.
 //!
 //! For example, take 1,000 parts and a budget of 100. One part contains the end of `a/` and the
 //! start of `b/`, so it is measured. Of the others, one in ten is measured and counts ten times.
@@ -70,6 +70,26 @@ impl Breakdown {
         let mut total = self.other;
         self.children.iter().for_each(|child| total += child.1);
         total
+    }
+
+    /// Makes the estimates add up to `total`. They shrink if they exceed it, and `other` gets the
+    /// rest.
+    pub fn fit(&mut self, total: Usage) {
+        let shrink = |amount: u64, total: u64, sum: u64| {
+            let scaled = u128::from(amount) * u128::from(total.min(sum));
+            scaled.div_ceil(u128::from(sum.max(1))) as u64
+        };
+        self.other = Usage::default();
+        let listed = self.total();
+        for (_, usage) in self.children.iter_mut().filter(|child| child.1.estimated) {
+            usage.keys = shrink(usage.keys, total.keys, listed.keys);
+            usage.bytes = shrink(usage.bytes, total.bytes, listed.bytes);
+        }
+        self.other = Usage {
+            keys: total.keys.saturating_sub(listed.keys),
+            bytes: total.bytes.saturating_sub(listed.bytes),
+            estimated: true,
+        };
     }
 }
 
@@ -191,24 +211,19 @@ impl Tally {
 
         // The other parts have other children, whose names are unknown.
         self.sum.other += total.times(sample.weight - 1);
-        self.sum.other += measured.other;
 
-        // A child at a bound may continue in those parts. Its keys so far are no estimate of it.
-        let (group, span) = (&sample.group, &sample.span);
-        let [before, first, last, after] = [group.start(), span.start(), span.end(), group.end()]
-            .map(|bound| child_prefix(&self.prefix, bound));
-        let unknown = Usage::default().times(1);
-        for name in [before, first].into_iter().flatten() {
-            self.add(name, unknown);
-        }
-        for (name, usage) in measured.children {
-            match [first, last].contains(&Some(&name[..])) {
-                true => self.sum.other += usage,
-                false => self.add(&name, usage),
-            }
-        }
-        for name in [last, after].into_iter().flatten() {
-            self.add(name, unknown);
+        // A child at a bound may continue in those parts.
+        self.mark_estimated(sample.group.start());
+        self.mark_estimated(sample.span.start());
+        self.merge(measured);
+        self.mark_estimated(sample.span.end());
+        self.mark_estimated(sample.group.end());
+    }
+
+    /// Records that the child prefix that contains `bound`, if any, may have uncounted keys.
+    pub fn mark_estimated(&mut self, bound: &[u8]) {
+        if child_prefix(&self.prefix, bound).is_some() {
+            self.add(bound, Usage::default().times(1));
         }
     }
 
@@ -345,10 +360,25 @@ mod tests {
         assert!(found.other.estimated);
         assert!(found.total().keys.abs_diff(keys.len() as u64) <= 2_000);
 
-        // Neither extrapolated nor partly counted children are listed.
+        // A small child is not extrapolated, and is an estimate if only a part was counted.
         for (name, listed) in &found.children[1..] {
             let size = sizes.get(str::from_utf8(name).unwrap()).unwrap_or(&1);
-            assert_eq!(listed.keys, *size as u64, "{name:?}");
+            assert!(listed.keys <= *size as u64, "{name:?}");
+            assert!(listed.estimated || listed.keys == *size as u64, "{name:?}");
+        }
+        assert!(found.children[1..].iter().any(|child| child.1.estimated));
+    }
+
+    #[test]
+    fn estimates_are_fitted_to_the_total() {
+        for (total, child, other) in [(100, 60, 40), (30, 30, 0)] {
+            let mut found = Breakdown {
+                children: vec![("a/".into(), usage(60, true))],
+                other: usage(900, true),
+            };
+            found.fit(usage(total, true));
+            assert_eq!(found.children[0].1, usage(child, true));
+            assert_eq!(found.other, usage(other, true));
         }
     }
 

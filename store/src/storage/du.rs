@@ -21,16 +21,7 @@ pub(crate) fn measure(
     request: &DuRequest,
     bounds: &BlockBounds,
 ) -> Result<Breakdown, Error> {
-    let mut parts = Vec::new();
-    let mut rest = request.span.clone();
-    for bound in bounds.keys.iter().filter_map(keys::user_key) {
-        if let (Some(part), Some(after)) = (rest.before(&bound), rest.starting_at(&bound)) {
-            parts.push(part);
-            rest = after;
-        }
-    }
-    parts.push(rest);
-
+    let parts = parts(&request.span, bounds);
     let budget = (request.blocks as usize).min(du::MAX_BLOCKS) / bounds.stride;
     let required = match parts.len() > budget {
         true => parts_with_value_rows(view, &request.span, &parts, budget / 2)?,
@@ -54,6 +45,40 @@ pub(crate) fn measure(
         tally.extrapolate(&sample, part.finish());
     }
     Ok(tally.finish())
+}
+
+/// Estimates the children that fill whole parts, assuming that each part has an equal share of
+/// `total`. Reads nothing, and leaves `other` incomplete.
+pub(crate) fn apportion(request: &DuRequest, bounds: &BlockBounds, total: Usage) -> Breakdown {
+    let parts = parts(&request.span, bounds);
+    let share = Usage {
+        keys: total.keys.div_ceil(parts.len() as u64),
+        bytes: total.bytes / parts.len() as u64,
+        estimated: true,
+    };
+    let mut tally = Tally::new(request.prefix.clone(), request.limit);
+    tally.mark_estimated(request.span.start());
+    for part in &parts {
+        if let Some(child) = du::enclosing_child(&request.prefix, part) {
+            tally.add(&child, share);
+        }
+    }
+    tally.mark_estimated(request.span.end());
+    tally.finish()
+}
+
+/// Divides `span` at `bounds`.
+fn parts(span: &Span, bounds: &BlockBounds) -> Vec<Span> {
+    let mut parts = Vec::new();
+    let mut rest = span.clone();
+    for bound in bounds.keys.iter().filter_map(keys::user_key) {
+        if let (Some(part), Some(after)) = (rest.before(&bound), rest.starting_at(&bound)) {
+            parts.push(part);
+            rest = after;
+        }
+    }
+    parts.push(rest);
+    parts
 }
 
 /// Estimates the usage of a whole range from its statistics, whose size includes metadata. Blocks.
@@ -133,8 +158,8 @@ mod tests {
         batch.put(keys::record(key.as_bytes()), record.disk_form());
     }
 
-    fn du(view: &EngineSnapshot, prefix: &'static str, blocks: u32) -> Breakdown {
-        let request = DuRequest {
+    fn request(prefix: &'static str, blocks: u32) -> DuRequest {
+        DuRequest {
             target: TargetRange {
                 range: RangeId(1),
                 bounds: 1,
@@ -144,8 +169,12 @@ mod tests {
             prefix: prefix.into(),
             limit: 3,
             blocks,
-        };
-        let bounds = view.block_bounds(&keys::records(&request.span)).unwrap();
+        }
+    }
+
+    fn du(view: &EngineSnapshot, prefix: &'static str, blocks: u32) -> Breakdown {
+        let request = request(prefix, blocks);
+        let bounds = view.block_bounds(&keys::records(&request.span), 1).unwrap();
         let mut tally = Tally::new(request.prefix.clone(), request.limit);
         tally.merge(measure(view, &request, &bounds).unwrap());
         tally.largest()
@@ -178,6 +207,13 @@ mod tests {
         assert!(name == "t/7000x/" && many.estimated, "{sampled:?}");
         assert!(many.keys.abs_diff(10_000) < 500, "{sampled:?}");
         assert!(sampled.total().bytes.abs_diff(total.bytes) < total.bytes / 5);
+
+        // The index alone finds the child with half of the keys.
+        let request = request("t/", 16);
+        let bounds = view.block_bounds(&keys::records(&request.span), 8).unwrap();
+        let coarse = apportion(&request, &bounds, total);
+        assert_eq!(coarse.children[0].0, "t/7000x/");
+        assert!(coarse.total().keys.abs_diff(10_000) < 2_000, "{coarse:?}");
 
         // A record of the first version of a key has 10 bytes of metadata.
         let usage = from_statistics(&view, &Span::prefix("t/7000x/"), 10_000, 2_100_000);

@@ -33,15 +33,21 @@ pub(super) fn read_index(
 }
 
 /// See [`Snapshot::block_bounds`](crate::Snapshot::block_bounds).
-pub(super) fn block_bounds(version: &Version, start: &[u8], end: &[u8]) -> Result<BlockBounds> {
+pub(super) fn block_bounds(
+    version: &Version,
+    start: &[u8],
+    end: &[u8],
+    min_stride: usize,
+) -> Result<BlockBounds> {
     let mut keys = Vec::new();
-    let (mut stride, mut offered, mut bytes) = (1, 0, 0);
-    let mut offer = |key: &[u8]| {
+    let (mut stride, mut offered, mut bytes) = (min_stride, 0, 0);
+    let mut offer = |key: &[u8], blocks: usize| {
         if key <= start || key >= end {
             return;
         }
-        offered += 1;
-        if offered % stride == 0 {
+        offered += blocks;
+        if offered >= stride {
+            offered -= stride;
             keys.push(Bytes::copy_from_slice(key));
             bytes += size_of::<Bytes>() + key.len();
         }
@@ -54,13 +60,15 @@ pub(super) fn block_bounds(version: &Version, start: &[u8], end: &[u8]) -> Resul
     for run in &version.runs {
         for sst in &run.ssts[run.overlapping(start, end)] {
             let file = File::open(&*sst.path)?;
-            for (last, handle) in read_index(sst, &file, sst.regions.tli)? {
-                if sst.regions.index.is_none() {
-                    offer(&last);
+            let top = read_index(sst, &file, sst.regions.tli)?;
+            let entry_blocks = (sst.metadata.data_block_count as usize).div_ceil(top.len().max(1));
+            for (last, handle) in top {
+                if sst.regions.index.is_none() || entry_blocks <= min_stride {
+                    offer(&last, entry_blocks);
                 } else if *last >= *start {
                     // The entry is a partition of a two-level index.
                     let blocks = read_index(sst, &file, handle)?;
-                    blocks.iter().for_each(|block| offer(&block.0));
+                    blocks.iter().for_each(|block| offer(&block.0, 1));
                 }
                 if *last >= *end {
                     break;
@@ -76,7 +84,7 @@ pub(super) fn block_bounds(version: &Version, start: &[u8], end: &[u8]) -> Resul
             let entry = entry?;
             block_bytes += entry.key.user_key.len() + entry.value.len();
             if block_bytes >= BLOCK_BYTES as usize {
-                offer(&entry.key.user_key);
+                offer(&entry.key.user_key, 1);
                 block_bytes = 0;
             }
         }

@@ -714,7 +714,7 @@ fn tombstones_of_garbage_are_not_rewritten_in_every_round() {
 #[test]
 fn block_bounds_divide_a_range_into_blocks() {
     let (_dir, db, _) = load(KeyspaceKind::Rows(None));
-    let bounds = db.snapshot(0).block_bounds(b"005000", b"015000");
+    let bounds = db.snapshot(0).block_bounds(b"005000", b"015000", 1);
     let number = |key: &Bytes| str::from_utf8(key).expect("text").parse().expect("digits");
     let inner: Vec<usize> = bounds.expect("read").keys.iter().map(number).collect();
     assert!((100..1_000).contains(&inner.len()), "{inner:?}");
@@ -723,4 +723,8 @@ fn block_bounds_divide_a_range_into_blocks() {
     let all = [&[5_000], &inner[..], &[15_000]].concat();
     let is_small = |part: &[usize]| part[0] < part[1] && part[1] - part[0] <= 400;
     assert!(all.windows(2).all(is_small), "{all:?}");
+
+    let coarse = db.snapshot(0).block_bounds(b"005000", b"015000", 100);
+    let count = coarse.expect("read").keys.len();
+    assert!((1..inner.len() / 10).contains(&count), "{count}");
 }

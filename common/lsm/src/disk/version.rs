@@ -280,8 +280,8 @@ impl Snapshot for VersionAt {
         self.pairs(range, false)
     }
 
-    fn block_bounds(&self, start: &[u8], end: &[u8]) -> Result<BlockBounds> {
-        super::index::block_bounds(&self.version, start, end)
+    fn block_bounds(&self, start: &[u8], end: &[u8], stride: usize) -> Result<BlockBounds> {
+        super::index::block_bounds(&self.version, start, end, stride)
     }
 
     fn scan(&self, range: KeyRange<'_>, reverse: bool) -> Scan {

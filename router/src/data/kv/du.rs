@@ -1,13 +1,13 @@
-//! Keys and bytes by [child prefix](holdfast_common::types::du). The ranges share one budget of
-//! blocks, so the work hardly depends on the amount of data.
+//! Keys and bytes by [child prefix](holdfast_common::types::du). Every range is measured, because
+//! any of them can hold a large child. The ranges share a budget of blocks.
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use holdfast_common::env::clock::Instant;
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::DuRequest;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
-use holdfast_common::types::du::{self, Breakdown, Sample, Tally};
+use holdfast_common::types::du::{self, Breakdown, Tally};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
@@ -15,15 +15,12 @@ use crate::cluster::dispatch::sender::{Operation, RequestError, RequestSender};
 use crate::cluster::routing::directory::RouteKey;
 use crate::cluster::routing::range_cache::CachedRoute;
 
-/// Number of ranges above which only a sample of them is measured.
-const MAX_RANGES: usize = 1_024;
-
 /// The budget of all ranges, in blocks of 16 KiB, and the least that one range gets.
 const TOTAL_BLOCKS: usize = 8_192;
 const MIN_BLOCKS: usize = 16;
 
 /// Maximum number of ranges that one request measures concurrently.
-const MAX_CONCURRENT_RANGES: usize = 8;
+const MAX_CONCURRENT_RANGES: usize = 16;
 
 /// A request for the largest children of a prefix.
 pub(crate) struct Du<'a> {
@@ -38,42 +35,52 @@ pub(crate) struct Du<'a> {
 impl Du<'_> {
     /// Returns the children, largest first. Fails if any range that it needs does.
     pub(crate) async fn run(&self) -> Result<Breakdown, RequestError> {
-        let span = Span::prefix(self.prefix.clone());
-        let mut parts = self.sender.routing.split_by_range(&span, false, usize::MAX);
-        // The sender waits for missing routes.
-        let unrouted = match parts.last() {
-            Some(last) => span.after(last),
-            None => Some(span),
-        };
-        parts.extend(unrouted);
-        let samples = du::choose_samples(&self.prefix, &parts, &[], MAX_RANGES);
+        let routing = &self.sender.routing;
+        let mut ranges = Vec::new();
+        let mut rest = Some(Span::prefix(self.prefix.clone()));
+        while let Some(span) = rest {
+            // The budget depends on the number of ranges. After a timeout, the sender fails.
+            let routed = routing.wait_for_route(RouteKey::At(span.start()));
+            let _ = clock::timeout_at(self.deadline, routed).await;
+            let range = routing.split_by_range(&span, false, 1).pop();
+            let range = range.unwrap_or_else(|| span.clone());
+            rest = span.after(&range);
+            ranges.push(range);
+        }
 
-        // If most ranges turn out to be small, the others can have their part of the budget.
-        let share = |ranges: usize| (TOTAL_BLOCKS / ranges).clamp(MIN_BLOCKS, du::MAX_BLOCKS);
-        let blocks = share(samples.len().max(1));
-        let (breakdown, estimated) = self.measure_all(&samples, blocks).await?;
+        // If most mixed ranges turn out to be small, the others can have their part of the budget.
+        let blocks = share(ranges.iter().filter(|range| self.is_mixed(range)).count());
+        let (breakdown, estimated) = self.measure_all(&ranges, blocks).await?;
         if estimated > 0 && share(estimated) >= 2 * blocks {
-            return Ok(self.measure_all(&samples, share(estimated)).await?.0);
+            return Ok(self.measure_all(&ranges, share(estimated)).await?.0);
         }
         Ok(breakdown)
     }
 
-    /// Also returns the number of samples whose usage is itself an estimate.
+    /// Returns true if `range` can have several children, so that its statistics are not enough.
+    fn is_mixed(&self, range: &Span) -> bool {
+        du::enclosing_child(&self.prefix, range).is_none()
+    }
+
+    /// Gives each mixed range `blocks`. Also returns the number of them that sent an estimate.
     async fn measure_all(
         &self,
-        samples: &[Sample],
+        ranges: &[Span],
         blocks: usize,
     ) -> Result<(Breakdown, usize), RequestError> {
-        let mut results = stream::iter(0..samples.len())
-            .map(|at| self.measure(samples[at].span.clone(), blocks))
+        let mut results = stream::iter(0..ranges.len())
+            .map(|at| match self.is_mixed(&ranges[at]) {
+                true => self.measure(ranges[at].clone(), blocks),
+                false => self.measure(ranges[at].clone(), share(ranges.len())),
+            })
             .buffered(MAX_CONCURRENT_RANGES)
             .enumerate();
         let mut tally = Tally::new(self.prefix.clone(), self.limit);
         let mut estimated = 0;
         while let Some((at, measured)) = results.next().await {
             let measured = measured?;
-            estimated += usize::from(measured.total().estimated);
-            tally.extrapolate(&samples[at], measured);
+            estimated += usize::from(measured.total().estimated && self.is_mixed(&ranges[at]));
+            tally.merge(measured);
         }
         Ok((tally.largest(), estimated))
     }
@@ -94,6 +101,11 @@ impl Du<'_> {
         }
         Ok(tally.finish())
     }
+}
+
+/// Returns the budget of each of `ranges` ranges.
+fn share(ranges: usize) -> usize {
+    (TOTAL_BLOCKS / ranges.max(1)).clamp(MIN_BLOCKS, du::MAX_BLOCKS)
 }
 
 /// A request to the range in which a span starts.

@@ -14,6 +14,10 @@ use crate::storage::{du, keys};
 /// A range with more keys than this for each block of the budget is too large to count.
 const KEYS_PER_BLOCK: u64 = 512;
 
+/// The least budget for which a range that is too large to count reads its whole block index. A
+/// smaller budget means that the request has too many ranges for that.
+const MIN_BLOCKS_TO_SAMPLE: u32 = 64;
+
 /// Starts serving a request. The sender stops waiting at `deadline`.
 pub(crate) fn start(replica: Arc<Replica>, request: DuRequest, deadline: Instant, reply: Reply) {
     spawn_read(
@@ -41,22 +45,37 @@ async fn measure(
         let is_whole_range = state.descriptor.as_ref().is_some_and(|it| it.span == span);
         (is_whole_range, state.keys, state.size_bytes)
     };
-    let is_large = key_count > KEYS_PER_BLOCK * u64::from(request.blocks);
-    let only_child = enclosing_child(&request.prefix, &span).filter(|_| is_whole_range && is_large);
+    let is_large = is_whole_range && key_count > KEYS_PER_BLOCK * u64::from(request.blocks);
+    let is_coarse = is_large && request.blocks < MIN_BLOCKS_TO_SAMPLE;
+    let only_child = enclosing_child(&request.prefix, &span).filter(|_| is_large);
 
     read_blocking(replica, &span, move |view| {
+        let total = || du::from_statistics(view, &request.span, key_count, size_bytes);
         if let Some(child) = only_child {
-            let usage = du::from_statistics(view, &request.span, key_count, size_bytes)?;
             return Ok(Ok(Breakdown {
-                children: vec![(child, usage)],
+                children: vec![(child, total()?)],
                 other: Usage::default(),
             }));
         }
-        match view.block_bounds(&keys::records(&request.span)) {
-            Ok(bounds) => Ok(Ok(du::measure(view, &request, &bounds)?)),
+
+        // An index partition has under 128 blocks, so a full range reads only the top level.
+        let stride = match is_coarse {
+            true => (key_count / 4_096).clamp(1, 128) as usize,
+            false => 1,
+        };
+        let bounds = match view.block_bounds(&keys::records(&request.span), stride) {
+            Ok(bounds) => bounds,
             // This opens files, and a lack of file descriptors must not stop the store.
-            Err(error) => Ok(Err(Error::NotReady(error.to_string()))),
+            Err(error) => return Ok(Err(Error::NotReady(error.to_string()))),
+        };
+        let mut found = match is_coarse {
+            true => du::apportion(&request, &bounds, total()?),
+            false => du::measure(view, &request, &bounds)?,
+        };
+        if is_coarse || (is_whole_range && found.total().estimated) {
+            found.fit(total()?);
         }
+        Ok(Ok(found))
     })
     .await?
 }

@@ -58,10 +58,14 @@ impl EngineSnapshot {
         RowIter { rows, failure }.map(|row| Ok(row?.0))
     }
 
-    /// Divides a non-empty interval into blocks. An error does not count as an engine failure.
-    pub(crate) fn block_bounds(&self, interval: &Interval) -> Result<lsm::BlockBounds, Error> {
+    /// Divides a non-empty interval after every `stride` blocks. An error is no engine failure.
+    pub(crate) fn block_bounds(
+        &self,
+        interval: &Interval,
+        stride: usize,
+    ) -> Result<lsm::BlockBounds, Error> {
         let Interval { start, end } = interval;
-        Ok(self.keyspaces[keyspace_of(start)].block_bounds(start, end)?)
+        Ok(self.keyspaces[keyspace_of(start)].block_bounds(start, end, stride)?)
     }
 
     /// Returns the revision below which this snapshot may lack history rows.
