@@ -57,7 +57,7 @@ pub struct Settings {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Schedulers {
-    /// Adds and removes replicas to maintain the replication factor, and enforces placement rules.
+    /// Adds and removes replicas to maintain the replication factor and the placement rules.
     pub repair: bool,
     /// Splits ranges that exceed `split_bytes`.
     pub split: bool,

@@ -175,7 +175,7 @@ impl<'a> RuleStatus<'a> {
                 && range.voters().all(|voter| voter.store != store.id)
                 && view.has_space_for(store.id, range.id)
         };
-        if !view.state.settings.schedulers.repair {
+        if !view.state.settings.schedulers.repair && self.rule.affects_placement() {
             Some("schedulers.repair is off")
         } else if view.lacks_quorum(range.id, |voter| view.is_voter_down(range.id, voter)) {
             Some("it has no quorum")

@@ -128,7 +128,8 @@ fn schedulers(settings: &Settings) -> [(&'static str, bool, Propose); 10] {
         (source::REPAIR, on.repair, repair::propose),
         // It acts only on explicit requests and faults. Resume a store to stop its evacuation.
         (source::EVACUATE, true, evacuate::propose),
-        (source::RULES, on.repair, rules::propose),
+        // A quota is enforced only after its splits. The moves obey `on.repair`.
+        (source::RULES, true, rules::propose),
         ("split", on.split, split::propose),
         ("split_by_load", on.split_by_load, split_by_load::propose),
         ("merge", on.merge, merge::propose),

@@ -1,5 +1,5 @@
 //! The `rules` scheduler: splits ranges at the bounds of placement rules, and moves replicas off
-//! stores that their rule excludes.
+//! stores that their rule excludes. Only the moves need `schedulers.repair`.
 //!
 //! `repair` enforces a rule's replica count, and `balance_leaders` its leader preference. No
 //! operator merges across a bound or adds a replica to an excluded store, so nothing undoes these
@@ -35,6 +35,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     let splits = unsplit.into_iter().filter_map(|range| split(range, view));
     let moves = aligned
         .into_iter()
+        .filter(|_| view.state.settings.schedulers.repair)
         .filter_map(|range| move_replica(range, &mut assigned, view));
     limit_proposals(splits.chain(moves), view)
 }

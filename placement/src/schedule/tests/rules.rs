@@ -315,6 +315,25 @@ fn quota_alone_splits_ranges_but_leaves_placement_to_the_outer_rule() {
 }
 
 #[test]
+fn rules_split_ranges_but_move_nothing_while_repair_is_off() {
+    let mut cluster = six_stores(2);
+    cluster.state.settings.schedulers = holdfast_api::settings::Schedulers::OFF;
+    let before = stores_of(&cluster, "u");
+    set_label(&mut cluster, before[0], "disk", "hdd");
+    set(&mut cluster, "q", json!({"prefix": "t/", "max_bytes": 9}));
+    set(
+        &mut cluster,
+        "u",
+        json!({"prefix": "u", "forbid": ["disk=hdd"]}),
+    );
+    cluster.converge();
+
+    assert_eq!(&range_of(&cluster, "t/x").span.start()[..], b"t/");
+    assert_eq!(state(&cluster, "q"), "satisfied");
+    assert_eq!(stores_of(&cluster, "u"), before);
+}
+
+#[test]
 fn quota_counts_nested_rules_and_is_released_only_with_all_sizes() {
     /// Applies the leader's decision, and returns the names of the exceeded rules.
     fn exceeded(cluster: &mut MockCluster) -> String {
