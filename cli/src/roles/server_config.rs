@@ -19,7 +19,8 @@ const DEFAULT_BASE_PORT: u16 = 7400;
 const ADMIN_HTTP: u16 = 10;
 const STORE_HTTP: u16 = 20;
 const PLACEMENT_RPC: u16 = 50;
-const STORE_RPC: u16 = 51;
+/// `fencing::removed_servers` in the placement driver relies on this offset.
+const STORE_RPC: u16 = PLACEMENT_RPC + 1;
 
 const MIB: u64 = 1 << 20;
 const MIN_ROLE_BYTES: u64 = 128 * MIB;

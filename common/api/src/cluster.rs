@@ -20,7 +20,7 @@ pub struct Cluster {
     pub reasons: Vec<String>,
     /// The failed health checks, most severe first.
     pub problems: Vec<HealthProblem>,
-    /// Certificates that expire within 14 days, earliest first. They do not affect `health`.
+    /// Risks that do not affect `health`, such as certificates that expire within 14 days.
     #[serde(default)]
     pub warnings: Vec<String>,
     /// Name of the placement leader.

@@ -21,6 +21,8 @@ use holdfast_raft::rollback::{DiskRollback, RollbackDetector};
 
 use crate::config::{Config, Founding};
 use crate::coordinator::member::Member;
+use crate::fsm::address_book::AddressBook;
+use crate::fsm::state::ClusterState;
 use crate::membership::bootstrap::{SharedStatus, probe, send_probe};
 
 /// Pause between two rounds of probes. The RPC client backs off from peers that are down.
@@ -29,10 +31,42 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between warnings about peers that do not respond.
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Returns the member addresses of the servers that were removed or given up, unless another member
+/// has taken them. Only a removed store keeps its record, and its port follows its member's.
+pub(super) fn removed_servers(state: &ClusterState, addresses: &AddressBook) -> Vec<String> {
+    let mut members = addresses.names();
+    members.retain(|(id, _)| !state.removed_members.contains(id));
+    let is_taken = |address: &str| {
+        let mut taken = members.iter().filter_map(|(id, _)| addresses.address(*id));
+        taken.any(|it| &*it == address)
+    };
+
+    let removed = state.stores.values().filter(|store| !store.is_alive());
+    removed
+        .filter_map(|store| {
+            let (host, port) = store.rpc_address.rsplit_once(':')?;
+            let port = port.parse::<u16>().ok()?.checked_sub(1)?;
+            Some(format!("{host}:{port}"))
+        })
+        .filter(|address| !is_taken(address))
+        .collect()
+}
+
+/// Returns a warning if this server has other members but no configured peers to ask.
+pub(crate) fn missing_peers_warning(config: &Config, state: &ClusterState) -> Option<String> {
+    let has_peers = config.seeds().iter().any(|it| *it != config.rpc_address());
+    (config.server.is_some() && !has_peers && state.members.len() > 1).then(|| {
+        format!(
+            "server {} has no configured peers, so it would serve old data from a disk snapshot \
+             that predates them: add --join at its next start",
+            config.name
+        )
+    })
+}
+
 /// Waits until each of `seeds` has shown that it knows no newer state of this sole voter. One
-/// response is not enough, because that peer may have lost its disk too. If the member
-/// `has_removed_peers`, its configuration may still list them, so it skips the seeds that do not
-/// respond.
+/// response is not enough, because that peer may have lost its disk too. The configuration may
+/// still list `removed` servers, which are skipped if they do not respond.
 ///
 /// # Errors
 /// Fails if a seed has seen a newer state.
@@ -41,7 +75,7 @@ pub(super) async fn ask_seeds(
     detector: &RollbackDetector,
     mut seeds: Vec<String>,
     (cluster, me): (ClusterId, MemberId),
-    has_removed_peers: bool,
+    removed: &[String],
 ) -> Result<(), DiskRollback> {
     let mut warn_at = clock::now() + WARNING_INTERVAL;
     while let Some(seed) = seeds.last() {
@@ -53,7 +87,7 @@ pub(super) async fn ask_seeds(
                 detector.is_verified_by(seed)
             }
             Some(_) => true,
-            None => has_removed_peers,
+            None => removed.contains(seed),
         };
         if is_settled {
             seeds.pop();
@@ -155,4 +189,25 @@ async fn invite(
             status.name
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fsm::state::{MemberRecord, StoreIntent};
+    use crate::tests::mock_cluster::MockCluster;
+
+    #[test]
+    fn only_removed_servers_without_a_successor_are_skipped() {
+        let mut state = MockCluster::new(&["a", "b", "c"]).state;
+        let intents = [StoreIntent::Active, StoreIntent::Lost, StoreIntent::Removed];
+        for (store, intent) in state.stores.values_mut().zip(intents) {
+            store.rpc_address = format!("kv{}:7451", store.id.0);
+            store.intent = intent;
+        }
+        let addresses = AddressBook::default();
+        let successor = MemberRecord::reserved("kv2", "kv2:7450");
+        addresses.update_from_state(&[(MemberId(102), successor)].into());
+        assert_eq!(removed_servers(&state, &addresses), ["kv3:7450"]);
+    }
 }

@@ -375,7 +375,7 @@ impl MemberParts<'_> {
         let must_ask = is_sole_voter
             && self.config.server.is_some()
             && matches!(dir.phase(), JoinPhase::Admitted { .. });
-        let has_removed_peers = !shared.state().removed_members.is_empty();
+        let removed = fencing::removed_servers(&shared.state(), shared.addresses());
         let check = async {
             if must_ask {
                 fencing::ask_seeds(
@@ -383,7 +383,7 @@ impl MemberParts<'_> {
                     &detector,
                     seeds.clone(),
                     (cluster, member_id),
-                    has_removed_peers,
+                    &removed,
                 )
                 .await?;
             }
@@ -599,6 +599,16 @@ impl MemberParts<'_> {
             self.process.set_catching_up(Role::Placement, false);
             if member.state().members.len() == 1 && self.config.seeds().is_empty() {
                 tracing::warn!("a single server has no redundancy: start two more with --join");
+            }
+
+            // Only the leader's warning appears in the cluster status, so each server logs its own.
+            loop {
+                let warning = fencing::missing_peers_warning(self.config, &member.state());
+                if let Some(warning) = warning {
+                    tracing::warn!("{warning}");
+                    break;
+                }
+                clock::sleep(ANNOUNCE_INTERVAL).await;
             }
             std::future::pending().await
         };

@@ -291,6 +291,11 @@ async fn first_server_rejoins_without_configured_peers() -> anyhow::Result<()> {
     let _second = hosts.start(2, "b", &[1]).await?;
     let _third = hosts.start(3, "c", &[1]).await?;
     hosts.wait_for(1, |it| it["health"] == "ok").await?;
+    hosts.wait_for_log(1, "has no configured peers").await?;
+    hosts.cli(&[2], "placement transfer-leader --to a", 0, "")?;
+    hosts
+        .wait_for(2, |it| it["warnings"][0].is_string())
+        .await?;
     hosts.cli(&[2], "placement transfer-leader --to b", 0, "")?;
     hosts.wait_for(2, |it| it["leader"] == "b").await?;
 
