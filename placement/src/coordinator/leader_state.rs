@@ -130,7 +130,7 @@ impl LeaderState {
         member: &Member,
         heartbeat: StoreHeartbeat,
     ) -> StoreHeartbeatResponse {
-        member.record_seen_auth(heartbeat.seen.auth_required);
+        let seen_auth = heartbeat.seen.auth_required;
         let heartbeat = self.heartbeat_chunks.lock().assemble(heartbeat);
         let state = member.state();
         let now = member.now();
@@ -155,6 +155,7 @@ impl LeaderState {
         steps.extend(self.due_steps(heartbeat.store, &view));
         steps.truncate(MAX_STEPS_PER_HEARTBEAT);
 
+        member.record_seen_auth(seen_auth, &view);
         member.update_rollback_check(&view);
 
         let settings = &state.settings;

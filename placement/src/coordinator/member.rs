@@ -61,7 +61,7 @@ pub struct Member {
     pub restore_lock: tokio::sync::Mutex<()>,
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
-    /// Whether any store has reported that authentication was on. `None` before the first report.
+    /// The authentication switch according to the stores. See [`Member::record_seen_auth`].
     seen_auth: RwLock<Option<bool>>,
     started_at: Instant,
     /// The last time at which a leader confirmed this member.
@@ -150,15 +150,18 @@ impl Member {
     }
 
     /// Records a store's report of whether authentication was on. One "on" outweighs every "off".
-    pub(crate) fn record_seen_auth(&self, required: Option<bool>) {
+    /// A store may have missed the change, so "off" counts only once every range has reported.
+    pub(crate) fn record_seen_auth(&self, required: Option<bool>, view: &ClusterView<'_>) {
         let mut seen = self.seen_auth.write();
-        *seen = required.max(*seen);
+        if required == Some(true) || (seen.is_none() && has_reports_from_every_range(view)) {
+            *seen = required;
+        }
     }
 
     /// Returns true if this leader must require credentials although its rules do not, because an
     /// adoption has lost rules that may have. Followers leave the decision to the leader.
     pub(crate) fn is_locked_by_adoption(&self) -> bool {
-        let has_lost_rules = self.state().access.is_behind_lost_rules();
+        let has_lost_rules = self.state().awaits_access_rules();
         has_lost_rules
             && *self.seen_auth.read() != Some(false)
             && self.group.leader() == Some(self.id)
@@ -169,7 +172,7 @@ impl Member {
     /// reporting store may have been down when authentication was turned on.
     pub(crate) fn is_auth_required(&self, view: &ClusterView<'_>) -> Option<bool> {
         let state = view.state;
-        if !state.is_adopted() || !state.access.is_behind_lost_rules() {
+        if !state.awaits_access_rules() {
             return Some(state.access.rules.auth_required);
         }
         self.seen_auth.read().filter(|was_on| *was_on)
@@ -368,4 +371,14 @@ impl Member {
         let view = ClusterView::new(&state, &reports, self.now(), leader_state.since);
         f(&view)
     }
+}
+
+/// Returns true if the ranges cover all keys, and the stores that have sent a heartbeat include a
+/// quorum of each. They then include a store that ran whenever the cluster was available.
+fn has_reports_from_every_range(view: &ClusterView<'_>) -> bool {
+    let map = &view.state.map;
+    map.iter_with_system().all(|range| {
+        let reporting = range.voters().filter_map(|it| view.reports.store(it.store));
+        2 * reporting.count() > range.voters().count()
+    }) && map.holes().is_empty()
 }

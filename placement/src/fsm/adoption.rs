@@ -50,6 +50,11 @@ impl ClusterState {
         self.is_adopted() && self.settings.schedulers == Schedulers::OFF
     }
 
+    /// Returns true from an adoption until an administrator turns authentication on or off.
+    pub(crate) fn awaits_access_rules(&self) -> bool {
+        self.is_adopted() && self.access.is_behind_lost_rules()
+    }
+
     /// Returns true if the map of an adopted cluster still has holes and no scheduler has been
     /// enabled to proceed regardless.
     pub(crate) fn is_adoption_in_progress(&self) -> bool {

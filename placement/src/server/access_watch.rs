@@ -85,6 +85,6 @@ pub(crate) async fn stream_rules(
 /// Returns true if the rules are the cluster's own. A store's report is accepted only after its
 /// authentication switch was restored.
 fn are_rules_confirmed(view: &ClusterView<'_>) -> bool {
-    let awaits_credentials = view.state.is_adopted() && view.state.access.is_behind_lost_rules();
-    !awaits_credentials && 2 * view.reports.stores().count() > view.state.live_stores().count()
+    !view.state.awaits_access_rules()
+        && 2 * view.reports.stores().count() > view.state.live_stores().count()
 }

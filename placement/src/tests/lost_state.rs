@@ -306,10 +306,26 @@ async fn adopt_stores(stores: u64) -> TestPlacement {
     placement
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn admin_api_opens_after_adoption_only_once_a_quorum_reports_off() {
+    let placement = adopt_stores(3).await;
+    let url = format!("http://{}/v1/tokens", placement.configs[0].http);
+    for (store, seen, expected) in [
+        (1, false, StatusCode::UNAUTHORIZED),
+        (2, false, StatusCode::OK),
+        (3, true, StatusCode::UNAUTHORIZED),
+    ] {
+        send_heartbeat(&placement, store, Some(seen)).await.unwrap();
+        let response = placement.http.get(&url).send().await.unwrap();
+        assert_eq!(response.status(), expected, "{store}");
+    }
+}
+
 /// The store may have been down since before the cluster grew and turned authentication on.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_administrator_opens_routers_after_adoption() {
     let mut placement = adopt_stores(1).await;
+    send_heartbeat(&placement, 1, Some(false)).await.unwrap();
     assert_eq!(router_auth(&placement).await, None);
 
     let url = format!("http://{}/v1/auth", placement.configs[0].http);
