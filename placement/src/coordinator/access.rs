@@ -69,8 +69,8 @@ pub(crate) async fn sync_revocations(
     let new = request
         .missing
         .without(&member.state().access.rules.revoked);
-    if new.count() > 0 && sender != Role::Store {
-        member.wait_for_rollback_check().await;
+    // The sender repeats the certificates until the cluster has them.
+    if new.count() > 0 && sender != Role::Store && member.check_not_rolled_back().is_ok() {
         let change = AccessChange::RevokeCertificates(new);
         if let Err(error) = commit(&member, &change, clock::random_id()).await? {
             tracing::error!(%error, "cannot replicate revoked certificates");

@@ -126,13 +126,28 @@ impl Member {
         }
     }
 
-    /// Ends [`Member::wait_for_rollback_check`] if most stores have reported, or there are none.
+    /// Fails while a sole voter cannot rule out that a rollback has lost access rules. A change to
+    /// them would raise their version, and so hide the rollback.
+    pub(crate) fn check_not_rolled_back(&self) -> Result<(), Error> {
+        if self.state_verified.is_cancelled() || !self.is_sole_voter() {
+            return Ok(());
+        }
+        let reason = "too few stores have confirmed the access rules since the only placement \
+            member started: start the stores, or recover the ranges of those that are lost";
+        Err(Error::Unavailable(reason.to_owned()))
+    }
+
+    /// Ends [`Member::wait_for_rollback_check`] if most stores or a quorum of every range have
+    /// reported, or there are no stores.
     pub fn update_rollback_check(&self, view: &ClusterView<'_>) {
         if self.state_verified.is_cancelled() {
             return;
         }
         let stores = view.state.live_stores().count();
-        if (stores == 0 && !view.state.is_adopted()) || 2 * view.reports.stores().count() > stores {
+        if (stores == 0 && !view.state.is_adopted())
+            || 2 * view.reports.stores().count() > stores
+            || has_reports_from_every_range(view)
+        {
             self.state_verified.cancel();
         }
     }

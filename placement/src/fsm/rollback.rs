@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use holdfast_common::proto::rollback::IdWatermarks;
 use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
+use holdfast_common::types::version::ClusterVersion;
 
 use super::command::StateChanges;
 use super::member_slot::MemberSlot;
@@ -51,6 +52,15 @@ impl ClusterState {
         if self.access.has_lost(seen.access_version) {
             self.access
                 .continue_from(seen.access_version, auth_required);
+
+            // The lost changes may have withdrawn any of these. Version 0.3 keeps them, and every
+            // release must apply its log alike.
+            if self.version.active >= ClusterVersion::V0_4 {
+                let rules = &mut self.access.rules;
+                rules.users.clear();
+                rules.roles.clear();
+                rules.credentials.clear();
+            }
         }
 
         // Any newer state proves a rollback, so skip IDs even if this store has seen no newer ones.
@@ -152,6 +162,22 @@ mod tests {
         assert!(!restore(&mut state, 2, true), "it was turned off later");
         assert!(restore(&mut state, 4, true));
         assert!(restore(&mut state, 5, false));
+    }
+
+    #[test]
+    fn lost_access_change_removes_all_credentials_from_version_0_4() {
+        for (version, kept) in [(ClusterVersion::V0_3, 1), (ClusterVersion::V0_4, 0)] {
+            let mut state = ClusterState::default();
+            state.version.active = version;
+            let root = crate::fsm::access::tests::token("root", true);
+            state.access.apply(&root, (1, 1)).unwrap();
+            assert!(restore(&mut state, 1, true));
+            assert_eq!(state.access.rules.credentials.len(), 1);
+
+            assert!(restore(&mut state, 2, true));
+            let rules = &state.access.rules;
+            assert_eq!((rules.users.len(), rules.credentials.len()), (kept, kept));
+        }
     }
 
     #[test]

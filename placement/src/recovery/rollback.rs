@@ -57,8 +57,8 @@ pub(crate) async fn restore_state(
     if member.group.propose(&command).await? == PlacementResult::Applied(true) {
         let store = member.state().store_name(store);
         tracing::warn!(%store, "disk rollback detected: a store has seen newer placement state; \
-            changes to users, tokens, rules and settings since the snapshot are lost, including \
-            revocations: repeat them, and see docs/operations/runbook.md");
+            changes since the snapshot are lost, and users, roles and tokens may have been \
+            deleted: see docs/operations/runbook.md");
         leader.wake();
     }
     Ok(())

@@ -43,6 +43,14 @@ pub(crate) async fn stream_rules(
             return Some(error);
         }
 
+        // Rules that admit every client may be from before authentication was turned on.
+        if let Err(error) = member.check_not_rolled_back()
+            && !member.state().access.rules.auth_required
+            && !member.state().awaits_access_rules()
+        {
+            return Some(error);
+        }
+
         let item = member.with_view(leader, |view| {
             let rules = &view.state.access.rules;
             let auth_required = member.is_auth_required(view)?;

@@ -177,6 +177,7 @@ pub(super) async fn change_access(
     // The router's rules may be old, so decide with those that are certainly current.
     member.wait_for_rollback_check().await;
     member.leader_state()?;
+    member.check_not_rolled_back()?;
     member.group.read_barrier().await?;
 
     // An earlier attempt may have withdrawn the client's own rights.

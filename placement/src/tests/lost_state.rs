@@ -215,6 +215,23 @@ async fn sole_member_accepts_tokens_while_its_stores_are_down() {
     assert_eq!(router_auth(&placement).await, Some(true));
 }
 
+/// The member's disk may be from before authentication was turned on.
+#[tokio::test(flavor = "multi_thread")]
+async fn sole_member_changes_no_access_and_opens_no_router_until_its_stores_report() {
+    let mut placement = TestPlacement::started(1).await;
+    register_store(&placement, 1, None).await.unwrap();
+    restart(&mut placement).await;
+
+    let user = json!({"name": "root", "role": "admin"});
+    let (status, _) = placement.post(0, "/v1/tokens", user).await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(router_auth(&placement).await, None);
+
+    send_heartbeat(&placement, 1, Some(false)).await.unwrap();
+    assert_eq!(router_auth(&placement).await, Some(false));
+    create_first_admin(&placement).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn adoption_does_not_turn_authentication_off() {
     let mut placement = TestPlacement::new(1);

@@ -54,6 +54,16 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Prefixes of the paths that only admins may read.
 const ADMIN_PATHS: [&str; 4] = ["/v1/users", "/v1/roles", "/v1/tokens", "/api/"];
 
+/// Prefixes of the paths that change the access rules.
+const ACCESS_PATHS: [&str; 6] = [
+    "/v1/users",
+    "/v1/roles",
+    "/v1/tokens",
+    "/v1/auth",
+    "/v1/revocations",
+    "/v1/restore/users",
+];
+
 /// Returns the permission that a request requires, or `None` if it is public.
 fn required_action(method: &Method, path: &str) -> Option<AccessAction> {
     let is_api = path.starts_with("/v1/") || path.starts_with("/api/");
@@ -139,6 +149,17 @@ pub(crate) async fn authorize(
         table.rules().auth_required || !header.is_some_and(|it| it.contains(LOGIN_PREFIX));
     match result {
         Ok(principal) => {
+            // An admin certificate does not depend on the rules, and replaces a lost admin token.
+            let path = request.uri().path();
+            if !request.method().is_safe()
+                && ACCESS_PATHS.iter().any(|it| path.starts_with(it))
+                && !matches!(principal.proof(), Proof::AdminCertificate(_))
+                && let Some(member) = admin.member.get()
+                && let Err(error) = member.check_not_rolled_back()
+            {
+                return Problem::from(error).into_response();
+            }
+
             if action == AccessAction::Administer || !request.method().is_safe() {
                 audit(&request, &principal.to_string(), Ok(()));
             }
