@@ -107,7 +107,7 @@ pub struct UserRestored {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Restore {
-    /// ID of the backup's cluster.
+    /// ID of the backup's cluster, a slash, and a hash of the restored users and roles.
     pub source: String,
     /// The revision to restore, in decimal.
     pub revision: String,

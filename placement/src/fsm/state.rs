@@ -80,7 +80,7 @@ pub struct RecoveryRecord {
 /// The state that a restore loads into the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreRecord {
-    /// ID of the cluster that was backed up.
+    /// Identifies the cluster that was backed up, and the users and roles that are restored.
     pub source: String,
     /// The revision of that cluster.
     pub revision: u64,

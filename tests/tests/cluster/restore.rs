@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use futures::TryStreamExt;
 use holdfast_client::{Client, ClientOptions, Scan, ScanItem, Token};
 use holdfast_common::proto::sequencer::initial_revision;
+use holdfast_common::security::acl::key_tag;
 use holdfast_common::types::limits::MAX_VALUE_BYTES;
 use holdfast_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_grpc::etcdserverpb::{SnapshotRequest, SnapshotResponse};
@@ -153,10 +154,15 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     let restore = format!("restore {url} -o json");
     admin.backup(&restore, 4).await?;
 
-    // The state that an interrupted restore of the first backup leaves.
+    // The state that an interrupted restore of the first backup with `--access newest` leaves.
     let target = source.start_another(options).await?;
     let anonymous = User(&target, "");
-    let record = json!({"source": admin.get("/v1/cluster").await?["id"], "revision": revision});
+    let newest = admin.get("/v1/backup/config").await?;
+    let access = json!([newest["users"], newest["roles"]]).to_string();
+    let id = admin.get("/v1/cluster").await?["id"].take();
+    let id = id.as_str().context("no cluster ID")?;
+    let origin = format!("{id}/{}", key_tag(access.as_bytes()));
+    let record = json!({"source": origin, "revision": revision});
     anonymous
         .admin(Method::PUT, "/v1/restore", record.clone())
         .await?;
@@ -172,9 +178,10 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     let problems = target.admin().cluster().await?["problems"].to_string();
     ensure!(problems.contains("restore_unfinished"));
     ensure!(anonymous.get("/v1/backup/config").await?["status"] == 409);
-    anonymous
-        .backup(&format!("{restore} --to-revision {later}"), 4)
-        .await?;
+    let other_revision = format!("--access newest --to-revision {later}");
+    for other in [other_revision.as_str(), "--access both", "--access point"] {
+        anonymous.backup(&format!("{restore} {other}"), 4).await?;
+    }
 
     anonymous
         .backup(&format!("{restore} --prefix big"), 4)

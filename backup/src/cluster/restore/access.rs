@@ -43,6 +43,11 @@ impl SavedAccess {
         self.users.iter().any(|user| user.limits.is_some())
     }
 
+    /// Returns a hash of the users, their credentials and the roles.
+    pub(super) fn digest(&self) -> String {
+        key_tag(json!([self.users, self.roles]).to_string().as_bytes())
+    }
+
     /// Keeps only the access that `other` also grants. Returns descriptions of what only one had.
     pub(super) fn intersect(&mut self, other: &Self) -> Vec<String> {
         let mut omitted = Vec::new();

@@ -68,7 +68,7 @@ pub(super) struct SavedConfig {
     #[serde(default)]
     revocations: Vec<Revocation>,
     #[serde(flatten)]
-    access: SavedAccess,
+    pub(super) access: SavedAccess,
 }
 
 impl SavedConfig {

@@ -63,11 +63,16 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
     if scope.is_partial() {
         cluster.note(format!("warning: the backup is partial: it has {scope}"));
     }
+
+    // A restore only adds access, so it cannot withdraw what an earlier attempt has added. The
+    // record therefore binds all attempts to the same access. That access depends on the requested
+    // target, not on the resumed one, so that a repeated command selects it again.
+    let requested = restore.target.unwrap_or(Target::Latest);
+    let config = SavedConfig::read(restore, requested, &point, access).await?;
     let record = RestoreRecord {
-        source: point.cluster.clone(),
+        source: format!("{}/{}", point.cluster, config.access.digest()),
         revision: point.revision.to_string(),
     };
-    let config = SavedConfig::read(restore, target, &point, access).await?;
     config.check_version(&cluster.admin).await?;
     let state = State::read(&point, Span::everything()).await?;
     let mut leases = point.leases().await?;
@@ -165,8 +170,9 @@ fn check_target(
             "the cluster is not empty: restore into a new cluster, or use --prefix".to_owned()
         }
         Some(recorded) if requested.is_some_and(|requested| requested != recorded) => format!(
-            "the restore of revision {:?} of cluster {:?} is unfinished: finish it, or restore \
-             into a new cluster",
+            "the restore of revision {:?} from {:?} is unfinished, and this command selects other \
+             data or other users, roles or tokens: repeat the first command with the same release \
+             and --access; if this is that command, restore into a new cluster",
             recorded.revision, recorded.source
         ),
         _ => return Ok(()),
