@@ -221,8 +221,9 @@ class Comparison:
             self.send(user, path, {"name": name, "lease": 1})
         else:
             method, request = self.generator.request()
-            # Unlike etcd, Holdfast keeps a lease without keys from other users.
-            if method in ("LeaseRevoke", "LeaseLeases"):
+            # Unlike etcd, Holdfast keeps a lease without keys from other users, and lets the user
+            # who granted a lease renew it despite foreign keys.
+            if method in ("LeaseGrant", "LeaseRevoke", "LeaseLeases"):
                 user = "root"
             if not exclusions.is_documented_difference(request):
                 self.send(user, method, request)

@@ -249,9 +249,16 @@ async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
         (other, "PUT /v1/kv/c/1?lease=7", 403, "forbidden"),
         (other, "POST /v1/leases/7/keepalive", 403, "forbidden"),
         (other, "DELETE /v1/leases/7", 403, "forbidden"),
+        // A foreign key does not stop the owner's renewals.
+        (owner, "POST /v1/leases/7/keepalive", 200, ""),
+        (owner, "DELETE /v1/leases/7", 403, "forbidden"),
         (admin, "GET /v1/leases", 200, r#""id":"7""#),
         (admin, "DELETE /v1/kv/b/1", 204, ""),
         (other, "DELETE /v1/leases/7", 204, ""),
+        // An owner without write access cannot keep keys alive.
+        (reader, "POST /v1/leases", 201, ""),
+        (owner, "PUT /v1/kv/a/1?lease=7", 201, ""),
+        (reader, "POST /v1/leases/7/keepalive", 403, "forbidden"),
     ] {
         let (actual, body) = send(token, request).await?;
         ensure!(

@@ -154,7 +154,7 @@ async fn serve_keep_alive(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse
 }
 
 async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-    call.authorize_lease(AccessAction::Write, lease_id(id), call.deadline())
+    call.authorize_renewal(lease_id(id), call.deadline())
         .await?;
     let renewal = call
         .leases(call.deadline())

@@ -1,4 +1,5 @@
-//! Authorizes the use of a lease. As in etcd, that needs rights to all of its keys.
+//! Authorizes the use of a lease. As in etcd, that needs rights to all of its keys. The one
+//! exception is a renewal by the lease's owner.
 //!
 //! A client with rights to all keys needs no check. For others, the router reads the spans in which
 //! the lease may have keys, and looks for one key in the parts that are outside the client's
@@ -34,10 +35,42 @@ impl Requester {
         deadline: Instant,
     ) -> Result<(), Problem> {
         if self.is_restricted(action) {
-            // Boxed to keep the future of a keep-alive small.
+            // Boxed to keep the caller's future small.
             Box::pin(self.check_lease(action, id, BTreeSet::new(), deadline)).await?;
         }
         Ok(())
+    }
+
+    /// Checks that the principal may renew a lease, if it exists.
+    pub(crate) async fn authorize_renewal(
+        &self,
+        id: LeaseId,
+        deadline: Instant,
+    ) -> Result<(), Problem> {
+        if self.is_restricted(AccessAction::Write) {
+            // Boxed to keep the future of a keep-alive small.
+            Box::pin(self.check_renewal(id, deadline)).await?;
+        }
+        Ok(())
+    }
+
+    /// The owner needs rights only in one span of the lease. Another user could otherwise make the
+    /// owner's keys expire, by attaching a key concurrently with the owner's first put.
+    async fn check_renewal(&self, id: LeaseId, deadline: Instant) -> Result<(), Problem> {
+        let action = AccessAction::Write;
+        let (spans, denied) = self.find_denied_key(action, id, deadline).await?;
+        if denied.is_none() {
+            return Ok(());
+        }
+
+        let call = self.leases(deadline).call(id);
+        let leases = found(call.send(Op::Get).await)?.unwrap_or_default().leases;
+        let is_owner = leases.iter().any(|it| it.owner == self.principal.id());
+        if is_owner && self.has_rights_in(&spans, action) {
+            return Ok(());
+        }
+        self.check_lease(action, id, BTreeSet::new(), deadline)
+            .await
     }
 
     /// Like [`Self::authorize_key`], for a key whose name the principal must not learn.
@@ -54,11 +87,14 @@ impl Requester {
     /// Returns true if the principal has granted `lease`, or has rights in one of its `spans`.
     /// Without this, a lease that has no keys yet would be open to every user.
     fn takes_part_in(&self, lease: &Lease, spans: &SpanSet, action: AccessAction) -> bool {
+        lease.owner == self.principal.id() || self.has_rights_in(spans, action)
+    }
+
+    fn has_rights_in(&self, spans: &SpanSet, action: AccessAction) -> bool {
         let rights = self.principal.rights();
-        lease.owner == self.principal.id()
-            || spans
-                .iter()
-                .any(|span| rights.keys(action).within(span).next().is_some())
+        spans
+            .iter()
+            .any(|span| rights.keys(action).within(span).next().is_some())
     }
 
     /// Revokes a lease, if the principal may write all keys that it has at that moment.

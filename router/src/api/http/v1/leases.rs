@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::lease::Lease;
-use holdfast_common::security::acl::AccessAction::Write;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
@@ -96,7 +95,7 @@ pub(crate) async fn handle(
         }
         (LeaseRoute::KeepAlive(id), Method::POST) => {
             let deadline = ctx.started + timeout(ctx)?;
-            ctx.authorize_lease(Write, valid(id)?, deadline).await?;
+            ctx.authorize_renewal(valid(id)?, deadline).await?;
             let lease = ctx.leases(deadline).keep_alive(valid(id)?).await?;
             json_response(ctx, encode(&lease, None))
         }
