@@ -483,7 +483,7 @@ export interface components {
     Rule: {
       forbid: string[];
       leader_preference: string[];
-      max_bytes?: number;
+      max_bytes: number | null;
       prefix: string | null;
       prefix_base64?: string;
       replicas: number | null;
@@ -512,6 +512,7 @@ export interface components {
       replicas: number;
       state: components['schemas']['RuleState'];
       stores: number[];
+      used_bytes?: number;
       warnings: string[];
     };
     SavedCredential: {
@@ -526,6 +527,7 @@ export interface components {
     SavedRule: {
       forbid: string[];
       leader_preference: string[];
+      max_bytes: number | null;
       prefix: string | null;
       prefix_base64?: string;
       replicas: number | null;
@@ -537,6 +539,7 @@ export interface components {
       created_ms: number;
       credentials: components['schemas']['SavedCredential'][];
       id: number;
+      limits?: null | components['schemas']['Limits'];
       name: string;
       no_password: boolean;
       password_hash?: string | null;
@@ -757,9 +760,10 @@ export interface components {
     User: {
       has_password: boolean;
       id: number;
+      limits?: components['schemas']['Limits'];
       name: string;
       roles: string[];
-      usage?: null | components['schemas']['UserUsage'];
+      usage: null | components['schemas']['UserUsage'];
     };
     UserRestored: {
       id: number;
@@ -906,6 +910,7 @@ export type UpgradeState = components['schemas']['UpgradeState'];
 export type UpgradeStatus = components['schemas']['UpgradeStatus'];
 export type User = components['schemas']['User'];
 export type UserRestored = components['schemas']['UserRestored'];
+export type UserUsage = components['schemas']['UserUsage'];
 export type Utilization = components['schemas']['Utilization'];
 export type $defs = Record<string, never>;
 export type operations = Record<string, never>;

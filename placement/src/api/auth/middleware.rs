@@ -157,7 +157,7 @@ pub(crate) async fn authorize(
                 && let Some(member) = admin.member.get()
                 && let Err(error) = member.check_not_rolled_back()
             {
-                return Problem::from(error).into_response();
+                return Problem::unavailable(error.to_string()).into_response();
             }
 
             if action == AccessAction::Administer || !request.method().is_safe() {

@@ -202,8 +202,8 @@ fn full_store_uses_penalized_target_as_last_resort() {
         };
         proposals.iter().filter_map(target).collect()
     };
-    assert_eq!(targets(&[1, 2]), [StoreId(3); 5]);
-    assert_eq!(targets(&[1, 2, 3]).len(), 5);
+    assert_eq!(targets(&[1, 2]), [StoreId(3)]);
+    assert_eq!(targets(&[1, 2, 3]).len(), 1);
 }
 
 #[test]
