@@ -55,6 +55,28 @@ def scale_out():
     return figure
 
 
+def growth():
+    figure, panels = plt.subplots(2, 4, figsize=(9, 4.6), sharex="row")
+    files = {"4,000": "growth.json", "100": "growth-small.json"}
+    costs = {
+        "Written per byte": ("written_per_byte", 1),
+        "CPU per key (µs)": ("cpu_us_per_key", 1),
+        "Heap (GB)": ("heap_bytes", 1e9),
+        "Disk (GB)": ("disk_bytes", 1e9),
+    }
+    for row, (value_bytes, file) in zip(panels, files.items()):
+        results = json.loads((RESULTS / file).read_text())
+        for axes, (title, (field, unit)) in zip(row, costs.items()):
+            for system, result in results.items():
+                keys = itertools.accumulate(part["keys"] / 1e6 for part in result["load"])
+                axes.plot(list(keys), [part[field] / unit for part in result["load"]], label=system)
+            axes.set(title=title, xlabel="Millions of keys", xlim=0)
+            axes.set_ylim(0, axes.get_ylim()[1] * 1.1)
+        row[0].set_ylabel(f"Values of {value_bytes} bytes")
+    panels[0][0].legend(loc="lower right")
+    return figure
+
+
 def soak():
     rows = list(csv.DictReader((RESULTS / "soak.csv").read_text().splitlines()))
     minutes = [int(row["seconds"]) / 60 for row in rows]
@@ -102,8 +124,8 @@ def main():
     plt.rc("axes.spines", top=False, right=False)
     plt.rc("grid", color="0.92")
     plt.rc("legend", frameon=False)
-    for name, draw in {"scorecard": scorecard, "scale-out": scale_out, "soak": soak}.items():
-        draw().savefig(DOCS / f"images/{name}.png", dpi=130)
+    for draw in (scorecard, scale_out, growth, soak):
+        draw().savefig(DOCS / f"images/{draw.__name__.replace('_', '-')}.png", dpi=130)
 
 
 if __name__ == "__main__":

@@ -135,6 +135,17 @@ def count(cluster):
     }
 
 
+def usage_by_prefix(cluster):
+    """Returns the seconds of `kv du` on prefixes with one, ten and very many children."""
+    results = {}
+    for prefix in ("", "/big/", "/big/0/"):
+        started = time.monotonic()
+        cluster.cli("kv", "du", prefix)
+        results[prefix] = time.monotonic() - started
+        log(f"kv du '{prefix}' took {results[prefix]:.2f} s")
+    return results
+
+
 def restart(cluster):
     """Returns the seconds from a start after `kill -9` until the first write."""
     server = cluster.processes[0]
@@ -209,6 +220,7 @@ def measure(system, options):
             settings.update(split_bytes=mib << 20, merge_bytes=mib << 17)
         cluster.admin("config", "PATCH", settings)
         results = {"load": load(cluster, options), "count_seconds": count(cluster)}
+        results["du_seconds"] = usage_by_prefix(cluster)
         results["restart_seconds"] = restart(cluster)
         log(f"first write {results['restart_seconds']:.1f} s after a restart")
         if options.reclaim_seconds:

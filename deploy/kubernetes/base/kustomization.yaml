@@ -15,4 +15,4 @@ resources:
 images:
   - name: holdfast
     newName: registry.example.com/holdfast
-    newTag: "0.3.0"
+    newTag: "0.4.0"
