@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -310,6 +311,24 @@ pub async fn scan_log(log: &LogEngine, me: ReplicaId, shared: &SharedState) -> b
         is_sole_voter
     });
     read.await.unwrap_or(true)
+}
+
+/// Applies the rest of the log to `machine`, and blocks meanwhile. That includes uncommitted
+/// entries, so Raft must never use this `machine`.
+pub(crate) fn replay_log(
+    log: &LogEngine,
+    me: ReplicaId,
+    machine: &PlacementStateMachine,
+) -> io::Result<()> {
+    let mut entries = Vec::new();
+    log.read_entries(PLACEMENT_GROUP_ID, me, |entry| entries.push(entry.clone()))
+        .map_err(io::Error::other)?;
+    for entry in entries {
+        if Some(entry.log_id) > machine.shared().applied() {
+            machine.apply_entry(entry.log_id, entry.payload)?;
+        }
+    }
+    Ok(())
 }
 
 impl AddressResolver for MemberResolver {

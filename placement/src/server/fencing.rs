@@ -10,20 +10,27 @@
 //! The probes use a client that has no cluster ID and claims every version, so that any cluster
 //! accepts the handshake. With TLS, both sides still need a certificate from the same CA.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::net::ToSocketAddrs;
 use std::time::Duration;
 
 use futures::future::join_all;
-use holdfast_common::env::clock;
+use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::placement::{Invitation, ProbeRequest};
 use holdfast_common::rpc::{Client, Lane};
-use holdfast_common::types::ids::{ClusterId, MemberId};
+use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
+use holdfast_raft::log::LogEngine;
 use holdfast_raft::rollback::{DiskRollback, RollbackDetector};
 
 use crate::config::{Config, Founding};
 use crate::coordinator::member::Member;
 use crate::fsm::address_book::AddressBook;
+use crate::fsm::snapshot::SnapshotStore;
 use crate::fsm::state::ClusterState;
+use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::bootstrap::{SharedStatus, probe, send_probe};
+use crate::membership::raft_group::replay_log;
 
 /// Pause between two rounds of probes. The RPC client backs off from peers that are down.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,25 +38,58 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between warnings about peers that do not respond.
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the member addresses of the servers that were removed or given up, unless another member
-/// has taken them. Only a removed store keeps its record, and its port follows its member's.
-pub(super) fn removed_servers(state: &ClusterState, addresses: &AddressBook) -> Vec<String> {
+/// Returns the `seeds` that are removed servers at the end of the log. Must be called before Raft
+/// starts. The snapshot alone is not enough, because it may predate the removal.
+pub(super) async fn find_removed(
+    seeds: Vec<String>,
+    snapshots: SnapshotStore,
+    log: LogEngine,
+    me: ReplicaId,
+) -> io::Result<Vec<String>> {
+    blocking::run(move || {
+        let machine = PlacementStateMachine::open(snapshots).map_err(io::Error::other)?;
+        replay_log(&log, me, &machine)?;
+        let shared = machine.shared();
+        let state = shared.state();
+        Ok(removed_servers(seeds, &state, shared.addresses()))
+    })
+    .await?
+}
+
+/// Returns the `seeds` that name a server that was removed or given up, unless another member has
+/// taken its address. Only a removed store keeps its record, and its port follows its member's.
+fn removed_servers(
+    mut seeds: Vec<String>,
+    state: &ClusterState,
+    addresses: &AddressBook,
+) -> Vec<String> {
+    let stores = state.stores.values().filter(|store| !store.is_alive());
+    let removed = stores.filter_map(|store| {
+        let (host, port) = store.rpc_address.rsplit_once(':')?;
+        let port = port.parse::<u16>().ok()?.checked_sub(1)?;
+        Some(format!("{host}:{port}"))
+    });
+    let removed: BTreeSet<_> = removed.flat_map(|it| aliases(&it)).collect();
+    if removed.is_empty() {
+        return Vec::new();
+    }
+
     let mut members = addresses.names();
     members.retain(|(id, _)| !state.removed_members.contains(id));
-    let is_taken = |address: &str| {
-        let mut taken = members.iter().filter_map(|(id, _)| addresses.address(*id));
-        taken.any(|it| &*it == address)
-    };
+    let taken = members.iter().filter_map(|(id, _)| addresses.address(*id));
+    let taken: BTreeSet<_> = taken.flat_map(|it| aliases(&it)).collect();
+    seeds.retain(|seed| {
+        let names = aliases(seed);
+        !names.is_disjoint(&removed) && names.is_disjoint(&taken)
+    });
+    seeds
+}
 
-    let removed = state.stores.values().filter(|store| !store.is_alive());
-    removed
-        .filter_map(|store| {
-            let (host, port) = store.rpc_address.rsplit_once(':')?;
-            let port = port.parse::<u16>().ok()?.checked_sub(1)?;
-            Some(format!("{host}:{port}"))
-        })
-        .filter(|address| !is_taken(address))
-        .collect()
+/// Returns `address` and the IP addresses to which it resolves, if any. Blocks during the lookup.
+fn aliases(address: &str) -> BTreeSet<String> {
+    let resolved = address.to_socket_addrs().into_iter().flatten();
+    let resolved = resolved.map(|it| it.to_string());
+    resolved.chain([address.to_owned()]).collect()
 }
 
 /// Returns a warning if this server has other members but no configured peers to ask.
@@ -202,12 +242,17 @@ mod tests {
         let mut state = MockCluster::new(&["a", "b", "c"]).state;
         let intents = [StoreIntent::Active, StoreIntent::Lost, StoreIntent::Removed];
         for (store, intent) in state.stores.values_mut().zip(intents) {
-            store.rpc_address = format!("kv{}:7451", store.id.0);
+            store.rpc_address = format!("localhost:{}451", store.id.0);
             store.intent = intent;
         }
         let addresses = AddressBook::default();
-        let successor = MemberRecord::reserved("kv2", "kv2:7450");
+        let successor = MemberRecord::reserved("kv2", "127.0.0.1:2450");
         addresses.update_from_state(&[(MemberId(102), successor)].into());
-        assert_eq!(removed_servers(&state, &addresses), ["kv3:7450"]);
+
+        for host in ["localhost", "127.0.0.1"] {
+            let seeds = (1..=3).map(|id| format!("{host}:{id}450")).collect();
+            let removed = removed_servers(seeds, &state, &addresses);
+            assert_eq!(removed, [format!("{host}:3450")]);
+        }
     }
 }

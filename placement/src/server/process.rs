@@ -333,7 +333,8 @@ impl MemberParts<'_> {
         shutdown: CancellationToken,
     ) -> Result<(), Error> {
         let log = open_log(dir.raft_dir()).await?;
-        let machine = PlacementStateMachine::open(SnapshotStore::open(&dir.join(STATE_DIR))?)?;
+        let snapshots = SnapshotStore::open(&dir.join(STATE_DIR))?;
+        let machine = PlacementStateMachine::open(snapshots.clone())?;
         let shared = machine.shared();
         let recorded = [shared.state().cluster, self.config.store_cluster()];
         if recorded.into_iter().flatten().any(|it| it != cluster) {
@@ -375,7 +376,12 @@ impl MemberParts<'_> {
         let must_ask = is_sole_voter
             && self.config.server.is_some()
             && matches!(dir.phase(), JoinPhase::Admitted { .. });
-        let removed = fencing::removed_servers(&shared.state(), shared.addresses());
+        let removed = if must_ask && !seeds.is_empty() {
+            let found = fencing::find_removed(seeds.clone(), snapshots, log.clone(), me);
+            found.await.map_err(group_error)?
+        } else {
+            Vec::new()
+        };
         let check = async {
             if must_ask {
                 fencing::ask_seeds(

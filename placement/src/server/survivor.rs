@@ -17,7 +17,7 @@ use crate::fsm::snapshot::{SnapshotStore, StateSnapshot};
 use crate::fsm::state::{ClusterState, MemberRecord};
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::identity::{DataDir, JoinPhase, STATE_DIR};
-use crate::membership::raft_group::{PLACEMENT_GROUP_ID, replica_id};
+use crate::membership::raft_group::{replay_log, replica_id};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -50,16 +50,8 @@ impl Survivor {
         // An interrupted recovery has already put the log into the snapshot.
         if shared.state().cluster.is_none_or(|it| it == cluster) {
             let log = open_log(dir.raft_dir()).await?;
-            let mut entries = Vec::new();
-            log.read_entries(PLACEMENT_GROUP_ID, replica_id(&id), |entry| {
-                entries.push(entry.clone())
-            })?;
+            replay_log(&log, replica_id(&id), &machine)?;
             log.close().await;
-            for entry in entries {
-                if Some(entry.log_id) > shared.applied() {
-                    machine.apply_entry(entry.log_id, entry.payload)?;
-                }
-            }
         }
 
         let state = shared.state().clone();

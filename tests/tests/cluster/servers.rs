@@ -260,6 +260,28 @@ async fn dead_server_and_leader_are_removed_by_name() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_server_restarts_with_removed_peers_in_its_configuration() -> anyhow::Result<()> {
+    let hosts = Hosts::new().await?;
+    let first = hosts.start(1, "a", &[]).await?;
+    let others = [
+        hosts.start(2, "b", &[1]).await?,
+        hosts.start(3, "c", &[1]).await?,
+    ];
+    hosts.wait_for(1, |it| it["health"] == "ok").await?;
+    ensure!(hosts.client(1).put("k", "v").await?.status == 201);
+    let admin = hosts.admin(1);
+    admin.configure(json!({"replication_factor": 1})).await?;
+    hosts.cli(&[1], "server remove c", 0, "c: removed")?;
+    hosts.cli(&[1], "server remove b", 0, "b: removed")?;
+
+    // The removals are only in the Raft log, not yet in a snapshot.
+    drop((first, others));
+    let _first = hosts.start(1, "a", &[1, 2, 3]).await?;
+    ensure!(hosts.client(1).get("k").await?.body == b"v");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_that_a_range_needs_is_not_replaced() -> anyhow::Result<()> {
     let hosts = Hosts::new().await?;
     let _first = hosts.start(1, "a", &[]).await?;
