@@ -43,8 +43,10 @@ pub(crate) async fn stream_rules(
             return Some(error);
         }
 
-        // Rules that admit every client may be from before authentication was turned on.
+        // Rules that admit every client may be from before authentication was turned on. One
+        // accepted heartbeat has to suffice, or stores that are down would block healthy ranges.
         if let Err(error) = member.check_not_rolled_back()
+            && member.with_view(leader, |view| view.reports.stores().next().is_none())
             && !member.state().access.rules.auth_required
             && !member.state().awaits_access_rules()
         {

@@ -217,18 +217,20 @@ async fn sole_member_accepts_tokens_while_its_stores_are_down() {
 
 /// The member's disk may be from before authentication was turned on.
 #[tokio::test(flavor = "multi_thread")]
-async fn sole_member_changes_no_access_and_opens_no_router_until_its_stores_report() {
+async fn sole_member_needs_one_store_to_open_routers_and_most_to_change_access() {
     let mut placement = TestPlacement::started(1).await;
     register_store(&placement, 1, None).await.unwrap();
+    register_store(&placement, 2, None).await.unwrap();
     restart(&mut placement).await;
+    assert_eq!(router_auth(&placement).await, None);
 
+    send_heartbeat(&placement, 2, Some(false)).await.unwrap();
+    assert_eq!(router_auth(&placement).await, Some(false));
     let user = json!({"name": "root", "role": "admin"});
     let (status, _) = placement.post(0, "/v1/tokens", user).await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
-    assert_eq!(router_auth(&placement).await, None);
 
     send_heartbeat(&placement, 1, Some(false)).await.unwrap();
-    assert_eq!(router_auth(&placement).await, Some(false));
     create_first_admin(&placement).await;
 }
 
