@@ -252,6 +252,9 @@ async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
         // A foreign key does not stop the owner's renewals.
         (owner, "POST /v1/leases/7/keepalive", 200, ""),
         (owner, "DELETE /v1/leases/7", 403, "forbidden"),
+        // Rights in a span are not enough once the owner's last key there is gone.
+        (admin, "DELETE /v1/kv/a/1", 204, ""),
+        (owner, "POST /v1/leases/7/keepalive", 403, "forbidden"),
         (admin, "GET /v1/leases", 200, r#""id":"7""#),
         (admin, "DELETE /v1/kv/b/1", 204, ""),
         (other, "DELETE /v1/leases/7", 204, ""),

@@ -54,7 +54,7 @@ impl Requester {
         Ok(())
     }
 
-    /// The owner needs rights only in one span of the lease. Another user could otherwise make the
+    /// The owner needs rights only to one key of the lease. Another user could otherwise make the
     /// owner's keys expire, by attaching a key concurrently with the owner's first put.
     async fn check_renewal(&self, id: LeaseId, deadline: Instant) -> Result<(), Problem> {
         let action = AccessAction::Write;
@@ -65,9 +65,12 @@ impl Requester {
 
         let call = self.leases(deadline).call(id);
         let leases = found(call.send(Op::Get).await)?.unwrap_or_default().leases;
-        let is_owner = leases.iter().any(|it| it.owner == self.principal.id());
-        if is_owner && self.has_rights_in(&spans, action) {
-            return Ok(());
+        if leases.iter().any(|it| it.owner == self.principal.id()) {
+            let rights = self.principal.rights();
+            let writable = Vec::from_iter(spans.iter().flat_map(|it| rights.write.within(it)));
+            if self.find_key(id, &writable, deadline).await?.is_some() {
+                return Ok(());
+            }
         }
         self.check_lease(action, id, BTreeSet::new(), deadline)
             .await
@@ -87,14 +90,11 @@ impl Requester {
     /// Returns true if the principal has granted `lease`, or has rights in one of its `spans`.
     /// Without this, a lease that has no keys yet would be open to every user.
     fn takes_part_in(&self, lease: &Lease, spans: &SpanSet, action: AccessAction) -> bool {
-        lease.owner == self.principal.id() || self.has_rights_in(spans, action)
-    }
-
-    fn has_rights_in(&self, spans: &SpanSet, action: AccessAction) -> bool {
         let rights = self.principal.rights();
-        spans
-            .iter()
-            .any(|span| rights.keys(action).within(span).next().is_some())
+        lease.owner == self.principal.id()
+            || spans
+                .iter()
+                .any(|span| rights.keys(action).within(span).next().is_some())
     }
 
     /// Revokes a lease, if the principal may write all keys that it has at that moment.
@@ -242,19 +242,31 @@ impl Requester {
                 .iter()
                 .flat_map(|it| rights.keys(action).missing_from(it)),
         );
-        if denied.is_empty() {
-            return Ok((spans, None));
+        let key = self.find_key(id, &denied, deadline).await?;
+        Ok((spans, key))
+    }
+
+    /// Returns the first key of a lease in the sorted `spans`.
+    async fn find_key(
+        &self,
+        id: LeaseId,
+        spans: &[Span],
+        deadline: Instant,
+    ) -> Result<Option<Key>, RequestError> {
+        if spans.is_empty() {
+            return Ok(None);
         }
 
         // With a revision, the listing includes every acknowledged put.
+        let call = self.leases(deadline).call(id);
         let revision = call.sender.revision_bounds(deadline).await?.current;
-        let mut lister = KeyLister::new(&denied, id, Some(revision));
+        let mut lister = KeyLister::new(spans, id, Some(revision));
         while let Some((page, _)) = lister.next_page(call.sender, deadline).await? {
             if let Some((key, _)) = page.keys.into_iter().next() {
-                return Ok((spans, Some(key)));
+                return Ok(Some(key));
             }
         }
-        Ok((spans, None))
+        Ok(None)
     }
 
     /// Returns the lease operations, which the caller must authorize.
