@@ -7,6 +7,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -180,7 +181,7 @@ impl Quotas {
             RequestClass::Normal => usage.lock().begin(now)?,
             RequestClass::Waiting | RequestClass::KeepAlive => usage.lock().charge(class, now)?,
         }
-        Ok(Some(QuotaGuard(usage.clone(), class)))
+        Ok(Some(QuotaGuard::new(usage.clone(), class)))
     }
 
     /// Applies the limits in `rules`, also to requests in flight. Calls must not overlap.
@@ -214,28 +215,48 @@ impl Quotas {
 
 /// An in-flight request of a user. Releases its concurrency slot, if any, on drop.
 #[derive(Debug)]
-pub(crate) struct QuotaGuard(Arc<Mutex<QuotaUsage>>, RequestClass);
+pub(crate) struct QuotaGuard {
+    usage: Arc<Mutex<QuotaUsage>>,
+    class: RequestClass,
+    has_slot: AtomicBool,
+}
 
 impl QuotaGuard {
+    fn new(usage: Arc<Mutex<QuotaUsage>>, class: RequestClass) -> Self {
+        Self {
+            usage,
+            class,
+            has_slot: AtomicBool::new(class == RequestClass::Normal),
+        }
+    }
+
+    /// Releases the concurrency slot, if any, for the rest of the request.
+    pub(crate) fn release_slot(&self) {
+        if self.has_slot.swap(false, Ordering::Relaxed) {
+            let mut usage = self.usage.lock();
+            usage.in_flight = usage.in_flight.saturating_sub(1);
+        }
+    }
+
     /// Charges a further request of the same stream.
     ///
     /// # Errors
     /// The request or byte rate is exceeded.
     pub(crate) fn charge_request(&self) -> Result<(), QuotaExceeded> {
-        self.0.lock().charge(self.1, clock::now())
+        self.usage.lock().charge(self.class, clock::now())
     }
 
     /// Counts each of the request's `operations` as a request. Admission has counted the first.
     pub(crate) fn charge_operations(&self, operations: usize) {
         // Refill first, or the time that the body took to arrive would cancel the debt.
-        let mut usage = self.0.lock();
+        let mut usage = self.usage.lock();
         usage.requests.refill(clock::now());
         usage.requests.level -= operations.saturating_sub(1) as f64;
     }
 
     /// Returns the most bytes that a stream should send at once, to keep its pauses short.
     pub(crate) fn max_chunk_bytes(&self) -> usize {
-        match self.0.lock().limits.bytes_per_second {
+        match self.usage.lock().limits.bytes_per_second {
             0 => usize::MAX,
             rate => (rate as usize / 4).max(MIN_CHUNK_BYTES),
         }
@@ -244,7 +265,7 @@ impl QuotaGuard {
     /// Waits until a stream may send more. It leaves half of the bucket for other requests.
     pub(crate) async fn wait_for_bytes(&self, meter: &Meter) {
         loop {
-            let Some(delay) = self.0.lock().bytes.time_until_half_full(clock::now()) else {
+            let Some(delay) = self.usage.lock().bytes.time_until_half_full(clock::now()) else {
                 return;
             };
             meter.add_throttled(delay);
@@ -254,7 +275,7 @@ impl QuotaGuard {
 
     /// Charges bytes received or sent.
     pub(crate) fn charge_bytes(&self, bytes: usize) {
-        let mut usage = self.0.lock();
+        let mut usage = self.usage.lock();
         usage.bytes.refill(clock::now());
         usage.bytes.level -= bytes as f64;
     }
@@ -262,10 +283,7 @@ impl QuotaGuard {
 
 impl Drop for QuotaGuard {
     fn drop(&mut self) {
-        if self.1 == RequestClass::Normal {
-            let mut usage = self.0.lock();
-            usage.in_flight = usage.in_flight.saturating_sub(1);
-        }
+        self.release_slot();
     }
 }
 
@@ -299,7 +317,7 @@ mod tests {
             requests_per_second: 2,
             ..RateLimits::default()
         });
-        let guard = QuotaGuard(Arc::new(Mutex::new(usage)), Normal);
+        let guard = QuotaGuard::new(Arc::new(Mutex::new(usage)), Normal);
         clock::sleep(Duration::from_secs(100)).await;
         guard.charge_operations(100);
         assert!(guard.charge_request().is_err());
@@ -370,9 +388,12 @@ mod tests {
         quotas.update(&rules(Some(limits)), now);
         let begin = |class| quotas.begin(1, None, class, now);
 
-        let waiters = [begin(Waiting).unwrap(), begin(Waiting).unwrap()];
+        let watch = begin(Waiting).unwrap();
+        let contender = begin(Normal).unwrap().unwrap();
+        assert_eq!(begin(Normal).unwrap_err().limit, "concurrent requests");
+        contender.release_slot();
         let _holder = begin(Normal).unwrap();
-        drop(waiters);
+        drop((watch, contender));
         assert_eq!(begin(Normal).unwrap_err().limit, "concurrent requests");
         assert_eq!(begin(Waiting).unwrap_err().limit, "requests per second");
         let admitted = [(); 4].map(|()| begin(KeepAlive).is_ok());

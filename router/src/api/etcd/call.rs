@@ -147,8 +147,12 @@ impl CallState {
         })
     }
 
-    /// Records that the call waits for another client, which must not count as latency.
+    /// Records that the call waits for another client, which must not count as latency. Releases
+    /// its concurrency slot, which the holder of a lock may need to unlock it.
     pub(super) fn mark_waiting(&self) {
+        if let Some(quota_guard) = &self.quota_guard {
+            quota_guard.release_slot();
+        }
         if let Some(waits) = &self.waits_for_clients {
             waits.store(true, Ordering::Relaxed);
         }

@@ -245,11 +245,13 @@ impl Method {
     }
 
     /// Returns the class of a call for the rate limits. etcd's client libraries wait for a lock
-    /// with a watch.
+    /// with a watch. `Lock` and `Campaign` write, so they hold a slot until they begin to wait.
     pub(super) fn class(&self) -> RequestClass {
         match (self.kind, self.op) {
             (Kind::LongLived, RequestOp::Lease) => RequestClass::KeepAlive,
-            (Kind::LongLived, RequestOp::Lock | RequestOp::Watch) => RequestClass::Waiting,
+            (Kind::LongLived, RequestOp::Lock | RequestOp::Watch) if self.is_stream() => {
+                RequestClass::Waiting
+            }
             _ => RequestClass::Normal,
         }
     }
@@ -313,16 +315,12 @@ mod tests {
     }
 
     #[test]
-    fn calls_that_wait_for_a_lock_take_no_concurrency_slot() {
+    fn only_streams_are_admitted_without_a_concurrency_slot() {
         let class = |route| Method::by_route(route).expect(route).class();
-        for route in [
-            "lock/lock",
-            "election/campaign",
-            "election/observe",
-            "watch",
-        ] {
-            assert_eq!(class(route), RequestClass::Waiting, "{route}");
-        }
+        assert_eq!(class("watch"), RequestClass::Waiting);
+        assert_eq!(class("election/observe"), RequestClass::Waiting);
+        assert_eq!(class("election/campaign"), RequestClass::Normal);
+        assert_eq!(class("lock/lock"), RequestClass::Normal);
         assert_eq!(class("lease/keepalive"), RequestClass::KeepAlive);
         assert_eq!(class("lease/grant"), RequestClass::Normal);
     }
