@@ -268,6 +268,18 @@ impl Config {
         Ok(peers)
     }
 
+    /// Returns a warning if this server has no configured peers, but is one of several `members`.
+    pub(crate) fn missing_peers_warning(&self, members: usize) -> Option<String> {
+        let has_peers = self.seeds().iter().any(|it| *it != self.rpc_address());
+        (self.server.is_some() && !has_peers && members > 1).then(|| {
+            format!(
+                "server {} has no configured peers, so it would serve old data from a disk \
+                 snapshot that predates them: add --join at its next start",
+                self.name
+            )
+        })
+    }
+
     /// Returns the RPC addresses of the configured members or seeds, which may include its own.
     pub fn seeds(&self) -> Vec<String> {
         let members = self.members.iter().filter_map(|it| it.split_once('='));

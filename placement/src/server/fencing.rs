@@ -92,18 +92,6 @@ fn aliases(address: &str) -> BTreeSet<String> {
     resolved.chain([address.to_owned()]).collect()
 }
 
-/// Returns a warning if this server has other members but no configured peers to ask.
-pub(crate) fn missing_peers_warning(config: &Config, state: &ClusterState) -> Option<String> {
-    let has_peers = config.seeds().iter().any(|it| *it != config.rpc_address());
-    (config.server.is_some() && !has_peers && state.members.len() > 1).then(|| {
-        format!(
-            "server {} has no configured peers, so it would serve old data from a disk snapshot \
-             that predates them: add --join at its next start",
-            config.name
-        )
-    })
-}
-
 /// Waits until each of `seeds` has shown that it knows no newer state of this sole voter. One
 /// response is not enough, because that peer may have lost its disk too. The configuration may
 /// still list `removed` servers, which are skipped if they do not respond.

@@ -1,7 +1,7 @@
 //! The placement driver process: startup and shutdown, the RPC service and the metrics scraper.
 
 pub(crate) mod access_watch;
-pub(crate) mod fencing;
+mod fencing;
 mod links;
 pub(crate) mod process;
 mod routers;

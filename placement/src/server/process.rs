@@ -609,7 +609,9 @@ impl MemberParts<'_> {
 
             // Only the leader's warning appears in the cluster status, so each server logs its own.
             loop {
-                let warning = fencing::missing_peers_warning(self.config, &member.state());
+                let warning = self
+                    .config
+                    .missing_peers_warning(member.state().members.len());
                 if let Some(warning) = warning {
                     tracing::warn!("{warning}");
                     break;

@@ -247,7 +247,7 @@ mod tests {
     }
 
     /// Publishes an interval in which each of 5,000 users sends ten requests.
-    fn publish_with_crowd(usage: &Usage) {
+    fn publish_with_other_users(usage: &Usage) {
         for id in 0..5_000 {
             let meter = usage.meter(Some(id), None);
             meter.add_requests(10);
@@ -259,10 +259,10 @@ mod tests {
     #[test]
     fn late_user_that_is_heavy_in_any_measure_is_listed() {
         let usage = Usage::default();
-        publish_with_crowd(&usage);
+        publish_with_other_users(&usage);
         let first = listed(&usage);
         for _ in 1..30 {
-            publish_with_crowd(&usage);
+            publish_with_other_users(&usage);
         }
         assert!(listed(&usage).keys().eq(first.keys()), "the series changed");
 
@@ -272,7 +272,7 @@ mod tests {
         usage.meter(Some(9_001), None).add_requests(1_000);
         usage.meter(Some(9_002), None).add_sent(100_000);
         usage.meter(Some(9_003), None).add_requests(1);
-        publish_with_crowd(&usage);
+        publish_with_other_users(&usage);
         let listed = listed(&usage);
         assert_eq!(listed.len(), MAX_LISTED);
         assert_eq!(listed[&9_001], [1_000, 0, 0, 0]);
@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn idle_user_is_forgotten_unless_it_has_an_open_stream() {
         let usage = Usage::default();
-        publish_with_crowd(&usage);
+        publish_with_other_users(&usage);
         let stream = usage.meter(Some(9_001), None);
         for _ in 0..200 {
             usage.publish();

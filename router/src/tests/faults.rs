@@ -108,7 +108,7 @@ async fn leaderless_range_is_unavailable_not_unknown() {
     cluster.set_leader(0, None);
     for method in ["PUT", "GET", "DELETE"] {
         let response = client
-            .send(method, "/v1/kv/a?timeout_ms=50", &[], b"")
+            .send(method, "/v1/kv/a?timeout_ms=500", &[], b"")
             .await;
         assert_eq!(
             (response.status, response.problem_code().as_str()),

@@ -28,7 +28,6 @@ use crate::cluster::view::{ClusterView, store_state};
 use crate::fsm::command::{Command, PlacementResult, check_text};
 use crate::membership::raft_group::replica_id;
 use crate::schedule::repair::is_sequencer_changing;
-use crate::server::fencing::missing_peers_warning;
 
 /// Time to wait for a leadership transfer.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,7 +41,9 @@ pub(crate) async fn show(
     let members = members(&ctx);
     let problems = ctx.member.member_problems();
     let mut cluster = ctx.with_view(|view| status(&ctx, &admin, members, problems, view));
-    let missing_peers = missing_peers_warning(&admin.config, &ctx.state());
+    let missing_peers = admin
+        .config
+        .missing_peers_warning(ctx.state().members.len());
     let history = ctx.leader_state.stats_history.lock();
     cluster.warnings = history.certificates.warnings(clock::wall_ms());
     cluster.warnings.extend(missing_peers);
