@@ -63,6 +63,8 @@ def run(sandbox, _options):
     console = urllib.request.Request(f"{cluster.admin_urls[0]}/router/v1/kv/key")
     console.add_header("authorization", f"Bearer {token}")
     context = ssl.create_default_context(cafile=cluster.ca)
+    # With `--client-ca`, the browser needs a certificate too. Its rights come from the token.
+    context.load_cert_chain(*cluster.certificate("create-client", "browser"))
     wait_for("the console's proxy", lambda: urllib.request.urlopen(console, context=context).read())
 
     def etcdctl(cert, key):
