@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use crate::memory::ClusterMemoryMonitor;
 use crate::preload::fill;
 use crate::probe::{ForegroundLoad, Latencies};
-use crate::{start_cluster, test_duration};
+use crate::{start_cluster_with_fixed_memory, test_duration};
 
 const ROWS: usize = 100_000;
 const CLIENTS: usize = 4;
@@ -117,7 +117,7 @@ impl Scenario {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_scan_and_hot_key_do_not_starve_other_clients() -> anyhow::Result<()> {
-    let cluster = start_cluster(3).await?;
+    let cluster = start_cluster_with_fixed_memory(3).await?;
     let admin = cluster.admin();
     let client = cluster.client();
     for key in [

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::memory::MemoryMonitor;
 use crate::preload::fill;
 use crate::probe::{ForegroundLoad, Latencies};
-use crate::{MINUTE, start_cluster};
+use crate::{MINUTE, start_cluster_with_fixed_memory};
 
 const VALUE_BYTES: usize = 64 << 10;
 const VALUES: usize = (1 << 30) / VALUE_BYTES;
@@ -38,7 +38,7 @@ fn print_latencies(phase: &str, latencies: &Latencies) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_gib_range_moves_under_foreground_load() -> anyhow::Result<()> {
-    let cluster = start_cluster(4).await?;
+    let cluster = start_cluster_with_fixed_memory(4).await?;
     let admin = cluster.admin();
     let client = cluster.client();
     admin.disable_schedulers().await?;

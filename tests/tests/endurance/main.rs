@@ -59,6 +59,16 @@ async fn start_cluster(servers: u16) -> anyhow::Result<Cluster> {
     start_cluster_with(ClusterOptions::servers(servers)).await
 }
 
+/// Like [`start_cluster`], with the memory budget that the limits on memory growth assume: 1 GiB
+/// each for the store and the router. By default, the caches grow with the machine's memory.
+async fn start_cluster_with_fixed_memory(servers: u16) -> anyhow::Result<Cluster> {
+    start_cluster_with(ClusterOptions {
+        environment: &[("HOLDFAST_SERVER_MEMORY_BYTES", "2147483648")],
+        ..ClusterOptions::servers(servers)
+    })
+    .await
+}
+
 /// Like [`start_cluster`], with custom options.
 async fn start_cluster_with(options: ClusterOptions) -> anyhow::Result<Cluster> {
     let load = Load::Exclusive;

@@ -11,7 +11,7 @@ use reqwest::{Method, header};
 use serde_json::{Value, json};
 
 use crate::memory::ClusterMemoryMonitor;
-use crate::{MINUTE, start_cluster};
+use crate::{MINUTE, start_cluster_with_fixed_memory};
 
 const KEYS: usize = 5_000_000;
 const BATCH: usize = 1_000;
@@ -184,7 +184,7 @@ async fn wait_for_compactions(cluster: &Cluster) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_million_keys_are_read_while_ranges_split() -> anyhow::Result<()> {
-    let cluster = start_cluster(3).await?;
+    let cluster = start_cluster_with_fixed_memory(3).await?;
     let admin = cluster.admin();
     let client = cluster.client();
     admin.disable_schedulers().await?;

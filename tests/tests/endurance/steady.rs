@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 
 use crate::memory::ClusterMemoryMonitor;
 use crate::probe::ThroughputMonitor;
-use crate::{MINUTE, presplit, start_cluster};
+use crate::{MINUTE, presplit, start_cluster_with_fixed_memory};
 
 const CLIENTS: usize = 64;
 const KEYS: usize = 50_000;
@@ -64,7 +64,7 @@ pub(crate) fn start_writers_on(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_is_stable_for_five_minutes_of_writes() -> anyhow::Result<()> {
-    let cluster = start_cluster(3).await?;
+    let cluster = start_cluster_with_fixed_memory(3).await?;
     presplit(&cluster.admin(), RANGES).await?;
     cluster.admin().wait_settled(3, MINUTE).await?;
     let stop = Arc::new(AtomicBool::new(false));
