@@ -68,7 +68,7 @@ impl SlowClients {
 async fn idle(address: &str) -> std::io::Result<()> {
     let mut socket = TcpStream::connect(address).await?;
     socket
-        .write_all(b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n")
+        .write_all(b"GET /health HTTP/1.1\r\nhost: localhost\r\n\r\n")
         .await?;
     drain(&mut socket).await
 }
@@ -76,7 +76,8 @@ async fn idle(address: &str) -> std::io::Result<()> {
 /// Sends a request one byte at a time.
 async fn slow(address: &str) -> std::io::Result<()> {
     let mut socket = TcpStream::connect(address).await?;
-    let head = b"PUT /v1/kv/slowloris-put HTTP/1.1\r\nhost: x\r\ncontent-length: 100000\r\n\r\n";
+    let head = b"PUT /v1/kv/slowloris-put HTTP/1.1\r\nhost: localhost\r\n\
+        content-length: 100000\r\n\r\n";
     for byte in head.iter().chain(std::iter::repeat_n(&b'x', 100_000)) {
         socket.write_all(&[*byte]).await?;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -87,7 +88,7 @@ async fn slow(address: &str) -> std::io::Result<()> {
 /// Requests a streaming scan and never reads the response.
 async fn stalled(address: &str) -> std::io::Result<()> {
     let mut socket = TcpStream::connect(address).await?;
-    let head = b"GET /v1/kv?prefix=slowloris-row HTTP/1.1\r\nhost: x\r\n\
+    let head = b"GET /v1/kv?prefix=slowloris-row HTTP/1.1\r\nhost: localhost\r\n\
         accept: application/x-ndjson\r\n\r\n";
     socket.write_all(head).await?;
     tokio::time::sleep(Duration::from_secs(3_600)).await;
