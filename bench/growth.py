@@ -138,7 +138,7 @@ def count(cluster):
 def usage_by_prefix(cluster):
     """Returns the seconds of `kv du` on prefixes with one, ten and very many children."""
     results = {}
-    for prefix in ("", "/big/", "/big/0/"):
+    for prefix in ("/", "/big/", "/big/0/"):
         started = time.monotonic()
         cluster.cli("kv", "du", prefix)
         results[prefix] = time.monotonic() - started
