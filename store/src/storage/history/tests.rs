@@ -238,6 +238,7 @@ impl Model {
             assert!(page.changes.len() <= 2);
             found.extend(page.changes);
             let Some(resume) = page.resume else { break };
+            assert!(resume < request.through);
             request.through = resume;
         }
         assert_eq!(found, expected);
