@@ -22,7 +22,7 @@ pub struct RuleSpec {
     /// Labels of the leader's store, most preferred first. Defaults to the setting.
     pub leader_preference: Vec<String>,
     /// The quota on the live keys and values under the prefix, before replication. A rule that has
-    /// only a quota does not affect placement.
+    /// only a quota does not affect placement. Absent without a quota.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
 }

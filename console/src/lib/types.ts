@@ -483,7 +483,7 @@ export interface components {
     Rule: {
       forbid: string[];
       leader_preference: string[];
-      max_bytes: number | null;
+      max_bytes?: number;
       prefix: string | null;
       prefix_base64?: string;
       replicas: number | null;
@@ -527,7 +527,7 @@ export interface components {
     SavedRule: {
       forbid: string[];
       leader_preference: string[];
-      max_bytes: number | null;
+      max_bytes?: number;
       prefix: string | null;
       prefix_base64?: string;
       replicas: number | null;
