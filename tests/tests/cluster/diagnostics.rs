@@ -207,7 +207,7 @@ async fn check_slow_request(cluster: &Cluster) -> anyhow::Result<()> {
     let admin = cluster.admin();
     let mut entry = Value::Null;
     let is_listed = async || {
-        entry = admin.get("/v1/slow-requests?limit=1").await?["items"][0].take();
+        entry = admin.get("/v1/slow-requests?limit=1").await?["items"][0].clone();
         Ok(entry["trace_id"] == trace_id)
     };
     admin
