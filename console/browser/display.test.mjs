@@ -155,7 +155,7 @@ test('an unsatisfiable rule shows its reason and cannot be saved', async (t) => 
   const page = await open(t, '/rules');
   await page.getByRole('button', { name: 'Edit' }).click();
   assert.deepEqual(await texts(page.locator('tbody tr')), [
-    'eu customers/eu/ 7 zone=a zone=b disk=hdd – unsatisfiable 1,000 of 1,200 Edit Delete',
+    'eu customers/eu/ 7 zone=a zone=b disk=hdd – – unsatisfiable 1,000 of 1,200 Edit Delete',
     '7 replicas need 7 stores, but the rule allows 6',
   ]);
   await page.screenshot({ path: `${OUT}large-rules.png` });
