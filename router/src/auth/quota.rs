@@ -137,10 +137,15 @@ impl QuotaUsage {
         if class == RequestClass::KeepAlive {
             return self.keep_alives.take_request(now);
         }
+        self.check_bytes(now)?;
+        self.requests.take_request(now)
+    }
+
+    fn check_bytes(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
         if self.bytes.refill(now).is_some_and(|level| level <= 0.0) {
             return Err(self.bytes.exceeded("bytes per second"));
         }
-        self.requests.take_request(now)
+        Ok(())
     }
 }
 
@@ -271,6 +276,21 @@ impl QuotaGuard {
             meter.add_throttled(delay);
             clock::sleep(delay).await;
         }
+    }
+
+    /// Charges a request body that has arrived.
+    ///
+    /// # Errors
+    /// Other requests have used up the byte rate since this one was admitted. Without this check,
+    /// any number of concurrent uploads would be written.
+    pub(crate) fn charge_body(&self, bytes: usize, meter: &Meter) -> Result<(), QuotaExceeded> {
+        let mut usage = self.usage.lock();
+        if self.class != RequestClass::KeepAlive {
+            let checked = usage.check_bytes(clock::now());
+            checked.inspect_err(|exceeded| meter.add_throttled(exceeded.retry_after))?;
+        }
+        usage.bytes.level -= bytes as f64;
+        Ok(())
     }
 
     /// Charges bytes received or sent.

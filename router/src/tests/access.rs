@@ -501,6 +501,37 @@ async fn batch_counts_as_its_operations() {
     }
 }
 
+#[tokio::test]
+async fn concurrent_uploads_share_the_byte_limit() {
+    let value = "A".repeat(100_000);
+    let body = json!({"key": "YQ==", "value": value}).to_string();
+    for line in ["PUT /v1/kv/a", "POST /v3/kv/put"] {
+        let (_cluster, router, mut first) = start_with_auth().await;
+        let limits = RateLimits {
+            bytes_per_second: 1_000,
+            ..RateLimits::default()
+        };
+        limit_admin(&router, &mut first, limits).await;
+
+        // Both requests are admitted before either body arrives.
+        let head = format!(
+            "{line} HTTP/1.1\r\nhost: router\r\nauthorization: Bearer admin\r\n\
+             expect: 100-continue\r\ncontent-length: {}\r\n\r\n",
+            body.len()
+        );
+        let mut clients = [first, router.client().await];
+        for client in &mut clients {
+            client.write(head.as_bytes()).await;
+            assert_eq!(client.read_response(false).await.status, 100);
+        }
+        for (client, expected) in clients.iter_mut().zip([200..300, 429..430]) {
+            client.write(body.as_bytes()).await;
+            let response = client.read_response(false).await;
+            assert!(expected.contains(&response.status), "{line}: {response:?}");
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn stream_is_slowed_down_to_the_byte_limit() {
     let mut limited = rules(1);

@@ -44,6 +44,7 @@ use crate::api::request::{RequestBody, RequestContext};
 use crate::api::transport::body::{Body, JSON};
 use crate::api::transport::timeout_io::ConnState;
 use crate::api::transport::upload::ReceivedBody;
+use crate::auth::authorizer::AuthError;
 use crate::metrics::RequestOp;
 use crate::problem::Problem;
 
@@ -319,7 +320,10 @@ async fn read_body(ctx: &mut RequestContext<'_>, call: &Call) -> Result<Received
     }
     let received = ctx.receive(bytes).await;
     let mut received = received.map_err(|problem| call.reject(problem))?;
-    call.charge_bytes(received.bytes.len());
+    if let Some(quota_guard) = &call.quota_guard {
+        let charged = quota_guard.charge_body(received.bytes.len(), &call.meter);
+        charged.map_err(|exceeded| call.reject(AuthError::from(exceeded).into()))?;
+    }
     // The headers are not charged, so a call must not keep them while it waits.
     ctx.head.headers = HeaderMap::new();
     // The credential may have been revoked while the body was arriving.

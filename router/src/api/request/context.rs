@@ -243,7 +243,8 @@ impl<'a> RequestContext<'a> {
     pub(crate) async fn read_body_up_to(&mut self, bytes: usize) -> Result<ReceivedBody, Problem> {
         let received = self.receive(bytes).await?;
         if let Some(quota_guard) = &self.quota_guard {
-            quota_guard.charge_bytes(received.bytes.len());
+            let charged = quota_guard.charge_body(received.bytes.len(), &self.meter);
+            charged.map_err(AuthError::from)?;
         }
 
         // The credential may have been revoked while the body was arriving.
