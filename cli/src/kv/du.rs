@@ -51,7 +51,8 @@ pub(crate) async fn run(args: DuArgs) -> CliResult {
     output::print(args.data.output, &json, &header, |_| {
         let children = found.children.iter();
         let mut rows = Vec::from_iter(children.map(|it| to_row(&escape::field(&it.0), it.1)));
-        rows.extend((found.other.keys > 0).then(|| to_row("(other)", found.other)));
+        let has_other = found.other.keys > 0 || found.other.bytes > 0;
+        rows.extend(has_other.then(|| to_row("(other)", found.other)));
         rows.push(to_row("(total)", found.total));
         rows
     })

@@ -46,7 +46,7 @@
               {@render cells(child, found)}
             </tr>
           {/each}
-          {#if found.other.keys > 0}
+          {#if found.other.keys > 0 || found.other.bytes > 0}
             <tr><td class="text-fg-subtle">Other</td>{@render cells(found.other, found)}</tr>
           {/if}
           <tr class="font-semibold"><td>Total</td>{@render cells(found.total, found)}</tr>
