@@ -55,7 +55,7 @@ struct RuleArgs {
     /// Key prefix of the rule; the rule with the longest matching prefix applies to a key
     #[arg(long)]
     prefix: Option<OsString>,
-    /// Apply the rule to all keys that no other rule matches
+    /// Place the keys that no other rule matches; a quota counts all keys
     #[arg(long, conflicts_with = "prefix")]
     all: bool,
     /// Number of replicas, 1 to 7 [default: the replication_factor setting]

@@ -54,6 +54,8 @@ async fn quota_rejects_only_puts_under_its_prefix() -> Result<()> {
     let first = fill("first").await?;
     ensure!(first.status == 201 && first.revision.is_some());
     await_put(&cluster, &[507]).await?;
+    let warnings = cluster.admin().get("/v1/cluster").await?["warnings"].to_string();
+    ensure!(warnings.contains("rule tenant"), "{warnings}");
 
     // A retry gets its outcome. A new write is rejected every time, so nothing was recorded.
     let retry = fill("first").await?;

@@ -44,9 +44,14 @@ pub(crate) async fn show(
     let missing_peers = admin
         .config
         .missing_peers_warning(ctx.state().members.len());
+    let exceeded = ctx.state().rules.exceeded();
     let history = ctx.leader_state.stats_history.lock();
     cluster.warnings = history.certificates.warnings(clock::wall_ms());
     cluster.warnings.extend(missing_peers);
+    cluster.warnings.extend(exceeded.iter().map(|quota| {
+        let rule = &quota.rule;
+        format!("rule {rule} has reached its quota and rejects puts: delete keys or raise it")
+    }));
     Json(cluster)
 }
 
