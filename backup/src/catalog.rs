@@ -312,6 +312,7 @@ impl RestorePoint {
 
     /// Returns the last configuration that was saved up to the point. Users change without a new
     /// revision, so of several configurations at a requested revision, only the first counts.
+    #[cfg(feature = "cluster")]
     pub(crate) async fn earliest_config(&self, catalog: &Catalog, target: Target) -> Result<Value> {
         let saved = self
             .manifests()

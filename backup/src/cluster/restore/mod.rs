@@ -66,8 +66,8 @@ impl Restore {
     /// Restores all keys, leases, settings, placement rules and tokens, with their revisions.
     ///
     /// # Errors
-    /// Returns [`Error::PreconditionFailed`] unless the cluster is empty or has an unfinished
-    /// restore of the same revision.
+    /// Returns [`crate::Error::PreconditionFailed`] unless the cluster is empty or has an
+    /// unfinished restore of the same revision.
     pub async fn whole(&self, access: AccessSource) -> Result<RestoreSummary> {
         whole::restore(self, access).await
     }
@@ -75,8 +75,8 @@ impl Restore {
     /// Writes the keys with `prefix` into a live cluster, with new revisions.
     ///
     /// # Errors
-    /// Returns [`Error::PreconditionFailed`] if existing keys differ from the backup and
-    /// `on_conflict` is `Fail`, and [`Error::NotFound`] if the backup has no such key.
+    /// Returns [`crate::Error::PreconditionFailed`] if existing keys differ from the backup and
+    /// `on_conflict` is `Fail`, and [`crate::Error::NotFound`] if the backup has no such key.
     pub async fn prefix(&self, prefix: &[u8], on_conflict: OnConflict) -> Result<RestoreSummary> {
         prefix::restore(self, prefix, on_conflict).await
     }
