@@ -20,8 +20,8 @@ const SLOW: usize = 200;
 const STALLED: usize = 50;
 const CLIENTS: usize = 4;
 const DURATION: Duration = Duration::from_secs(30);
-/// Measured: at most 285 MiB while all clients connect at the same time, then about 170 MiB.
-const MAX_EXTRA_MIB: u64 = 320;
+/// Allows 48 KiB for each connection, and three pages of 1 MiB for each stalled scan.
+const MAX_EXTRA_MIB: u64 = ((IDLE + SLOW + STALLED) * 48 / 1024 + STALLED * 3) as u64;
 
 /// Misbehaving clients. Each reconnects after the router drops it.
 struct SlowClients {
