@@ -209,9 +209,12 @@ pub(super) async fn dial(
             clock::timeout(CONNECT_TIMEOUT, attempt).await
         });
     }
+    // An attempt that the fault affects lasts until its timeout. A caller that needs none of them
+    // must not wait for that, or it would miss the next stall of its connection.
     loop {
-        if let Ok(Some(dialed)) = attempts.next().await? {
-            return is_needed().then_some(dialed);
+        let attempt = attempts.next().await.filter(|_| is_needed())?;
+        if let Ok(Some(dialed)) = attempt {
+            return Some(dialed);
         }
     }
 }
@@ -253,4 +256,31 @@ async fn attach(direct: &Client, relay: &str, ticket: &Ticket) -> Option<TcpStre
     let identity = &direct.pool.shared.identity;
     preamble::write(&mut socket, ticket, identity).await.ok()?;
     Some(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+    use crate::rpc::tests::client;
+
+    #[tokio::test(start_paused = true)]
+    async fn needless_search_does_not_wait_for_a_silent_relay() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let silent = listener.local_addr().unwrap().to_string();
+        let client = client();
+        client.set_stores([(silent.as_str(), None)]);
+        client.set_placement_members(&["127.0.0.1:1".to_owned()]);
+
+        // A late response arrives as soon as the first attempt has begun.
+        let is_stalled = AtomicBool::new(true);
+        let is_needed = || is_stalled.swap(false, Ordering::Relaxed);
+        let target = "127.0.0.1:2".into();
+        let search = dial(&target, &client.pool.shared, &is_needed);
+
+        // The clock is paused, so this compares the order of two timers.
+        let dialed = clock::timeout(2 * ATTEMPT_INTERVAL, search).await;
+        assert!(dialed.expect("end with the second attempt").is_none());
+    }
 }
