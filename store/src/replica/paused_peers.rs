@@ -23,7 +23,14 @@ impl Replica {
     /// Returns true if writes that consume space must be rejected: the local disk is nearly full,
     /// or the quorum needs a store that is almost full.
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.ctx.disk.rejects_puts() || self.quorum_disk_full.load(Ordering::Relaxed)
+        // The disk guard knows up to a tick earlier, but only the status starts a transfer.
+        self.ctx.statuses.local().is_low || self.quorum_disk_full.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a write that found the disk full is worth retrying, because the leadership
+    /// is moving to a store with space or has just moved.
+    pub(crate) fn expects_fitter_leader(&self) -> bool {
+        self.fitter_successor().is_some() || !self.is_serving_leader()
     }
 
     /// Returns true if the quorum needs a store that is in a write stall.

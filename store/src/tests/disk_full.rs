@@ -3,12 +3,15 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 
+use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome};
 use holdfast_common::proto::placement::Step;
 use holdfast_lsm::ReclaimMode;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::{Cluster, DISK_BYTES, FIRST, Timers, eventually, incompressible, key, replica};
+use super::{
+    Cluster, DISK_BYTES, FIRST, TIMEOUT, Timers, eventually, incompressible, key, replica,
+};
 use crate::worker::history_gc::quorum_needs_space;
 
 impl Cluster {
@@ -174,7 +177,18 @@ async fn full_store_reclaims_space_of_deleted_keys() {
 async fn leader_leaves_a_full_store_and_is_not_sent_back() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     cluster.write("a", "1").await;
+    let leader = cluster.store(1).host.replica(FIRST).unwrap();
+    eventually("a successor", || async { leader.best_successor(&[]) }).await;
+    let (address, target) = cluster.target(&key("a")).unwrap();
+
+    // No put may fail for good, however soon after the measurement it arrives.
     cluster.fill_disk(1);
+    let deadline = clock::now() + TIMEOUT;
+    while leader.is_leader() && clock::now() < deadline {
+        let put = cluster.put(target, "a", "1");
+        let result = cluster.try_write(&address, &put).await;
+        assert_ne!(result, Err(Error::DiskFull));
+    }
     let successor = eventually("another leader", || async {
         cluster.leader(FIRST).filter(|store| *store != 1)
     })

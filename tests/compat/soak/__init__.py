@@ -80,6 +80,10 @@ class Recorder:
             self.stalls.append(f"a write took {slowest / 1000:.1f} s {when}")
             log(f"{self.stalls[-1]}; errors: {report['errors'] or 'none'}")
 
+        # The load retries this error, but Kubernetes does not. One low disk must not cause it.
+        if any("space exceeded" in error for error in report["errors"]):
+            self.stalls.append(f"a write was rejected for lack of space {when}")
+
 
 def soak(cluster, size, minutes, location):
     """Returns the final contents of the cluster, which the backup also has, and the stalls."""
@@ -175,5 +179,5 @@ def run(sandbox, options):
         check_restore(inner, options.cgroup, location, contents)
 
     # Stalls fail the test last, so that a long run still reports the other checks.
-    assert not stalls, "\n".join(["writes stopped for too long:", *stalls])
+    assert not stalls, "\n".join(["writes stopped:", *stalls])
     log(f"all checks hold with {size.gb:g} GB")

@@ -250,7 +250,12 @@ impl LeaseService {
                 reservation,
             },
         ));
-        committed.await.map_err(|_| not_leader())?
+        match committed.await.map_err(|_| not_leader())? {
+            Err(Error::DiskFull) if self.leadership.replica.expects_fitter_leader() => {
+                Err(not_leader())
+            }
+            result => result,
+        }
     }
 
     /// Commits queued requests and due timers until a proposal fails.

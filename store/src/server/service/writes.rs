@@ -108,10 +108,9 @@ fn find_proposer(host: &Host, target: TargetRange, write: &Write) -> Result<Arc<
     }
     validation::check(write).map_err(Error::Invalid)?;
     if validation::needs_disk_space(write) && replica.is_disk_full() {
-        // The router retries until the leadership has moved to a store with space.
-        return Err(match replica.fitter_successor() {
-            Some(_) => Error::NotReady("the leader's disk is low".to_owned()),
-            None => Error::DiskFull,
+        return Err(match replica.expects_fitter_leader() {
+            true => Error::NotReady("the leader's disk is low".to_owned()),
+            false => Error::DiskFull,
         });
     }
     Ok(replica)
