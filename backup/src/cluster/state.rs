@@ -10,7 +10,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use bytes::Bytes;
-use fjall::{Database, Keyspace, KeyspaceCreateOptions};
+use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions};
 use futures::stream::LocalBoxStream;
 use futures::{StreamExt, TryStreamExt, future, stream};
 use holdfast_client::ScanItem;
@@ -165,8 +165,10 @@ impl Changes {
             .cache_size(BUFFER_BYTES)
             .worker_threads(2)
             .open()?;
+        // fjall leaves the rotation of a full memtable to its workers, and lets it grow while they
+        // are busy. It delays writes only for sealed ones, so `apply` does the rotation.
         let options = KeyspaceCreateOptions::default()
-            .max_memtable_size(BUFFER_BYTES)
+            .max_memtable_size(u64::MAX)
             .manual_journal_persist(true);
         Ok(Self {
             keyspace: database.keyspace("changes", || options)?,
@@ -181,6 +183,9 @@ impl Changes {
         let insert = move |entry: Entry| {
             // The database panics on an empty or oversized key.
             let key = Key::new(entry.key.clone())?.into_bytes();
+            if keyspace.tree.active_memtable().size() >= BUFFER_BYTES {
+                keyspace.rotate_memtable().context(TEMPORARY_ERROR)?;
+            }
             keyspace
                 .insert(&key[..], &postcard::to_stdvec(&entry)?[..])
                 .context(TEMPORARY_ERROR)
@@ -243,6 +248,23 @@ fn remove_abandoned(parent: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn changes_beyond_the_write_buffers_go_to_disk() -> Result {
+        let changes = Changes::create()?;
+        let key = |index: u64| Bytes::from(format!("{:04000}", index % 1_000));
+        for round in 0..12 {
+            let revisions = round * 1_000..(round + 1) * 1_000;
+            let entries = revisions.map(|revision| Entry::delete(key(revision), revision));
+            changes.apply(entries.collect()).await?;
+            assert!(changes.keyspace.tree.active_memtable().size() < 2 * BUFFER_BYTES);
+        }
+
+        let entries = changes.entries(&Span::everything());
+        let revisions: Result<Vec<_>> = entries.map(|entry| Ok(entry?.revision)).collect();
+        assert_eq!(revisions?, Vec::from_iter(11_000..12_000));
+        Ok(())
+    }
 
     #[test]
     fn only_abandoned_directories_are_removed() -> Result {
