@@ -9,10 +9,12 @@ in TMPDIR.
 
 import argparse
 import base64
+import contextlib
 import json
 import os
 import re
 import statistics
+import subprocess
 import time
 from pathlib import Path
 
@@ -83,6 +85,18 @@ def usage_when_idle(process):
             return cpu, proc_number(process, "io", "write_bytes")
 
 
+def run_client(cluster, argv):
+    """Returns the client's output. Fails if the server exits, because the client would retry."""
+    client = subprocess.Popen(argv, stdout=subprocess.PIPE)
+    cluster.sandbox.callback(client.kill)
+    while True:
+        cluster.check_processes()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            output, _ = client.communicate(timeout=1)
+            assert client.returncode == 0, f"the client exited with {client.returncode}"
+            return output
+
+
 def load(cluster, options):
     """Writes the keys, and returns the costs of each part."""
     server = cluster.processes[0]
@@ -92,8 +106,7 @@ def load(cluster, options):
     before = usage_when_idle(server)
     for _ in range(PARTS):
         argv = [HOLDFAST, "bench", "directories", *flags, "--timeout=60", "--output=json"]
-        report = json.loads(command(*argv, timeout=LOAD_TIMEOUT))
-        cluster.check_processes()
+        report = json.loads(run_client(cluster, argv))
         after = usage_when_idle(server)
         keys = 50 * report["total_operations"]
         part = {
@@ -210,6 +223,8 @@ def measure(system, options):
         if system == "etcd":
             program = options.etcd or tools.install("etcd-latest") / "etcd"
             flags = [f"--quota-backend-bytes={1 << 40}", "--log-level=error"]
+            # By default, etcd keeps 100,000 Raft entries in memory. That would be all the data.
+            flags.append("--snapshot-count=1000")
             cluster = Etcd(sandbox, *flags, program=program, wrapper=wrapper)
             return {"load": load(cluster, options), "count_seconds": count(cluster)}
 
