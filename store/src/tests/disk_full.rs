@@ -181,7 +181,7 @@ async fn leader_leaves_a_full_store_and_is_not_sent_back() {
     eventually("a successor", || async { leader.best_successor(&[]) }).await;
     let (address, target) = cluster.target(&key("a")).unwrap();
 
-    // No put may fail for good, however soon after the measurement it arrives.
+    // No put may fail permanently, however soon after the measurement it arrives.
     cluster.fill_disk(1);
     let deadline = clock::now() + TIMEOUT;
     while leader.is_leader() && clock::now() < deadline {
