@@ -23,7 +23,8 @@ impl Replica {
     /// Returns true if writes that consume space must be rejected: the local disk is nearly full,
     /// or the quorum needs a store that is almost full.
     pub(crate) fn is_disk_full(&self) -> bool {
-        // The disk guard knows up to a tick earlier, but only the status starts a transfer.
+        // Leader transfers follow the store's status, which lags the disk guard by up to a tick.
+        // Asking the guard here would reject puts before a transfer could be expected.
         self.ctx.statuses.local().is_low || self.quorum_disk_full.load(Ordering::Relaxed)
     }
 

@@ -45,10 +45,10 @@ def add_arguments(parser):
 
 
 class Recorder:
-    """Writes a row for each of the load's samples, and collects the slow writes in `stalls`."""
+    """Writes a row for each sample of the load, and lists slow or rejected writes in `failures`."""
 
     def __init__(self, phases, file):
-        self.phases, self.seconds, self.stalls = phases, 0, []
+        self.phases, self.seconds, self.failures = phases, 0, []
         self.table = csv.DictWriter(file, COLUMNS, lineterminator="\n")
         self.table.writeheader()
 
@@ -77,16 +77,16 @@ class Recorder:
         """Judges the slowest write, so that an outage of a single range counts too."""
         slowest = max(report.get(name, {}).get("max", 0) for name in ("write", "delete"))
         if slowest > MAX_WRITE_MS:
-            self.stalls.append(f"a write took {slowest / 1000:.1f} s {when}")
-            log(f"{self.stalls[-1]}; errors: {report['errors'] or 'none'}")
+            self.failures.append(f"a write took {slowest / 1000:.1f} s {when}")
+            log(f"{self.failures[-1]}; errors: {report['errors'] or 'none'}")
 
         # The load retries this error, but Kubernetes does not. One low disk must not cause it.
         if any("space exceeded" in error for error in report["errors"]):
-            self.stalls.append(f"a write was rejected for lack of space {when}")
+            self.failures.append(f"a write was rejected for lack of space {when}")
 
 
 def soak(cluster, size, minutes, location):
-    """Returns the final contents of the cluster, which the backup also has, and the stalls."""
+    """Returns the final contents of the cluster, which the backup also has, and the failures."""
     cluster.cli("config", "set", *size.settings())
     log(f"loading {size.gb:g} GB: {size.pods} pods and {size.config_maps} config maps")
     load = Load(cluster, f"--servers={FOUNDERS}", *size.load_flags(), urls=URLS.values())
@@ -121,7 +121,7 @@ def soak(cluster, size, minutes, location):
     for name, server in cluster.servers.items():
         assert "panicked" not in server.output(), f"{name} panicked"
     log("the replicas agree")
-    return contents, recorder.stalls
+    return contents, recorder.failures
 
 
 def check_restore(sandbox, parent_cgroup, location, contents):
@@ -170,7 +170,7 @@ def run(sandbox, options):
     with Sandbox(f"{sandbox.logs.name}/run") as inner:
         cluster = LimitedCluster(inner, old, options.cgroup, size.disk_bytes)
         try:
-            contents, stalls = soak(cluster, size, options.minutes, location)
+            contents, failures = soak(cluster, size, options.minutes, location)
         finally:
             # A dead server is the likely cause of any other failure.
             cluster.check_processes()
@@ -178,6 +178,6 @@ def run(sandbox, options):
     with Sandbox(f"{sandbox.logs.name}/restore") as inner:
         check_restore(inner, options.cgroup, location, contents)
 
-    # Stalls fail the test last, so that a long run still reports the other checks.
-    assert not stalls, "\n".join(["writes stopped:", *stalls])
+    # These fail the test last, so that a long run still reports the other checks.
+    assert not failures, "\n".join(["writes were too slow or were rejected:", *failures])
     log(f"all checks hold with {size.gb:g} GB")

@@ -251,6 +251,7 @@ impl LeaseService {
             },
         ));
         match committed.await.map_err(|_| not_leader())? {
+            // The router retries the grant until it reaches a leader with space.
             Err(Error::DiskFull) if self.leadership.replica.expects_fitter_leader() => {
                 Err(not_leader())
             }
