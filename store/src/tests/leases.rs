@@ -59,6 +59,23 @@ async fn stored_rows(cluster: &Cluster, store: usize) -> usize {
 }
 
 #[tokio::test]
+async fn grants_wait_for_the_leader_to_leave_a_full_store() {
+    let cluster = replicated().await;
+    let leader = cluster.store(1).host.replica(SYSTEM).unwrap();
+    eventually("a successor", || async { leader.best_successor(&[]) }).await;
+
+    // `grant` panics if a grant is rejected.
+    cluster.fill_disk(1);
+    let deadline = clock::now() + TIMEOUT;
+    for id in (1..).take_while(|_| leader.is_leader() && clock::now() < deadline) {
+        grant(&cluster, id, 600).await;
+    }
+
+    assert!(!leader.is_leader());
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
 async fn leases_move_with_the_system_range() {
     let mut cluster = Cluster::without_sequencer(2, Timers::default()).await;
     cluster.create_system_range(1).await;
