@@ -27,7 +27,8 @@ SETTINGS = {
     "split_bytes": 80 << 20,
     "schedulers": dict.fromkeys(["merge", "balance", "balance_leaders", "hot"], False),
 }
-RULE = {"prefix": "rule/", "replicas": 3, "forbid": ["disk=hdd"]}
+RULE = {"prefix": "rule/", "replicas": 3, "forbid": ["disk=hdd"], "max_bytes": 1 << 30}
+LIMITS = {"requests_per_second": 1000, "bytes_per_second": 1 << 20, "concurrent_requests": 10}
 ROLE = {
     "name": "reader",
     "permissions": [{"access": "read", "keys": {"key": "a/", "range_end": "a0"}}],
@@ -56,9 +57,9 @@ class Api:
         return {path: {field: response[field] for field in fields}}
 
     def record_items(self, path, *fields):
-        """Like `record`, for the fields of each item in a list."""
+        """Like `record`, for the fields of each item in a list. An absent field must stay so."""
         items = self("GET", path)["items"]
-        return {path: {"items": [{field: item[field] for field in fields} for item in items]}}
+        return {path: {"items": [{field: item.get(field) for field in fields} for item in items]}}
 
 
 def write_placement_state(cluster, placement):
@@ -70,6 +71,7 @@ def write_placement_state(cluster, placement):
     placement("POST", "/v1/roles", ROLE)
     placement("POST", "/v1/users", {"name": "app", "password": "the fixture's password"})
     placement("POST", "/v1/users/app/grant", {"role": ROLE["name"]})
+    placement("PUT", "/v1/users/app/limits", LIMITS)
     # The placement driver writes its first snapshot after 10,000 log entries.
     for _ in range(10_000):
         placement("PATCH", "/v1/config", {})
@@ -130,7 +132,7 @@ def record(router, placement, revision):
             "placement": placement.record("/v1/config", "max_operators", *SETTINGS)
             | placement.record_items("/v1/rules", "name", *RULE)
             | placement.record_items("/v1/roles", *ROLE)
-            | placement.record_items("/v1/users", "name", "roles", "has_password")
+            | placement.record_items("/v1/users", "name", "roles", "has_password", "limits")
             | placement.record_items("/v1/tokens", "name", "role"),
         },
         "not_backed_up": {
