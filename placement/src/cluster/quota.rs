@@ -42,6 +42,11 @@ pub(crate) fn used_bytes(span: &Span, view: &ClusterView<'_>) -> Option<u64> {
     (usage.is_split && has_size).then_some(usage.bytes)
 }
 
+/// Returns true if [`used_bytes`] may omit ranges, such as those without a quorum.
+pub(crate) fn is_lower_bound(span: &Span, view: &ClusterView<'_>) -> bool {
+    used_bytes(span, view).is_some() && usage(span, view).unknown_ranges > 0
+}
+
 /// Returns the usage of `span`.
 fn usage(span: &Span, view: &ClusterView<'_>) -> Usage {
     let ranges = view.state.map.iter_from(span.start());

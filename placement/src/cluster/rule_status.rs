@@ -8,8 +8,8 @@ use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
-use super::sequencer;
 use super::view::{ClusterView, StoreHealth};
+use super::{quota, sequencer};
 use crate::fsm::rules::{Rule, Rules};
 use crate::fsm::state::{StoreIntent, StoreRecord};
 
@@ -257,6 +257,9 @@ impl<'a> RuleStatus<'a> {
         }
         if self.rule.quota.is_some_and(|quota| quota.is_exceeded) {
             warnings.push("the quota is exceeded, so puts are rejected".into());
+        }
+        if self.rule.quota.is_some() && quota::is_lower_bound(&self.rule.span, view) {
+            warnings.push("the usage may be higher: not every range has reported its size".into());
         }
         if !self.rule.affects_placement() {
             return warnings;

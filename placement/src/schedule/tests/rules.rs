@@ -374,9 +374,19 @@ fn quota_counts_nested_rules_and_is_released_only_with_all_sizes() {
     assert_eq!(exceeded(&mut cluster), "outer inner");
 
     // A new placement leader has no reports.
+    assert!(!quota::is_lower_bound(&span, &cluster.view()));
     cluster.reports = Default::default();
     set(&mut cluster, "outer", outer(100));
     assert_eq!(exceeded(&mut cluster), "outer inner");
     set(&mut cluster, "outer", outer(200));
     assert_eq!(exceeded(&mut cluster), "inner");
+
+    // One range has no leader to report its size.
+    let range = range_of(&cluster, "t/m/x").id;
+    cluster.stores.range_mut(range).leader = None;
+    cluster.heartbeats();
+    let (rules, view) = (&cluster.state.rules, cluster.view());
+    let warnings = rule_status::evaluate(rules, &view)["outer"].warnings(rules, &view);
+    assert_eq!(quota::used_bytes(&span, &view), Some(50));
+    assert!(warnings[0].contains("may be higher"), "{warnings:?}");
 }
