@@ -29,8 +29,15 @@ pub(crate) async fn run(
     };
     // The stride gives consecutive seeds different kinds of faults, and still reaches all.
     let fault = faults[seed as usize % faults.len() * 7 % faults.len()];
-    test.wait_for_leader_targets(fault).await?;
-    test.run(fault, &mut SimLinks { world, layout }).await
+
+    // With three voters, four faults hit one of them twice. It must give up the leadership again.
+    let is_repeated = fault == LinkFault::NoInbound(End::PlacementLeader) && admins.len() > 1;
+    let mut longest = Duration::ZERO;
+    for _ in 0..if is_repeated { 4 } else { 1 } {
+        test.wait_for_leader_targets(fault).await?;
+        longest = longest.max(test.run(fault, &mut SimLinks { world, layout }).await?);
+    }
+    Ok(longest)
 }
 
 struct SimLinks<'a> {

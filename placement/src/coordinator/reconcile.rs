@@ -219,7 +219,9 @@ pub fn reconcile(member: &Arc<Member>, leader: &LeaderState, in_flight: &ConfCha
 
 async fn apply(member: &Member, change: Change) -> Result<(), Box<dyn std::error::Error>> {
     match change {
-        Change::StepDown => transfer_leadership(member, None).await,
+        Change::StepDown => {
+            transfer_leadership(member, None).await;
+        }
         Change::Remove(id) => member.remove_member(MemberId(id.0)).await?,
         Change::Raft(change) => {
             let keeps_learners = !matches!(change, ChangeMembers::RemoveVoters(_));
@@ -232,12 +234,14 @@ async fn apply(member: &Member, change: Change) -> Result<(), Box<dyn std::error
 
 /// Transfers leadership, if this member has it, so that the others need not wait for an election
 /// timeout. The successor is on one of the fittest servers, which must be `fitter_than` this value.
-pub async fn transfer_leadership(member: &Member, fitter_than: Option<Fitness>) {
+///
+/// Returns false if no transfer began, for example because no such successor is reachable.
+pub async fn transfer_leadership(member: &Member, fitter_than: Option<Fitness>) -> bool {
     let raft = member.group.raft();
     let me = replica_id(&member.id);
     let metrics = raft.metrics().borrow_watched().clone();
     if metrics.current_leader != Some(me) {
-        return;
+        return false;
     }
 
     let voters: BTreeSet<_> = metrics.membership_config.membership().voter_ids().collect();
@@ -260,7 +264,7 @@ pub async fn transfer_leadership(member: &Member, fitter_than: Option<Fitness>) 
 
     let successor = loop {
         let Some((.., next)) = others.pop() else {
-            return;
+            return false;
         };
         // A member that was just killed may be as up to date as the others, so probe it first.
         if member.is_reachable(MemberId(next.0)).await {
@@ -269,7 +273,7 @@ pub async fn transfer_leadership(member: &Member, fitter_than: Option<Fitness>) 
     };
 
     if raft.trigger().transfer_leader(successor).await.is_err() {
-        return;
+        return false;
     }
     let wait = raft.wait(Some(LEADER_TRANSFER_TIMEOUT));
     let transferred = wait
@@ -281,6 +285,7 @@ pub async fn transfer_leadership(member: &Member, fitter_than: Option<Fitness>) 
     if transferred.is_err() {
         tracing::info!("placement leadership transfer timed out");
     }
+    true
 }
 
 #[cfg(test)]

@@ -50,9 +50,12 @@ use crate::membership::raft_group::{
 use crate::membership::{bootstrap, identity};
 use crate::{api, metrics};
 
-/// Minimum time between two leadership transfers by one member because it is unfit. The other
-/// members may have the same problem.
-const MIN_RESIGNATION_INTERVAL: Duration = Duration::from_secs(600);
+/// Minimum time between two leadership transfers by one member while it stays behind relays. The
+/// other members may have the same problem.
+const MIN_RESIGNATION_INTERVAL_MS: u64 = 600_000;
+
+/// Time after which a new leader has heard from the stores that need relays to reach it.
+const LINK_REPORT_DELAY_MS: u64 = 15_000;
 
 /// Time allowed for in-flight requests at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -711,15 +714,24 @@ async fn wait_for_failure(log: &LogEngine, raft: &Raft<PlacementStateMachine>) -
 /// carry its admin API, or if another voter is on a fitter server.
 async fn resign_when_unfit(member: &Member) -> Infallible {
     let me = crate::cluster::links::Process::Member(member.id);
+    let mut next_resignation = 0;
     loop {
         clock::sleep(REPORT_INTERVAL).await;
         let Ok(leader) = member.leader_state() else {
             continue;
         };
         let fitness = member.fitness_of(member.id);
-        if member.with_view(&leader, |view| view.is_behind_relays(&me)) {
-            transfer_leadership(member, None).await;
-            clock::sleep(MIN_RESIGNATION_INTERVAL).await;
+        let is_behind_relays = member.with_view(&leader, |view| view.is_behind_relays(&me));
+        let now = member.now();
+
+        // The earlier fault has ended, so it must not delay the response to the next one.
+        if !is_behind_relays && now >= leader.since + LINK_REPORT_DELAY_MS {
+            next_resignation = now;
+        }
+        if is_behind_relays && now >= next_resignation {
+            if transfer_leadership(member, None).await {
+                next_resignation = now + MIN_RESIGNATION_INTERVAL_MS;
+            }
         } else if fitness != Fitness::Fit {
             transfer_leadership(member, Some(fitness)).await;
         }
