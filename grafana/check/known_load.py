@@ -5,6 +5,7 @@ results are exact and do not depend on the speed of the machine.
 """
 
 import json
+import math
 import re
 import time
 import urllib.request
@@ -55,7 +56,8 @@ def panel_values(prometheus, uid, title, since):
         )
         for series in prometheus.request("query", query=prometheus.expand(board, query))["result"]:
             legend = re.sub(r"\{(\{\w+\})\}", r"\1", target["legendFormat"])
-            if value := float(series["value"][1]):
+            # A quantile of no samples is NaN, which the panel does not draw.
+            if (value := float(series["value"][1])) and not math.isnan(value):
                 values[legend.format(**series["metric"])] = value
     return values
 
@@ -67,8 +69,13 @@ def find_errors(cluster, prometheus):
     scraped = f"min(timestamp(up)) > {since}"
     wait_for("the next scrape", lambda: prometheus.request("query", query=scraped)["result"], 60)
     sizes = send_load(cluster.urls[0])
+    # An empty change appends to the placement driver's log.
+    cluster.admin("config", "PATCH", {})
+
     names = {server.name for server in cluster.processes}
-    stores = {store["id"]: store["name"] for store in cluster.admin("stores")["items"]}
+    items = cluster.admin("stores")["items"]
+    stores = {store["id"]: store["name"] for store in items}
+    written = {store["name"] for store in items if store["ranges"]}
     sequencer = stores[cluster.admin("cluster")["sequencer"]["leader_store"]]
     total = lambda values: sum(values.values())
     # Dashboard, panel, a function of the panel's values, and its expected result.
@@ -87,7 +94,7 @@ def find_errors(cluster, prometheus):
         ("router", "Requests by router", total, len(REQUESTS)),
         ("router", "Throughput", dict, sizes),
         ("router", "Rejected", dict, {}),
-        ("raft", "Append p99 by store", set, names),
+        ("raft", "Append p99 by store", written.intersection, written),
         ("store", "Used space", set, names),
         ("placement", "Stores by state", dict, {"up": len(stores)}),
         ("placement", "Sequencer leader", set, {sequencer}),
