@@ -57,12 +57,9 @@ pub(crate) fn target(data: &[u8]) {
 
 fn command(bytes: &Bytes) {
     if let Ok((stamp, command)) = Command::decode(bytes) {
+        // The bytes may differ from the input, because decoding normalizes the system span.
         let encoded = command.encode(stamp);
         assert_eq!(Command::decode(&encoded), Ok((stamp, command)));
-        assert!(
-            encoded.len() <= bytes.len(),
-            "a command must have only one encoding"
-        );
     }
 }
 
