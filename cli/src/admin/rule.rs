@@ -11,7 +11,6 @@ use holdfast_common::env::clock;
 use holdfast_common::text::units::Unit;
 
 use super::print::{self, cells, optional};
-use super::upgrade::require_0_4;
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
@@ -138,9 +137,6 @@ async fn set(args: SetArgs) -> CliResult {
     let rules = api.rules().await?;
     let existing = rules.into_iter().find(|rule| rule.name == args.name);
     let spec = merge(given, existing.map(|rule| rule.spec))?;
-    if spec.max_bytes.is_some() {
-        require_0_4(&api, "storage quotas").await?;
-    }
     let mut rule = match args.dry_run {
         true => api.check_rule(&args.name, &spec).await?,
         false => api.set_rule(&args.name, &spec, args.force).await?,

@@ -4,14 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Subcommand;
-use holdfast_client::admin::AdminClient;
 use holdfast_client::admin::upgrade::{UpgradeState, UpgradeStatus};
 use holdfast_common::env::clock;
-use holdfast_common::types::version::ClusterVersion;
 
 use super::print::{self, cells};
 use crate::args::{AdminArgs, ChangeArgs};
-use crate::exit::{CliError, CliResult, ExitKind};
+use crate::exit::CliResult;
 use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -34,19 +32,6 @@ pub(crate) async fn run(command: UpgradeCommand) -> CliResult {
         UpgradeCommand::Status(args) => print_status(&args, &args.api()?.upgrade_status().await?),
         UpgradeCommand::Finalize(args) => finalize(&args).await,
     }
-}
-
-/// Checks that the cluster can use a `feature` of version 0.4. A placement leader that still runs
-/// 0.3 would only report an unknown field or path.
-pub(super) async fn require_0_4(api: &AdminClient, feature: &str) -> CliResult {
-    if api.upgrade_status().await?.cluster_version != ClusterVersion::V0_3.to_string() {
-        return Ok(());
-    }
-    let message = format!(
-        "{feature} need cluster version 0.4, but it is 0.3, so nothing was changed: upgrade all \
-         processes, and run `holdfast upgrade finalize`"
-    );
-    Err(CliError::new(ExitKind::PreconditionFailed, message))
 }
 
 async fn finalize(args: &ChangeArgs) -> CliResult {

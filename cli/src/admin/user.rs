@@ -9,7 +9,6 @@ use serde_json::json;
 
 use super::print::{self, cells};
 use super::token::{LimitArgs, format_limits};
-use super::upgrade::require_0_4;
 use crate::args::AdminArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
@@ -104,11 +103,7 @@ pub(crate) async fn run(command: UserCommand) -> CliResult {
         UserCommand::Limit {
             user: UserArgs { name, admin },
             limits,
-        } => {
-            let api = admin.api()?;
-            require_0_4(&api, "rate limits for users").await?;
-            (api.set_limits(&name, limits.into()).await?, admin)
-        }
+        } => (admin.api()?.set_limits(&name, limits.into()).await?, admin),
         UserCommand::GrantRole(GrantArgs { user, role }) => (
             user.admin.api()?.grant_role(&user.name, &role).await?,
             user.admin,

@@ -77,12 +77,15 @@ mod tests {
     use std::path::Path;
 
     use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
+    use holdfast_common::types::version::VersionState;
     use holdfast_placement::membership::identity::JoinPhase;
 
     use super::super::cluster_file::ClusterFile;
     use super::super::launcher::Launcher;
     use super::super::{UpArgs, plan};
     use super::*;
+
+    const VERSION: VersionState = VersionState::at(SupportedVersions::BINARY.newest);
 
     /// Returns true if a launcher started in `dir` would bootstrap a cluster.
     fn would_bootstrap(dir: &Path) -> bool {
@@ -148,7 +151,7 @@ mod tests {
         drop(claim());
         assert!(is_unregistered(&spec));
         claim()
-            .record_registration(ClusterId(7), StoreId(1), Default::default())
+            .record_registration(ClusterId(7), StoreId(1), VERSION)
             .unwrap();
         assert!(!is_unregistered(&spec));
     }
@@ -163,7 +166,7 @@ mod tests {
         )
         .unwrap();
         store
-            .record_registration(ClusterId(7), StoreId(2), Default::default())
+            .record_registration(ClusterId(7), StoreId(2), VERSION)
             .unwrap();
         drop(store);
         assert!(!would_bootstrap(root.path()));

@@ -564,9 +564,12 @@ mod tests {
     use std::path::Path;
 
     use holdfast_common::types::ids::{ClusterId, StoreId};
+    use holdfast_common::types::version::VersionState;
     use holdfast_store::server::quarantine::CorruptionReport;
 
     use super::*;
+
+    const VERSION: VersionState = VersionState::at(SupportedVersions::BINARY.newest);
 
     const ROUTER: &str = "router-1";
 
@@ -674,7 +677,7 @@ mod tests {
             SupportedVersions::BINARY,
         )
         .unwrap();
-        dir.record_registration(ClusterId(7), StoreId(9), Default::default())
+        dir.record_registration(ClusterId(7), StoreId(9), VERSION)
             .unwrap();
         drop(dir);
         assert_eq!(persisted_store_id(&spec), Some(9));

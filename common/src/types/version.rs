@@ -18,6 +18,8 @@ impl ClusterVersion {
     pub const V0_3: Self = Self(0, 3);
     /// Adds storage quotas, rate limits for all users, and usage by prefix.
     pub const V0_4: Self = Self(0, 4);
+    /// The version of this release. `CHANGELOG.md` lists what it adds.
+    pub const V0_5: Self = Self(0, 5);
 }
 
 impl fmt::Display for ClusterVersion {
@@ -38,8 +40,8 @@ pub struct SupportedVersions {
 impl SupportedVersions {
     /// The versions of this binary.
     pub const BINARY: Self = Self {
-        oldest: ClusterVersion::V0_3,
-        newest: ClusterVersion::V0_4,
+        oldest: ClusterVersion::V0_4,
+        newest: ClusterVersion::V0_5,
     };
 
     /// Every version. Only for connections whose messages are the same in all releases.

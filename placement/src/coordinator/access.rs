@@ -8,7 +8,6 @@ use holdfast_common::proto::access::{AccessChange, AccessError};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::revocation::{SyncRequest, SyncResponse};
 use holdfast_common::types::role::Role;
-use holdfast_common::types::version::ClusterVersion;
 
 use super::member::Member;
 use crate::cluster::view::ClusterView;
@@ -29,11 +28,6 @@ pub(crate) async fn commit(
     if let Err(error) = validate(change) {
         return Ok(Err(error));
     }
-    if matches!(change, AccessChange::SetLimits(..))
-        && let Err(reason) = check_limits_supported(member)
-    {
-        return Ok(Err(AccessError::Invalid(reason)));
-    }
 
     let command = Command::ChangeAccess(Box::new(change.clone()), (clock::wall_ms(), nonce));
     let PlacementResult::Access(result) = member.group.propose(&command).await? else {
@@ -51,12 +45,6 @@ pub(crate) async fn commit(
         clock::sleep(POLL_INTERVAL).await;
     }
     Ok(result)
-}
-
-/// Checks that the cluster version allows [`AccessChange::SetLimits`].
-pub(crate) fn check_limits_supported(member: &Member) -> Result<(), String> {
-    let state = member.state();
-    state.require_version(ClusterVersion::V0_4, "rate limits for users")
 }
 
 /// Adds the revoked certificates that a process has, and returns those of the cluster.

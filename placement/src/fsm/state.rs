@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
-use holdfast_common::types::version::{ClusterVersion, VersionState};
+use holdfast_common::types::version::VersionState;
 use serde::{Deserialize, Serialize};
 
 use super::access::AccessControl;
@@ -258,21 +258,6 @@ pub enum StateInvariantError {
 }
 
 impl ClusterState {
-    /// Checks that the cluster can use a `feature` that needs the formats of `version`.
-    pub(crate) fn require_version(
-        &self,
-        version: ClusterVersion,
-        feature: &str,
-    ) -> Result<(), String> {
-        match self.version.active {
-            active if active >= version => Ok(()),
-            active => Err(format!(
-                "{feature} need cluster version {version}, but it is {active}, so nothing was \
-                 changed: upgrade all processes, and run `holdfast upgrade finalize`"
-            )),
-        }
-    }
-
     /// Returns the stores that have not been removed.
     pub fn present_stores(&self) -> impl Iterator<Item = &StoreRecord> {
         self.stores

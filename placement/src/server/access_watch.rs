@@ -11,7 +11,6 @@ use holdfast_common::proto;
 use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::rpc::StreamReply;
-use holdfast_common::types::version::ClusterVersion;
 
 use crate::cluster::view::ClusterView;
 use crate::coordinator::leader_state::LeaderState;
@@ -74,8 +73,7 @@ pub(crate) async fn stream_rules(
 
         // The quotas come first, because a router admits requests as soon as it has the rules.
         let quotas = member.with_view(leader, |view| {
-            let is_supported = view.state.version.active >= ClusterVersion::V0_4;
-            let exceeded = is_supported.then(|| view.state.rules.exceeded())?;
+            let exceeded = view.state.rules.exceeded();
             let is_new = sent_quotas.replace(exceeded.clone()).as_ref() != Some(&exceeded);
             is_new.then_some(AccessUpdate::ExceededQuotas(exceeded))
         });

@@ -24,6 +24,7 @@ use holdfast_common::testing::port::ReservedPort;
 use holdfast_common::types::ids::{ClusterId, LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::role::Role;
+use holdfast_common::types::version::{SupportedVersions, VersionState};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -82,7 +83,7 @@ impl Service for MockPlacement {
                 };
                 self.registrations.lock().push(registration);
                 let registered = RegisterResponse {
-                    version: Default::default(),
+                    version: VersionState::at(SupportedVersions::BINARY.oldest),
                     cluster: CLUSTER,
                     store: StoreId(1),
                 };
@@ -99,7 +100,7 @@ impl Service for MockPlacement {
                     .push(proto::decode(&request.body).unwrap());
                 let steps = std::mem::take(&mut *self.steps.lock());
                 let response = StoreHeartbeatResponse {
-                    version: Default::default(),
+                    version: VersionState::at(SupportedVersions::BINARY.oldest),
                     is_behind_relays: false,
                     auth_required: Some(false),
                     needs_full: false,

@@ -1,7 +1,6 @@
 //! Tests that sizes become exact again after a split has divided them wrongly.
 
 use holdfast_common::types::ids::{RangeId, StoreId};
-use holdfast_common::types::version::{ClusterVersion, VersionState};
 
 use super::merge::merge;
 use super::split::RIGHT;
@@ -52,7 +51,7 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn sizes_become_exact_after_an_upgrade_and_after_each_split() {
+async fn sizes_become_exact_after_a_restart_and_after_each_split() {
     let mut cluster = Cluster::with_first_range(3).await;
     for (name, length) in [("a", 10), ("b", 5_000), ("c", 0), ("z", 100)] {
         cluster.write(name, &"v".repeat(length)).await;
@@ -60,20 +59,11 @@ async fn sizes_become_exact_after_an_upgrade_and_after_each_split() {
     cluster.split_with_wrong_estimate(RIGHT).await;
     cluster.write("d", "after the split").await;
 
-    // The leader of the split remembers nothing, and version 0.3 has corrected nothing.
+    // The leader of the split remembers nothing.
     let leader = cluster.await_leader(FIRST).await;
     cluster.stop(leader).await;
     cluster.start(leader).await;
     cluster.write("y", "after the restart").await;
-    let leader = cluster.await_leader(RIGHT).await;
-    let right = cluster.store(leader).host.replica(RIGHT).unwrap();
-    assert!(right.shared.get().keys >= 4);
-    drop(right);
-
-    for (_, store) in cluster.running() {
-        let finalized = VersionState::at(ClusterVersion::V0_4);
-        store.host.ctx.versions.raise(finalized);
-    }
     cluster.await_exact_size(FIRST, 4).await;
     cluster.await_exact_size(RIGHT, 2).await;
 

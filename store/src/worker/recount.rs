@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
-use holdfast_common::types::version::ClusterVersion;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -41,9 +40,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let rounds = async {
         loop {
             clock::sleep(INTERVAL).await;
-            if host.ctx.versions.active() >= ClusterVersion::V0_4
-                && let Err(error) = worker.run_round(&host).await
-            {
+            if let Err(error) = worker.run_round(&host).await {
                 host.ctx.engine.report_failure(error);
                 return;
             }

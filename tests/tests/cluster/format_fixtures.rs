@@ -138,6 +138,8 @@ async fn check_refusal(version: &str) -> Result<()> {
         let output = tokio::time::timeout(MINUTE, command.output()).await??;
         let remedy = match version {
             "0.1.0" | "0.2.0" => "restore",
+            // A store's directory is not a server's, whatever its version.
+            _ if args.starts_with("server") => "restore",
             _ => "finalize",
         };
         let names_remedy = String::from_utf8_lossy(&output.stderr).contains(remedy);

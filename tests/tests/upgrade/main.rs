@@ -76,7 +76,6 @@ struct UpgradeTest<'a> {
     started: Instant,
     /// Number of calls to [`Self::exercise`], by which the leaders rotate.
     turn: usize,
-    is_finalized: bool,
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -105,6 +104,9 @@ async fn run(cluster: &Cluster, old: &Binary, new: &Binary) -> Result<()> {
     for key in &KEY_PREFIXES[2..] {
         cluster.admin().split(key).await?;
     }
+    let set_quota = "rule set quota --prefix quota/ --max-bytes 1KiB";
+    expect_exit(client_command(cluster, &old.path, set_quota), 0).await?;
+
     let mut test = UpgradeTest {
         cluster,
         old,
@@ -112,7 +114,6 @@ async fn run(cluster: &Cluster, old: &Binary, new: &Binary) -> Result<()> {
         load: Load::start(cluster, rand::random()).await?,
         started: Instant::now(),
         turn: 0,
-        is_finalized: false,
     };
     let [first, second, third] = SERVERS;
     test.exercise().await?;
@@ -223,36 +224,13 @@ impl UpgradeTest<'_> {
 
         // A later snapshot would hide a replica that has diverged.
         replica_check::check_all_ranges(&admin).await?;
-        self.check_new_features().await
+        self.check_quota().await
     }
 
-    /// Checks that the features of 0.4 are refused until the upgrade is finalized, and that a quota
-    /// is enforced afterwards. It stays exceeded, so the final restore must not be blocked by it.
-    async fn check_new_features(&self) -> Result<()> {
-        if self.old.version != "0.3" {
-            return Ok(());
-        }
+    /// Checks that every router enforces the quota. It stays exceeded, which must not block the
+    /// final restore.
+    async fn check_quota(&self) -> Result<()> {
         let admin = self.cluster.admin();
-        let command = |line| client_command(self.cluster, &self.new.path, line);
-        let set_quota = command("rule set quota --prefix quota/ --max-bytes 1KiB");
-
-        if !self.is_finalized {
-            for command in [set_quota, command("user limit u --requests-per-second 1")] {
-                let output = expect_exit(command, 4).await?;
-                ensure!(output.contains("upgrade finalize"), "{output}");
-            }
-
-            // The placement leader must not rely on the CLI's check.
-            let rule = serde_json::json!({"prefix": "quota/", "max_bytes": 1});
-            let path = "/v1/rules/quota";
-            let (code, body) = admin.send_json(Method::PUT, path, &rule).await?;
-            ensure!(matches!(code, 400 | 409), "{code}: {body}");
-            let rules = admin.get("/v1/rules").await?;
-            ensure!(rules["items"][0].is_null(), "{rules}");
-            return Ok(());
-        }
-
-        expect_exit(set_quota, 0).await?;
         for url in urls(self.cluster, MemberRole::Router) {
             let client = holdfast_tests::Client::new(url);
             let is_rejected = async || {
@@ -330,7 +308,6 @@ impl UpgradeTest<'_> {
         self.load.make_progress().await?;
         self.cluster.start_member(leader).await?;
         self.wait_for_status("current", self.new).await?;
-        self.is_finalized = true;
 
         // Finalizing is safe to repeat.
         expect_exit(self.finalize_command(), 0).await?;

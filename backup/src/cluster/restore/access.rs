@@ -38,11 +38,6 @@ struct LegacyCredential {
 }
 
 impl SavedAccess {
-    /// Returns true if a user has rate limits of its own.
-    pub(super) fn has_user_limits(&self) -> bool {
-        self.users.iter().any(|user| user.limits.is_some())
-    }
-
     /// Returns a hash of the users, their credentials and the roles.
     pub(super) fn digest(&self) -> String {
         key_tag(json!([self.users, self.roles]).to_string().as_bytes())

@@ -10,7 +10,6 @@ use holdfast_client::admin::auth::{CreateTokenRequest, Revocation, TokenRole};
 use holdfast_client::admin::backup::SavedRule;
 use holdfast_client::admin::rule::RuleState;
 use holdfast_common::env::clock;
-use holdfast_common::types::version::ClusterVersion;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -18,7 +17,7 @@ use super::access::SavedAccess;
 use super::{AccessSource, Restore};
 use crate::catalog::{RestorePoint, Target};
 use crate::cluster::connection::Cluster;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// Enables authentication. If the user has no credential, first creates an admin token, because the
 /// backup has only hashes and the tokens themselves may be lost. Returns that token, and switches
@@ -127,22 +126,6 @@ impl SavedConfig {
         Ok(config)
     }
 
-    /// Checks that the cluster's version supports everything that [`Self::apply`] sends. That would
-    /// otherwise skip whole rules and users.
-    pub(super) async fn check_version(&self, admin: &AdminClient) -> Result {
-        let has_quotas = self.rules.iter().any(|rule| rule.spec.max_bytes.is_some());
-        if (has_quotas || self.access.has_user_limits())
-            && admin.upgrade_status().await?.cluster_version == ClusterVersion::V0_3.to_string()
-        {
-            return Err(Error::PreconditionFailed(
-                "the backup's quotas or user limits need cluster version 0.4, but it is 0.3: \
-                 upgrade all processes, and run `holdfast upgrade finalize` first"
-                    .to_owned(),
-            ));
-        }
-        Ok(())
-    }
-
     /// Restores the settings, placement rules, users and roles, but does not enable authentication.
     /// Returns a map from old to new user IDs.
     pub(super) async fn apply(
@@ -202,7 +185,7 @@ mod tests {
 
     use axum::Router;
     use axum::http::{HeaderMap, StatusCode};
-    use axum::routing::{get, post, put};
+    use axum::routing::{post, put};
     use holdfast_client::{Client, ClientOptions};
     use serde_json::json;
 
@@ -243,34 +226,6 @@ mod tests {
         tokio::spawn(async move { axum::serve(listener, routes).await });
         let token = require_auth(&cluster, &mut cluster.admin.clone(), false).await?;
         assert_eq!(token.as_deref(), Some("new"));
-        Ok(())
-    }
-
-    #[tokio::test]
-    async fn quotas_and_user_limits_need_a_finalized_upgrade() -> Result {
-        const STATUS: &str = r#"{"cluster_version":"0.3","state":"ready","processes":[]}"#;
-        let routes = Router::new().route("/v1/upgrade", get(|| async { STATUS }));
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-        let url = format!("http://{}", listener.local_addr()?);
-        let admin = AdminClient::new(&url, &ClientOptions::default())?;
-        tokio::spawn(async move { axum::serve(listener, routes).await });
-
-        for (max_bytes, limits, is_refused) in [
-            (None, None, false),
-            (Some(1), None, true),
-            (None, Some(json!({"requests_per_second": 1})), true),
-        ] {
-            let saved = json!({"settings": {}, "auth_required": false,
-                "rules": [{"name": "a", "prefix": "a", "max_bytes": max_bytes}],
-                "users": [{"id": 1, "name": "u", "created_ms": 1, "no_password": true,
-                    "roles": [], "credentials": [], "limits": limits}]});
-            let config: SavedConfig = serde_json::from_value(saved).unwrap();
-            let result = config.check_version(&admin).await;
-            assert_eq!(
-                matches!(result, Err(Error::PreconditionFailed(_))),
-                is_refused
-            );
-        }
         Ok(())
     }
 }

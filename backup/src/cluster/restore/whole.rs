@@ -73,7 +73,6 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
         source: format!("{}/{}", point.cluster, config.access.digest()),
         revision: point.revision.to_string(),
     };
-    config.check_version(&cluster.admin).await?;
     let state = State::read(&point, Span::everything()).await?;
     let mut leases = point.leases().await?;
 

@@ -4,7 +4,6 @@ use axum::Json;
 use axum::extract::{Path, RawQuery};
 use holdfast_api::{Page, rule as api};
 use holdfast_common::http::query::Query;
-use holdfast_common::types::version::ClusterVersion;
 use serde_json::Value;
 
 use crate::api::extract::{JsonBody, NoQuery, parse_value};
@@ -56,11 +55,6 @@ pub(crate) async fn set(
     let (dry_run, force) = (query.flag("dry_run")?, query.flag("force")?);
     remove_response_fields(&mut body);
     let rule = Rule::new(&name, parse_value(body)?)?;
-    if rule.quota.is_some() {
-        ctx.state()
-            .require_version(ClusterVersion::V0_4, "storage quotas")
-            .map_err(Problem::conflict)?;
-    }
 
     // Evaluate the rule on a copy of the rules, to find its problems before it takes effect.
     let (problems, body) = ctx.with_view(|view| {

@@ -16,7 +16,6 @@ use crate::api::extract::{JsonBody, NoQuery};
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
 use crate::api::state::{AdminState, LeaderContext};
-use crate::coordinator::access::check_limits_supported;
 
 /// `GET /v1/users`
 pub(crate) async fn list(ctx: LeaderContext, _: NoQuery) -> Json<Page<User>> {
@@ -87,7 +86,6 @@ pub(crate) async fn set_limits(
     _: NoQuery,
     JsonBody(limits): JsonBody<Limits>,
 ) -> Reply<User> {
-    check_limits_supported(&ctx.member).map_err(Problem::conflict)?;
     let change = AccessChange::SetLimits(name.clone(), tokens::rate_limits(limits));
     ctx.change_access(change).await?;
     show(&ctx, name)
@@ -124,9 +122,6 @@ pub(crate) async fn restore(
     JsonBody(saved): JsonBody<SavedUser>,
 ) -> Reply<UserRestored> {
     let limits = saved.limits.map(tokens::rate_limits);
-    if limits.is_some() {
-        check_limits_supported(&ctx.member).map_err(Problem::conflict)?;
-    }
     let id = ctx.change_access(from_saved(saved)?).await?;
 
     // The user may have been renamed.

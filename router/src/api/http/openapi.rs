@@ -1035,7 +1035,7 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
         ProblemCode::LeaseNotFound => can_attach || path.starts_with("/v1/leases/"),
         ProblemCode::PreconditionFailed if path == "/v1/ingest" => true,
         ProblemCode::LeaseExists | ProblemCode::TooManyLeases => is_grant,
-        ProblemCode::NotImplemented if is_grant || path == "/v1/du" => true,
+        ProblemCode::NotImplemented if is_grant => true,
         ProblemCode::InvalidKey | ProblemCode::KeyTooLong | ProblemCode::IdempotencyKeyReused
             if path.starts_with("/v1/leases") || matches!(path, "/v1/revision" | "/v1/marks") =>
         {

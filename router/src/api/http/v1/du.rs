@@ -2,7 +2,6 @@
 
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::du::{Breakdown, MAX_CHILDREN, Usage};
-use holdfast_common::types::version::{ClusterVersion, VersionCell};
 use http::Response;
 
 use super::{kv, scan};
@@ -12,7 +11,7 @@ use crate::api::request::RequestContext;
 use crate::api::transport::body::{Body, JSON};
 use crate::cluster::dispatch::revisions::ReadPoint;
 use crate::data::kv::du::Du;
-use crate::problem::{Problem, ProblemCode};
+use crate::problem::Problem;
 
 const DEFAULT_LIMIT: u64 = 100;
 
@@ -23,7 +22,6 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let deadline = ctx.started + query.timeout()?;
     ctx.authorize_span(AccessAction::Read, scan::parse_span(&query)?.as_ref())?;
     let _permit = ctx.reserve_scan()?;
-    check_version(ctx.service.membership.placement.versions())?;
 
     let sender = &ctx.service.sender;
     let snapshot = sender.resolve_snapshot(ReadPoint::Latest, deadline).await?;
@@ -36,22 +34,6 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     };
     let json = to_json(&du.run().await?);
     Ok(kv::value_body(ctx, json.into())?.respond(JSON))
-}
-
-/// Fails unless all stores support the request.
-fn check_version(versions: &VersionCell) -> Result<(), Problem> {
-    match versions.state() {
-        Some(state) if state.active >= ClusterVersion::V0_4 => Ok(()),
-        Some(_) => Err(Problem::new(
-            ProblemCode::NotImplemented,
-            "du needs cluster version 0.4; upgrade all processes, and then run \
-             `holdfast upgrade finalize`",
-        )),
-        None => Err(Problem::new(
-            ProblemCode::Unavailable,
-            "the router has not learned the cluster version from the placement driver",
-        )),
-    }
 }
 
 fn to_json(breakdown: &Breakdown) -> Vec<u8> {
@@ -70,29 +52,4 @@ fn to_json(breakdown: &Breakdown) -> Vec<u8> {
     let (other, total) = (members(breakdown.other), members(breakdown.total()));
     out.extend(format!("],\"other\":{{{other}}},\"total\":{{{total}}}}}\n").bytes());
     out
-}
-
-#[cfg(test)]
-mod tests {
-    use holdfast_common::types::version::{SupportedVersions, VersionState};
-
-    use super::*;
-
-    #[test]
-    fn request_is_rejected_until_the_upgrade_is_finalized() {
-        let versions = VersionCell::new(SupportedVersions::BINARY);
-        let check = || check_version(&versions);
-        let raise = |active| {
-            let required = ClusterVersion::V0_4;
-            versions.raise(VersionState { active, required });
-        };
-        assert_eq!(check().unwrap_err().code, ProblemCode::Unavailable);
-
-        raise(ClusterVersion::V0_3);
-        let detail = check().unwrap_err().detail;
-        assert!(detail.contains("`holdfast upgrade finalize`"), "{detail}");
-
-        raise(ClusterVersion::V0_4);
-        assert_eq!(check(), Ok(()));
-    }
 }
