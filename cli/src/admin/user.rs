@@ -4,7 +4,8 @@ use std::io::{self, IsTerminal};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use holdfast_client::admin::auth::{AddUserRequest, PasswordLogin, User};
+use holdfast_client::admin::auth::{AddUserRequest, PasswordLogin, User, Users};
+use holdfast_client::admin::stats::UserUsage;
 use serde_json::json;
 
 use super::print::{self, cells};
@@ -14,7 +15,7 @@ use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
 
 const HEADER: [&str; 4] = ["NAME", "ROLES", "PASSWORD", "LIMITS"];
-const USAGE_HEADER: [&str; 5] = ["ID", "REQUESTS/S", "IN/S", "OUT/S", "THROTTLED"];
+const USAGE_HEADER: [&str; 6] = ["ID", "REQUESTS/S", "SHARE", "IN/S", "OUT/S", "THROTTLED"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
@@ -26,7 +27,7 @@ pub(crate) enum UserCommand {
         #[arg(long)]
         no_password: bool,
     },
-    /// List users, with their load in the last minute
+    /// List users, and the load of all clients in the last minute
     #[command(alias = "list")]
     Ls(AdminArgs),
     /// Show a user
@@ -83,9 +84,7 @@ pub(crate) async fn run(command: UserCommand) -> CliResult {
             (admin.api()?.add_user(&request).await?, admin)
         }
         UserCommand::Ls(admin) => {
-            let header = [&HEADER[..], &USAGE_HEADER].concat();
-            let row = |user: &User| [row(user), usage_cells(user)].concat();
-            return print::table(&admin, &admin.api()?.users().await?, &header, row);
+            return print_list(&admin, &admin.api()?.users_and_other_clients().await?);
         }
         UserCommand::Show(UserArgs { name, admin }) => {
             let mut users = admin.api()?.users().await?.into_iter();
@@ -140,13 +139,47 @@ fn read_password(is_new: bool) -> CliResult<String> {
     Ok(password)
 }
 
-fn usage_cells(user: &User) -> Vec<String> {
-    let Some(usage) = &user.usage else {
-        return cells![user.id, "-", "-", "-", "-"];
+/// Prints the users, followed by the other clients. In JSON, those have only a name and a usage.
+fn print_list(admin: &AdminArgs, list: &Users) -> CliResult {
+    let (users, others) = (list.items.iter(), list.other_clients.iter());
+    let usage = users.clone().filter_map(|user| user.usage.as_ref());
+    let usage = usage.chain(others.clone().map(|client| &client.usage));
+    let total: f64 = usage.map(|it| it.requests).sum();
+
+    let mut items = Vec::new();
+    let mut rows = Vec::new();
+    for user in users {
+        items.push(json!(user));
+        rows.push(
+            [
+                row(user),
+                cells![user.id],
+                usage_cells(user.usage.as_ref(), total),
+            ]
+            .concat(),
+        );
+    }
+    for client in others {
+        items.push(json!(client));
+        let identity = cells![client.name, "-", "-", "-", "-"];
+        rows.push([identity, usage_cells(Some(&client.usage), total)].concat());
+    }
+
+    let header = [&HEADER[..], &USAGE_HEADER].concat();
+    output::print(admin.output, &json!(items), &header, |_| rows)
+}
+
+/// Formats a client's load. `total` is the request rate of all clients.
+fn usage_cells(usage: Option<&UserUsage>, total: f64) -> Vec<String> {
+    let Some(usage) = usage else {
+        return cells!["-", "-", "-", "-", "-"];
     };
     cells![
-        user.id,
         format!("{:.1}", usage.requests),
+        format!(
+            "{:.0}%",
+            usage.requests / total.max(f64::MIN_POSITIVE) * 100.0
+        ),
         output::bytes(usage.bytes_in as u64),
         output::bytes(usage.bytes_out as u64),
         format!("{:.0}%", usage.throttled * 100.0)

@@ -3,7 +3,7 @@
 use holdfast_api::auth::{
     AddUserRequest, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credential,
     KeyRange, Limits, LoginToken, PasswordLogin, Permission, Revocation, Role, RoleName,
-    SetPasswordRequest, User,
+    SetPasswordRequest, User, Users,
 };
 use holdfast_api::backup::{BackupStatus, Restore, RestoreStatus, SavedUser, UserRestored};
 use holdfast_api::cluster::{
@@ -282,6 +282,11 @@ impl AdminClient {
     /// Lists the users.
     pub async fn users(&self) -> Result<Vec<User>> {
         self.list("/v1/users").await
+    }
+
+    /// Lists the users, and the load of the clients that are not users.
+    pub async fn users_and_other_clients(&self) -> Result<Users> {
+        self.get("/v1/users").await
     }
 
     /// Adds a user without roles.

@@ -29,6 +29,30 @@ pub struct User {
     pub usage: Option<UserUsage>,
 }
 
+/// The response of `GET /v1/users`. The usage in both lists adds up to the load of all clients.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Users {
+    /// All users, in name order.
+    pub items: Vec<User>,
+    /// Always null.
+    pub next_cursor: Option<String>,
+    /// The load of the last minute that `items` does not show.
+    #[serde(default)]
+    pub other_clients: Vec<OtherClient>,
+}
+
+/// Clients whose load is not listed under a user.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct OtherClient {
+    /// `(certificate ID)` or `(deleted user ID)`, with the ID that the metrics use, `(anonymous)`,
+    /// or `(other)` for all clients that are not among the 50 heaviest of a router.
+    pub name: String,
+    /// Their load in the last minute.
+    pub usage: UserUsage,
+}
+
 /// The body of `POST /v1/users`.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

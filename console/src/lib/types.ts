@@ -307,6 +307,10 @@ export interface components {
       why: string;
     };
     OperatorState: 'running' | 'done' | 'failed' | 'cancelled' | 'timed_out';
+    OtherClient: {
+      name: string;
+      usage: components['schemas']['UserUsage'];
+    };
     Outcome: 'done' | 'added' | 'removed';
     PasswordLogin: {
       name: string;
@@ -774,6 +778,11 @@ export interface components {
       requests: number;
       throttled: number;
     };
+    Users: {
+      items: components['schemas']['User'][];
+      next_cursor: string | null;
+      other_clients?: components['schemas']['OtherClient'][];
+    };
     Utilization: {
       cpu_percent: number;
       disk_percent: number;
@@ -838,6 +847,7 @@ export type Node = components['schemas']['Node'];
 export type Nodes = components['schemas']['Nodes'];
 export type Operator = components['schemas']['Operator'];
 export type OperatorState = components['schemas']['OperatorState'];
+export type OtherClient = components['schemas']['OtherClient'];
 export type Outcome = components['schemas']['Outcome'];
 export type PasswordLogin = components['schemas']['PasswordLogin'];
 export type Permission = components['schemas']['Permission'];
@@ -911,6 +921,7 @@ export type UpgradeStatus = components['schemas']['UpgradeStatus'];
 export type User = components['schemas']['User'];
 export type UserRestored = components['schemas']['UserRestored'];
 export type UserUsage = components['schemas']['UserUsage'];
+export type Users = components['schemas']['Users'];
 export type Utilization = components['schemas']['Utilization'];
 export type $defs = Record<string, never>;
 export type operations = Record<string, never>;

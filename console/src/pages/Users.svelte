@@ -6,24 +6,35 @@
   import { toBytes } from '../lib/keys';
   import { Poll } from '../lib/poll.svelte';
   import { session } from '../lib/session.svelte';
-  import type { Credential, Role, User } from '../lib/types';
+  import type { Credential, Role, UserUsage, Users } from '../lib/types';
 
   /** Long, because the audit log records each request. */
   const INTERVAL_MS = 60_000;
 
-  async function list<T>(name: string): Promise<T[]> {
+  async function list<T>(name: string): Promise<T> {
     if (!session.may.administer) throw new Error('Only admins can see users and roles.');
-    return (await get<{ items: T[] }>(`/v1/${name}`)).items;
+    return get<T>(`/v1/${name}`);
   }
 
   const access = new Poll(
-    () => Promise.all([list<User>('users'), list<Role>('roles'), list<Credential>('tokens')]),
+    () =>
+      Promise.all([
+        list<Users>('users'),
+        list<{ items: Role[] }>('roles'),
+        list<{ items: Credential[] }>('tokens'),
+      ]),
     INTERVAL_MS,
   );
-  const [users, roles, tokens] = $derived(access.value ?? [[], [], []]);
+  const [users, roleList, tokenList] = $derived(access.value ?? []);
+  const [roles, tokens] = $derived([roleList?.items ?? [], tokenList?.items ?? []]);
+
+  const requests = (client: { usage: UserUsage | null }): number => client.usage?.requests ?? 0;
   const heaviestFirst = $derived(
-    [...users].sort((a, b) => (b.usage?.requests ?? 0) - (a.usage?.requests ?? 0)),
+    [...(users?.items ?? []), ...(users?.other_clients ?? [])].sort(
+      (a, b) => requests(b) - requests(a),
+    ),
   );
+  const total = $derived(heaviestFirst.reduce((sum, client) => sum + requests(client), 0));
 </script>
 
 <Page
@@ -38,22 +49,24 @@
           <tr>
             <th>User</th><th class="num">ID</th><th>Roles</th><th>Password</th><th>
               Credentials
-            </th><th class="num">Requests/s</th><th class="num">In/s</th><th class="num">
-              Out/s
-            </th><th class="num">Throttled</th>
+            </th><th class="num">Requests/s</th><th class="num">Share</th><th class="num">
+              In/s
+            </th><th class="num"> Out/s </th><th class="num">Throttled</th>
           </tr>
         </thead>
         <tbody>
-          {#each heaviestFirst as user (user.id)}
-            {@const usage = user.usage}
-            {@const own = tokens.filter((token) => token.user === user.name)}
-            <tr data-user={user.name}>
-              <td class="font-medium">{user.name}</td>
-              <td class="num">{user.id}</td>
-              <td>{user.roles.join(', ') || '–'}</td>
-              <td>{user.has_password ? 'set' : '–'}</td>
+          {#each heaviestFirst as client}
+            {@const usage = client.usage}
+            {@const user = 'id' in client ? client : undefined}
+            {@const own = tokens.filter((token) => token.user === user?.name)}
+            <tr data-user={client.name}>
+              <td class={user ? 'font-medium' : 'text-fg-muted'}>{client.name}</td>
+              <td class="num">{user?.id ?? '–'}</td>
+              <td>{user?.roles.join(', ') || '–'}</td>
+              <td>{user?.has_password ? 'set' : '–'}</td>
               <td>{own.map(({ kind, name }) => `${kind} ${name}`).join(', ') || '–'}</td>
               <td class="num">{usage ? rate(usage.requests) : '–'}</td>
+              <td class="num">{usage && total > 0 ? percent(usage.requests / total) : '–'}</td>
               <td class="num">{usage ? bytes(usage.bytes_in) : '–'}</td>
               <td class="num">{usage ? bytes(usage.bytes_out) : '–'}</td>
               <td class="num" class:text-warn={usage?.throttled}>
@@ -61,7 +74,7 @@
               </td>
             </tr>
           {:else}
-            <tr><td colspan="9" class="text-fg-subtle">No users.</td></tr>
+            <tr><td colspan="10" class="text-fg-subtle">No users.</td></tr>
           {/each}
         </tbody>
       </table>

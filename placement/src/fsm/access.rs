@@ -57,6 +57,11 @@ impl AccessControl {
         }
     }
 
+    /// Returns true if a user or credential may have had this ID.
+    pub(crate) fn has_allocated(&self, id: u64) -> bool {
+        id <= self.last_id
+    }
+
     /// Returns true if these rules have not replaced the lost ones yet.
     pub(crate) fn is_behind_lost_rules(&self) -> bool {
         self.rules.version < MIN_ADOPTED_ID && self.last_id >= MIN_ADOPTED_ID

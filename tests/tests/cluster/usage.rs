@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::{ClusterOptions, TlsCluster};
+use holdfast_tests::{Admin, ClusterOptions, TlsCluster};
 use reqwest::{Certificate, StatusCode};
 use serde_json::json;
 
@@ -70,7 +70,17 @@ async fn usage_is_reported_by_user() -> Result<()> {
         let rates = ["requests", "throttled"];
         Ok(rates.iter().all(|name| usage[name].as_f64() > Some(0.0)))
     };
-    admin.wait_until("it has rates", TIMEOUT, has_rates).await
+    admin.wait_until("it has rates", TIMEOUT, has_rates).await?;
+
+    // An admin certificate is not a user, but its load is listed too.
+    let with_certificate = Admin::with_tls(url.clone(), &cluster.pki())?;
+    let is_listed = async || {
+        with_certificate.get("/v1/kv?keys_only=true").await?;
+        let client = &admin.get("/v1/users").await?["other_clients"][0];
+        let name = client["name"].as_str().unwrap_or_default();
+        Ok(name.starts_with("(certificate ") && client["usage"]["requests"].as_f64() > Some(0.0))
+    };
+    admin.wait_until("it is listed", TIMEOUT, is_listed).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

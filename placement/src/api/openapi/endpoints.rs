@@ -3,7 +3,7 @@
 use holdfast_api::auth::{
     AddUserRequest, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credentials,
     KeyRange, Limits, LoginRequest, LoginToken, PasswordLogin, Permission, Revocation, Role,
-    RoleName, Session, SetPasswordRequest, User,
+    RoleName, Session, SetPasswordRequest, User, Users,
 };
 use holdfast_api::backup::{
     BackupConfig, BackupStatus, Restore, RestoreStatus, SavedUser, UserRestored,
@@ -275,8 +275,8 @@ pub(super) fn all() -> Vec<Endpoint> {
             .page::<StatsSample>()
             .problems(READ_ERRORS),
         Endpoint::new("GET /v1/users")
-            .summary("List all users")
-            .page::<User>()
+            .summary("List all users, and the load of all clients")
+            .ok::<Users>()
             .problems(READ_ERRORS),
         Endpoint::new("POST /v1/users")
             .summary("Add a user")

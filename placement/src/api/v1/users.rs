@@ -5,8 +5,9 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_api::Page;
-use holdfast_api::auth::{AddUserRequest, Limits, RoleName, SetPasswordRequest, User};
+use holdfast_api::auth::{
+    AddUserRequest, Limits, OtherClient, RoleName, SetPasswordRequest, User, Users,
+};
 use holdfast_api::backup::{SavedUser, UserRestored};
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::{self, AccessChange, AccessError, AccessRules, Password};
@@ -16,17 +17,32 @@ use crate::api::extract::{JsonBody, NoQuery};
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
 use crate::api::state::{AdminState, LeaderContext};
+use crate::stats::scrape::sample::UsageLabel;
 
 /// `GET /v1/users`
-pub(crate) async fn list(ctx: LeaderContext, _: NoQuery) -> Json<Page<User>> {
-    let mut items = Vec::from_iter(ctx.state().access.rules.users.iter().map(render));
-    let history = ctx.leader_state.stats_history.lock();
+pub(crate) async fn list(ctx: LeaderContext, _: NoQuery) -> Json<Users> {
+    let mut rates = ctx.leader_state.stats_history.lock().users.clone();
+    let access = &ctx.state().access;
+    let mut items = Vec::from_iter(access.rules.users.iter().map(render));
     for user in &mut items {
-        user.usage = history.users.get(&user.id).cloned();
+        user.usage = rates.remove(&UsageLabel::Id(user.id));
     }
-    Json(Page {
+
+    // List the remaining load too, because the heaviest client may not be a user.
+    rates.retain(|_, usage| *usage != Default::default());
+    let other_clients = rates.into_iter().map(|(label, usage)| {
+        let name = match label {
+            UsageLabel::Id(id) if access.has_allocated(id) => format!("(deleted user {id})"),
+            UsageLabel::Id(id) => format!("(certificate {id})"),
+            UsageLabel::Anonymous => "(anonymous)".to_owned(),
+            UsageLabel::Other => "(other)".to_owned(),
+        };
+        OtherClient { name, usage }
+    });
+    Json(Users {
         items,
         next_cursor: None,
+        other_clients: other_clients.collect(),
     })
 }
 

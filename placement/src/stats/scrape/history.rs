@@ -6,6 +6,7 @@ use holdfast_api::stats::{StatsSample, UserUsage};
 
 use super::certificates::CertificateExpiries;
 use super::rollup::Rollups;
+use super::sample::UsageLabel;
 
 /// Maximum number of samples: 15 minutes while a console is polling.
 const MAX_SAMPLES: usize = 450;
@@ -16,8 +17,8 @@ pub(crate) struct StatsHistory {
     samples: VecDeque<StatsSample>,
     /// Older statistics at lower resolutions.
     pub(crate) rollups: Rollups,
-    /// The rates of the last minute, by user ID.
-    pub(crate) users: BTreeMap<u64, UserUsage>,
+    /// The rates of the last minute, by client.
+    pub(crate) users: BTreeMap<UsageLabel, UserUsage>,
     /// The expiry times in the latest scrapes.
     pub(crate) certificates: CertificateExpiries,
 }

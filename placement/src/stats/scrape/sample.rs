@@ -71,13 +71,24 @@ enum Layer {
     Store,
 }
 
+/// The clients that one series of a router's usage metrics counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum UsageLabel {
+    /// A user, or a certificate that has all rights without being a user.
+    Id(u64),
+    /// The clients without a credential.
+    Anonymous,
+    /// All clients that have no series of their own.
+    Other,
+}
+
 /// The cumulative counters and histograms of one process.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ScrapedMetrics {
     histograms: BTreeMap<(Layer, &'static str), ScrapedHistogram>,
     counters: BTreeMap<&'static str, f64>,
-    /// Requests, bytes in, bytes out and throttled seconds, by user ID.
-    users: BTreeMap<u64, [f64; 4]>,
+    /// Requests, bytes in, bytes out and throttled seconds, by client.
+    users: BTreeMap<UsageLabel, [f64; 4]>,
     /// Earliest expiry time of the process's certificates, in Unix milliseconds.
     pub(super) certificate_expiry_ms: Option<u64>,
     /// Resident memory. For an interval, the largest value that was scraped.
@@ -141,9 +152,13 @@ impl ScrapedMetrics {
     }
 
     fn set_user_counter(&mut self, series: &Series<'_>, position: usize) {
-        if let Some(id) = series.label("user").and_then(|id| id.parse().ok()) {
-            self.users.entry(id).or_default()[position] = series.value;
-        }
+        let label = match series.label("user") {
+            Some("anonymous") => UsageLabel::Anonymous,
+            label => label
+                .and_then(|id| id.parse().ok())
+                .map_or(UsageLabel::Other, UsageLabel::Id),
+        };
+        self.users.entry(label).or_default()[position] = series.value;
     }
 
     /// Returns the increase since `earlier`, or the full values if the process has restarted.
@@ -288,13 +303,13 @@ impl Sampler {
         self.intervals.back()
     }
 
-    /// Returns the rates of each user in the window, by user ID.
-    pub(crate) fn user_rates(&self) -> BTreeMap<u64, UserUsage> {
+    /// Returns the rates of each client in the window.
+    pub(crate) fn user_rates(&self) -> BTreeMap<UsageLabel, UserUsage> {
         let seconds: f64 = self.intervals.iter().map(|(length, _)| length).sum();
         let increases = self.intervals.iter().flat_map(|(_, it)| it);
         let counts =
             increases.flat_map(|(router, it)| it.users.iter().map(move |user| (router, user)));
-        let mut users = BTreeMap::<u64, UserUsage>::new();
+        let mut users = BTreeMap::<UsageLabel, UserUsage>::new();
         let mut throttled_by_router = BTreeMap::<_, f64>::new();
         for (router, (id, counts)) in counts {
             let [requests, bytes_in, bytes_out, throttled] =
@@ -474,7 +489,23 @@ mod tests {
             now += Duration::from_secs(5);
         }
         let rates = sampler.user_rates();
-        assert_eq!((rates[&1].requests, rates[&2].requests), (4.0, 3.0));
+        let requests = [1, 2].map(|id| rates[&UsageLabel::Id(id)].requests);
+        assert_eq!(requests, [4.0, 3.0]);
+    }
+
+    #[test]
+    fn user_rates_add_up_to_all_requests() {
+        let mut sampler = Sampler::default();
+        let start = clock::now();
+        for count in [0, 10] {
+            let series = |label| format!("{USER_REQUESTS}{{user=\"{label}\"}} {count}\n");
+            let text = ["1", "anonymous", "other"].map(series).concat();
+            let target = ScrapeTarget::Router("a".to_owned());
+            let scrape = [(target, ScrapedMetrics::parse(&text))];
+            sampler.sample(scrape.into(), start + Duration::from_secs(count), 0);
+        }
+        let rates = Vec::from_iter(sampler.user_rates().values().map(|it| it.requests));
+        assert_eq!(rates, [1.0; 3]);
     }
 
     #[test]
@@ -491,7 +522,10 @@ mod tests {
             now += Duration::from_secs(4);
             if expected.is_some() {
                 let rates = sampler.user_rates();
-                assert_eq!(rates.get(&1).map(|it| it.throttled), expected);
+                assert_eq!(
+                    rates.get(&UsageLabel::Id(1)).map(|it| it.throttled),
+                    expected
+                );
             }
         }
     }
