@@ -9,7 +9,7 @@ use holdfast_tests::{Admin, liveness};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 const PATH: &str = "/v1/rules/sim";
 
@@ -43,6 +43,7 @@ pub(crate) async fn run(
             _ => (Method::PUT, json!({"prefix": prefix, "forbid": labels})),
         };
         let admin = &admins[rng.random_range(0..admins.len())];
+        let rule = whole(rule);
         let _ = tokio::time::timeout(INTERVAL, admin.send_json(method, PATH, &rule)).await;
         tokio::time::sleep(INTERVAL).await;
     }
@@ -50,7 +51,7 @@ pub(crate) async fn run(
 }
 
 async fn converge(admin: &Admin) -> anyhow::Result<()> {
-    let rule = json!({"prefix": "k", "forbid": ["host=s1"]});
+    let rule = whole(json!({"prefix": "k", "forbid": ["host=s1"]}));
     // The request is repeated, because an earlier one that timed out may still replace the rule.
     let is_satisfied = async || {
         let response = admin.send_json(Method::PUT, PATH, &rule).await;
@@ -86,4 +87,14 @@ async fn converge(admin: &Admin) -> anyhow::Result<()> {
     admin
         .wait_until("the rule is deleted", CONVERGENCE_TIMEOUT, is_deleted)
         .await
+}
+
+/// Returns a body that also removes the fields that `rule` lacks.
+fn whole(rule: Value) -> Value {
+    let mut body =
+        json!({"replicas": null, "forbid": [], "leader_preference": [], "max_bytes": null});
+    for (name, value) in rule.as_object().into_iter().flatten() {
+        body[name] = value.clone();
+    }
+    body
 }

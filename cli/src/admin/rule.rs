@@ -9,8 +9,10 @@ use holdfast_client::admin::key;
 use holdfast_client::admin::rule::{Rule, RuleSpec, RuleState};
 use holdfast_common::env::clock;
 use holdfast_common::text::units::Unit;
+use serde_json::{Map, Value, json};
 
 use super::print::{self, cells, optional};
+use super::upgrade::complete_for_0_4;
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
@@ -21,7 +23,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum RuleCommand {
     /// List placement rules and their status
     Ls(AdminArgs),
-    /// Set a rule's placement, its quota or both, and wait until it is satisfied
+    /// Create or change a rule, and wait until it is satisfied
+    ///
+    /// An existing rule keeps everything that no flag names. To remove a value, pass 0 or `none`,
+    /// as in --replicas 0 --require none.
     Set(SetArgs),
     /// Delete a placement rule
     Delete {
@@ -57,66 +62,72 @@ struct RuleArgs {
     /// Place the keys that no other rule matches; a quota counts all keys
     #[arg(long, conflicts_with = "prefix")]
     all: bool,
-    /// Number of replicas, 1 to 7 [default: the replication_factor setting]
+    /// Number of replicas, 1 to 7, or 0 for the replication_factor setting
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
     /// Labels that a store needs; those with the same name are alternatives: zone=a,zone=b
     #[arg(long, value_name = "LABELS", value_delimiter = ',')]
-    require: Vec<String>,
+    require: Option<Vec<String>>,
     /// Labels that exclude a store
     #[arg(long, value_name = "LABELS", value_delimiter = ',')]
-    forbid: Vec<String>,
-    /// Labels of the leader's store, most preferred first [default: the leader_preference setting]
+    forbid: Option<Vec<String>>,
+    /// Labels of the leader's store, most preferred first; overrides the setting
     #[arg(long, value_name = "LABELS", value_delimiter = ',')]
-    leader_preference: Vec<String>,
+    leader_preference: Option<Vec<String>>,
     /// Quota on the live keys and values, before replication, such as 10GiB; 0 removes it
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| Unit::Bytes.parse::<u64>(text))]
     max_bytes: Option<u64>,
 }
 
 impl RuleArgs {
-    /// Returns the rule in the form of the admin API.
-    fn to_spec(&self) -> CliResult<RuleSpec> {
-        if self.prefix.is_none() && !self.all {
-            return Err(CliError::usage("a rule needs --prefix or --all"));
+    /// Returns the fields that the flags name, as the admin API takes them. `stored` is the rule
+    /// that has the same name.
+    fn to_change(&self, stored: Option<&RuleSpec>) -> CliResult<Map<String, Value>> {
+        let mut change = Map::new();
+        let mut set = |name: &str, value| change.insert(name.to_owned(), value);
+
+        if self.prefix.is_some() || self.all {
+            let prefix = self.prefix.as_deref().unwrap_or_default();
+            let (text, base64) = key::encode(prefix.as_bytes());
+            set("prefix", json!(text));
+            set("prefix_base64", json!(base64));
+        } else if stored.is_none() {
+            return Err(CliError::usage("a new rule needs --prefix or --all"));
         }
-        let prefix = self.prefix.as_deref().unwrap_or_default();
-        let (prefix, prefix_base64) = key::encode(prefix.as_bytes());
-        Ok(RuleSpec {
-            prefix: Some(prefix),
-            prefix_base64,
-            replicas: self.replicas,
-            require: self.require.clone(),
-            forbid: self.forbid.clone(),
-            leader_preference: self.leader_preference.clone(),
-            max_bytes: self.max_bytes,
-        })
-    }
-}
 
-/// Returns the rule that results from the flags in `given`. Placement and quota are independent, so
-/// setting one keeps the other from the `existing` rule, if that has the same prefix.
-fn merge(given: RuleSpec, existing: Option<RuleSpec>) -> CliResult<RuleSpec> {
-    let has_placement = |it: &RuleSpec| {
-        let labels = [&it.require, &it.forbid, &it.leader_preference];
-        it.replicas.is_some() || labels.iter().any(|list| !list.is_empty())
-    };
-    let existing =
-        existing.filter(|it| it.prefix == given.prefix && it.prefix_base64 == given.prefix_base64);
-    let Some(max_bytes) = given.max_bytes else {
-        let max_bytes = existing.and_then(|it| it.max_bytes);
-        return Ok(RuleSpec { max_bytes, ..given });
-    };
+        let replicas = self.replicas.map(u64::from);
+        for (name, number) in [("replicas", replicas), ("max_bytes", self.max_bytes)] {
+            if let Some(number) = number {
+                set(name, json!((number > 0).then_some(number)));
+            }
+        }
+        for (name, labels) in [
+            ("require", &self.require),
+            ("forbid", &self.forbid),
+            ("leader_preference", &self.leader_preference),
+        ] {
+            if let Some(labels) = labels {
+                set(
+                    name,
+                    json!(Vec::from_iter(labels.iter().filter(|it| *it != "none"))),
+                );
+            }
+        }
 
-    let mut spec = existing.filter(|_| !has_placement(&given)).unwrap_or(given);
-    spec.max_bytes = (max_bytes > 0).then_some(max_bytes);
-    // Unlike a rule with only a quota, an empty rule overrides the placement of shorter prefixes.
-    if max_bytes == 0 && !has_placement(&spec) {
-        return Err(CliError::usage(
-            "--max-bytes 0 would leave the rule empty: use `holdfast rule delete`",
-        ));
+        // Unlike one with only a quota, an empty rule overrides the placement of shorter prefixes.
+        let stored = json!(stored);
+        let is_unset = |name: &&str| {
+            let value = change.get(*name).unwrap_or(&stored[*name]);
+            value.is_null() || *value == json!([])
+        };
+        let placement = ["replicas", "require", "forbid", "leader_preference"];
+        if self.max_bytes == Some(0) && placement.iter().all(is_unset) {
+            return Err(CliError::usage(
+                "--max-bytes 0 would leave the rule empty: use `holdfast rule delete`",
+            ));
+        }
+        Ok(change)
     }
-    Ok(spec)
 }
 
 /// Runs a rule command.
@@ -133,13 +144,14 @@ pub(crate) async fn run(command: RuleCommand) -> CliResult {
 
 async fn set(args: SetArgs) -> CliResult {
     let api = args.change.admin.api()?;
-    let given = args.rule.to_spec()?;
     let rules = api.rules().await?;
-    let existing = rules.into_iter().find(|rule| rule.name == args.name);
-    let spec = merge(given, existing.map(|rule| rule.spec))?;
+    let stored = rules.iter().find(|rule| rule.name == args.name);
+    let stored = stored.map(|rule| &rule.spec);
+    let mut change = args.rule.to_change(stored)?;
+    complete_for_0_4(&api, &mut change, &stored).await?;
     let mut rule = match args.dry_run {
-        true => api.check_rule(&args.name, &spec).await?,
-        false => api.set_rule(&args.name, &spec, args.force).await?,
+        true => api.check_rule(&args.name, &change).await?,
+        false => api.set_rule(&args.name, &change, args.force).await?,
     };
 
     let waits = !args.dry_run && !args.change.no_wait;
@@ -206,30 +218,41 @@ fn row(Rule { name, spec, status }: &Rule) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
 
+    #[derive(Parser)]
+    struct Flags {
+        #[command(flatten)]
+        rule: RuleArgs,
+    }
+
+    fn change(flags: &str, stored: Option<&RuleSpec>) -> Option<Value> {
+        let flags = Flags::parse_from(["set"].into_iter().chain(flags.split_whitespace()));
+        flags.rule.to_change(stored).ok().map(Value::Object)
+    }
+
     #[test]
-    fn placement_and_quota_are_set_independently() {
-        let spec = |prefix: &str, (replicas, max_bytes): (Option<u8>, Option<u64>)| RuleSpec {
-            prefix: Some(prefix.to_owned()),
-            replicas,
-            max_bytes,
+    fn request_has_only_the_fields_that_flags_name() {
+        let stored = RuleSpec {
+            replicas: Some(5),
+            max_bytes: Some(10),
             ..RuleSpec::default()
         };
-        let existing = || Some(spec("a", (Some(5), Some(10))));
-        for (prefix, given, expected) in [
-            ("a", (None, Some(20)), (Some(5), Some(20))),
-            ("a", (Some(3), None), (Some(3), Some(10))),
-            ("a", (Some(3), Some(20)), (Some(3), Some(20))),
-            ("a", (None, Some(0)), (Some(5), None)),
-            ("a", (None, None), (None, Some(10))),
-            ("b", (None, Some(20)), (None, Some(20))),
+        for (flags, expected) in [
+            ("--max-bytes 20", json!({"max_bytes": 20})),
+            ("--max-bytes 0", json!({"max_bytes": null})),
+            (
+                "--replicas 0 --forbid none",
+                json!({"replicas": null, "forbid": []}),
+            ),
+            ("--require a=b,c=d", json!({"require": ["a=b", "c=d"]})),
+            ("--prefix b", json!({"prefix": "b", "prefix_base64": null})),
         ] {
-            let merged = merge(spec(prefix, given), existing());
-            assert_eq!(merged.ok(), Some(spec(prefix, expected)));
+            assert_eq!(change(flags, Some(&stored)), Some(expected));
         }
-
-        let only_quota = spec("a", (None, Some(10)));
-        assert!(merge(spec("a", (None, Some(0))), Some(only_quota)).is_err());
+        assert_eq!(change("--max-bytes 0 --replicas 0", Some(&stored)), None);
+        assert_eq!(change("--replicas 3", None), None);
     }
 }

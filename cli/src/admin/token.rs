@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_client::admin::auth::{self, CreateTokenRequest, Credential, Limits};
 use holdfast_common::text::units::Unit;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 use x509_parser::time::ASN1Time;
 
 use super::print::{self, cells, optional};
@@ -68,27 +68,41 @@ pub(crate) struct CreateArgs {
 #[derive(Debug, Args)]
 pub(crate) struct LimitArgs {
     /// Request rate limit per router; 0 means unlimited
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    requests_per_second: u32,
+    #[arg(long, value_name = "N")]
+    requests_per_second: Option<u32>,
     /// Rate limit on body bytes per router; 0 means unlimited
-    #[arg(
-        long,
-        default_value_t = 0,
-        value_name = "SIZE",
-        value_parser = |text: &str| Unit::Bytes.parse::<u64>(text),
-    )]
-    bytes_per_second: u64,
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| Unit::Bytes.parse::<u64>(text))]
+    bytes_per_second: Option<u64>,
     /// Maximum concurrent requests per router; 0 means unlimited
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    concurrent_requests: u32,
+    #[arg(long, value_name = "N")]
+    concurrent_requests: Option<u32>,
+}
+
+impl LimitArgs {
+    /// Returns the limits that the flags name, as the admin API takes them.
+    pub(super) fn to_change(&self) -> Map<String, Value> {
+        let limits = [
+            (
+                "requests_per_second",
+                self.requests_per_second.map(u64::from),
+            ),
+            ("bytes_per_second", self.bytes_per_second),
+            (
+                "concurrent_requests",
+                self.concurrent_requests.map(u64::from),
+            ),
+        ];
+        let named = |(name, limit): (&str, Option<u64>)| Some((name.to_owned(), json!(limit?)));
+        limits.into_iter().filter_map(named).collect()
+    }
 }
 
 impl From<LimitArgs> for Limits {
     fn from(args: LimitArgs) -> Self {
         Self {
-            requests_per_second: args.requests_per_second,
-            bytes_per_second: args.bytes_per_second,
-            concurrent_requests: args.concurrent_requests,
+            requests_per_second: args.requests_per_second.unwrap_or(0),
+            bytes_per_second: args.bytes_per_second.unwrap_or(0),
+            concurrent_requests: args.concurrent_requests.unwrap_or(0),
         }
     }
 }

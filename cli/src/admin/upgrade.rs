@@ -4,8 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Subcommand;
+use holdfast_client::admin::AdminClient;
 use holdfast_client::admin::upgrade::{UpgradeState, UpgradeStatus};
 use holdfast_common::env::clock;
+use holdfast_common::types::version::ClusterVersion;
+use serde::Serialize;
+use serde_json::{Map, Value, json};
 
 use super::print::{self, cells};
 use crate::args::{AdminArgs, ChangeArgs};
@@ -32,6 +36,23 @@ pub(crate) async fn run(command: UpgradeCommand) -> CliResult {
         UpgradeCommand::Status(args) => print_status(&args, &args.api()?.upgrade_status().await?),
         UpgradeCommand::Finalize(args) => finalize(&args).await,
     }
+}
+
+/// Adds the other fields of `stored` to a `change` while the placement leader may run release 0.4,
+/// which resets every field that a request lacks.
+pub(super) async fn complete_for_0_4(
+    api: &AdminClient,
+    change: &mut Map<String, Value>,
+    stored: &impl Serialize,
+) -> CliResult {
+    if api.upgrade_status().await?.cluster_version == ClusterVersion::V0_4.to_string()
+        && let Value::Object(fields) = json!(stored)
+    {
+        for (name, value) in fields {
+            change.entry(name).or_insert(value);
+        }
+    }
+    Ok(())
 }
 
 async fn finalize(args: &ChangeArgs) -> CliResult {

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::print::{self, cells};
 use super::token::{LimitArgs, format_limits};
+use super::upgrade::complete_for_0_4;
 use crate::args::AdminArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
@@ -37,7 +38,7 @@ pub(crate) enum UserCommand {
     Delete(UserArgs),
     /// Set a user's password and end its logins; asks for it, or reads it from standard input
     Passwd(UserArgs),
-    /// Replace a user's rate limits, which override those of its tokens; no flags removes them
+    /// Change the rate limits that flags name, for a user and all its tokens; 0 removes a limit
     Limit {
         #[command(flatten)]
         user: UserArgs,
@@ -102,7 +103,7 @@ pub(crate) async fn run(command: UserCommand) -> CliResult {
         UserCommand::Limit {
             user: UserArgs { name, admin },
             limits,
-        } => (admin.api()?.set_limits(&name, limits.into()).await?, admin),
+        } => (set_limits(&admin, &name, &limits).await?, admin),
         UserCommand::GrantRole(GrantArgs { user, role }) => (
             user.admin.api()?.grant_role(&user.name, &role).await?,
             user.admin,
@@ -123,6 +124,21 @@ pub(crate) async fn run(command: UserCommand) -> CliResult {
     print::report(&admin, &user, |user| {
         print::table(&admin, std::slice::from_ref(user), &HEADER, row)
     })
+}
+
+async fn set_limits(admin: &AdminArgs, name: &str, limits: &LimitArgs) -> CliResult<User> {
+    let mut change = limits.to_change();
+    if change.is_empty() {
+        return Err(CliError::usage(
+            "give at least one of --requests-per-second, --bytes-per-second and \
+             --concurrent-requests; 0 removes a limit",
+        ));
+    }
+
+    let api = admin.api()?;
+    let stored = api.users().await?.into_iter().find(|it| it.name == name);
+    complete_for_0_4(&api, &mut change, &stored.and_then(|it| it.limits)).await?;
+    Ok(api.set_limits(name, change).await?)
 }
 
 /// Reads a password. There is no flag for it, because other users can see command lines.

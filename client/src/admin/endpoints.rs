@@ -2,7 +2,7 @@
 
 use holdfast_api::auth::{
     AddUserRequest, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credential,
-    KeyRange, Limits, LoginToken, PasswordLogin, Permission, Revocation, Role, RoleName,
+    KeyRange, LoginToken, PasswordLogin, Permission, Revocation, Role, RoleName,
     SetPasswordRequest, User, Users,
 };
 use holdfast_api::backup::{BackupStatus, Restore, RestoreStatus, SavedUser, UserRestored};
@@ -13,7 +13,7 @@ use holdfast_api::cluster::{
 use holdfast_api::operator::{Operator, ReplicaMove};
 use holdfast_api::range::{CheckReport, Range, SplitRequest, TransferRangeLeaderRequest};
 use holdfast_api::recovery::{Recovery, RecoveryRequest};
-use holdfast_api::rule::{Rule, RuleDeleted, RuleSpec};
+use holdfast_api::rule::{Rule, RuleDeleted};
 use holdfast_api::store::{Compaction, EvacuationPlan, Store};
 use holdfast_api::upgrade::UpgradeStatus;
 use reqwest::Method;
@@ -229,16 +229,19 @@ impl AdminClient {
         self.get(&format!("/v1/rules/{name}")).await
     }
 
-    /// Creates or replaces a placement rule. Without `force`, the current stores must be able to
-    /// satisfy it.
-    pub async fn set_rule(&self, name: &str, spec: &RuleSpec, force: bool) -> Result<Rule> {
+    /// Creates a placement rule, or changes the fields that `spec` has. That is a [`RuleSpec`], or
+    /// a JSON object with some of its fields, in which null removes a value. Without `force`, the
+    /// current stores must be able to satisfy the rule.
+    ///
+    /// [`RuleSpec`]: holdfast_api::rule::RuleSpec
+    pub async fn set_rule(&self, name: &str, spec: &impl Serialize, force: bool) -> Result<Rule> {
         let name = url_encode(name.as_bytes());
         let path = format!("/v1/rules/{name}?force={force}");
         self.call(Method::PUT, &path, spec).await
     }
 
     /// Returns the status that a placement rule would have, without setting it.
-    pub async fn check_rule(&self, name: &str, spec: &RuleSpec) -> Result<Rule> {
+    pub async fn check_rule(&self, name: &str, spec: &impl Serialize) -> Result<Rule> {
         let name = url_encode(name.as_bytes());
         let path = format!("/v1/rules/{name}?dry_run=true");
         self.call(Method::PUT, &path, spec).await
@@ -307,8 +310,11 @@ impl AdminClient {
             .await
     }
 
-    /// Replaces a user's rate limits.
-    pub async fn set_limits(&self, user: &str, limits: Limits) -> Result<User> {
+    /// Changes a user's rate limits. `limits` is a [`Limits`], or a JSON object with only the
+    /// fields to change.
+    ///
+    /// [`Limits`]: holdfast_api::auth::Limits
+    pub async fn set_limits(&self, user: &str, limits: impl Serialize) -> Result<User> {
         let path = format!("/v1/users/{}/limits", url_encode(user.as_bytes()));
         self.call(Method::PUT, &path, limits).await
     }

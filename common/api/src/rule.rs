@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The body of `PUT /v1/rules/{name}`. Labels have the form `name=value`. The server ignores `name`
-/// and `status`, so that a response can be sent back as a request.
+/// The body of `PUT /v1/rules/{name}`. Labels have the form `name=value`. An absent field keeps the
+/// value that the rule has, and null or an empty list removes it. The server ignores `name` and
+/// `status`, so that a response can be sent back as a request.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]

@@ -10,8 +10,9 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 pub(super) use holdfast_common::http::acceptor::MAX_BODY_BYTES;
 use holdfast_common::http::query::Query;
 use holdfast_common::types::key::Key;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::problem::Problem;
 
@@ -99,6 +100,20 @@ pub(super) fn parse_body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem
 /// Converts a JSON body that the handler has edited.
 pub(super) fn parse_value<T: DeserializeOwned>(body: Value) -> Result<T, Problem> {
     serde_json::from_value(body).map_err(|error| Problem::invalid(format!("body: {error}")))
+}
+
+/// Parses a body that changes `stored`. Fields that the body lacks keep their values, so that a
+/// client cannot discard a field that it does not know.
+pub(super) fn parse_change<T: Serialize + DeserializeOwned>(
+    stored: &T,
+    mut body: Value,
+) -> Result<T, Problem> {
+    if let (Value::Object(fields), Value::Object(stored)) = (&mut body, json!(stored)) {
+        for (name, value) in stored {
+            fields.entry(name).or_insert(value);
+        }
+    }
+    parse_value(body)
 }
 
 /// Parses a key from a JSON body, given as either text or base64.

@@ -59,6 +59,8 @@ pub struct Member {
     pub client: Client,
     /// Serializes the start and the end of a restore, which each change two Raft groups.
     pub restore_lock: tokio::sync::Mutex<()>,
+    /// Serializes the requests that read a rule or limits, and replace them with a changed copy.
+    pub edit_lock: tokio::sync::Mutex<()>,
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
     /// The authentication switch according to the stores. See [`Member::record_seen_auth`].
@@ -85,6 +87,7 @@ impl Member {
             group,
             client,
             restore_lock: tokio::sync::Mutex::default(),
+            edit_lock: tokio::sync::Mutex::default(),
             state_verified: CancellationToken::new(),
             seen_auth: RwLock::default(),
             started_at: clock::now(),

@@ -186,8 +186,12 @@ impl Rule {
 
     /// Returns false if the rule has only a quota.
     pub(crate) fn affects_placement(&self) -> bool {
-        self.quota.is_none()
-            || self.replicas.is_some()
+        self.quota.is_none() || self.has_placement()
+    }
+
+    /// Returns true if the rule has a replica count or any labels.
+    pub(crate) fn has_placement(&self) -> bool {
+        self.replicas.is_some()
             || !self.require.is_empty()
             || !self.forbid.is_empty()
             || !self.leader_preference.is_empty()

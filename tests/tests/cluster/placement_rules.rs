@@ -135,6 +135,11 @@ async fn rule_is_rejected_or_converges_under_load() -> anyhow::Result<()> {
     let rule = &admin.get("/v1/rules").await?["items"][0];
     let (status, body) = admin.send_json(Method::PUT, "/v1/rules/eu", rule).await?;
     ensure!(status == 200 && body["replicas"] == 5, "{body}");
+
+    // A change keeps what it does not name.
+    run(&cluster, "rule set eu --max-bytes 1GiB --no-wait", 0, "eu/")?;
+    let line = "rule set eu --leader-preference none --no-wait";
+    run(&cluster, line, 0, "GiB")?;
     run(&cluster, "rule ls", 0, "zone=a,zone=b")?;
     run(&cluster, "rule delete eu", 0, "deleted")?;
     admin.wait_settled(3, MINUTE).await?;

@@ -152,12 +152,18 @@ async fn limits_of_a_user_apply_to_tokens_and_logins() -> Result<()> {
         admin.wait_until(&description, TIMEOUT, has_status).await
     };
     await_status(&token, 204).await?;
-    for (flags, status) in [(" --bytes-per-second 1", 429), ("", 204)] {
-        cli(&cluster, &format!("user limit root{flags}")).await?;
+    for (limit, status) in [(1, 429), (0, 204)] {
+        cli(
+            &cluster,
+            &format!("user limit root --bytes-per-second {limit}"),
+        )
+        .await?;
         await_status(&token, status).await?;
     }
 
     cli(&cluster, "user limit root --bytes-per-second 1").await?;
+    cli(&cluster, "user limit root --concurrent-requests 99").await?;
+    ensure!(cli(&cluster, "user limit root").await.is_err());
     let saved = admin.get("/v1/backup/config").await?;
     ensure!(saved["users"][0]["limits"]["bytes_per_second"] == 1);
     cli(&cluster, "token require on").await?;

@@ -216,7 +216,7 @@ pub(super) fn all() -> Vec<Endpoint> {
             .ok::<Rule>()
             .problems(LOOKUP_ERRORS),
         Endpoint::new("PUT /v1/rules/{name}")
-            .summary("Create or replace a placement rule")
+            .summary("Create a placement rule, or change the fields that the body has")
             .dry_run()
             .query::<bool>(
                 "force",
@@ -293,7 +293,7 @@ pub(super) fn all() -> Vec<Endpoint> {
             .ok::<User>()
             .problems(MUTATION_ERRORS),
         Endpoint::new("PUT /v1/users/{name}/limits")
-            .summary("Replace the rate limits of a user and of all its credentials")
+            .summary("Change a user's rate limits; those that the body lacks keep their values")
             .body::<Limits>(json!({"requests_per_second": 1000}))
             .ok::<User>()
             .problems(MUTATION_ERRORS),

@@ -6,7 +6,7 @@ use holdfast_api::{Page, rule as api};
 use holdfast_common::http::query::Query;
 use serde_json::Value;
 
-use crate::api::extract::{JsonBody, NoQuery, parse_value};
+use crate::api::extract::{JsonBody, NoQuery, parse_change};
 use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
@@ -49,12 +49,13 @@ pub(crate) async fn set(
     ctx: LeaderContext,
     Path(name): Path<String>,
     RawQuery(raw_query): RawQuery,
-    JsonBody(mut body): JsonBody<Value>,
+    JsonBody(body): JsonBody<Value>,
 ) -> Reply<api::Rule> {
     let query = Query::parse(raw_query.as_deref(), &["dry_run", "force"])?;
     let (dry_run, force) = (query.flag("dry_run")?, query.flag("force")?);
-    remove_response_fields(&mut body);
-    let rule = Rule::new(&name, parse_value(body)?)?;
+
+    let _guard = ctx.member.edit_lock.lock().await;
+    let rule = changed_rule(&name, body, &ctx.state().rules)?;
 
     // Evaluate the rule on a copy of the rules, to find its problems before it takes effect.
     let (problems, body) = ctx.with_view(|view| {
@@ -88,11 +89,31 @@ pub(crate) async fn delete(
     Ok(Json(api::RuleDeleted { name }))
 }
 
-/// Removes the fields that only responses have, so that a rule can be sent back as a request.
-fn remove_response_fields(rule: &mut Value) {
-    if let Value::Object(fields) = rule {
+/// Returns the rule `name` with the fields that are in `body` replaced. Performs no I/O.
+fn changed_rule(name: &str, mut body: Value, rules: &Rules) -> Result<Rule, Problem> {
+    let stored = rules.get(name).ok();
+    let mut spec = stored.map(Rule::spec).unwrap_or_default();
+    if let Value::Object(fields) = &mut body {
+        // A response can be sent back as a request.
         fields.retain(|field, _| field != "name" && field != "status");
+        // The stored binary prefix would override the new one.
+        if fields.contains_key("prefix") {
+            spec.prefix_base64 = None;
+        }
     }
+    let rule = Rule::new(name, parse_change(&spec, body)?)?;
+
+    // An empty rule overrides the placement of a shorter prefix. One with only a quota does not.
+    let was_empty = stored.is_some_and(|it| it.quota.is_none() && !it.has_placement());
+    let outer = rules.matching(rule.span.start()).find(|it| it.name != name);
+    if let Some(outer) = outer.filter(|_| was_empty && !rule.affects_placement()) {
+        return Err(Problem::conflict(format!(
+            "with only a quota, rule {name} would no longer override the placement of rule {}: \
+             also set its replicas, or delete it first",
+            outer.name
+        )));
+    }
+    Ok(rule)
 }
 
 async fn propose(ctx: &LeaderContext, command: Command) -> Result<(), Problem> {
@@ -139,5 +160,61 @@ impl From<RuleError> for Problem {
             RuleError::PrefixTaken(_) | RuleError::TooMany => Self::conflict(detail),
             RuleError::NotFound(_) => Self::not_found(detail),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn set(rules: &mut Rules, name: &str, body: Value) -> Result<Value, Problem> {
+        let rule = changed_rule(name, body, rules)?;
+        rules.set(rule.clone())?;
+        Ok(json!(rule.spec()))
+    }
+
+    #[test]
+    fn change_keeps_the_fields_that_it_does_not_name() {
+        let mut rules = Rules::default();
+        let mut expected = json!({"prefix": "a", "replicas": 5, "require": ["zone=a"],
+            "forbid": ["zone=b"], "leader_preference": ["zone=a"], "max_bytes": 9});
+        set(&mut rules, "r", expected.clone()).unwrap();
+
+        for (field, value) in [
+            ("replicas", json!(3)),
+            ("prefix", json!("b")),
+            ("require", json!([])),
+            ("max_bytes", json!(7)),
+            ("replicas", Value::Null),
+        ] {
+            expected[field] = value.clone();
+            assert_eq!(
+                set(&mut rules, "r", json!({field: value})).unwrap(),
+                expected
+            );
+        }
+
+        let rule = set(&mut rules, "r", json!({"max_bytes": null})).unwrap();
+        assert!(rule["max_bytes"].is_null() && rule["forbid"] == expected["forbid"]);
+        set(&mut rules, "r", json!({"prefix_base64": "/w=="})).unwrap();
+        assert_eq!(
+            set(&mut rules, "r", json!({})).unwrap()["prefix_base64"],
+            "/w=="
+        );
+        assert_eq!(
+            set(&mut rules, "r", json!({"prefix": "c"})).unwrap()["prefix"],
+            "c"
+        );
+    }
+
+    #[test]
+    fn quota_does_not_end_the_effect_of_an_empty_rule() {
+        let mut rules = Rules::default();
+        set(&mut rules, "outer", json!({"prefix": "a", "replicas": 5})).unwrap();
+        set(&mut rules, "inner", json!({"prefix": "ab"})).unwrap();
+        assert!(set(&mut rules, "inner", json!({"max_bytes": 1})).is_err());
+        set(&mut rules, "inner", json!({"max_bytes": 1, "replicas": 3})).unwrap();
     }
 }

@@ -11,9 +11,10 @@ use holdfast_api::auth::{
 use holdfast_api::backup::{SavedUser, UserRestored};
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::{self, AccessChange, AccessError, AccessRules, Password};
+use serde_json::Value;
 
 use super::tokens;
-use crate::api::extract::{JsonBody, NoQuery};
+use crate::api::extract::{JsonBody, NoQuery, parse_change};
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
 use crate::api::state::{AdminState, LeaderContext};
@@ -100,11 +101,41 @@ pub(crate) async fn set_limits(
     ctx: LeaderContext,
     Path(name): Path<String>,
     _: NoQuery,
-    JsonBody(limits): JsonBody<Limits>,
+    JsonBody(body): JsonBody<Value>,
 ) -> Reply<User> {
+    let _guard = ctx.member.edit_lock.lock().await;
+    let limits = changed_limits(&name, body, &ctx.state().access.rules)?;
     let change = AccessChange::SetLimits(name.clone(), tokens::rate_limits(limits));
     ctx.change_access(change).await?;
     show(&ctx, name)
+}
+
+/// Returns the limits of the user `name` with those in `body` replaced. Performs no I/O.
+///
+/// A user's limits override those of its credentials, so the first change starts from the latter.
+/// It fails if they differ in a limit that `body` does not name.
+fn changed_limits(name: &str, body: Value, rules: &AccessRules) -> Result<Limits, Problem> {
+    let user = rules.users.get(name);
+    let user = user.ok_or_else(|| AccessError::UserNotFound(name.to_owned()))?;
+    let credentials = rules.credentials.iter().filter(|it| it.user == name);
+    let mut in_force = Vec::from_iter(credentials.map(|it| user.limits.unwrap_or(it.limits)));
+    if in_force.is_empty() || user.password.is_some() {
+        in_force.push(user.limits.unwrap_or_default());
+    }
+
+    let change = |limits| parse_change(&tokens::render_limits(limits), body.clone());
+    let mut changed = in_force
+        .into_iter()
+        .map(change)
+        .collect::<Result<Vec<_>, _>>()?;
+    changed.dedup();
+    match changed[..] {
+        [limits] => Ok(limits),
+        _ => Err(Problem::conflict(
+            "the user's credentials have different limits, which this would replace: give all \
+             limits, with 0 for unlimited",
+        )),
+    }
 }
 
 /// `POST /v1/users/{name}/grant`
@@ -238,4 +269,65 @@ pub(crate) fn from_saved(saved: SavedUser) -> Result<AccessChange, Problem> {
         .map(tokens::from_saved)
         .collect();
     Ok(AccessChange::RestoreUser(saved.name, user, credentials?))
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::proto::access::{Authenticator, Credential, RateLimits};
+    use serde_json::json;
+
+    use super::*;
+
+    fn limits(requests_per_second: u32, bytes_per_second: u64) -> RateLimits {
+        RateLimits {
+            requests_per_second,
+            bytes_per_second,
+            concurrent_requests: 0,
+        }
+    }
+
+    #[test]
+    fn change_keeps_the_limits_that_it_does_not_name() {
+        let (a, b) = (limits(1, 10), limits(2, 20));
+        let requests = || json!({"requests_per_second": 5});
+        for (own, of_tokens, body, expected) in [
+            (None, vec![], requests(), Some(limits(5, 0))),
+            (Some(a), vec![b], requests(), Some(limits(5, 10))),
+            (Some(a), vec![], json!({}), Some(a)),
+            (
+                Some(a),
+                vec![],
+                json!({"bytes_per_second": 0}),
+                Some(limits(1, 0)),
+            ),
+            (None, vec![b], requests(), Some(limits(5, 20))),
+            (None, vec![a, b], requests(), None),
+            (
+                None,
+                vec![a, limits(2, 10)],
+                requests(),
+                Some(limits(5, 10)),
+            ),
+        ] {
+            let mut rules = AccessRules::default();
+            let user = access::User {
+                limits: own,
+                ..access::User::default()
+            };
+            rules.users.insert("u".into(), user);
+            rules
+                .credentials
+                .extend(of_tokens.into_iter().map(|limits| Credential {
+                    id: 0,
+                    name: String::new(),
+                    authenticator: Authenticator::Token(Default::default()),
+                    user: "u".into(),
+                    expires_ms: None,
+                    created_ms: 0,
+                    limits,
+                }));
+            let changed = changed_limits("u", body, &rules);
+            assert_eq!(changed.ok().map(tokens::rate_limits), expected);
+        }
+    }
 }
