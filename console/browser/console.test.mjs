@@ -403,6 +403,56 @@ test('a rule is checked, created and deleted', async () => {
   await close();
 });
 
+test('a dialog changes only the rule that it describes', async () => {
+  const url = `${cluster.console}/v1/rules/q`;
+  const change = (body) => fetch(url, { method: 'PUT', body: JSON.stringify(body) });
+  await change({ prefix: 'q/', max_bytes: 1024 });
+  const { page, close } = await open('/rules');
+  await page.getByRole('button', { name: 'New rule' }).click();
+  await page.getByLabel('Name').fill('q');
+  await page.getByLabel('Replicas').fill('3');
+  await page.getByRole('button', { name: 'Review' }).click();
+  await dialog(page).getByText('keeps its quota').waitFor();
+  await change({ max_bytes: 2048 });
+  await dialog(page).getByRole('button', { name: 'Change' }).click();
+  await dialog(page).getByText('Rule q has changed').waitFor();
+  await dialog(page).getByRole('button', { name: 'Cancel' }).click();
+
+  await page.getByRole('button', { name: 'Review' }).click();
+  await dialog(page).getByRole('button', { name: 'Change' }).click();
+  await page.getByText('Saved rule q.').waitFor();
+  const { prefix, replicas, max_bytes } = await (await fetch(url)).json();
+  assert.deepEqual([prefix, replicas, max_bytes], ['q/', 3, 2048]);
+  await fetch(url, { method: 'DELETE' });
+  await close();
+});
+
+test('a dialog ignores the dry run of an earlier one', async () => {
+  const { page, close } = await open('/stores');
+  const delayed = new Promise((resolve) => void page.route(/drain\?dry_run/, resolve));
+  await row(page, 'store-1').getByRole('button', { name: 'Drain' }).click();
+  const request = await delayed;
+  await dialog(page).getByRole('button', { name: 'Cancel' }).click();
+  await row(page, 'store-2').getByRole('button', { name: 'Stop' }).click();
+
+  const finished = page.waitForEvent('requestfinished', (it) => it.url().includes('drain'));
+  await request.continue();
+  await finished;
+  await page.waitForResponse(/\/v1\/stores/);
+  assert.match(await dialog(page).innerText(), /store-2 will shut down/);
+  await close();
+});
+
+test('a range is not split at a key of another range', async () => {
+  const { page, close } = await open('/ranges');
+  await page.locator('[data-range="1"]').click();
+  await page.getByRole('button', { name: 'Split' }).click();
+  await dialog(page).locator('input[name=key]').fill('zebra');
+  await dialog(page).getByRole('button', { name: 'Split' }).click();
+  await dialog(page).getByText('The key is not in range 1').waitFor();
+  await close();
+});
+
 test('a slow request and the memory of each role are shown', async () => {
   await fetch(`${cluster.router}/v1/kv/large`, { method: 'PUT', body: 'x'.repeat(4 << 20) });
   const { page, close } = await open('/slow');

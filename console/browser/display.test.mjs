@@ -162,7 +162,7 @@ test('an unsatisfiable rule shows its reason and cannot be saved', async (t) => 
   assert.deepEqual(await layoutDefects(page), []);
   await page.getByRole('button', { name: 'Review' }).click();
   await page.getByRole('dialog').getByText('the rule allows 6').waitFor();
-  assert.ok(await page.getByRole('button', { name: 'Replace' }).isDisabled());
+  assert.ok(await page.getByRole('button', { name: 'Change' }).isDisabled());
 });
 
 for (const path of ['', 'stores/1', 'ranges', 'ranges/1', 'heat', 'operators', 'writes']) {

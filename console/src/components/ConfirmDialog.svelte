@@ -1,5 +1,6 @@
 <script lang="ts">
-  import { feedback, type Consequence } from '../lib/feedback.svelte';
+  import { untrack } from 'svelte';
+  import { feedback, type Confirmation, type Consequence } from '../lib/feedback.svelte';
   import { ApiError, type ProblemDetails } from '../lib/api';
 
   let dialog = $state<HTMLDialogElement>();
@@ -32,17 +33,23 @@
     [problem, typedText, isPossible, isSubmitting, isLoading] = [null, '', true, false, false];
     values = Object.fromEntries((current.inputs ?? []).map((input) => [input.name, input.value]));
     consequences = Array.isArray(current.consequences) ? current.consequences : [];
-    if (!Array.isArray(current.consequences)) void loadConsequences(current.consequences);
+    if (!Array.isArray(current.consequences)) void loadConsequences(current, current.consequences);
     dialog?.showModal();
   });
 
+  // The user can close a dialog and open another while a request is in flight. A response therefore
+  // applies only if the dialog that sent the request is still open.
   async function loadConsequences(
+    current: Confirmation,
     load: () => Promise<{ consequences: Consequence[]; isPossible: boolean }>,
   ): Promise<void> {
     isLoading = true;
     try {
-      ({ consequences, isPossible } = await load());
+      const loaded = await untrack(load);
+      if (confirmation !== current) return;
+      ({ consequences, isPossible } = loaded);
     } catch (error) {
+      if (confirmation !== current) return;
       [problem, isPossible] = [toProblem(error), false];
     }
     isLoading = false;
@@ -53,7 +60,7 @@
     return {
       title: 'Action failed',
       status: 0,
-      detail: String(error),
+      detail: error instanceof Error ? error.message : String(error),
       code: 'failed',
       retryable: false,
     };
@@ -61,17 +68,18 @@
 
   async function submit(event: SubmitEvent): Promise<void> {
     event.preventDefault();
-    if (!confirmation || !canSubmit) return;
+    const current = confirmation;
+    if (!current || !canSubmit) return;
     isSubmitting = true;
     problem = null;
     try {
-      const message = await confirmation.onConfirm(values);
-      feedback.closeDialog();
+      const message = await current.onConfirm({ ...values });
+      if (confirmation === current) feedback.closeDialog();
       if (message) feedback.showSuccess(message);
     } catch (error) {
-      problem = toProblem(error);
+      if (confirmation === current) [problem, isSubmitting] = [toProblem(error), false];
+      else feedback.showError(error);
     }
-    isSubmitting = false;
   }
 </script>
 

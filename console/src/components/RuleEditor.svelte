@@ -1,14 +1,13 @@
 <script lang="ts">
   import { untrack } from 'svelte';
-  import { put } from '../lib/api';
-  import { feedback } from '../lib/feedback.svelte';
+  import { runAction } from '../lib/feedback.svelte';
   import { live } from '../lib/live.svelte';
-  import { describeDryRun, rulePath, toForm, toSpec } from '../lib/rules';
+  import { saveRule } from '../lib/rule-actions';
+  import { toForm } from '../lib/rules';
   import type { Rule } from '../lib/types';
 
   // Edits `rule`, or creates a rule if it is undefined.
-  let { rule, existing, onClose }: { rule?: Rule; existing: Rule[]; onClose: () => void } =
-    $props();
+  let { rule, onClose }: { rule?: Rule; onClose: () => void } = $props();
 
   const LABEL_FIELDS = [
     ['require', 'Required labels', 'any store'],
@@ -16,7 +15,8 @@
     ['leader_preference', 'Leader preference', 'cluster setting'],
   ] as const;
 
-  const form = $state(untrack(() => toForm(rule)));
+  const initial = untrack(() => toForm(rule));
+  const form = $state({ ...initial });
   const storeLabels = $derived(
     new Set(
       live.stores.flatMap(({ labels }) => Object.entries(labels).map((pair) => pair.join('='))),
@@ -25,28 +25,7 @@
 
   function review(event: SubmitEvent): void {
     event.preventDefault();
-    const [name, spec] = [form.name, toSpec(form)];
-    const replaces = existing.some((other) => other.name === name);
-    const scope = form.prefix ? `keys that start with "${form.prefix}"` : 'all keys';
-    feedback.confirm({
-      title: `${replaces ? 'Replace' : 'Create'} rule ${name}?`,
-      consequences: async () => {
-        const { status } = await put<Rule>(`${rulePath(name)}?dry_run=true`, spec);
-        return {
-          consequences: [
-            { text: `The rule applies to ${scope}, unless a longer prefix has a rule.` },
-            ...describeDryRun(status, (id) => live.storeName(id)),
-          ],
-          isPossible: status.state !== 'unsatisfiable',
-        };
-      },
-      confirmLabel: replaces ? 'Replace' : 'Create',
-      onConfirm: async () => {
-        await put(rulePath(name), spec);
-        onClose();
-        return `Saved rule ${name}.`;
-      },
-    });
+    void runAction(() => saveRule(initial, { ...form }, onClose));
   }
 </script>
 

@@ -145,26 +145,25 @@
   }
 
   function remove(): void {
-    // Capture these now: the page may show another key by the time the delete completes.
-    const [expectedRevision, name] = [revision, formatKey(key)];
+    // Capture these now: the page may show another key by the time the user confirms.
+    const [target, expectedRevision, name] = [key, revision, formatKey(key)];
     if (expectedRevision === null) return;
     feedback.confirm({
       title: `Delete ${name}?`,
       consequences: [
-        {
-          text: `The value (${formatBytes(length)}) will be permanently deleted from all replicas.`,
-        },
+        { text: `The key and its value (${formatBytes(length)}) will be deleted.` },
+        { text: 'The history and existing backups keep the value until they expire.' },
         { text: 'The delete fails if the key has changed since it was loaded.' },
       ],
       confirmLabel: 'Delete',
       isDangerous: true,
       onConfirm: async () => {
-        const removed = await deleteRecord(key, expectedRevision);
+        const removed = await deleteRecord(target, expectedRevision);
         if ('conflict' in removed) {
           conflict = { revision: removed.conflict };
           return undefined;
         }
-        onChange('removed');
+        if (key === target) onChange('removed');
         return `Deleted ${name}.`;
       },
     });

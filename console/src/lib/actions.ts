@@ -2,13 +2,13 @@
 // effects.
 
 import { feedback, runAction, type Consequence } from './feedback.svelte.ts';
-import { post, remove } from './api.ts';
+import { get, post, remove } from './api.ts';
 import { bytes, plural, humanize } from './format.ts';
-import { toJsonKey, parseKey, formatKey } from './keys.ts';
+import { compareBytes, toJsonKey, parseKey, formatKey } from './keys.ts';
 import { launcher } from './launcher.svelte.ts';
 import { isServer } from './health';
 import { live, type DecodedRange } from './live.svelte.ts';
-import type { EvacuationPlan, Operator, Store } from './types.ts';
+import type { Cluster, EvacuationPlan, Operator, Range, Store } from './types.ts';
 
 async function dryRun(
   store: Store,
@@ -77,14 +77,36 @@ export async function resume(store: Store): Promise<string> {
   return `${store.name} is back in service.`;
 }
 
+function describeMemberStop(name: string, members: Cluster['members']): Consequence[] {
+  const voters = members.filter((member) => !['learner', 'joining'].includes(member.role));
+  const remaining = voters.filter((member) => member.reachable && member.name !== name);
+  if (2 * remaining.length > voters.length)
+    return [
+      { text: 'The other placement members keep a quorum. Reads and writes are not affected.' },
+      { text: 'If this member serves the console, open the console of another to restart it.' },
+    ];
+  return [
+    {
+      text:
+        'The placement driver will have no quorum. The console will stop working and ' +
+        'cannot restart it. Reads and writes continue; with authentication on, only for ' +
+        '15 minutes by default.',
+      severity: 'error',
+    },
+  ];
+}
+
 export function stop(name: string, store?: Store): void {
   const consequences: Consequence[] = [
-    { text: `${name} will shut down gracefully. You can restart it from this page.` },
+    { text: `${name} will shut down gracefully and keep its data.` },
   ];
   if (store) {
-    const singleReplica = live.ranges.filter(
-      (range) => range.replicas.length === 1 && range.replicas[0]?.store_id === store.id,
-    ).length;
+    const isUp = (id: number) => live.stores.some((it) => it.id === id && it.state !== 'down');
+    const withoutQuorum = live.ranges.filter(({ replicas }) => {
+      const voters = replicas.filter(({ role }) => role !== 'learner').map((it) => it.store_id);
+      const remaining = voters.filter((id) => id !== store.id && isUp(id));
+      return voters.includes(store.id) && 2 * remaining.length <= voters.length;
+    }).length;
     consequences.push({
       text:
         `${plural(store.leaders, 'range')} will get a new leader. ` +
@@ -95,9 +117,9 @@ export function stop(name: string, store?: Store): void {
       consequences.push({
         text: 'The sequencer will lose a replica. All writes fail if it loses its quorum.',
       });
-    if (singleReplica > 0)
+    if (withoutQuorum > 0)
       consequences.push({
-        text: `${plural(singleReplica, 'range')} with no other replica will be unavailable.`,
+        text: `${plural(withoutQuorum, 'range')} will have no quorum and be unavailable.`,
         severity: 'error',
       });
     const otherStoresDown = live.stores.filter(
@@ -111,18 +133,7 @@ export function stop(name: string, store?: Store): void {
         severity: 'error',
       });
   } else if (launcher.node(name)?.role === 'placement') {
-    const members = live.cluster?.members.length ?? 1;
-    consequences.push(
-      members > 1
-        ? { text: 'Another placement member will take over. Reads and writes are not affected.' }
-        : {
-            text:
-              'This is the only placement member. The console will disconnect and ' +
-              'cannot restart it. Reads and writes continue; with authentication on, only for ' +
-              '15 minutes by default.',
-            severity: 'error',
-          },
-    );
+    consequences.push(...describeMemberStop(name, live.cluster?.members ?? []));
   } else {
     consequences.push({ text: 'Clients of this router will be disconnected.', severity: 'warn' });
   }
@@ -204,6 +215,18 @@ export function formatSpan(range: DecodedRange): string {
   return `${from} … ${to}`;
 }
 
+/** Throws if a range has been split or merged, so that a dialog no longer describes it. */
+async function checkBounds(shown: DecodedRange): Promise<void> {
+  const bounds = (it: Range) => JSON.stringify([it.start, it.start_base64, it.end, it.end_base64]);
+  if (bounds(await get<Range>(`/v1/ranges/${shown.id}`)) !== bounds(shown))
+    throw new Error(`The bounds of range ${shown.id} have changed. Close this dialog and retry.`);
+}
+
+function contains(range: DecodedRange, key: Uint8Array): boolean {
+  const isBeforeEnd = range.endKey.length === 0 || compareBytes(key, range.endKey) < 0;
+  return compareBytes(range.startKey, key) <= 0 && isBeforeEnd;
+}
+
 export function split(range: DecodedRange): void {
   feedback.confirm({
     title: `Split range ${range.id}?`,
@@ -228,6 +251,10 @@ export function split(range: DecodedRange): void {
     ],
     confirmLabel: 'Split',
     onConfirm: async ({ key = '' }) => {
+      // The API splits whichever range contains the key.
+      if (key !== '' && !contains(range, parseKey(key)))
+        throw new Error(`The key is not in range ${range.id} (${formatSpan(range)}).`);
+      await checkBounds(range);
       const body = key === '' ? { range_id: range.id } : toJsonKey(parseKey(key));
       return startedMessage(await post<Operator>('/v1/ranges/split', body));
     },
@@ -235,8 +262,8 @@ export function split(range: DecodedRange): void {
 }
 
 export function merge(range: DecodedRange): void {
-  const next = live.ranges[live.ranges.findIndex((other) => other.id === range.id) + 1];
-  if (!next) return;
+  const next = live.rangeAt(range.endKey);
+  if (!next || range.endKey.length === 0) return;
   feedback.confirm({
     title: `Merge range ${range.id} with range ${next.id}?`,
     consequences: [
@@ -249,7 +276,11 @@ export function merge(range: DecodedRange): void {
       { text: 'Replicas on different stores are moved to the same stores first.' },
     ],
     confirmLabel: 'Merge',
-    onConfirm: async () => startedMessage(await post<Operator>(`/v1/ranges/${range.id}/merge`)),
+    onConfirm: async () => {
+      // The API merges whichever range is the right neighbor.
+      await Promise.all([range, next].map(checkBounds));
+      return startedMessage(await post<Operator>(`/v1/ranges/${range.id}/merge`));
+    },
   });
 }
 
@@ -340,7 +371,13 @@ export function transferLeader(range: DecodedRange): void {
 export function scatter(range: DecodedRange): void {
   feedback.confirm({
     title: `Scatter range ${range.id}?`,
-    consequences: [{ text: 'Moves the replicas and the leader to the least loaded stores.' }],
+    consequences: [
+      {
+        text:
+          'Places each replica on a random store among those with the fewest replicas, ' +
+          'which may be its current one. The leader may change too.',
+      },
+    ],
     confirmLabel: 'Scatter',
     onConfirm: async () => startedMessage(await post<Operator>(`/v1/ranges/${range.id}/scatter`)),
   });
@@ -353,8 +390,9 @@ export function cancel(operator: Operator): void {
       {
         text:
           `The ${humanize(operator.kind)} of range ${operator.range_id} will stop. ` +
-          `Completed steps are not rolled back, and the range stays available.`,
+          `Completed steps are not rolled back, and a step that has begun may still complete.`,
       },
+      { text: 'A scheduler can start the same change again.' },
     ],
     confirmLabel: 'Cancel operator',
     isDangerous: true,

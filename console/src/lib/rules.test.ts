@@ -1,5 +1,5 @@
 import { expect, test } from 'vitest';
-import { toForm, toSpec } from './rules.ts';
+import { applyEdits, describeChange, describeDeletion, toForm } from './rules.ts';
 import type { Rule } from './types.ts';
 
 test('editing a rule without changes preserves it', () => {
@@ -9,5 +9,39 @@ test('editing a rule without changes preserves it', () => {
     { prefix: ' é\\x41\n', replicas: 5, max_bytes: 9, ...labels },
     { prefix: '', prefix_base64: '/wA=', replicas: 1, ...labels },
   ])
-    expect(toSpec(toForm(spec as Rule))).toEqual(spec);
+    expect(applyEdits(toForm(spec as Rule), toForm(spec as Rule), spec as Rule)).toEqual(spec);
+});
+
+const QUOTA = {
+  prefix: 'a/',
+  replicas: null,
+  require: [],
+  forbid: [],
+  leader_preference: [],
+  max_bytes: 9,
+};
+const asRule = (spec: object) => ({ name: 'r', ...spec }) as Rule;
+
+test('a new rule with the name of another keeps the fields that were left empty', () => {
+  const stored = { ...QUOTA, forbid: ['zone=a'] };
+  const spec = applyEdits(toForm(), { ...toForm(), name: 'r', replicas: 3 }, asRule(stored));
+  expect(spec).toEqual({ ...stored, replicas: 3 });
+  expect(describeChange(spec, asRule(stored)).map(({ text }) => text)).toEqual([
+    'Replicas: none → 3',
+    'The rule places keys that start with "a/", unless a longer prefix has a rule.',
+    'It keeps its quota of 9 B, which counts keys that start with "a/".',
+  ]);
+});
+
+test('an edit keeps what has changed since the editor was opened', () => {
+  const initial = toForm(asRule(QUOTA));
+  const stored = { ...QUOTA, replicas: 5, max_bytes: 20 };
+  const spec = applyEdits(initial, { ...initial, prefix: 'b/' }, asRule(stored));
+  expect(spec).toEqual({ ...stored, prefix: 'b/' });
+});
+
+test('deleting a rule with only a quota names the quota, and no replica change', () => {
+  expect(describeDeletion(asRule(QUOTA)).map(({ text }) => text)).toEqual([
+    'The quota of 9 B on keys that start with "a/" will be removed.',
+  ]);
 });

@@ -3,12 +3,11 @@
   import Page from '../components/Page.svelte';
   import RuleEditor from '../components/RuleEditor.svelte';
   import StatusBadge from '../components/StatusBadge.svelte';
-  import { listAll, remove } from '../lib/api';
-  import { feedback } from '../lib/feedback.svelte';
+  import { listAll } from '../lib/api';
   import { bytes, count } from '../lib/format';
   import { toBytes } from '../lib/keys';
   import { Poll } from '../lib/poll.svelte';
-  import { rulePath } from '../lib/rules';
+  import { deleteRule } from '../lib/rule-actions';
   import { session } from '../lib/session.svelte';
   import type { Rule } from '../lib/types';
 
@@ -18,23 +17,6 @@
   function closeEditor(): void {
     editing = null;
     rules.refresh();
-  }
-
-  function confirmDelete({ name }: Rule): void {
-    feedback.confirm({
-      title: `Delete rule ${name}?`,
-      consequences: [
-        { text: "Its keys will follow the rule of a shorter prefix, or the cluster's settings." },
-        { text: 'Replicas may be removed, or move to stores that it excludes.', severity: 'warn' },
-      ],
-      confirmLabel: 'Delete',
-      isDangerous: true,
-      onConfirm: async () => {
-        await remove(rulePath(name));
-        rules.refresh();
-        return `Deleted rule ${name}.`;
-      },
-    });
   }
 </script>
 
@@ -48,7 +30,7 @@
   {/snippet}
   {#if editing}
     {#key editing}
-      <RuleEditor rule={editing.rule} existing={rules.value ?? []} onClose={closeEditor} />
+      <RuleEditor rule={editing.rule} onClose={closeEditor} />
     {/key}
   {/if}
   <section class="panel overflow-x-auto">
@@ -100,7 +82,7 @@
               <button
                 class="button small danger"
                 {...session.adminAttrs}
-                onclick={() => confirmDelete(rule)}
+                onclick={() => deleteRule(rule, () => rules.refresh())}
               >
                 Delete
               </button>

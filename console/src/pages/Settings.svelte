@@ -41,6 +41,13 @@
     hot: 'Moves load from busy stores to stores with more headroom.',
   };
 
+  /** The effects of lowering a setting, by its name. */
+  const LOSSES: Record<string, string> = {
+    replication_factor: 'Replicas will be removed, except where a rule sets their number.',
+    history_retention_seconds: 'Older history may be discarded permanently.',
+    history_retention_bytes: 'Older history may be discarded permanently.',
+  };
+
   const LABELS: Record<string, string> = {
     split_bytes: 'split size',
     merge_bytes: 'merge size',
@@ -114,9 +121,11 @@
     }));
     feedback.confirm({
       title: 'Apply these changes?',
-      consequences: changes.map(({ path, before, value }) => ({
-        text: `${labelOf(path)}: ${before} → ${value} ${unitOf(path.join('.'))}`,
-      })),
+      consequences: changes.flatMap(({ path, before, value }) => {
+        const text = `${labelOf(path)}: ${before} → ${value} ${unitOf(path.join('.'))}`;
+        const loss = Number(value) < Number(before) && LOSSES[path.join('.')];
+        return loss ? [{ text }, { text: loss, severity: 'warn' as const }] : [{ text }];
+      }),
       confirmLabel: 'Apply',
       onConfirm: async () => {
         await patch('/v1/config', toMergePatch(changes));
