@@ -12,7 +12,7 @@ use crate::env::clock;
 use crate::env::tcp;
 use crate::env::tcp::{TcpListener, TcpStream};
 use crate::rpc::server::back_off_after;
-use crate::security::conn_limiter::{ConnLimiter, ConnSlot, UNAUTHENTICATED_LOG};
+use crate::security::conn_limiter::{ConnLimiter, ConnSlot};
 use crate::security::tls::socket::{self, Error, ListenerKind, Socket};
 use crate::security::tls::{CertIdentity, Tls};
 
@@ -125,12 +125,10 @@ impl IncomingConn {
                 identity,
                 slot,
             }),
-            // A load balancer's TCP check closes the connection without a handshake.
-            Err(Error::Handshake(error)) if error.kind() == io::ErrorKind::UnexpectedEof => None,
+            // A load balancer's TCP check closes or resets the connection without a handshake.
+            Err(Error::Handshake(error)) if is_disconnect(&error) => None,
             Err(error) => {
-                if UNAUTHENTICATED_LOG.allows() {
-                    tracing::info!(%addr, %error, "rejected an HTTP client");
-                }
+                tracing::info!(%addr, %error, "rejected an HTTP client");
                 None
             }
         }
@@ -155,4 +153,10 @@ impl IncomingConn {
             let _ = self.socket.try_write(response);
         }
     }
+}
+
+/// Returns true if the peer has closed or reset the connection.
+fn is_disconnect(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
+    [UnexpectedEof, ConnectionReset, BrokenPipe, NotConnected].contains(&error.kind())
 }

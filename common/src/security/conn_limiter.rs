@@ -24,7 +24,7 @@ use crate::env::clock::{self, Instant};
 use crate::telemetry::LogLimit;
 use crate::types::principal::PrincipalId;
 
-/// Limits the log lines that unauthenticated peers cause, on all ports together.
+/// Limits the audit lines that unauthenticated peers cause, on all ports together.
 pub static UNAUTHENTICATED_LOG: LogLimit = LogLimit::new(100);
 
 /// Limits the audit lines of failed logins separately, so that other failures cannot hide them.

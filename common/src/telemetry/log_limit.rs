@@ -1,4 +1,5 @@
-//! A rate limit for log lines that clients can cause.
+//! A rate limit for the audit lines of rejected requests, which any client can cause. All other
+//! lines are limited by [`log_repeats`](super::log_repeats).
 
 use parking_lot::Mutex;
 

@@ -3,7 +3,7 @@
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
 use std::panic::{self, PanicHookInfo};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::thread;
 use std::time::Duration;
 
@@ -13,8 +13,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::time::SystemTime;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use self::log_escape::{EscapedFields, EscapedJson};
+use self::log_repeats::RepeatLimit;
 use self::log_writer::LOG_WRITER;
 use self::process::{METRICS, ProcessMetrics};
 use self::render_cache::RenderCache;
@@ -26,6 +29,7 @@ pub mod catalogue;
 pub mod declare;
 mod log_escape;
 mod log_limit;
+mod log_repeats;
 mod log_writer;
 pub mod process;
 mod render_cache;
@@ -63,6 +67,9 @@ pub enum Error {
 /// Interval at which histogram samples are aggregated into buckets. The recorder keeps every sample
 /// until then, so this bounds its memory when there are no scrapes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The limit on repeated log lines in this process.
+static REPEAT_LIMIT: LazyLock<RepeatLimit> = LazyLock::new(RepeatLimit::default);
 
 /// The default log filter.
 ///
@@ -110,17 +117,30 @@ pub fn init_logs(format: LogFormat) -> Result<(), Error> {
         .with_timer(SystemTime)
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
         .with_writer(|| &LOG_WRITER);
-    match format {
-        LogFormat::Text => builder.fmt_fields(EscapedFields).try_init()?,
-        LogFormat::Json => builder
-            .json()
-            .flatten_event(true)
-            .with_writer(|| EscapedJson(&LOG_WRITER))
-            .try_init()?,
-    }
-    let writer = thread::Builder::new().name("log".to_owned());
-    let started = writer.spawn(|| LOG_WRITER.write_to(std::io::stderr()));
-    started.map_err(|error| Error::Logs(error.into()))?;
+    let installed = match format {
+        LogFormat::Text => {
+            let text = builder.fmt_fields(EscapedFields);
+            text.finish().with(&*REPEAT_LIMIT).try_init()
+        }
+        LogFormat::Json => {
+            let json = builder.json().flatten_event(true);
+            let json = json.with_writer(|| EscapedJson(&LOG_WRITER));
+            json.finish().with(&*REPEAT_LIMIT).try_init()
+        }
+    };
+    installed.map_err(|error| Error::Logs(error.into()))?;
+
+    let spawn = |name: &str, work: fn()| {
+        let started = thread::Builder::new().name(name.to_owned()).spawn(work);
+        started.map_err(|error| Error::Logs(error.into()))
+    };
+    spawn("log", || LOG_WRITER.write_to(std::io::stderr()))?;
+    spawn("log-limit", || {
+        loop {
+            thread::sleep(log_repeats::INTERVAL);
+            REPEAT_LIMIT.end_interval();
+        }
+    })?;
     panic::set_hook(Box::new(panic_hook));
     Ok(())
 }
@@ -128,6 +148,7 @@ pub fn init_logs(format: LogFormat) -> Result<(), Error> {
 /// Flushes buffered logs to standard error, followed by `message`, which may be empty. Call it
 /// before the process exits. Waits at most two seconds if standard error is not being read.
 pub fn flush_logs(message: &str) {
+    REPEAT_LIMIT.end_interval();
     LOG_WRITER.flush_with(&escape::multiline(message));
 }
 

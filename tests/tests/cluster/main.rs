@@ -56,6 +56,7 @@ mod servers;
 mod shared;
 mod startup_checks;
 mod status;
+mod tcp_checks;
 mod unsafe_recovery;
 mod usage;
 mod watch;

@@ -15,7 +15,6 @@ use crate::rpc::conn::{FrameReader, write_frame};
 use crate::rpc::error::{Error, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
 use crate::rpc::handshake::{PeerInfo, check_cluster_id};
-use crate::security::conn_limiter::UNAUTHENTICATED_LOG;
 use crate::security::tls::socket::{self, SocketReader, SocketWriter};
 use crate::types::role::Role;
 
@@ -151,9 +150,7 @@ pub(super) async fn handshake(
         if let (Role::Placement, Some(state)) = (peer.role, peer.versions.state()) {
             shared.identity.versions.learn(state);
         }
-        if UNAUTHENTICATED_LOG.allows() {
-            tracing::warn!(%addr, %error, "incompatible release");
-        }
+        tracing::warn!(%addr, %error, "incompatible release");
         return Err(unreachable(addr, error));
     }
     reader.allow_large_bodies();

@@ -25,7 +25,7 @@ use crate::rpc::error::{CloseReason, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
 use crate::rpc::handshake::{HelloError, PeerInfo, check_cluster_id};
 use crate::rpc::preamble;
-use crate::security::conn_limiter::{ConnSlot, UNAUTHENTICATED_LOG};
+use crate::security::conn_limiter::ConnSlot;
 use crate::security::tls::socket::{ListenerKind, SocketReader, SocketWriter};
 use crate::security::tls::{CertIdentity, socket};
 
@@ -60,7 +60,6 @@ pub(super) async fn run(
         Ok(Err(HandshakeError::Closed(CloseReason::ClosedByPeer | CloseReason::Io(_)))) => {
             return tracing::debug!(%addr, "connection closed before the handshake");
         }
-        Ok(Err(_)) if !UNAUTHENTICATED_LOG.allows() => return,
         Ok(Err(reason)) => return tracing::warn!(%addr, %reason, "connection rejected"),
         Err(_) => return tracing::debug!(%addr, "connection closed: handshake timed out"),
     };

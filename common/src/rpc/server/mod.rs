@@ -23,7 +23,7 @@ use super::handshake::{ClusterIdCell, PeerInfo};
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::env::tcp::TcpListener;
-use crate::security::conn_limiter::{ConnLimiter, UNAUTHENTICATED_LOG};
+use crate::security::conn_limiter::ConnLimiter;
 use crate::security::tls::Tls;
 use crate::types::role::Role;
 
@@ -252,16 +252,14 @@ impl Server {
     }
 }
 
-/// Logs an `accept` error and backs off if necessary. Most errors affect only the failed
-/// connection, but file descriptor exhaustion persists, and retrying immediately would spin.
+/// Logs an `accept` error and backs off, unless only the peer has ended its connection. File
+/// descriptor exhaustion persists, and retrying immediately would spin.
 pub(crate) async fn back_off_after(error: &io::Error) {
-    if UNAUTHENTICATED_LOG.allows() {
-        tracing::warn!(%error, "failed to accept a connection");
-    }
     if !matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
     ) {
+        tracing::warn!(%error, "failed to accept a connection");
         clock::sleep(Duration::from_millis(50)).await;
     }
 }
