@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::network::RaftNetworkFactory;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 
 use self::commit_delay::CanDelayCommit;
 use self::failure::SendFailure;
@@ -59,6 +59,8 @@ struct OutboundShared {
     heartbeat_batchers: heartbeats::HeartbeatBatchers,
     /// Flow control windows for [lagging followers](catch_up), one per store.
     catch_up_windows: PerStore<Semaphore>,
+    /// Held by the one group that probes an unreachable store while others have snapshots for it.
+    snapshot_probes: PerStore<Mutex<()>>,
     /// See [`Outbound::set_campaigns_last`].
     campaigns_last: AtomicBool,
 }
@@ -86,6 +88,7 @@ impl Outbound {
             timings,
             heartbeat_batchers: PerStore::new(),
             catch_up_windows: PerStore::new(),
+            snapshot_probes: PerStore::new(),
             campaigns_last: AtomicBool::new(false),
         }))
     }

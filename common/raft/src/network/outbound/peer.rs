@@ -23,7 +23,7 @@ use openraft::raft::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Mutex, Semaphore, oneshot};
 
 use super::catch_up::{CatchUp, Lag, WINDOW_BYTES};
 use super::commit_delay::CommitDelay;
@@ -127,6 +127,20 @@ impl PeerReplica {
             .call(method::RAFT_HEARTBEATS, body, deadline)
             .await?;
         Ok(())
+    }
+
+    /// Waits until replication is not paused and the follower's store responds. The groups take
+    /// turns, so a store that is down gets one probe per interval, however many ranges it has.
+    async fn wait_until_reachable(&mut self) {
+        while self.is_paused() {
+            clock::sleep(snapshot::PROBE_INTERVAL).await;
+        }
+        let probes = &self.group.shared.snapshot_probes;
+        let turn = probes.get_or_create(self.store, Mutex::default);
+        let _turn = turn.lock().await;
+        while self.probe().await.is_err() && !self.is_paused() {
+            clock::sleep(snapshot::PROBE_INTERVAL).await;
+        }
     }
 
     /// Returns the fast-lane connection to the store's current address.
@@ -300,14 +314,22 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        if self.is_paused() {
-            // Release the state that the snapshot pins before the delay.
+        // After each failure, openraft takes a new snapshot, which costs a commit of the data
+        // engine. So if the follower cannot take this one, release it and fail only once it can.
+        let mut cancel = std::pin::pin!(cancel);
+        let probed = tokio::select! {
+            biased;
+            closed = &mut cancel => return Err(closed.into()),
+            probed = self.probe() => probed,
+        };
+        if let Err(failure) = probed {
             drop(snapshot);
+            failure.record(self.group.shared.metrics);
             return tokio::select! {
+                biased;
                 closed = cancel => Err(closed.into()),
-                () = clock::sleep(snapshot::PAUSED_RETRY_DELAY) => {
-                    Err(SnapshotSendError::from(SendFailure::ReplicationPaused)
-                        .into_streaming_error())
+                () = self.wait_until_reachable() => {
+                    Err(SnapshotSendError::from(failure).into_streaming_error())
                 }
             };
         }

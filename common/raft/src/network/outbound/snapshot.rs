@@ -44,9 +44,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// old state on the sender, so it is better to release it and take a new one.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Delay before failing a snapshot for a paused follower. openraft then takes a new snapshot, which
-/// costs a commit of the data engine.
-pub(super) const PAUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Interval at which a follower that cannot take a snapshot is checked again.
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An error from sending a snapshot.
 #[derive(Debug, thiserror::Error)]

@@ -111,6 +111,8 @@ struct StateMachineInner {
     commands: Vec<Bytes>,
     /// Number of snapshots installed.
     installed: u64,
+    /// Number of snapshots taken for a follower.
+    taken: u64,
     /// Number of snapshots written to files.
     opened: Arc<AtomicU64>,
     /// While true, `apply` waits before each entry.
@@ -131,6 +133,11 @@ impl MemoryStateMachine {
     /// Returns the number of snapshots installed.
     pub(super) fn installed(&self) -> u64 {
         self.0.lock().installed
+    }
+
+    /// Returns the number of snapshots taken for a follower.
+    pub(super) fn taken(&self) -> u64 {
+        self.0.lock().taken
     }
 
     /// Returns the number of snapshots written to files.
@@ -234,6 +241,7 @@ impl RaftStateMachine<TypeConfig> for MemoryStateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
+        self.0.lock().taken += 1;
         Ok(self.snapshot())
     }
 }

@@ -100,6 +100,34 @@ async fn snapshot_resumes_after_a_broken_connection() {
 }
 
 #[tokio::test]
+async fn no_further_snapshot_is_taken_while_the_follower_is_unreachable() {
+    let cluster = Cluster::start(2).await;
+    let (leader, _) = range_with_purged_log(&cluster).await;
+    let (sender, learner) = (cluster.process(1).machine(1), cluster.process(2));
+    learner.create(1).await;
+    learner.host.rejects_snapshots.store(true, Ordering::SeqCst);
+    add_learner(&leader, 2).await;
+    wait_until("a snapshot is taken", || sender.taken() > 0).await;
+
+    // Only the snapshot's task looks up the address, once for each attempt or probe.
+    cluster.network.isolate(2);
+    leader.runtime_config().heartbeat(false);
+    let (taken, lookups) = (sender.taken(), cluster.network.lookups(1));
+    let has_retried = || cluster.network.lookups(1) >= lookups + 5;
+    wait_until("the follower was tried five times", has_retried).await;
+    assert!(sender.taken() <= taken + 1);
+
+    learner
+        .host
+        .rejects_snapshots
+        .store(false, Ordering::SeqCst);
+    cluster.network.heal();
+    let machine = learner.machine(1);
+    wait_until("the snapshot is installed", || machine.installed() == 1).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn rejected_snapshot_is_retried() {
     let cluster = Cluster::start(2).await;
     let (leader, commands) = range_with_purged_log(&cluster).await;
