@@ -24,7 +24,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use holdfast_common::env::data_dir::LOCK_FILE;
+use holdfast_common::env::data_dir::{LOCK_FILE, QUARANTINE_DIR_PREFIX};
 use holdfast_common::env::{blocking, clock, data_dir};
 use holdfast_common::testing::failpoint::{self, CrashPoint};
 use holdfast_common::types::version::{
@@ -38,8 +38,8 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Name of the file in the data directory.
 pub const IDENTITY_FILE: &str = "IDENTITY";
 
-/// Name prefix of the subdirectories that hold the data of an earlier identity.
-pub const QUARANTINE_DIR_PREFIX: &str = "quarantine-";
+/// Name of the file that marks a data directory as corrupt.
+pub const QUARANTINE_FILE: &str = "QUARANTINE";
 
 /// Delay after a failure to sync the cluster version.
 const SYNC_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -8,8 +8,13 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{io, thread};
 
+use super::clock;
+
 /// Name of the lock file in a data directory.
 pub const LOCK_FILE: &str = "LOCK";
+
+/// Name prefix of the entries that hold damaged data, or the data of an earlier identity.
+pub const QUARANTINE_DIR_PREFIX: &str = "quarantine-";
 
 /// Time to wait for the lock. A killed process can hold it for a while, because it must release
 /// gigabytes of memory before it exits.
@@ -25,6 +30,7 @@ pub fn lock(dir: &Path) -> io::Result<Option<File>> {
 }
 
 fn lock_with_timeout(dir: &Path, timeout: Duration) -> io::Result<Option<File>> {
+    move_aside_if(&dir.join(LOCK_FILE), Path::is_dir)?;
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -40,6 +46,51 @@ fn lock_with_timeout(dir: &Path, timeout: Duration) -> io::Result<Option<File>> 
     // immediately.
     thread::spawn(move || sender.send(file.lock().map(|()| file)));
     receiver.recv_timeout(timeout).ok().transpose()
+}
+
+/// Renames `path` to `quarantine-<time>-<name>` if it `is_in_the_way`, for example because a
+/// directory has taken the place of a file. Use it only for entries that can be recreated.
+///
+/// # Errors
+/// As for [`fs::rename`].
+pub fn move_aside_if(path: &Path, is_in_the_way: fn(&Path) -> bool) -> io::Result<()> {
+    if !is_in_the_way(path) {
+        return Ok(());
+    }
+    let name = path.file_name().unwrap_or_default().display();
+    let aside = path.with_file_name(format!(
+        "{QUARANTINE_DIR_PREFIX}{}-{name}",
+        clock::wall_ms()
+    ));
+    tracing::warn!(to = %aside.display(), "moving aside an entry that has the wrong file type");
+    fs::rename(path, aside)
+}
+
+/// Returns true if an operation on a file that must exist has failed because the file is damaged:
+/// it is missing, truncated, invalid or of the wrong type, or the file system reports corruption.
+///
+/// Other errors, such as a full disk, a lack of permission or a failed device, can end without any
+/// change to the file. They must not lead to quarantine.
+pub fn is_damage(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidData, IsADirectory, NotADirectory, NotFound, UnexpectedEof};
+    // ext4 and XFS report corrupt metadata and failed checksums with these codes.
+    const EBADMSG: i32 = 74;
+    const EUCLEAN: i32 = 117;
+    matches!(
+        error.kind(),
+        NotFound | UnexpectedEof | InvalidData | IsADirectory | NotADirectory
+    ) || matches!(error.raw_os_error(), Some(EBADMSG | EUCLEAN))
+}
+
+/// Like [`fs::create_dir_all`], but reports a file in the directory's place as [damage](is_damage).
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn create_dir(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir).map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => io::ErrorKind::NotADirectory.into(),
+        _ => error,
+    })
 }
 
 /// Renames a file or a closed database. In the simulation, the database's volume moves too.
@@ -105,6 +156,8 @@ pub fn replace_file(
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.new"));
+    move_aside_if(&temporary, Path::is_dir)?;
+    move_aside_if(&dir.join(name), Path::is_dir)?;
     let mut file = File::create(&temporary)?;
     write(&mut file)?;
     file.sync_all()?;
@@ -122,6 +175,19 @@ mod tests {
         let wal = File::create(dir.path().join("0.jnl")).expect("create");
         wal.set_len(64 << 20).expect("extend");
         assert!(size(dir.path()).expect("measure") < 1 << 20);
+    }
+
+    #[test]
+    fn only_errors_that_describe_the_file_are_damage() {
+        let is_damage = |code| is_damage(&io::Error::from_raw_os_error(code));
+        // EPERM, EIO, EAGAIN, ENOMEM, EACCES, ENFILE, EMFILE, ENOSPC, EROFS, ESTALE and EDQUOT.
+        assert!(
+            ![1, 5, 11, 12, 13, 23, 24, 28, 30, 116, 122]
+                .into_iter()
+                .any(is_damage)
+        );
+        // ENOENT, ENOTDIR, EISDIR, EBADMSG and EUCLEAN.
+        assert!([2, 20, 21, 74, 117].into_iter().all(is_damage));
     }
 
     #[test]

@@ -8,11 +8,12 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use holdfast_common::env::data_dir::QUARANTINE_DIR_PREFIX;
 use holdfast_common::env::{clock, data_dir};
 use holdfast_common::security::acl;
 use holdfast_common::types::ids::{ClusterId, MemberId};
 use holdfast_common::types::version::{SupportedVersions, VersionCell, VersionState, merge_known};
-use holdfast_raft::identity::{self, Identity, QUARANTINE_DIR_PREFIX, RoleFields, io_error};
+use holdfast_raft::identity::{self, Identity, RoleFields, io_error};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 

@@ -82,6 +82,9 @@ pub enum Error {
     /// A peer has seen a newer state of the data directory.
     #[error(transparent)]
     RolledBack(#[from] DiskRollback),
+    /// A database has reported corruption to a replica that was starting.
+    #[error("{}", .0.reason)]
+    Corrupt(CorruptionReport),
     /// The Raft timings are inconsistent.
     #[error("invalid Raft timings: {0}")]
     Timings(#[from] openraft::ConfigError),
@@ -104,6 +107,7 @@ impl Error {
     pub(crate) fn corruption(&self) -> Option<CorruptionReport> {
         let is_corruption = match self {
             Self::OpenLog(error) => matches!(error, wal::OpenError::Corrupt { .. }),
+            Self::Corrupt(report) => return Some(report.clone()),
             Self::Log(error) => error.is_corruption(),
             Self::OpenData(error) => error.is_corruption(),
             Self::Replica(error) => error.is_corruption(),
@@ -182,7 +186,10 @@ impl Store {
         // delete the survivor's data.
         let supported = client.versions().supported();
         let db = Databases::load(store, supported, engine.clone(), log.clone())?;
-        unsafe_recovery::resume(&db).await?;
+        // Raft passes on only the text of a database's error.
+        let classify =
+            |error| corruption(&engine, &log).map_or(Error::Replica(error), Error::Corrupt);
+        unsafe_recovery::resume(&db).await.map_err(classify)?;
         let replicas = startup::recover(&db).await?;
         let staging = dir.join("snapshots");
         let staging =
@@ -249,7 +256,7 @@ impl Store {
         };
 
         // Listen last. Until then, peers are refused at once and turn to other stores.
-        host.start_all(replicas).await?;
+        host.start_all(replicas).await.map_err(classify)?;
         let server = Server::bind(&config.rpc, server, service).await;
         if server.is_err() {
             host.stop_all().await;
@@ -285,16 +292,7 @@ impl Store {
 
     /// Returns a corruption report if either database has detected corruption.
     pub(crate) fn corruption(&self) -> Option<CorruptionReport> {
-        let data = self.engine.failure().borrow().clone();
-        let log = self.log.failure().borrow().clone();
-        let data = data
-            .filter(engine::Error::is_corruption)
-            .map(|error| error.to_string());
-        let log = log
-            .filter(log::Error::is_corruption)
-            .map(|error| error.to_string());
-        data.or(log)
-            .map(|reason| CorruptionReport { file: None, reason })
+        corruption(&self.engine, &self.log)
     }
 
     /// Waits for a fatal error and returns its description.
@@ -380,6 +378,20 @@ impl Store {
             }
         });
     }
+}
+
+/// Returns a corruption report if either database has detected corruption.
+fn corruption(engine: &Engine, log: &LogEngine) -> Option<CorruptionReport> {
+    let data = engine.failure().borrow().clone();
+    let log = log.failure().borrow().clone();
+    let data = data
+        .filter(engine::Error::is_corruption)
+        .map(|error| error.to_string());
+    let log = log
+        .filter(log::Error::is_corruption)
+        .map(|error| error.to_string());
+    data.or(log)
+        .map(|reason| CorruptionReport { file: None, reason })
 }
 
 /// Discards the cluster's history as soon as the sequencer is available, so that no watch or backup

@@ -18,18 +18,18 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use holdfast_common::env::data_dir::QUARANTINE_DIR_PREFIX;
 use holdfast_common::env::{clock, data_dir};
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use holdfast_lsm::file::remove_if_exists;
 use holdfast_lsm::wal;
-use holdfast_raft::identity::QUARANTINE_DIR_PREFIX;
+use holdfast_raft::identity::QUARANTINE_FILE;
 use rustix::fs::Advice;
 use serde::{Deserialize, Serialize};
 
 /// Format version of the `QUARANTINE` file.
 const FORMAT: u32 = 1;
 
-const MARKER_FILE: &str = "QUARANTINE";
 const VERIFY_REQUEST_FILE: &str = "DOUBT";
 
 /// Bytes of each database that such a start verifies. The failure cannot have touched older files,
@@ -97,7 +97,7 @@ pub(crate) fn write_marker(dir: &Path, marker: &QuarantineMarker) -> io::Result<
         return Ok(());
     }
     let text = serde_json::to_string_pretty(marker)?;
-    data_dir::replace_file(dir, MARKER_FILE, |file| writeln!(file, "{text}"))
+    data_dir::replace_file(dir, QUARANTINE_FILE, |file| writeln!(file, "{text}"))
 }
 
 /// Reads the directory's marker, if any. An unparsable marker still counts as a marker.
@@ -106,12 +106,12 @@ pub(crate) fn write_marker(dir: &Path, marker: &QuarantineMarker) -> io::Result<
 /// Fails if the file cannot be read, for example because too many files are open. A marker causes
 /// the store to be given up, so an I/O error must not count as one.
 pub(crate) fn read_marker(dir: &Path) -> io::Result<Option<QuarantineMarker>> {
-    let text = match fs::read(dir.join(MARKER_FILE)) {
+    let text = match fs::read(dir.join(QUARANTINE_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read?,
     };
     let unreadable = |error: serde_json::Error| {
-        let reason = format!("cannot parse {MARKER_FILE} ({error})");
+        let reason = format!("cannot parse {QUARANTINE_FILE} ({error})");
         QuarantineMarker::new(CorruptionReport { file: None, reason }, None, 0)
     };
     Ok(Some(
@@ -126,7 +126,7 @@ pub(crate) fn remove_marker(dir: &Path, marker: &QuarantineMarker) -> io::Result
             "the rebuild has already begun: start the store without accept_rollback",
         ));
     }
-    fs::remove_file(dir.join(MARKER_FILE))
+    fs::remove_file(dir.join(QUARANTINE_FILE))
 }
 
 fn quarantine_dir(dir: &Path, marker: &QuarantineMarker) -> PathBuf {
@@ -213,7 +213,7 @@ pub(crate) fn move_to_quarantine(
     }
     let is_kept = |name: &std::ffi::OsString| {
         let name = name.to_string_lossy();
-        name == MARKER_FILE || name.starts_with(QUARANTINE_DIR_PREFIX) || keep.contains(&&*name)
+        name == QUARANTINE_FILE || name.starts_with(QUARANTINE_DIR_PREFIX) || keep.contains(&&*name)
     };
     for name in names.iter().filter(|name| !is_kept(name)) {
         data_dir::rename(&dir.join(name), &quarantine_dir.join(name))?;
@@ -221,7 +221,10 @@ pub(crate) fn move_to_quarantine(
     sync_dir(&quarantine_dir)?;
 
     // Move the marker last: without it, the directory counts as empty.
-    fs::rename(dir.join(MARKER_FILE), quarantine_dir.join(MARKER_FILE))?;
+    fs::rename(
+        dir.join(QUARANTINE_FILE),
+        quarantine_dir.join(QUARANTINE_FILE),
+    )?;
     sync_dir(&quarantine_dir)?;
     sync_dir(dir)?;
     Ok(quarantine_dir)
@@ -265,7 +268,7 @@ mod tests {
         let read = read_marker(dir.path()).unwrap().unwrap();
         assert_eq!((read.directory, read.store), (99, marker().store));
         assert_ne!(read.at_ms, 1);
-        fs::write(dir.path().join(MARKER_FILE), "{\"format\"").unwrap();
+        fs::write(dir.path().join(QUARANTINE_FILE), "{\"format\"").unwrap();
         assert_eq!(read_marker(dir.path()).unwrap().unwrap().store, None);
     }
 

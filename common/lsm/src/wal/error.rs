@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_common::env::data_dir::is_damage;
+
 /// Error from opening a database. Only [`OpenError::Locked`] is worth retrying.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -52,8 +54,11 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Wraps an I/O error on `path`.
+    /// Wraps an I/O error on `path`. One that shows [damage](is_damage) is corruption.
     pub fn io(path: &Path, source: io::Error) -> Self {
+        if is_damage(&source) {
+            return Self::corrupt(path, source.to_string());
+        }
         Self::Io {
             path: path.to_owned(),
             source,
@@ -74,11 +79,6 @@ impl OpenError {
         let dir = dir.to_owned();
         match error {
             fjall::Error::Locked => Self::Locked { dir },
-            fjall::Error::InvalidVersion(Some(version)) => Self::UnsupportedFormat {
-                dir,
-                found: format!("fjall format {version}"),
-                expected: "fjall format 3".to_owned(),
-            },
             error if is_corruption(&error) => Self::corrupt(&dir, error.to_string()),
             fjall::Error::Io(source) | fjall::Error::Storage(fjall::LsmError::Io(source)) => {
                 Self::Io { path: dir, source }
@@ -89,26 +89,20 @@ impl OpenError {
 }
 
 /// Returns true if a fjall error indicates corrupt data on disk rather than a failed I/O operation.
+///
+/// That includes an unknown format version in one of fjall's files. `IDENTITY` has already shown
+/// that this build can read the directory.
 pub fn is_corruption(error: &fjall::Error) -> bool {
     use fjall::{Error, LsmError};
     match error {
-        Error::Io(error) | Error::Storage(LsmError::Io(error)) => is_corrupt_file(error),
-        Error::Storage(LsmError::InvalidVersion(_)) => false,
+        Error::Io(error) | Error::Storage(LsmError::Io(error)) => is_damage(error),
         Error::Storage(_)
         | Error::JournalRecovery(_)
         | Error::Decompress(_)
         | Error::InvalidTrailer
         | Error::InvalidTag(_)
         | Error::Unrecoverable
-        | Error::InvalidVersion(None) => true,
+        | Error::InvalidVersion(_) => true,
         _ => false,
     }
-}
-
-/// Returns true if a file is truncated, missing or invalid. That is corruption, not a disk failure.
-fn is_corrupt_file(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::NotFound | io::ErrorKind::InvalidData
-    )
 }

@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf, TryGetError};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::archive;
 use super::error::OpenError;
 use crate::file::{BLOB_DIR, SST_DIR, hash_file};
 
@@ -47,8 +48,8 @@ pub struct ManifestFile {
 }
 
 /// Checks the manifests of the database in `dir`. Once it has been written to (`has_wal_data`), the
-/// database must have at least `keyspaces` user keyspaces. Also verifies the SSTs of fjall's
-/// internal keyspace, which are tiny.
+/// database must have at least `keyspaces` user keyspaces. Also verifies the parts of each file
+/// that fjall trusts when it opens it, and all SSTs of its internal keyspace, which are tiny.
 pub(super) fn check(dir: &Path, keyspaces: usize, has_wal_data: bool) -> Result<(), OpenError> {
     let manifests = read_manifests(dir, has_wal_data)?;
     let is_used = has_wal_data || manifests.iter().any(KeyspaceManifest::is_used);
@@ -60,6 +61,9 @@ pub(super) fn check(dir: &Path, keyspaces: usize, has_wal_data: bool) -> Result<
         return Err(OpenError::corrupt(&path, "a keyspace is missing"));
     }
 
+    for ManifestFile { path, .. } in user.iter().flat_map(|keyspace| &keyspace.files) {
+        archive::check(path).map_err(|error| OpenError::io(path, error))?;
+    }
     meta.iter()
         .flat_map(|meta| &meta.files)
         .try_for_each(verify_file)
@@ -192,6 +196,10 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, OpenE
     for path in list_data_files(path)? {
         if parse_id(&path).is_none() && !file_name(&path).starts_with(NFS_REMOVED_PREFIX) {
             return Err(OpenError::corrupt(&path, "unexpected file name"));
+        }
+        // lsm-tree would panic.
+        if path.is_dir() {
+            return Err(OpenError::corrupt(&path, "unexpected directory"));
         }
     }
     Ok(Some(KeyspaceManifest { id, version, files }))

@@ -29,6 +29,7 @@
 //! * The database is corrupt, and the directory must not be used again.
 
 mod ack_file;
+mod archive;
 mod batch;
 mod cursor;
 mod error;
@@ -39,6 +40,8 @@ mod scan;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
+
+use holdfast_common::env::data_dir;
 
 pub use self::ack_file::AckFile;
 use self::ack_file::AckFileContents;
@@ -173,10 +176,12 @@ fn first_nonempty_wal(wal_files: &[(u64, PathBuf)]) -> Result<Option<PathBuf>, O
 }
 
 /// Acquires the lock that fjall holds while a database is open, so that a WAL in use is never
-/// truncated.
+/// truncated. Recreates a lost lock file, which has no content, because fjall fails without it.
 fn lock(dir: &Path) -> Result<Option<File>, OpenError> {
     let path = dir.join(LOCK_FILE);
-    let file = match OpenOptions::new().read(true).write(true).open(&path) {
+    data_dir::move_aside_if(&path, Path::is_dir).map_err(|e| OpenError::io(&path, e))?;
+    let mut options = OpenOptions::new();
+    let file = match options.write(true).create(is_created(dir)?).open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(OpenError::io(&path, error)),

@@ -5,19 +5,18 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
+use holdfast_common::env::data_dir;
 use holdfast_lsm::wal::OpenError;
 
 const FILE_NAME: &str = "FORMAT";
 /// Contents of the file. Increment the version whenever an older build could misread what a newer
 /// one writes.
 const CONTENT: &str = "holdfast raft log 1\n";
-/// Maximum number of bytes of an unrecognized file to include in the error.
-const MAX_SHOWN_BYTES: usize = 64;
 
 /// Creates `dir` if needed. Writes the `FORMAT` file if the directory is empty, and otherwise
 /// checks that it holds a Raft log of this version.
 pub(super) fn check_or_create(dir: &Path) -> Result<(), OpenError> {
-    std::fs::create_dir_all(dir).map_err(|e| OpenError::io(dir, e))?;
+    data_dir::create_dir(dir).map_err(|e| OpenError::io(dir, e))?;
     let path = dir.join(FILE_NAME);
     match std::fs::read(&path) {
         Ok(content) if content == CONTENT.as_bytes() => Ok(()),
@@ -25,11 +24,9 @@ pub(super) fn check_or_create(dir: &Path) -> Result<(), OpenError> {
         Ok(content) if content.is_empty() && !has_other_files(dir)? => {
             write_format_file(dir, &path)
         }
-        Ok(content) => Err(unsupported_format(dir, &content)),
+        Ok(content) => Err(mismatch(dir, &content)),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(OpenError::io(&path, error)),
-        Err(_) if has_other_files(dir)? => {
-            Err(unsupported_format(dir, b"files without a FORMAT file"))
-        }
+        Err(_) if has_other_files(dir)? => Err(OpenError::corrupt(&path, "the file is missing")),
         Err(_) => write_format_file(dir, &path),
     }
 }
@@ -49,11 +46,21 @@ fn has_other_files(dir: &Path) -> Result<bool, OpenError> {
     Ok(entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != FILE_NAME)))
 }
 
-fn unsupported_format(dir: &Path, content: &[u8]) -> OpenError {
-    let excerpt = String::from_utf8_lossy(&content[..content.len().min(MAX_SHOWN_BYTES)]);
+/// Returns the error for a file with other `content`. That is corruption, unless it names a later
+/// version. One that differs in a single bit is more likely damaged, because `IDENTITY` has already
+/// shown that this build can read the directory.
+fn mismatch(dir: &Path, content: &[u8]) -> OpenError {
+    let text = str::from_utf8(content).unwrap_or_default();
+    let number = text.strip_prefix("holdfast raft log ");
+    let version = number.and_then(|it| it.strip_suffix('\n')?.parse::<u16>().ok());
+    let pairs = content.iter().zip(CONTENT.bytes());
+    let flipped_bits: u32 = pairs.map(|(a, b)| (a ^ b).count_ones()).sum();
+    if version.is_none() || flipped_bits <= 1 {
+        return OpenError::corrupt(&dir.join(FILE_NAME), "invalid content");
+    }
     OpenError::UnsupportedFormat {
         dir: dir.to_owned(),
-        found: excerpt.trim_end().to_owned(),
+        found: text.trim_end().to_owned(),
         expected: CONTENT.trim_end().to_owned(),
     }
 }
@@ -95,7 +102,7 @@ mod tests {
         std::fs::write(dir.path().join("photos"), "").expect("write");
         assert!(matches!(
             check_or_create(dir.path()),
-            Err(OpenError::UnsupportedFormat { .. })
+            Err(OpenError::Corrupt { .. })
         ));
     }
 }

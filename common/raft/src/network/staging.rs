@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use holdfast_common::env::blocking;
+use holdfast_common::env::{blocking, data_dir};
 use holdfast_common::types::role::Role;
 use holdfast_lsm::file::remove_if_exists;
 use tokio::runtime::Handle;
@@ -41,6 +41,7 @@ impl SnapshotStaging {
     /// # Errors
     /// The directory cannot be created or emptied.
     pub fn open(dir: &Path, role: Role) -> io::Result<Arc<Self>> {
+        data_dir::move_aside_if(dir, Path::is_file)?;
         fs::create_dir_all(dir)?;
         for entry in fs::read_dir(dir)? {
             let entry = entry?;

@@ -1,7 +1,6 @@
 //! Errors of the data engine.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use holdfast_lsm::wal;
@@ -66,7 +65,6 @@ impl OpenError {
         match self {
             Self::Wal(error) => matches!(error, wal::OpenError::Corrupt { .. }),
             Self::Corrupt(_) => true,
-            Self::Database { error, .. } => wal::is_corruption(error),
             Self::Recovery(error) => error.is_corruption(),
             Self::Thread(_) => false,
         }
@@ -76,24 +74,12 @@ impl OpenError {
 /// A failure to open the database.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The WAL check failed: another process has the database open, or synced writes were lost.
+    /// The database is in use, corrupt or inaccessible.
     #[error(transparent)]
     Wal(#[from] wal::OpenError),
     /// One of the engine's internal rows failed to decode.
     #[error(transparent)]
     Corrupt(#[from] Corruption),
-    /// The database itself failed to open.
-    #[error(
-        "failed to open the database at {} ({error}): move the data directory aside and start with \
-         an empty one; the store then rejoins as a new store",
-        path.display()
-    )]
-    Database {
-        /// The database directory.
-        path: PathBuf,
-        /// The database's error.
-        error: fjall::Error,
-    },
     /// The cleanup after an interrupted ingestion failed.
     #[error(transparent)]
     Recovery(Error),

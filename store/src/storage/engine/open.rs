@@ -1,6 +1,5 @@
 //! Opens the data engine's database and verifies its WAL.
 
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -28,16 +27,7 @@ pub(super) fn open(
 ) -> Result<(Arc<EngineShared>, Committer), OpenError> {
     wal::check(dir, super::KEYSPACES)?;
 
-    let map_error = |error| match error {
-        // A full disk is no reason to advise discarding the directory.
-        fjall::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
-            wal::OpenError::io(dir, error).into()
-        }
-        error => OpenError::Database {
-            path: dir.to_owned(),
-            error,
-        },
-    };
+    let map_error = |error| OpenError::from(wal::OpenError::from_fjall(dir, error));
 
     let history = HistoryState::new();
     let rows = lsm::KeyspaceKind::Rows(Some(history.clone().garbage_filter()));
