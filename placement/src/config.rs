@@ -40,6 +40,9 @@ pub struct Config {
     /// With [`Config::bootstrap`], adopt the existing cluster with this ID instead of creating one.
     /// Use this when all placement members have permanently lost their data.
     pub adopt: Option<String>,
+    /// If the member's data is corrupt, move it to `quarantine-<time>` in the data directory and
+    /// join as a new member, provided that other members are configured.
+    pub rebuild_corrupt: bool,
     /// Keep using a data directory that was rolled back to an older copy, instead of rebuilding it.
     /// Unsafe: acknowledged writes can be lost. Use it only if no newer copy survives.
     pub accept_rollback: bool,
@@ -105,6 +108,7 @@ impl Default for Config {
             control: None,
             bootstrap: false,
             adopt: None,
+            rebuild_corrupt: false,
             accept_rollback: false,
             insecure: false,
             auth: false,

@@ -218,7 +218,12 @@ impl Machine {
             // These files are never synced, so they may be arbitrarily stale after a power loss.
             // Simulate the worst case.
             for database in ["raft", "data", "placement/raft", "store/raft", "store/data"] {
-                let _ = std::fs::remove_file(self.dir.join(database).join("acknowledged"));
+                // Keep the file, or the directory of an in-memory database would look erased.
+                let path = self.dir.join(database).join("acknowledged");
+                let _ = std::fs::File::options()
+                    .write(true)
+                    .truncate(true)
+                    .open(path);
             }
         }
         world.network().stop(self.ip, crash == CrashKind::PowerLoss);

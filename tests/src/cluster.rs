@@ -175,8 +175,10 @@ impl Cluster {
         if member.has_role(MemberRole::Router) && self.with_role(MemberRole::Router).is_empty() {
             member.flag("--threads=2");
         }
-        if member.has_role(MemberRole::Store) {
+        if member.has_role(MemberRole::Store) || member.has_role(MemberRole::Placement) {
             member.flag("--rebuild-corrupt");
+        }
+        if member.has_role(MemberRole::Store) {
             let index = self.with_role(MemberRole::Store).len();
             if let Some(zone) = self.options.zones.iter().cycle().nth(index) {
                 member.flag(format!("--label=zone={zone}"));

@@ -75,6 +75,9 @@ fn to_cli_error(error: Error) -> CliError {
             "{} has no IDENTITY file: check that it is a store's data directory",
             dir.display()
         )),
+        Error::Directory(error @ identity::Error::Corrupt(..)) => {
+            CliError::new(ExitKind::Corrupt, error)
+        }
         Error::Directory(error) => CliError::usage(error),
         error @ Error::Interrupted => CliError::new(ExitKind::Other, error),
     }

@@ -39,6 +39,9 @@ pub(crate) struct PlacementRoleArgs {
     /// permanently lost, instead of creating a new one
     #[arg(long, value_name = "CLUSTER_ID")]
     adopt: Option<String>,
+    /// If the data is corrupt, set it aside and rejoin the other members as a new one
+    #[arg(long)]
+    rebuild_corrupt: bool,
     /// Keep using a data directory that was restored from an older copy; can lose acknowledged
     /// writes
     #[arg(long)]

@@ -128,9 +128,13 @@ fn exit_for(error: &(dyn std::error::Error + Send + Sync + 'static)) -> ExitKind
     {
         return ExitKind::Usage;
     }
-    match error.downcast_ref::<StoreError>() {
-        Some(error) if error.is_corruption() => ExitKind::Corrupt,
-        _ => ExitKind::Other,
+    let is_corrupt = error.downcast_ref().is_some_and(StoreError::is_corruption)
+        || error
+            .downcast_ref()
+            .is_some_and(PlacementError::is_corruption);
+    match is_corrupt {
+        true => ExitKind::Corrupt,
+        false => ExitKind::Other,
     }
 }
 

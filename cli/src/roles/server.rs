@@ -136,7 +136,7 @@ fn check_can_start(configs: &RoleConfigs) -> RoleResult {
     let router = &configs.router;
     check_data_dir(&configs.data_dir)?;
     // The member checks its own directory before it changes anything.
-    holdfast_raft::identity::check_version(&store.data_dir, store.versions)?;
+    holdfast_store::server::identity::DataDir::check_version(&store.data_dir, store.versions)?;
     for address in [&router.http.to_string(), &store.http, &store.rpc] {
         TcpListener::bind(address)
             .map_err(|error| format!("cannot listen on {address}: {error}"))?;

@@ -30,9 +30,11 @@ pub(super) fn check_formats(members: &[MemberSpec]) -> CliResult<()> {
         let Some(dir) = &member.data_dir else {
             continue;
         };
-        if let Err(error @ identity::Error::Version(..)) =
-            identity::check_version(dir, SupportedVersions::BINARY)
-        {
+        let checked = match member.role {
+            MemberRole::Placement => PlacementDir::check_version(dir, SupportedVersions::BINARY),
+            _ => StoreDir::check_version(dir, SupportedVersions::BINARY),
+        };
+        if let Err(error @ identity::Error::Version(..)) = checked {
             return Err(CliError::usage(error));
         }
         if member.role == MemberRole::Store

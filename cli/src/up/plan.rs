@@ -150,6 +150,7 @@ fn placement(args: &UpArgs, dir: &Path, number: u16, bootstrap: bool) -> MemberS
     let members = Vec::from_iter(members.map(|(n, rpc)| format!("placement-{n}={rpc}")));
     spec.flag("--members", members.join(","));
     spec.flag("--control", address(args.base_port + CONTROL_PORT_OFFSET));
+    spec.command.push("--rebuild-corrupt".into());
     if bootstrap && number == 1 {
         spec.command.push(BOOTSTRAP_FLAG.into());
     }

@@ -41,6 +41,9 @@ pub const IDENTITY_FILE: &str = "IDENTITY";
 /// Name of the file that marks a data directory as corrupt.
 pub const QUARANTINE_FILE: &str = "QUARANTINE";
 
+/// Size of the largest file that is searched for a flipped bit. The search takes quadratic time.
+const MAX_SEARCHED_BYTES: usize = 2 << 10;
+
 /// Delay after a failure to sync the cluster version.
 const SYNC_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -77,10 +80,7 @@ pub enum Error {
     #[error("cannot use {0}: {1}")]
     Version(PathBuf, VersionError),
     /// The `IDENTITY` file is corrupt, for this reason.
-    #[error(
-        "{0} is corrupt ({1}): restore the file, or move the directory aside and start with an \
-         empty one"
-    )]
+    #[error("{0} is corrupt ({1})")]
     Corrupt(PathBuf, String),
     /// The `IDENTITY` file is not for this role.
     #[error("{0} does not belong to a {1} process: check --data-dir, or restore the file")]
@@ -108,6 +108,9 @@ pub enum Error {
 pub trait RoleFields: Serialize + DeserializeOwned {
     /// The value of the field `role`. A file without that field is a store's.
     const ROLE: &str;
+
+    /// The subdirectory that only this role has.
+    const OWN_DIR: &str;
 
     /// The format of the data directory. It rejects those of releases before 0.3. Later changes
     /// depend on the cluster version instead.
@@ -158,9 +161,19 @@ impl<T: RoleFields> Identity<T> {
     /// # Errors
     /// Fails on an I/O error, or if the directory is rejected. A rejected one is left unchanged.
     pub fn claim(dir: &Path, name: &str, fields: T) -> Result<Self, Error> {
-        let identity = match Self::read(dir)? {
+        // A wrong `--data-dir` must not be quarantined. A new process has only these entries.
+        let early_entries = [IDENTITY_FILE, "raft", "staging", "REVOKED"];
+        let stored = Self::read(dir);
+        if matches!(stored, Err(Error::Corrupt(..)))
+            && !dir.join(T::OWN_DIR).exists()
+            && !is_empty(dir, &early_entries).map_err(io_error(dir))?
+        {
+            return Err(Error::WrongRole(dir.join(IDENTITY_FILE), T::ROLE));
+        }
+
+        let identity = match stored? {
             Some(stored) => stored,
-            None if is_empty(dir).map_err(io_error(dir))? => Self {
+            None if is_empty(dir, &[]).map_err(io_error(dir))? => Self {
                 format: T::FORMAT,
                 version: None,
                 name: name.to_owned(),
@@ -169,6 +182,10 @@ impl<T: RoleFields> Identity<T> {
                 inode: None,
                 checksum: 0,
             },
+            None if dir.join(T::OWN_DIR).is_dir() && dir.join("raft").is_dir() => {
+                let reason = "the file is missing".to_owned();
+                return Err(Error::Corrupt(dir.join(IDENTITY_FILE), reason));
+            }
             None => return Err(Error::NoIdentity(dir.to_owned())),
         };
         if identity.name != name {
@@ -197,10 +214,34 @@ impl<T: RoleFields> Identity<T> {
     pub fn read(dir: &Path) -> Result<Option<Self>, Error> {
         let path = dir.join(IDENTITY_FILE);
         match fs::read(&path) {
-            Ok(text) => Self::parse(&path, &text).map(Some),
+            Ok(text) => match Self::parse(&path, &text) {
+                Err(_) if Self::has_flipped_bit(&text) => {
+                    Err(Error::Corrupt(path, "checksum mismatch".into()))
+                }
+                parsed => parsed.map(Some),
+            },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) if data_dir::is_damage(&error) => {
+                Err(Error::Corrupt(path, error.to_string()))
+            }
             Err(error) => Err(Error::Io(path, error)),
         }
+    }
+
+    /// Returns true if `text` becomes a valid file when one bit is flipped.
+    ///
+    /// The format, the role and the version are checked before the checksum, which another release
+    /// may compute differently. Damage to them would otherwise pass for the file of such a release.
+    fn has_flipped_bit(text: &[u8]) -> bool {
+        let is_valid = |text: &[u8]| Self::parse(Path::new(""), text).is_ok();
+        let is_valid_with = |bit: usize| {
+            let mut text = text.to_vec();
+            text[bit / 8] ^= 1 << (bit % 8);
+            is_valid(&text)
+        };
+        text.len() <= MAX_SEARCHED_BYTES
+            && !is_valid(text)
+            && (0..text.len() * 8).any(is_valid_with)
     }
 
     /// Parses the contents of the file at `path`.
@@ -285,34 +326,39 @@ impl<T: RoleFields + Clone + Send + 'static> Identity<T> {
     }
 }
 
-/// Checks that a binary with `versions` may use `dir`, whatever its role and format. Changes
-/// nothing. A missing or corrupt file passes, because reading the identity reports it.
+/// Checks that a binary with `versions` may use `dir`, whatever its format. Changes nothing. A
+/// missing or corrupt file passes, because reading the identity reports it.
 ///
 /// # Errors
 /// Fails if the binary is too old or too new, or on an I/O error.
-pub fn check_version(dir: &Path, versions: SupportedVersions) -> Result<(), Error> {
+pub fn check_version<T: RoleFields>(dir: &Path, versions: SupportedVersions) -> Result<(), Error> {
     let path = dir.join(IDENTITY_FILE);
-    let header = match fs::read(&path) {
-        Ok(text) => serde_json::from_slice::<VersionHeader>(&text).ok(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+    let text = match fs::read(&path) {
+        Ok(text) => text,
+        Err(error) if data_dir::is_damage(&error) => return Ok(()),
         Err(error) => return Err(Error::Io(path, error)),
     };
-    let checked = header.map_or(Ok(()), |header| versions.check(header.version));
-    checked.map_err(|error| Error::Version(dir.to_owned(), error))
+    let header = serde_json::from_slice::<VersionHeader>(&text);
+    match header.map(|header| versions.check(header.version)) {
+        Ok(Err(error)) if !Identity::<T>::has_flipped_bit(&text) => {
+            Err(Error::Version(dir.to_owned(), error))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Creates `dir` if it is missing, and locks it until the returned file is dropped.
 ///
 /// # Errors
 /// Fails if another process holds the lock, or as [`check_version`] does.
-pub fn lock(dir: &Path, versions: SupportedVersions) -> Result<File, Error> {
+pub fn lock<T: RoleFields>(dir: &Path, versions: SupportedVersions) -> Result<File, Error> {
     fs::create_dir_all(dir).map_err(io_error(dir))?;
-    check_version(dir, versions)?;
+    check_version::<T>(dir, versions)?;
     let lock = data_dir::lock(dir).map_err(io_error(&dir.join(LOCK_FILE)))?;
     let lock = lock.ok_or_else(|| Error::InUse(dir.to_owned()))?;
 
     // The previous holder may have raised the version while this process waited.
-    check_version(dir, versions)?;
+    check_version::<T>(dir, versions)?;
     Ok(lock)
 }
 
@@ -321,13 +367,13 @@ pub fn io_error(path: &Path) -> impl Fn(io::Error) -> Error {
     move |source| Error::Io(path.to_owned(), source)
 }
 
-/// Returns true if the directory holds no data, apart from quarantined data and the leftover of an
-/// interrupted first write of `IDENTITY`.
-fn is_empty(dir: &Path) -> io::Result<bool> {
+/// Returns true if the directory holds no data, apart from the entries `ignored`, quarantined data
+/// and the leftover of an interrupted first write of `IDENTITY`.
+fn is_empty(dir: &Path, ignored: &[&str]) -> io::Result<bool> {
     for entry in fs::read_dir(dir)? {
         match &*entry?.file_name().to_string_lossy() {
             LOCK_FILE | "IDENTITY.new" | "lost+found" => {}
-            name if name.starts_with(QUARANTINE_DIR_PREFIX) => {}
+            name if name.starts_with(QUARANTINE_DIR_PREFIX) || ignored.contains(&name) => {}
             _ => return Ok(false),
         }
     }

@@ -93,6 +93,14 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
     })
 }
 
+/// Returns true if `dir` is missing or has no entries. Returns false if it cannot be read.
+pub fn is_missing_or_empty(dir: &Path) -> bool {
+    match fs::read_dir(dir) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
 /// Renames a file or a closed database. In the simulation, the database's volume moves too.
 ///
 /// # Errors

@@ -14,7 +14,7 @@
 //! that layout only once the state's version is active, and keeps reading the earlier ones.
 //! Version 0.4 appends a [`LimitsSection`], unless that is empty.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -58,10 +58,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The file is corrupt.
-    #[error(
-        "{path} is corrupt: {reason}; remove the member, move its directory aside and restart it",
-        path = path.display(),
-    )]
+    #[error("{path} is corrupt: {reason}", path = path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -149,7 +146,7 @@ impl StateSnapshot {
         let mut file = File::open(path).map_err(|source| io_error(path, source))?;
         let mut header = [[0; 8]; HEADER_BYTES / 8];
         file.read_exact(header.as_flattened_mut())
-            .map_err(|_| corrupt("truncated header"))?;
+            .map_err(|source| io_error(path, source))?;
         let [[magic @ .., format], length, checksum] = header;
         if magic != *MAGIC || format != FORMAT_VERSION {
             return Err(corrupt(&format!(
@@ -214,7 +211,7 @@ impl SnapshotStore {
     /// # Errors
     /// Fails on an I/O error.
     pub fn open(dir: &Path) -> Result<Self, Error> {
-        fs::create_dir_all(dir).map_err(|source| io_error(dir, source))?;
+        data_dir::create_dir(dir).map_err(|source| io_error(dir, source))?;
         Ok(Self {
             dir: dir.to_owned(),
             last_log_id: Arc::default(),
@@ -269,15 +266,20 @@ pub(super) fn too_old(required: ClusterVersion) -> VersionError {
 }
 
 fn io_error(path: &Path, source: io::Error) -> Error {
-    Error::Io {
-        path: path.to_owned(),
-        source,
+    let path = path.to_owned();
+    match data_dir::is_damage(&source) {
+        true => Error::Corrupt {
+            path,
+            reason: source.to_string(),
+        },
+        false => Error::Io { path, source },
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
+    use std::fs;
 
     use holdfast_common::types::ids::{ReplicaId, StoreId};
     use holdfast_raft::types::{LogId, Membership, Node};

@@ -2,18 +2,24 @@
 //!
 //! Besides the [common fields](holdfast_raft::identity), the file holds the names of all members
 //! and the [`JoinPhase`]. A directory whose member list is not a prefix of `--members` is rejected.
+//!
+//! A member that finds corrupt data may have lost votes, so it must not use that data again. It
+//! writes a `QUARANTINE` file with the reason. With `rebuild_corrupt`, it then rejoins under a new
+//! ID, like a member whose disk was rolled back.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use holdfast_common::env::data_dir::QUARANTINE_DIR_PREFIX;
+use holdfast_common::env::data_dir::{LOCK_FILE, QUARANTINE_DIR_PREFIX};
 use holdfast_common::env::{clock, data_dir};
 use holdfast_common::security::acl;
 use holdfast_common::types::ids::{ClusterId, MemberId};
 use holdfast_common::types::version::{SupportedVersions, VersionCell, VersionState, merge_known};
-use holdfast_raft::identity::{self, Identity, RoleFields, io_error};
+use holdfast_raft::identity::{
+    self, IDENTITY_FILE, Identity, QUARANTINE_FILE, RoleFields, io_error,
+};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
@@ -43,12 +49,19 @@ pub enum Error {
         /// The configured names.
         configured: Vec<String>,
     },
-    /// The member has joined a cluster, but its Raft log is missing.
+    /// The directory was quarantined because its contents are corrupt.
     #[error(
-        "{path} has an IDENTITY file but no Raft log: restore the log, or remove the member, \
-         move the directory aside and restart", path = .0.display()
+        "{path} is quarantined: {reason}. To rejoin as a new member, restart with \
+         --rebuild-corrupt, and list the other members in --join or --members. If there are none, \
+         see docs/operations/unsafe-recovery.md",
+        path = path.display()
     )]
-    MissingLog(PathBuf),
+    Quarantined {
+        /// The data directory.
+        path: PathBuf,
+        /// Description of the corruption.
+        reason: String,
+    },
 }
 
 /// Progress of a member through bootstrap or join. The variant and field names are stored in
@@ -116,6 +129,7 @@ struct MemberFields {
 
 impl RoleFields for MemberFields {
     const ROLE: &str = "placement";
+    const OWN_DIR: &str = STATE_DIR;
     const FORMAT: u32 = 9;
 
     fn checksum_input(&self) -> String {
@@ -147,7 +161,11 @@ impl DataDir {
         members: &[String],
         supported: SupportedVersions,
     ) -> Result<Self, Error> {
-        let lock = identity::lock(path, supported)?;
+        let lock = identity::lock::<MemberFields>(path, supported)?;
+        if let Some(reason) = read_marker(path)? {
+            return Err(quarantine(path, &reason));
+        }
+
         let initial = MemberFields {
             role: MemberFields::ROLE.to_owned(),
             members: members.to_vec(),
@@ -155,7 +173,10 @@ impl DataDir {
             peers: Vec::new(),
             fence: None,
         };
-        let identity = Identity::claim(path, name, initial)?;
+        let identity = Identity::claim(path, name, initial).map_err(|error| match error {
+            identity::Error::Corrupt(..) => quarantine(path, &error.to_string()),
+            error => error.into(),
+        })?;
 
         // `--members` may list more members. The replicated state tracks those added later.
         if !members.starts_with(&identity.fields.members) {
@@ -171,8 +192,9 @@ impl DataDir {
             identity.fields.phase,
             JoinPhase::Founding { .. } | JoinPhase::Admitted { .. }
         );
-        if needs_log && !path.join(RAFT_DIR).is_dir() {
-            return Err(Error::MissingLog(path.to_owned()));
+        let log = path.join(RAFT_DIR);
+        if needs_log && !log.try_exists().map_err(io_error(&log))? {
+            return Err(quarantine(path, "the Raft log is missing"));
         }
 
         let versions = VersionCell::new(supported);
@@ -187,10 +209,53 @@ impl DataDir {
         })
     }
 
+    /// Checks that a binary with `versions` may use the directory `path`. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the binary is too old or too new, or on an I/O error.
+    pub fn check_version(path: &Path, versions: SupportedVersions) -> Result<(), identity::Error> {
+        identity::check_version::<MemberFields>(path, versions)
+    }
+
+    /// Quarantines the directory, and returns the error with which the member must stop.
+    pub(crate) fn quarantine(&self, reason: &str) -> Error {
+        quarantine(&self.path, reason)
+    }
+
+    /// Moves the corrupt data of a quarantined directory into a subdirectory, so that its member
+    /// joins under a new ID. Can be repeated after a crash.
+    pub(crate) fn rebuild(path: &Path, supported: SupportedVersions) -> Result<(), Error> {
+        let _lock = identity::lock::<MemberFields>(path, supported)?;
+        let aside = path.join(format!("{QUARANTINE_DIR_PREFIX}{}", clock::wall_ms()));
+        let mut kept = vec![LOCK_FILE, QUARANTINE_FILE, "lost+found"];
+        match Identity::<MemberFields>::read(path) {
+            // The member asks the leader to remove its old ID.
+            Ok(Some(mut identity)) => {
+                if let Some((cluster, member)) = identity.fields.phase.ids() {
+                    identity.fields.phase = JoinPhase::RolledBack { cluster, member };
+                    identity.write(path)?;
+                }
+                kept.extend([IDENTITY_FILE, "REVOKED"]);
+            }
+            Ok(None) | Err(identity::Error::Corrupt(..)) => {}
+            Err(error) => return Err(error.into()),
+        }
+
+        // Move the marker last, because it keeps the member from using what is left.
+        for entry in fs::read_dir(path).map_err(io_error(path))? {
+            let name = entry.map_err(io_error(path))?.file_name();
+            let name = name.to_string_lossy();
+            if !kept.contains(&&*name) && !name.starts_with(QUARANTINE_DIR_PREFIX) {
+                move_into(path, &[&name], &aside)?;
+            }
+        }
+        move_into(path, &[QUARANTINE_FILE], &aside)
+    }
+
     /// Locks the existing directory of a stopped member.
     pub(crate) fn reopen(path: &Path) -> Result<Self, Error> {
         let supported = SupportedVersions::BINARY;
-        identity::check_version(path, supported)?;
+        Self::check_version(path, supported)?;
         let identity = Identity::<MemberFields>::read(path)?;
         let identity = identity.ok_or_else(|| identity::Error::NoIdentity(path.to_owned()))?;
         Self::claim(path, &identity.name, &identity.fields.members, supported)
@@ -266,17 +331,8 @@ impl DataDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn reset(&mut self, retired: MemberId) -> Result<(), Error> {
-        let quarantine = self.join(&format!("{QUARANTINE_DIR_PREFIX}{retired}"));
-        let move_aside = || {
-            fs::create_dir_all(&quarantine)?;
-            for name in [RAFT_DIR, STATE_DIR] {
-                if self.join(name).try_exists()? {
-                    data_dir::rename(&self.join(name), &quarantine.join(name))?;
-                }
-            }
-            File::open(&self.path)?.sync_all()
-        };
-        move_aside().map_err(io_error(&quarantine))?;
+        let aside = self.join(&format!("{QUARANTINE_DIR_PREFIX}{retired}"));
+        move_into(&self.path, &[RAFT_DIR, STATE_DIR], &aside)?;
         self.identity.directory = clock::random_id();
         self.set_phase(JoinPhase::New)
     }
@@ -325,10 +381,45 @@ impl DataDir {
     }
 }
 
+/// Returns the reason for the directory's quarantine, if there is one.
+fn read_marker(dir: &Path) -> Result<Option<String>, Error> {
+    let path = dir.join(QUARANTINE_FILE);
+    match fs::read_to_string(&path) {
+        Ok(reason) => Ok(Some(reason)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if data_dir::is_damage(&error) => Ok(Some(error.to_string())),
+        Err(error) => Err(io_error(&path)(error).into()),
+    }
+}
+
+/// Durably writes the marker, and returns the error with which the member must stop.
+fn quarantine(dir: &Path, reason: &str) -> Error {
+    let write = |file: &mut File| file.write_all(reason.as_bytes());
+    if let Err(error) = data_dir::replace_file(dir, QUARANTINE_FILE, write) {
+        tracing::error!(%error, "failed to quarantine the corrupt data directory");
+    }
+    Error::Quarantined {
+        path: dir.to_owned(),
+        reason: reason.to_owned(),
+    }
+}
+
+/// Durably moves those of the entries `names` that exist from `dir` into the directory `aside`.
+fn move_into(dir: &Path, names: &[&str], aside: &Path) -> Result<(), Error> {
+    let move_all = || {
+        for name in names {
+            if dir.join(name).try_exists()? {
+                fs::create_dir_all(aside)?;
+                data_dir::rename(&dir.join(name), &aside.join(name))?;
+            }
+        }
+        File::open(dir)?.sync_all()
+    };
+    Ok(move_all().map_err(io_error(aside))?)
+}
+
 #[cfg(test)]
 mod tests {
-
-    use holdfast_raft::identity::IDENTITY_FILE;
 
     use super::*;
 
@@ -389,7 +480,7 @@ mod tests {
         fs::write(foreign.path().join(IDENTITY_FILE), "{}").unwrap();
         assert!(matches!(
             claim(foreign.path()),
-            Err(Error::Directory(identity::Error::Corrupt(..)))
+            Err(Error::Directory(identity::Error::WrongRole(..)))
         ));
     }
 
@@ -449,6 +540,7 @@ mod tests {
         let written = fs::read_to_string(&path).unwrap();
         let claim_with = |text: &[u8]| {
             fs::write(&path, text).unwrap();
+            let _ = fs::remove_file(dir.path().join(QUARANTINE_FILE));
             claim(dir.path())
         };
 
@@ -476,6 +568,6 @@ mod tests {
     fn missing_raft_log_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         claim(dir.path()).unwrap().set_phase(ADMITTED).unwrap();
-        assert!(matches!(claim(dir.path()), Err(Error::MissingLog(_))));
+        assert!(matches!(claim(dir.path()), Err(Error::Quarantined { .. })));
     }
 }

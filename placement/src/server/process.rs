@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use holdfast_common::env::{blocking, clock};
+use holdfast_common::env::{blocking, clock, data_dir};
 use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::placement_client::revocations::RevocationSync;
 use holdfast_common::process::Process;
@@ -124,6 +124,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns true if the data is corrupt, so the member must be rebuilt rather than restarted.
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, Self::Identity(identity::Error::Quarantined { .. }))
+    }
+
     /// Returns true if the whole server must stop serving at once.
     pub fn is_fenced(&self) -> bool {
         matches!(self, Self::Bootstrap(bootstrap::Error::Fenced(_)))
@@ -158,12 +163,7 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
     process.set_catching_up(Role::Placement, config.server.is_some());
     observe::reset_leader_gauges();
     let tls = Tls::load_for_process(config.tls_files()?, Role::Placement, Some(&config.name))?;
-    let mut dir = DataDir::claim(
-        &config.data_dir,
-        &config.name,
-        &peers.names(),
-        config.versions,
-    )?;
+    let (mut dir, mut storage) = open_data_dir(&config, &peers).await?;
     let versions = dir.versions().clone();
 
     let mut revocations = RevocationSync::open(tls.clone(), Some(&config.data_dir));
@@ -288,9 +288,21 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
                 .exchange(&PlacementClient::new(others, bootstrapper.client.clone()))
                 .await;
         }
+        let storage = match storage.take() {
+            Some(storage) => storage,
+            None => Storage::open(&dir, member_id).await?,
+        };
+        let log_failure = storage.log.failure();
         let result = parts
-            .run_member(&mut dir, cluster, member_id, shutdown.clone())
+            .run_member(&mut dir, storage, cluster, member_id, shutdown.clone())
             .await;
+        if let Some(error) = log_failure
+            .borrow()
+            .as_ref()
+            .filter(|it| it.is_corruption())
+        {
+            break Err(dir.quarantine(&error.to_string()).into());
+        }
         let Err(Error::RolledBack(rollback)) = &result else {
             break result;
         };
@@ -308,6 +320,87 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         tracing::info!("shutting down with requests still in flight");
     }
     result
+}
+
+/// Locks the data directory, and opens the data of a member that belongs to a cluster. If that is
+/// corrupt and the configuration allows it, moves it aside instead.
+async fn open_data_dir(
+    config: &Config,
+    peers: &ConfiguredMembers,
+) -> Result<(DataDir, Option<Storage>), Error> {
+    let open = async || {
+        let dir = DataDir::claim(
+            &config.data_dir,
+            &config.name,
+            &peers.names(),
+            config.versions,
+        )?;
+        let storage = match dir.phase() {
+            JoinPhase::Admitted { member, .. } => Some(Storage::open(&dir, member).await?),
+            _ => None,
+        };
+        Ok::<_, Error>((dir, storage))
+    };
+
+    // The data of a sole member is the last copy, so it stays in place.
+    let has_others = config.seeds().iter().any(|it| *it != config.rpc_address());
+    match open().await {
+        Err(error) if error.is_corruption() && config.rebuild_corrupt && has_others => {
+            tracing::error!(%error, "placement data is corrupt; rejoining as a new member");
+            DataDir::rebuild(&config.data_dir, config.versions)?;
+            open().await
+        }
+        result => result,
+    }
+}
+
+/// The Raft log and the state machine of a member.
+struct Storage {
+    log: LogEngine,
+    snapshots: SnapshotStore,
+    machine: PlacementStateMachine,
+}
+
+impl Storage {
+    /// Opens both. If either is corrupt, quarantines the directory and leaves nothing open.
+    async fn open(dir: &DataDir, member: MemberId) -> Result<Self, Error> {
+        let corrupt = |reason: &str| Error::from(dir.quarantine(reason));
+        let classify = |error| match error {
+            Error::Log(OpenError::Corrupt { file, reason, .. })
+            | Error::Snapshot(snapshot::Error::Corrupt { path: file, reason }) => {
+                corrupt(&format!("{} is corrupt: {reason}", file.display()))
+            }
+            error => error,
+        };
+        let snapshots = SnapshotStore::open(&dir.join(STATE_DIR));
+        let snapshots = snapshots.map_err(|error| classify(error.into()))?;
+        let machine = PlacementStateMachine::open(snapshots.clone());
+        let machine = machine.map_err(|error| classify(error.into()))?;
+
+        // Only a survivor's snapshot, which has the term 0, can precede the log.
+        let applied = machine.shared().applied();
+        if applied.is_some_and(|id| id.leader_id.term > 0)
+            && data_dir::is_missing_or_empty(&dir.raft_dir())
+        {
+            return Err(corrupt("the Raft log is missing"));
+        }
+        let log = open_log(dir.raft_dir()).await.map_err(classify)?;
+
+        // The log is purged only up to a snapshot that was saved.
+        let bounds = log.log_bounds(PLACEMENT_GROUP_ID, replica_id(&member));
+        let purged = bounds.map_err(group_error)?.purged.map(|id| id.index);
+        if purged > applied.map(|id| id.index) {
+            log.close().await;
+            return Err(corrupt(
+                "the snapshot is missing or older than the start of the Raft log",
+            ));
+        }
+        Ok(Self {
+            log,
+            snapshots,
+            machine,
+        })
+    }
 }
 
 /// The components from which a [`Member`] is built after it has joined.
@@ -331,13 +424,15 @@ impl MemberParts<'_> {
     async fn run_member(
         &self,
         dir: &mut DataDir,
+        Storage {
+            log,
+            snapshots,
+            machine,
+        }: Storage,
         cluster: ClusterId,
         member_id: MemberId,
         shutdown: CancellationToken,
     ) -> Result<(), Error> {
-        let log = open_log(dir.raft_dir()).await?;
-        let snapshots = SnapshotStore::open(&dir.join(STATE_DIR))?;
-        let machine = PlacementStateMachine::open(snapshots.clone())?;
         let shared = machine.shared();
         let recorded = [shared.state().cluster, self.config.store_cluster()];
         if recorded.into_iter().flatten().any(|it| it != cluster) {

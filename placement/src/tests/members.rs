@@ -233,7 +233,7 @@ async fn foreign_or_incomplete_directory_is_rejected() {
     placement.start(0);
     let error = placement.wait_for_exit(0).await.unwrap_err();
     assert!(
-        matches!(error, Error::Identity(directory::Error::MissingLog(_))),
+        matches!(error, Error::Identity(directory::Error::Quarantined { .. })),
         "{error}"
     );
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use holdfast_common::env::data_dir::LOCK_FILE;
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use holdfast_common::types::version::{SupportedVersions, VersionCell, VersionState};
-use holdfast_raft::identity::{self, Identity, RoleFields, io_error, lock};
+use holdfast_raft::identity::{self, Identity, RoleFields, io_error};
 use holdfast_raft::rollback::DiskRollback;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -62,10 +62,7 @@ impl Error {
 
     /// Returns true if the error indicates on-disk corruption.
     pub fn is_corruption(&self) -> bool {
-        matches!(
-            self,
-            Self::Quarantined { .. } | Self::Directory(identity::Error::Corrupt(..))
-        )
+        self.marker().is_some()
     }
 }
 
@@ -80,6 +77,7 @@ pub(super) struct StoreFields {
 
 impl RoleFields for StoreFields {
     const ROLE: &str = "store";
+    const OWN_DIR: &str = "data";
     const FORMAT: u32 = 11;
 
     fn checksum_input(&self) -> String {
@@ -106,29 +104,55 @@ impl DataDir {
     /// `versions`, or on an I/O error.
     pub fn acquire(path: &Path, name: &str, versions: SupportedVersions) -> Result<Self, Error> {
         let lock = lock(path, versions)?;
-        if let Some(mut marker) = quarantine::read_marker(path).map_err(io_error(path))? {
-            // A rebuild must not move the data of another release.
-            let identity = Identity::<StoreFields>::read(path);
-            if let Err(error @ identity::Error::UnsupportedFormat { .. }) = identity {
-                return Err(error.into());
-            }
+        let mut marker = match quarantine::read_marker(path).map_err(io_error(path))? {
+            Some(marker) => marker,
+            None => match Identity::claim(path, name, StoreFields::default()) {
+                Ok(identity) => {
+                    return Ok(Self {
+                        path: path.to_owned(),
+                        identity,
+                        _lock: lock,
+                    });
+                }
+                Err(identity::Error::Corrupt(file, reason)) => {
+                    let file = Some(file);
+                    let marker = QuarantineMarker::new(CorruptionReport { file, reason }, None, 0);
+                    quarantine::write_marker(path, &marker).map_err(io_error(path))?;
+                    marker
+                }
+                Err(error) => return Err(error.into()),
+            },
+        };
 
-            // A marker that cannot be parsed has no IDs, which a rebuild needs.
-            if let (None, Ok(Some(identity))) = (marker.store, identity) {
+        match Identity::<StoreFields>::read(path) {
+            // The marker may be damaged too, and has no checksum.
+            Ok(Some(identity)) => {
                 marker.store = identity.fields.cluster.zip(identity.fields.store);
                 marker.directory = identity.directory;
             }
-            return Err(Error::Quarantined {
-                path: path.to_owned(),
-                mark: Box::new(marker),
-            });
+            Ok(None) | Err(identity::Error::Corrupt(..)) => {}
+            // A rebuild must not move the data of another release or role.
+            Err(error) => return Err(error.into()),
         }
-
-        Ok(Self {
+        Err(Error::Quarantined {
             path: path.to_owned(),
-            identity: Identity::claim(path, name, StoreFields::default())?,
-            _lock: lock,
+            mark: Box::new(marker),
         })
+    }
+
+    /// Durably replaces the nonce of a directory that has no IDs yet.
+    pub(crate) fn set_nonce(&mut self, nonce: u64) -> Result<(), Error> {
+        self.identity.directory = nonce;
+        self.identity = self.identity.clone().write(&self.path)?;
+        Ok(())
+    }
+
+    /// Checks that a binary with `versions` may use the store directory `dir`. Changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the binary is too old or too new, or on an I/O error.
+    pub fn check_version(dir: &Path, versions: SupportedVersions) -> Result<(), identity::Error> {
+        identity::check_version::<StoreFields>(dir, versions)
     }
 
     /// Locks an existing store directory for inspection. Accepts any store name, and copies.
@@ -138,7 +162,7 @@ impl DataDir {
     pub fn reopen(path: &Path) -> Result<Self, identity::Error> {
         let read = || Identity::read(path)?.ok_or(identity::Error::NoIdentity(path.to_owned()));
         // Check first, so that no lock file is created in an unrelated directory.
-        identity::check_version(path, SupportedVersions::BINARY)?;
+        Self::check_version(path, SupportedVersions::BINARY)?;
         read()?;
         let lock = lock(path, SupportedVersions::BINARY)?;
         Ok(Self {
@@ -283,6 +307,10 @@ impl DataDir {
     }
 }
 
+fn lock(dir: &Path, versions: SupportedVersions) -> Result<File, identity::Error> {
+    identity::lock::<StoreFields>(dir, versions)
+}
+
 /// Returns the cluster of the store in `dir`, or `None` if no store is known to have registered.
 pub fn cluster_of(dir: &Path) -> Option<ClusterId> {
     Identity::<StoreFields>::read(dir).ok()??.fields.cluster
@@ -335,13 +363,13 @@ mod tests {
 
         // The first poll starts a write, which fails, and the second future then stops the task.
         let obstacle = root.path().join("IDENTITY.new");
-        fs::create_dir(&obstacle).unwrap();
+        std::os::unix::fs::symlink(&obstacle, &obstacle).unwrap();
         let stop = CancellationToken::new();
         let syncing = dir.sync_versions(versions.clone(), stop.clone());
         futures::join!(syncing, async { stop.cancel() });
         assert_eq!(versions.state(), Some(VERSION));
 
-        fs::remove_dir(&obstacle).unwrap();
+        fs::remove_file(&obstacle).unwrap();
         let stop = CancellationToken::new();
         let syncing = dir.sync_versions(versions.clone(), stop.clone());
         futures::join!(syncing, async { stop.cancel() });
@@ -421,32 +449,30 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_identity_is_rejected() {
+    fn corrupt_identity_leads_to_quarantine() {
         let dir = tempfile::tempdir().unwrap();
-        let nonce = DataDir::acquire(dir.path(), "store-1", BINARY)
-            .unwrap()
-            .nonce();
-        let written = fs::read_to_string(dir.path().join(IDENTITY_FILE)).unwrap();
-        fs::write(dir.path().join(IDENTITY_FILE), "{").unwrap();
-        let error = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap_err();
-        assert!(error.to_string().contains("restore the file"), "{error}");
-        fs::write(dir.path().join(IDENTITY_FILE), &written).unwrap();
-        DataDir::acquire(dir.path(), "store-1", BINARY).unwrap();
+        let path = dir.path().join(IDENTITY_FILE);
+        let mut first = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap();
+        first.record_registration(CLUSTER, STORE, VERSION).unwrap();
+        let nonce = first.nonce();
+        drop(first);
+        let written = fs::read(&path).unwrap();
 
-        for (offset, byte) in written.bytes().enumerate() {
-            let mut flipped = written.clone().into_bytes();
-            flipped[offset] = byte ^ 1 << (offset % 7);
-            fs::write(dir.path().join(IDENTITY_FILE), &flipped).unwrap();
-            let acquired = DataDir::acquire(dir.path(), "store-1", BINARY);
-            // A bit flip in whitespace may leave the meaning unchanged.
-            let is_same = acquired.as_ref().is_ok_and(|dir| dir.nonce() == nonce);
-            assert!(is_same || acquired.is_err(), "byte {offset}: {acquired:?}");
-            drop(acquired);
-            fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
+        for (offset, byte) in written.iter().enumerate() {
+            let mut flipped = written.clone();
+            flipped[offset] = byte ^ 1 << (offset % 3);
+            fs::write(&path, &flipped).unwrap();
+            match DataDir::acquire(dir.path(), "store-1", BINARY) {
+                // A bit flip in whitespace may leave the meaning unchanged.
+                Ok(dir) => assert_eq!(dir.nonce(), nonce),
+                // The inode has no checksum.
+                Err(Error::Directory(identity::Error::Copied(_))) => {}
+                Err(error) => {
+                    assert!(error.is_corruption(), "byte {offset}: {error}");
+                    fs::remove_file(dir.path().join(identity::QUARANTINE_FILE)).unwrap();
+                }
+            }
         }
-        fs::write(dir.path().join(IDENTITY_FILE), "{\"format\": 1").unwrap();
-        let error = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap_err();
-        assert!(error.is_corruption() && error.marker().is_none(), "{error}");
     }
 
     #[test]
@@ -511,13 +537,13 @@ mod tests {
         first.record_registration(CLUSTER, STORE, VERSION).unwrap();
         drop(first);
         // Any I/O error will do, such as running out of file descriptors.
-        fs::create_dir(dir.path().join("QUARANTINE")).unwrap();
+        std::os::unix::fs::symlink("QUARANTINE", dir.path().join("QUARANTINE")).unwrap();
         let error = DataDir::acquire(dir.path(), "store-1", BINARY).unwrap_err();
         assert!(
             matches!(error, Error::Directory(identity::Error::Io(..))),
             "{error}"
         );
-        fs::remove_dir(dir.path().join("QUARANTINE")).unwrap();
+        fs::remove_file(dir.path().join("QUARANTINE")).unwrap();
         assert!(DataDir::acquire(dir.path(), "store-1", BINARY).is_ok());
     }
 

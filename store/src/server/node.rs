@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use holdfast_common::env::{blocking, clock};
+use holdfast_common::env::{blocking, clock, data_dir};
 use holdfast_common::process::Process;
 use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::sequencer::{Request, skip_revisions};
@@ -469,12 +469,18 @@ async fn open_storage(
         engine_options.memtable_bytes = engine_options.memtable_bytes.min(max_memtable_bytes);
         log_options.memtable_bytes = log_options.memtable_bytes.min(max_memtable_bytes);
 
+        let is_data_new = data_dir::is_missing_or_empty(&dir.join("data"));
         let (engine, log) = blocking::join(
             || Engine::open(&dir.join("data"), engine_options),
             || LogEngine::open(&dir.join("raft"), log_options),
         );
         let log = log?;
         let engine = engine?;
+        if is_data_new && !log.groups()?.is_empty() {
+            return Err(
+                wal::OpenError::corrupt(&dir.join("data"), "the database is missing").into(),
+            );
+        }
 
         let reserve = match reserve {
             0 => default_reserve,

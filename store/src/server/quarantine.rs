@@ -108,6 +108,7 @@ pub(crate) fn write_marker(dir: &Path, marker: &QuarantineMarker) -> io::Result<
 pub(crate) fn read_marker(dir: &Path) -> io::Result<Option<QuarantineMarker>> {
     let text = match fs::read(dir.join(QUARANTINE_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) if data_dir::is_damage(&error) => Vec::new(),
         read => read?,
     };
     let unreadable = |error: serde_json::Error| {

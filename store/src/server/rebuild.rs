@@ -74,27 +74,28 @@ pub(crate) async fn acquire_data_dir(
     }
 
     let placement = placement_client(config, tls, &marker);
-    // Without the store ID, the placement driver cannot check that the cluster can do without this
-    // data.
-    if !(config.rebuild_corrupt || marker.rolled_back) || marker.store.is_none() {
+    if !(config.rebuild_corrupt || marker.rolled_back) {
         notify_corruption(&placement, &marker).await;
         return Err(error.into());
     }
 
     // The data may be the last copy of a range, so it stays in place until the placement driver has
     // given up the store.
+    let nonce = clock::random_id();
     tokio::select! {
         biased;
         () = shutdown.cancelled() => return Ok(None),
         error = placement.versions().refused() => return Err(error.into()),
-        result = retire_store(config, &placement, &marker) => result?,
+        result = retire_store(config, &placement, &marker, nonce) => result?,
     }
     let quarantine_dir = DataDir::move_to_quarantine(&config.data_dir, &marker, config.versions)?;
     tracing::warn!(
         quarantine_dir = %quarantine_dir.display(), reason = marker.reason,
         "moved quarantined data aside; joining as a new store"
     );
-    Ok(Some(acquire()?))
+    let mut dir = acquire()?;
+    dir.set_nonce(nonce)?;
+    Ok(Some(dir))
 }
 
 fn placement_client(
@@ -129,12 +130,21 @@ pub(crate) async fn notify_corruption(placement: &PlacementClient, marker: &Quar
     }
 }
 
-/// Asks the placement driver to give up this store, retrying until its leader agrees.
+/// Asks the placement driver to give up this store, retrying until its leader agrees. `nonce` is
+/// that of the directory that replaces it.
 async fn retire_store(
     config: &Config,
     placement: &PlacementClient,
     marker: &QuarantineMarker,
+    nonce: u64,
 ) -> Result<(), Error> {
+    if marker.store.is_none() {
+        // Only the name is known. A new store with that name replaces the old one, under the same
+        // conditions as below.
+        let registration = config.register_request(None, nonce);
+        let registered = crate::placement::client::register(placement, &registration).await;
+        return registered.map(drop).map_err(Error::Rejected);
+    }
     if marker.rolled_back {
         // The disk may be a clone of a running store, which must not be retired. Registration waits
         // while that store sends heartbeats. Ignore a rejection here: the call below gets it too

@@ -18,6 +18,7 @@ mod consistent_export;
 mod console_stats;
 mod corruption;
 mod credential_rotation;
+mod damaged_files;
 mod diagnostics;
 mod disk_rollback;
 mod du;

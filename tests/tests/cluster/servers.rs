@@ -20,10 +20,10 @@ use crate::startup_checks::run_expecting_failure;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Numbered hosts, each with its own loopback address and data directory.
-struct Hosts(Site);
+pub(crate) struct Hosts(Site);
 
 impl Hosts {
-    async fn new() -> anyhow::Result<Self> {
+    pub(crate) async fn new() -> anyhow::Result<Self> {
         Ok(Self(Site::reserve(Load::Light).await?))
     }
 
@@ -31,7 +31,7 @@ impl Hosts {
         format!("http://{}", role.http_address(&self.0.host(host)))
     }
 
-    fn dir(&self, host: usize) -> PathBuf {
+    pub(crate) fn dir(&self, host: usize) -> PathBuf {
         self.0.dir().join(host.to_string())
     }
 
@@ -39,7 +39,7 @@ impl Hosts {
         self.0.dir().join(format!("logs/{host}.log"))
     }
 
-    fn command(&self, host: usize, name: &str, join: &[usize]) -> Command {
+    pub(crate) fn command(&self, host: usize, name: &str, join: &[usize]) -> Command {
         let mut member = Member::new(MemberRole::Server, name, self.0.host(host), self.0.dir());
         member.data_dir = self.dir(host);
         member.flag("--die-with-parent");
@@ -52,7 +52,12 @@ impl Hosts {
     }
 
     /// Starts a server and waits until it is ready.
-    async fn start(&self, host: usize, name: &str, join: &[usize]) -> anyhow::Result<Process> {
+    pub(crate) async fn start(
+        &self,
+        host: usize,
+        name: &str,
+        join: &[usize],
+    ) -> anyhow::Result<Process> {
         let process = self.spawn(host, name, join)?;
         let client = self.client(host);
         let is_ready = async || {
@@ -77,7 +82,13 @@ impl Hosts {
     }
 
     /// Runs a client command against these hosts, and checks its exit code and output.
-    fn cli(&self, hosts: &[usize], line: &str, code: i32, text: &str) -> anyhow::Result<()> {
+    pub(crate) fn cli(
+        &self,
+        hosts: &[usize],
+        line: &str,
+        code: i32,
+        text: &str,
+    ) -> anyhow::Result<()> {
         let urls = |role| Vec::from_iter(hosts.iter().map(|it| self.url(*it, role)));
         let output = Command::new(PROGRAM)
             .args(line.split(' '))
@@ -99,7 +110,7 @@ impl Hosts {
         self.admin(host).wait_until(text, MINUTE, is_logged).await
     }
 
-    fn client(&self, host: usize) -> Client {
+    pub(crate) fn client(&self, host: usize) -> Client {
         Client::new(self.url(host, MemberRole::Router))
     }
 
