@@ -47,12 +47,12 @@ declare_metrics! {
         /// The `replication_factor` setting. Reported by the leader.
         replication_factor: Gauge = "holdfast_placement_replication_factor",
 
-        /// Number of ranges by health: healthy, over- or under-replicated, with a replica on a down
-        /// store, or leaderless. Each range counts in its worst state. Reported by the leader.
+        /// Number of ranges by the state that the range list shows. Each range counts in its worst
+        /// state. Reported by the leader.
         ranges: Gauge[health: RangeHealth] = "holdfast_placement_ranges",
 
-        /// Number of the sequencer's voters that are not down, and the number that the schedulers
-        /// aim for. Reported by the leader.
+        /// Number of the sequencer's voters that have not failed, and the number that the
+        /// schedulers aim for. Reported by the leader.
         sequencer_voters: Gauge[kind: VoterCount] = "holdfast_placement_sequencer_voters",
 
         /// 1 for the store that leads the sequencer. Reported by the leader.

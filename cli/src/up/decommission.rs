@@ -100,7 +100,7 @@ async fn request_decommission(
 fn parse_status(result: Result<StoreState, Error>) -> DecommissionStatus {
     match result {
         Ok(StoreState::Removed) => DecommissionStatus::Removed,
-        Ok(StoreState::Up | StoreState::Suspect | StoreState::Draining) => {
+        Ok(StoreState::Up | StoreState::Unknown | StoreState::Suspect | StoreState::Draining) => {
             DecommissionStatus::Rejected(
                 "decommissioning was cancelled: the store was returned to service".to_owned(),
             )

@@ -41,7 +41,7 @@ pub struct Cluster {
     pub stores: BTreeMap<StoreState, usize>,
     /// Number of user ranges in each state that occurs.
     pub ranges: BTreeMap<RangeHealth, usize>,
-    /// Number of user ranges with too few live voters.
+    /// Number of user ranges that are known to have too few live voters.
     pub under_replicated_ranges: usize,
     /// Number of key spans for which no range is known.
     pub unknown_spans: usize,
@@ -123,7 +123,7 @@ pub struct Router {
 pub struct Sequencer {
     /// The range ID.
     pub range_id: u64,
-    /// The store of its leader, if known.
+    /// The store of its leader, if that store responds and the range has a quorum.
     pub leader_store: Option<u64>,
     /// Its replicas.
     pub replicas: Vec<SequencerReplica>,
@@ -237,6 +237,55 @@ pub struct Probe {
 pub struct Readiness {
     /// The processes that the responding member knows. Without a leader, the list may be outdated.
     pub processes: Vec<ProcessReadiness>,
+    /// The problems that follow from `processes`, most severe first. Unless one is critical, the
+    /// health of a cluster without a placement leader is unknown.
+    #[serde(default)]
+    pub problems: Vec<HealthProblem>,
+}
+
+impl Readiness {
+    /// Maximum number of processes named in one reason. The rest are only counted.
+    const MAX_LISTED: usize = 8;
+
+    /// Derives the problems from the readiness of the processes.
+    pub fn new(processes: Vec<ProcessReadiness>) -> Self {
+        let mut problems = Vec::new();
+
+        // A router that does not respond may still serve its clients.
+        let routers = processes.iter().filter(|process| process.is_router());
+        if routers.filter_map(|router| router.ready).max() == Some(false) {
+            problems.push(HealthProblem {
+                check: "no_router".to_owned(),
+                severity: HealthStatus::Critical,
+                reason: "requests fail on every router that responds".to_owned(),
+            });
+        }
+
+        let unreachable = processes.iter().filter(|process| process.ready.is_none());
+        let mut names = Vec::from_iter(unreachable.map(|it| format!("{} {}", it.role, it.name)));
+        let count = names.len();
+        if count > Self::MAX_LISTED {
+            names.truncate(Self::MAX_LISTED);
+            names.push(format!("and {} more", count - Self::MAX_LISTED));
+        }
+        if count > 0 {
+            let them = if count == 1 { "it" } else { "them" };
+            problems.push(HealthProblem {
+                check: "process_unreachable".to_owned(),
+                severity: HealthStatus::Degraded,
+                reason: format!(
+                    "cannot reach {}: start {them} or repair the network, and do not restart the \
+                     others. If a majority is permanently lost, see \
+                     docs/operations/unsafe-recovery.md",
+                    names.join(", ")
+                ),
+            });
+        }
+        Self {
+            processes,
+            problems,
+        }
+    }
 }
 
 /// The result of requesting one process's `/ready`.
@@ -253,11 +302,19 @@ pub struct ProcessReadiness {
     pub reason: Option<String>,
 }
 
+impl ProcessReadiness {
+    /// Returns true if the process serves clients.
+    pub fn is_router(&self) -> bool {
+        matches!(&*self.role, "router" | "server")
+    }
+}
+
 named_enums! {
     /// Overall health, in increasing severity.
     #[derive(Default)]
     pub enum HealthStatus {
-        /// There is no problem.
+        /// There is no problem. Any one server may be stopped, or any one of three or more zones,
+        /// unless the cluster is configured without that redundancy.
         #[default]
         Ok = "ok",
         /// No data is known to be unavailable, but there is a problem.

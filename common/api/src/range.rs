@@ -18,7 +18,7 @@ pub struct Range {
     pub epoch: Epoch,
     /// Its replicas.
     pub replicas: Vec<Replica>,
-    /// The store of its leader, if known.
+    /// The store of its leader, if that store responds and the range has a quorum.
     pub leader_store: Option<u64>,
     /// Approximate size.
     pub size_bytes: u64,
@@ -162,17 +162,26 @@ pub struct ReplicaCheck {
 named_enums! {
     /// The health of a range.
     pub enum RangeHealth {
-        /// The range has a leader and the right number of live voters.
+        /// The range has a leader and the right number of voters, and all of them keep up.
         Ok = "ok",
         /// The range has too many voters.
         OverReplicated = "over",
         /// The range has too few voters.
         UnderReplicated = "under",
-        /// The range has enough voters, but one is on a down store or has been unreachable from the
-        /// leader for `store_down_after_ms`.
+        /// The range has enough voters, but one is on a store that does not respond, or has been
+        /// unreachable from the leader for `store_suspect_after_ms`.
         DownReplica = "down_replica",
-        /// The range has no known leader, or no quorum.
+        /// The range has no leader, or no quorum.
         NoLeader = "no_leader",
+        /// A voter is behind its leader, or its disk is full. Shown as `down_replica` before
+        /// cluster version 0.5.
+        LaggingReplica = "lagging_replica",
+        /// Half or more of the voters are in one zone, although the range may use three or more.
+        /// Shown as `under` before cluster version 0.5.
+        ZoneMajority = "zone_majority",
+        /// The range or the placement driver is changing its leader, and reports are outstanding.
+        /// Shown as `no_leader` before cluster version 0.5.
+        Unknown = "unknown",
     }
 
     /// The Raft role of a replica.

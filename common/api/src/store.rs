@@ -140,7 +140,8 @@ named_enums! {
     pub enum StoreState {
         /// Sends heartbeats.
         Up = "up",
-        /// Sent no heartbeat for `store_suspect_after_ms`.
+        /// Has stopped, sent no heartbeat for `store_suspect_after_ms`, or missed two heartbeats
+        /// while a router cannot reach it.
         Suspect = "suspect",
         /// Sent no heartbeat for `store_down_after_ms`.
         Down = "down",
@@ -152,6 +153,9 @@ named_enums! {
         Lost = "lost",
         /// Is no longer part of the cluster.
         Removed = "removed",
+        /// Has not sent a heartbeat to the new placement leader yet. Shown as `suspect` before
+        /// cluster version 0.5.
+        Unknown = "unknown",
     }
 
     /// The state of a manual compaction.

@@ -4,8 +4,8 @@ use holdfast_api::cluster::{Sequencer, SequencerReplica};
 use holdfast_api::operator::{
     DecisionVerdict, LogPosition, Progress, Step, StepDetail, StepState, StoreScore,
 };
-use holdfast_api::range::{Epoch, HotKey, LoadSplit, Range, Replica, ReplicaRole};
-use holdfast_api::store::{Capacity, DrainProgress, Store, Utilization};
+use holdfast_api::range::{Epoch, HotKey, LoadSplit, Range, RangeHealth, Replica, ReplicaRole};
+use holdfast_api::store::{Capacity, DrainProgress, Store, StoreState, Utilization};
 use holdfast_api::{auth, key, operator as api};
 use holdfast_common::proto::access::{AccessRules, KeyRange, ROOT};
 use holdfast_common::proto::recovery::LogEnd;
@@ -13,18 +13,42 @@ use holdfast_common::security::acl::Rights;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range as descriptor;
 use holdfast_common::types::range::{Descriptor, Role};
+use holdfast_common::types::version::ClusterVersion;
 
-use crate::cluster::view::{ClusterView, StoreHealth, store_state};
+use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::coordinator::leader_state::SchedulingState;
 use crate::fsm::state::StoreRecord;
 use crate::operator::{Operator, OperatorKind, OperatorStatus, OperatorStep, split_key};
 use crate::schedule::decision::{Decision, DecisionOutcome};
 use crate::schedule::precheck::plan_evacuation;
 
+/// Returns a range's state, or the nearest one that the clients of cluster version 0.4 can parse.
+pub(super) fn range_health(health: RangeHealth, view: &ClusterView<'_>) -> RangeHealth {
+    match health {
+        _ if view.state.version.active >= ClusterVersion::V0_5 => health,
+        RangeHealth::LaggingReplica => RangeHealth::DownReplica,
+        RangeHealth::ZoneMajority => RangeHealth::UnderReplicated,
+        RangeHealth::Unknown => RangeHealth::NoLeader,
+        _ => health,
+    }
+}
+
+/// Like [`range_health`], for a store.
+pub(super) fn store_state(store: &StoreRecord, view: &ClusterView<'_>) -> StoreState {
+    match view.store_state(store) {
+        StoreState::Unknown if view.state.version.active < ClusterVersion::V0_5 => {
+            StoreState::Suspect
+        }
+        state => state,
+    }
+}
+
 /// Renders a range with its latest reported statistics.
 pub(super) fn range(range: &Descriptor, view: &ClusterView<'_>) -> Range {
+    let status = view.range_status(range);
     let replicas = range.replicas.iter().map(|replica| {
-        let progress = view.progress(range.id, replica.id);
+        // The last report of a former leader says nothing about the present.
+        let progress = status.leader.and(view.progress(range.id, replica.id));
         Replica {
             id: replica.id.0,
             store_id: replica.store.0,
@@ -45,7 +69,7 @@ pub(super) fn range(range: &Descriptor, view: &ClusterView<'_>) -> Range {
         span: span(&view.state.map.effective_span(range)),
         epoch: epoch(range.epoch),
         replicas: replicas.collect(),
-        leader_store: view.leader(range.id).map(|leader| leader.store.0),
+        leader_store: status.leader.map(|store| store.0),
         size_bytes: stats.map_or(0, |stats| stats.size_bytes),
         keys: stats.map_or(0, |stats| stats.keys),
         reads_per_second: load.reads,
@@ -63,7 +87,7 @@ pub(super) fn range(range: &Descriptor, view: &ClusterView<'_>) -> Range {
             left_percent: split.left_percent,
             right_percent: split.right_percent,
         }),
-        state: view.range_health(range),
+        state: range_health(status.health, view),
         rule: view.rule(range).map(|rule| rule.name.clone()),
         operator_id: operator.map(|operator| operator.id.0),
     }
@@ -76,13 +100,14 @@ pub(super) fn sequencer(range: &Descriptor, view: &ClusterView<'_>) -> Sequencer
         store_id: replica.store.0,
         role: replica_role(replica.role),
     });
+    let status = view.range_status(range);
     Sequencer {
         range_id: range.id.0,
-        leader_store: view.leader(range.id).map(|leader| leader.store.0),
+        leader_store: status.leader.map(|store| store.0),
         replicas: replicas.collect(),
         voters: range.voters().count(),
         target_voters: view.target_voters(range),
-        state: view.range_health(range),
+        state: range_health(status.health, view),
     }
 }
 
@@ -138,7 +163,6 @@ pub(super) fn span(span: &Span) -> key::Span {
 /// Renders a store with its leader count and drain progress.
 pub(super) fn store(
     store: &StoreRecord,
-    leaders: usize,
     scheduling: &SchedulingState,
     view: &ClusterView<'_>,
 ) -> Store {
@@ -155,7 +179,7 @@ pub(super) fn store(
     Store {
         id: store.id.0,
         name: store.name.clone(),
-        state: store_state(store.intent, view.store_health(store.id)),
+        state: store_state(store, view),
         labels: store.labels.clone(),
         rpc: store.rpc_address.clone(),
         http: store.http_address.clone(),
@@ -174,9 +198,10 @@ pub(super) fn store(
             StoreHealth::Up => user_replicas.count(),
             _ => view.replica_count(store.id),
         },
-        leaders,
+        leaders: view.range_totals().leaders_on(store.id),
         sequencer_replica: system.is_some_and(|range| range.replica_on(store.id).is_some()),
-        sequencer_leader: view.sequencer_store() == Some(store.id),
+        sequencer_leader: system.and_then(|range| view.range_status(range).leader)
+            == Some(store.id),
         operators: view.move_count(store.id),
         last_heartbeat_age_ms: report.map(|_| view.heartbeat_age(store.id)),
         incarnation: report.map(|report| report.incarnation.to_string()),
@@ -281,5 +306,28 @@ pub(super) fn decision(decision: &Decision) -> api::Decision {
         verdict,
         operator_id,
         reason: reason.cloned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::mock_cluster::MockCluster;
+
+    #[test]
+    fn new_states_need_cluster_version_0_5() {
+        let mut cluster = MockCluster::with_sequencer(&["a"]);
+        cluster.state.settings.replication_factor = 1;
+        let reports = Default::default();
+        for (version, expected) in [
+            (ClusterVersion::V0_4, ("suspect", "no_leader")),
+            (ClusterVersion::V0_5, ("unknown", "unknown")),
+        ] {
+            cluster.state.version.active = version;
+            let view = ClusterView::new(&cluster.state, &reports, 0, 0);
+            let store = store_state(view.state.stores.values().next().unwrap(), &view);
+            let range = range(view.state.map.iter().next().unwrap(), &view).state;
+            assert_eq!((store.name(), range.name()), expected);
+        }
     }
 }

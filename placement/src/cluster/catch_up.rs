@@ -8,7 +8,7 @@ use crate::fsm::state::StoreRecord;
 use crate::operator::OperatorKind;
 
 /// Number of log entries by which a follower of a busy range may trail its leader.
-const MAX_LAG: u64 = 128;
+pub(super) const MAX_LAG: u64 = 128;
 
 /// Returns true if no range waits for a store that started `uptime` ago.
 pub(crate) fn has_caught_up(id: StoreId, uptime: Millis, view: &ClusterView<'_>) -> bool {

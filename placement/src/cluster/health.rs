@@ -1,7 +1,8 @@
 //! Summarizes cluster health as a status and a list of problems. Performs no I/O.
 //!
 //! A cluster is `ok` if every key can be read and written, all members of every role are up, every
-//! replica is present and keeping up, and repair is enabled.
+//! replica is present and keeping up, no quorum depends on one zone, and repair is enabled. Any one
+//! server or zone may then be stopped, except as [`redundancy_warnings`] describes.
 //!
 //! A dead server or store is one problem: the checks of replicas, routers and members ignore what
 //! follows from it. A lost quorum is always reported.
@@ -9,13 +10,14 @@
 use std::collections::BTreeMap;
 
 use holdfast_api::cluster::{HealthProblem, HealthStatus};
+use holdfast_api::range::RangeHealth;
 use holdfast_api::store::StoreState;
-use holdfast_common::types::range::Descriptor;
 
 use super::links::Process;
 use super::routers::RouterState;
 use super::rule_status;
-use super::view::{ClusterView, StoreHealth, store_state};
+use super::view::{ClusterView, StoreHealth};
+use super::zones::{self, FAULT_TOLERANT_COUNT};
 use crate::fsm::state::StoreRecord;
 
 /// Maximum number of processes named in one reason. The rest are only counted.
@@ -44,6 +46,7 @@ const DEGRADED: &[(&str, Check)] = &[
     ("unknown_spans", unknown_spans),
     ("under_replicated", under_replicated),
     ("sequencer_under_replicated", sequencer_under_replicated),
+    ("zone_majority", zone_majority),
     ("rule_violated", rule_violated),
     ("replicas_lagging", replicas_lagging),
     ("disk_full", disk_full),
@@ -54,13 +57,22 @@ const DEGRADED: &[(&str, Check)] = &[
     ("repair_disabled", repair_disabled),
 ];
 
-/// Name of the check of the placement members, whose Raft state is not part of the view.
+/// Names of the checks of the placement group, whose Raft state is not part of the view.
 const MEMBER_CHECK: &str = "placement_member_not_up";
+const MEMBER_ZONE_CHECK: &str = "placement_zone_majority";
 
 /// Returns the names of all checks.
 pub(crate) fn check_names() -> impl Iterator<Item = &'static str> {
-    let checks = CRITICAL.iter().chain(DEGRADED);
-    checks.map(|(name, _)| *name).chain([MEMBER_CHECK])
+    let checks = CRITICAL.iter().chain(DEGRADED).map(|(name, _)| *name);
+    checks.chain([MEMBER_CHECK, MEMBER_ZONE_CHECK])
+}
+
+/// The state of the placement driver's Raft group.
+#[derive(Default)]
+pub(crate) struct GroupStatus {
+    /// The names of the voters. A joint configuration has two sets.
+    pub(crate) voters: Vec<Vec<String>>,
+    pub(crate) problems: Vec<MemberProblem>,
 }
 
 /// A problem of the placement group.
@@ -77,8 +89,10 @@ pub(crate) struct ClusterHealth {
 }
 
 impl ClusterHealth {
-    /// Evaluates the leader's view of the cluster and the problems of the placement members.
-    pub(crate) fn evaluate(view: &ClusterView<'_>, mut members: Vec<MemberProblem>) -> Self {
+    /// Evaluates the leader's view of the cluster and the state of the placement group.
+    pub(crate) fn evaluate(view: &ClusterView<'_>, group: GroupStatus) -> Self {
+        let member_zones = placement_zone_majority(&group.voters, view);
+        let mut members = group.problems;
         members.retain(|it| !it.name.iter().any(|name| is_server_affected(name, view)));
         let members = join_truncated(members.into_iter().map(|it| it.reason));
         let run = |severity| move |(name, check): &(_, Check)| (*name, severity, check(view));
@@ -86,6 +100,7 @@ impl ClusterHealth {
         let problems = critical
             .chain(DEGRADED.iter().map(run(HealthStatus::Degraded)))
             .chain([(MEMBER_CHECK, HealthStatus::Degraded, members)])
+            .chain([(MEMBER_ZONE_CHECK, HealthStatus::Degraded, member_zones)])
             .filter_map(|(check, severity, reason)| {
                 Some(HealthProblem {
                     check: check.to_owned(),
@@ -111,6 +126,37 @@ impl ClusterHealth {
     }
 }
 
+/// Describes the settings and rules that give up redundancy on purpose, and so leave health `ok`.
+pub(crate) fn redundancy_warnings(view: &ClusterView<'_>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let factor = view.state.replication_factor();
+    if factor < FAULT_TOLERANT_COUNT {
+        warnings.push(format!(
+            "replication_factor is {factor}, so stopping one store can make data unavailable"
+        ));
+    }
+
+    let rules = view.state.rules.iter();
+    for rule in rules.filter(|rule| rule.affects_placement()) {
+        let name = &rule.name;
+        if rule
+            .replicas
+            .is_some_and(|count| usize::from(count) < FAULT_TOLERANT_COUNT)
+        {
+            warnings.push(format!(
+                "rule {name} has fewer than 3 replicas, so stopping one store can make its keys \
+                 unavailable"
+            ));
+        } else if view.has_enough_zones(None) && !view.has_enough_zones(Some(rule)) {
+            warnings.push(format!(
+                "rule {name} can use fewer than 3 zones, so stopping one zone can make its keys \
+                 unavailable"
+            ));
+        }
+    }
+    warnings
+}
+
 fn no_range_map(view: &ClusterView<'_>) -> Option<String> {
     // A new incarnation that has ranges of its own was bootstrapped on purpose.
     let foreign = view.reports.foreign_stores.active(view.now);
@@ -133,21 +179,13 @@ fn no_range_map(view: &ClusterView<'_>) -> Option<String> {
     Some(reason.to_owned())
 }
 
-fn is_unavailable(range: &Descriptor, knows_leaders: bool, view: &ClusterView<'_>) -> bool {
-    let timeout = view.state.settings.store_suspect_after_ms;
-    (knows_leaders && view.is_unavailable(range))
-        || view.lacks_quorum(range.id, |voter| {
-            view.is_unresponsive(voter.store) || view.unreachable_for(range.id, voter.id) >= timeout
-        })
-}
-
 fn sequencer_unavailable(view: &ClusterView<'_>) -> Option<String> {
     let Some(range) = view.state.map.system() else {
         // `no_range_map` covers a cluster without any range.
         let reason = "no store has reported the sequencer, which all writes need";
         return (!view.state.map.is_empty()).then(|| reason.to_owned());
     };
-    is_unavailable(range, view.has_all_reports(), view).then(|| {
+    (view.range_status(range).health == RangeHealth::NoLeader).then(|| {
         format!(
             "all writes fail: the sequencer (range {}) has no leader or no quorum",
             range.id
@@ -159,18 +197,12 @@ fn sequencer_under_replicated(view: &ClusterView<'_>) -> Option<String> {
     let range = view.state.map.system()?;
     // `no_redundancy` covers a shortage of stores.
     let required = view.required_voters(range).min(view.target_voters(range));
-    let live = view.live_voters(range);
-    (accounted_voters(range, view) < required)
-        .then(|| format!("the sequencer has {live} of {required} required voters"))
+    let voters = range.staying_voters().count();
+    (voters < required).then(|| format!("the sequencer has {voters} of {required} required voters"))
 }
 
 fn ranges_unavailable(view: &ClusterView<'_>) -> Option<String> {
-    // A new placement leader does not know the range leaders until all stores have reported.
-    let knows_leaders = view.has_all_reports();
-    let ranges = view.state.map.iter();
-    let count = ranges
-        .filter(|range| is_unavailable(range, knows_leaders, view))
-        .count();
+    let count = view.range_totals().count(RangeHealth::NoLeader);
     (count > 0).then(|| format!("unavailable ranges (no leader or no quorum): {count}"))
 }
 
@@ -194,11 +226,43 @@ fn no_router(view: &ClusterView<'_>) -> Option<String> {
 }
 
 fn not_settled(view: &ClusterView<'_>) -> Option<String> {
-    let reason = "the placement leader has not received full heartbeats from all stores yet";
-    let mut stores = view.state.live_stores();
-    stores
-        .any(|store| view.awaits_report(store.id) && !is_absent(store, view))
-        .then(|| reason.to_owned())
+    let awaited = view.state.live_stores().filter(|it| view.is_awaited(it.id));
+    if let Some(stores) = join_truncated(awaited.map(store_label)) {
+        return Some(format!(
+            "not known yet: the placement leader is waiting for a full heartbeat from {stores}"
+        ));
+    }
+    let count = view.range_totals().unconfirmed;
+    (count > 0).then(|| {
+        format!("ranges whose replicas the new placement leader has not seen catch up yet: {count}")
+    })
+}
+
+fn zone_majority(view: &ClusterView<'_>) -> Option<String> {
+    let system = view.state.map.system();
+    let sequencer = system.and_then(|range| view.range_status(range).majority_zone);
+    let sequencer = sequencer.map(|zone| format!("the sequencer in zone {zone}"));
+    let ranges = view.range_totals().by_majority_zone.iter();
+    let ranges = ranges.map(|(zone, count)| match count {
+        1 => format!("1 range in zone {zone}"),
+        _ => format!("{count} ranges in zone {zone}"),
+    });
+    let groups = join_truncated(sequencer.into_iter().chain(ranges))?;
+    Some(format!(
+        "stopping a zone would cost a quorum ({groups}): wait until replicas have moved, or add \
+         stores in other zones if none move"
+    ))
+}
+
+fn placement_zone_majority(voters: &[Vec<String>], view: &ClusterView<'_>) -> Option<String> {
+    // Only stores have labels, so the zone of a separate member is unknown.
+    let zone = |name: &String| view.state.store_named(name)?.zone();
+    let mut sets = voters.iter().filter(|_| view.has_enough_zones(None));
+    let zone = sets.find_map(|names| zones::find_majority(names.iter().map(zone)))?;
+    Some(format!(
+        "stopping zone {zone} would cost the placement driver its quorum: add servers in other \
+         zones if this lasts"
+    ))
 }
 
 fn unknown_spans(view: &ClusterView<'_>) -> Option<String> {
@@ -220,22 +284,9 @@ fn rule_violated(view: &ClusterView<'_>) -> Option<String> {
 }
 
 fn replicas_lagging(view: &ClusterView<'_>) -> Option<String> {
-    let mut counts = BTreeMap::new();
-    // Other checks cover ranges without a leader and stores that are not up.
-    let led = view
-        .state
-        .map
-        .iter_with_system()
-        .filter(|range| view.leader(range.id).is_some());
-    for voter in led.flat_map(Descriptor::voters) {
-        if view.reports.lag.is_lagging(voter.id)
-            && view.store_health(voter.store) == StoreHealth::Up
-        {
-            *counts.entry(voter.store).or_insert(0_usize) += 1;
-        }
-    }
+    let counts = &view.range_totals().lagging;
     let stores = join_truncated(view.state.live_stores().filter_map(|store| {
-        let count = counts.get(&store.id).filter(|_| !is_absent(store, view))?;
+        let count = counts.get(&store.id)?;
         Some(format!("{count} on {}", store_label(store)))
     }))?;
     Some(format!(
@@ -261,7 +312,7 @@ fn disk_slow(view: &ClusterView<'_>) -> Option<String> {
 fn duplicate_address(view: &ClusterView<'_>) -> Option<String> {
     // The address of a stopped store may be reused.
     let stores = view.state.live_stores();
-    let running = stores.filter(|it| view.reports.store(it.id).is_some() && !is_late(it, view));
+    let running = stores.filter(|it| view.reports.store(it.id).is_some() && !view.is_late(it.id));
     let mut names = BTreeMap::new();
     let pairs = join_truncated(running.filter_map(|store| {
         let name = &store.name;
@@ -284,37 +335,10 @@ fn link_broken(view: &ClusterView<'_>) -> Option<String> {
     Some(format!("traffic is relayed around broken links: {links}"))
 }
 
-/// Returns true if a store is lost or does not respond. Other processes can notice that before the
-/// store is suspect, so two missed heartbeats are enough if there is a second sign.
-fn is_absent(store: &StoreRecord, view: &ClusterView<'_>) -> bool {
-    let misses_store = |(address, state): (&str, RouterState<'_>)| match state {
-        RouterState::Up(heartbeat) => heartbeat.unreachable_stores.contains(&store.id),
-        RouterState::Down => view.state.routers[address].name == store.name,
-        RouterState::NotReady(_) | RouterState::Unknown => false,
-    };
-    view.store_health(store.id) == StoreHealth::Down
-        || view.is_unresponsive(store.id)
-        || (is_late(store, view)
-            && (view.reports.store(store.id).is_none() || view.routers().any(misses_store)))
-}
-
-fn is_late(store: &StoreRecord, view: &ClusterView<'_>) -> bool {
-    view.heartbeat_age(store.id) / 2 >= view.state.settings.heartbeat_interval_ms
-}
-
 /// Returns true if the problems of the member or router `name` follow from those of its server.
 fn is_server_affected(name: &str, view: &ClusterView<'_>) -> bool {
     let mut stores = view.state.present_stores().filter(|it| it.name == name);
-    view.state.is_server(name) && stores.any(|it| is_absent(it, view) || view.awaits_report(it.id))
-}
-
-/// Counts the voters of a range that are live, or whose store is reported as absent.
-fn accounted_voters(range: &Descriptor, view: &ClusterView<'_>) -> usize {
-    let accounted = range.staying_voters().filter(|voter| {
-        let store = view.state.stores.get(&voter.store);
-        !view.is_voter_down(range.id, voter) || store.is_some_and(|it| is_absent(it, view))
-    });
-    accounted.count()
+    view.state.is_server(name) && stores.any(|it| view.is_absent(it.id) || view.is_awaited(it.id))
 }
 
 fn server_not_up(view: &ClusterView<'_>) -> Option<String> {
@@ -333,12 +357,12 @@ fn hosts_not_up(servers: bool, view: &ClusterView<'_>) -> Option<String> {
     // A replacement has a higher ID, so its problem overwrites that of the lost store.
     for store in view.state.present_stores() {
         let is_replaced = || view.state.store_named(&store.name).is_some();
-        let (problem, is_stopped) = match store_state(store.intent, view.store_health(store.id)) {
+        let (problem, is_stopped) = match view.store_state(store) {
             StoreState::Lost if is_replaced() => ("is being rebuilt", false),
             StoreState::Lost => ("has lost its data", true),
             _ if store.is_leaving() => ("is decommissioning", false),
             StoreState::Down => ("is down", true),
-            _ if is_absent(store, view) => ("is not responding", true),
+            _ if view.is_absent(store.id) => ("is not responding", true),
             StoreState::Draining => ("is draining", false),
             _ => continue,
         };
@@ -363,7 +387,7 @@ fn router_not_up(view: &ClusterView<'_>) -> Option<String> {
                 let unreachable = view.state.live_stores().filter(|store| {
                     heartbeat.unreachable_stores.contains(&store.id)
                         && view.store_health(store.id) == StoreHealth::Up
-                        && !is_late(store, view)
+                        && !view.is_late(store.id)
                 });
                 format!(
                     "cannot reach {}",
@@ -415,12 +439,8 @@ fn no_redundancy(view: &ClusterView<'_>) -> Option<String> {
 }
 
 fn under_replicated(view: &ClusterView<'_>) -> Option<String> {
-    // Other checks cover absent stores and a shortage of stores.
-    let ranges = view.state.map.iter();
-    let count = ranges
-        .filter(|range| view.is_under_replicated(range))
-        .filter(|range| accounted_voters(range, view) < view.target_voters(range))
-        .count();
+    // Other checks cover failed voters and a shortage of stores.
+    let count = view.range_totals().missing_voters;
     let configured = view.state.replication_factor();
     let or_rule = if view.state.rules.is_empty() {
         ""
@@ -436,11 +456,10 @@ fn under_replicated(view: &ClusterView<'_>) -> Option<String> {
 /// Returns the stores that are full and reject puts, split into those with range leaders and those
 /// without.
 fn full_stores<'a>(view: &ClusterView<'a>) -> (Vec<&'a StoreRecord>, Vec<&'a StoreRecord>) {
-    let leaders = view.reports.leader_counts();
     let stores = view.state.live_stores();
     stores
         .filter(|store| view.store_health(store.id) != StoreHealth::Down && view.is_full(store.id))
-        .partition(|store| leaders.contains_key(&store.id))
+        .partition(|store| view.range_totals().leaders_on(store.id) > 0)
 }
 
 fn store_label(store: &StoreRecord) -> String {
@@ -469,7 +488,7 @@ mod tests {
     use crate::tests::mock_cluster::{MockCluster, ROUTER};
 
     fn health_of(cluster: &MockCluster) -> (&'static str, Vec<String>) {
-        let summary = ClusterHealth::evaluate(&cluster.view(), Vec::new());
+        let summary = ClusterHealth::evaluate(&cluster.view(), GroupStatus::default());
         (summary.status().name(), summary.reasons())
     }
 
@@ -480,7 +499,7 @@ mod tests {
     }
 
     fn failed_checks(cluster: &MockCluster) -> Vec<String> {
-        let problems = ClusterHealth::evaluate(&cluster.view(), Vec::new()).problems;
+        let problems = ClusterHealth::evaluate(&cluster.view(), GroupStatus::default()).problems;
         problems
             .iter()
             .map(|problem| problem.check.clone())
@@ -549,7 +568,11 @@ mod tests {
                     name: Some(name()),
                     reason: "unreachable".to_owned(),
                 };
-                let reasons = ClusterHealth::evaluate(&view, vec![member]).reasons();
+                let group = GroupStatus {
+                    problems: vec![member],
+                    ..GroupStatus::default()
+                };
+                let reasons = ClusterHealth::evaluate(&view, group).reasons();
                 assert!(
                     reasons.len() == 1 && reasons[0].starts_with("server store-2 is"),
                     "{reasons:?}"
@@ -596,14 +619,22 @@ mod tests {
     }
 
     #[test]
-    fn new_placement_leader_is_degraded_until_reports_are_overdue() {
-        let cluster = after(|_| {});
-        let status_at = |now| {
-            let reports = Default::default();
-            let view = ClusterView::new(&cluster.state, &reports, now, 0);
-            ClusterHealth::evaluate(&view, Vec::new()).status().name()
-        };
-        assert_eq!([1_000, 5_000].map(status_at), ["degraded", "critical"]);
+    fn placement_voters_must_survive_the_loss_of_one_of_three_zones() {
+        for (zones, sets, is_safe) in [
+            (["a", "a", "b", "c"], &[[1, 3, 4]][..], true),
+            (["a", "a", "b", "c"], &[[1, 2, 3]], false),
+            (["a", "a", "b", "c"], &[[1, 2, 3], [1, 3, 4]], false),
+            (["a", "a", "b", "b"], &[[1, 2, 3]], true),
+        ] {
+            let cluster = MockCluster::with_sequencer(&zones);
+            let names = |set: &[u64; 3]| set.map(|id| format!("store-{id}")).to_vec();
+            let group = GroupStatus {
+                voters: sets.iter().map(names).collect(),
+                ..GroupStatus::default()
+            };
+            let reasons = ClusterHealth::evaluate(&cluster.view(), group).reasons();
+            assert_eq!(reasons.is_empty(), is_safe, "{sets:?}: {reasons:?}");
+        }
     }
 
     #[test]
@@ -651,6 +682,7 @@ mod tests {
             ("ok", Vec::new()),
             "one replica is now the target"
         );
+        assert_eq!(redundancy_warnings(&cluster.view()).len(), 1);
     }
 
     #[test]

@@ -68,6 +68,12 @@ impl LagTracker {
     }
 }
 
+/// Returns true while this placement leader is too new to have noticed every lagging voter. The
+/// first reports can take one timeout to arrive, and the voter then has another to catch up.
+pub(super) fn is_warming_up(view: &ClusterView<'_>) -> bool {
+    view.now.saturating_sub(view.leader_since) / 2 < timeout(view)
+}
+
 fn timeout(view: &ClusterView<'_>) -> Millis {
     view.state
         .settings

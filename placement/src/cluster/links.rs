@@ -107,8 +107,9 @@ mod tests {
     fn health_names_a_link_and_leaders_avoid_a_store_for_longer() {
         let mut cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
         let [one, two, three] = [1, 2, 3].map(|id| Process::Store(StoreId(id)));
-        let reasons =
-            |cluster: &MockCluster| ClusterHealth::evaluate(&cluster.view(), Vec::new()).reasons();
+        let reasons = |cluster: &MockCluster| {
+            ClusterHealth::evaluate(&cluster.view(), Default::default()).reasons()
+        };
 
         cluster.reports.links.record(two, one.clone(), cluster.now);
         assert!(reasons(&cluster)[0].ends_with("store store-2 cannot reach store store-1"));

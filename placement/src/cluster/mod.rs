@@ -12,6 +12,8 @@ pub mod reports;
 pub(crate) mod routers;
 pub(crate) mod rule_status;
 mod sequencer;
+pub(crate) mod status;
 pub(crate) mod unknown_stores;
 pub(crate) mod upgrade;
 pub mod view;
+pub(crate) mod zones;

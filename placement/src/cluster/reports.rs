@@ -29,7 +29,7 @@ const MAX_STALE_BOUNDS: usize = 256;
 
 /// Time within which a new leader is normally reported after a leader transfer, or after the split
 /// that created its range.
-const LEADERLESS_GRACE_MS: Millis = 2_000;
+pub(super) const LEADERLESS_GRACE_MS: Millis = 2_000;
 
 /// The latest report of every store, and the state derived from the reports.
 #[derive(Debug, Default)]

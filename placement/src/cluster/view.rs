@@ -7,8 +7,6 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
 
-use holdfast_api::range::RangeHealth;
-use holdfast_api::store::StoreState;
 use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
 use holdfast_common::proto::placement::{Capacity, PeerProgress};
 use holdfast_common::proto::store_status::{Fitness, StoreStatus};
@@ -18,6 +16,8 @@ use holdfast_common::types::range::{Descriptor, Replica};
 use super::links::Process;
 use super::reports::{RangeLeader, StoreReports};
 use super::sequencer;
+use super::status::{RangeTotals, StoreCondition};
+use super::zones::UsableZones;
 use crate::fsm::rules::Rule;
 use crate::fsm::state::{ClusterState, StoreIntent, StoreRecord};
 use crate::operator::Operator;
@@ -47,20 +47,6 @@ pub enum StoreHealth {
     Down,
 }
 
-/// Returns a store's state as shown in the admin API and the metrics, combining its target state
-/// and its liveness.
-pub fn store_state(intent: StoreIntent, health: StoreHealth) -> StoreState {
-    match (intent, health) {
-        (StoreIntent::Removed, _) => StoreState::Removed,
-        (StoreIntent::Lost, _) => StoreState::Lost,
-        (_, StoreHealth::Down) => StoreState::Down,
-        (StoreIntent::Draining, _) => StoreState::Draining,
-        (StoreIntent::Decommissioning, _) => StoreState::Decommissioning,
-        (StoreIntent::Active, StoreHealth::Suspect) => StoreState::Suspect,
-        (StoreIntent::Active, StoreHealth::Up) => StoreState::Up,
-    }
-}
-
 /// The replicated state, the stores' reports and the current time.
 pub struct ClusterView<'a> {
     /// The replicated state of the placement driver.
@@ -80,6 +66,9 @@ pub struct ClusterView<'a> {
     busy: OnceCell<HashSet<RangeId>>,
     replica_counts: OnceCell<BTreeMap<StoreId, usize>>,
     move_counts: OnceCell<BTreeMap<StoreId, usize>>,
+    pub(super) store_conditions: OnceCell<BTreeMap<StoreId, StoreCondition>>,
+    pub(super) usable_zones: OnceCell<UsableZones>,
+    pub(super) range_totals: OnceCell<RangeTotals>,
 }
 
 impl<'a> ClusterView<'a> {
@@ -100,6 +89,9 @@ impl<'a> ClusterView<'a> {
             busy: OnceCell::new(),
             replica_counts: OnceCell::new(),
             move_counts: OnceCell::new(),
+            store_conditions: OnceCell::new(),
+            usable_zones: OnceCell::new(),
+            range_totals: OnceCell::new(),
         }
     }
 
@@ -434,24 +426,18 @@ impl<'a> ClusterView<'a> {
             && !self.state.rules.has_bound_in(&range.span)
     }
 
-    /// Returns the health of a range, relative to [`max_voters`](Self::max_voters).
-    pub fn range_health(&self, range: &Descriptor) -> RangeHealth {
-        self.health_for(range, self.max_voters(range))
-    }
-
-    /// Returns true if a range is healthy and has as many voters as the current stores allow, so
-    /// that its replicas may be rebalanced.
-    pub fn is_fully_replicated(&self, range: &Descriptor) -> bool {
-        self.health_for(range, self.target_voters(range)) == RangeHealth::Ok
-    }
-
-    /// Returns true if a range cannot serve reads or writes: it has no quorum, or has been
-    /// leaderless for longer than a leader change takes.
-    pub fn is_unavailable(&self, range: &Descriptor) -> bool {
+    /// Returns true if a range has a leader, and a quorum of voters that are not down. The last
+    /// leader may still claim leadership without one.
+    pub fn can_run_operator(&self, range: &Descriptor) -> bool {
         let (count, down) = self.count_voters(range);
-        let has_leader = self.leader(range.id).is_some()
-            || self.reports.is_in_leaderless_grace(range.id, self.now);
-        !has_leader || 2 * down >= count
+        self.leader(range.id).is_some() && 2 * down < count
+    }
+
+    /// Returns true if a range has a leader and as many voters as the current stores allow, and
+    /// none is down, so that its replicas may be rebalanced.
+    pub fn is_fully_replicated(&self, range: &Descriptor) -> bool {
+        self.leader(range.id).is_some()
+            && self.count_voters(range) == (self.target_voters(range), 0)
     }
 
     /// Returns true if half or more of a range's voters satisfy `has_failed`.
@@ -487,33 +473,10 @@ impl<'a> ClusterView<'a> {
         (voters.count(), down.count())
     }
 
-    /// Returns the health of a range that should have `target` voters.
-    fn health_for(&self, range: &Descriptor, target: usize) -> RangeHealth {
-        let (count, down) = self.count_voters(range);
-        // The last leader may still claim leadership, but without a quorum the claim does not
-        // count.
-        if self.leader(range.id).is_none() || 2 * down >= count {
-            RangeHealth::NoLeader
-        } else if count < target {
-            RangeHealth::UnderReplicated
-        } else if down > 0 {
-            RangeHealth::DownReplica
-        } else if count > target {
-            RangeHealth::OverReplicated
-        } else {
-            RangeHealth::Ok
-        }
-    }
-
     /// Returns the number of a range's voters that are not down.
     pub fn live_voters(&self, range: &Descriptor) -> usize {
         let (count, down) = self.count_voters(range);
         count - down
-    }
-
-    /// Returns true if a range has fewer live voters than it requires.
-    pub fn is_under_replicated(&self, range: &Descriptor) -> bool {
-        self.live_voters(range) < self.required_voters(range)
     }
 }
 
@@ -524,62 +487,4 @@ pub(crate) fn count_by_store(stores: impl Iterator<Item = StoreId>) -> BTreeMap<
         *counts.entry(store).or_default() += 1;
     }
     counts
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::fsm::command::Command;
-    use crate::tests::mock_cluster::{MockCluster, register};
-
-    #[test]
-    fn range_without_quorum_has_no_leader() {
-        let mut cluster = MockCluster::new(&["a", "b", "c"]);
-        cluster.replicate(&[2, 3]);
-        let health = |cluster: &MockCluster| {
-            let range = cluster.state.map.iter().next().expect("a range");
-            cluster.view().range_health(range)
-        };
-        // A lost store counts as down immediately.
-        let mark_lost = |cluster: &mut MockCluster, store: u64| {
-            let directory_id = register(store, "a").directory_id;
-            let store = StoreId(store);
-            cluster.apply(Command::MarkStoreLost {
-                store,
-                directory_id,
-            });
-        };
-        assert_eq!(health(&cluster), RangeHealth::Ok);
-        mark_lost(&mut cluster, 3);
-        assert_eq!(health(&cluster), RangeHealth::DownReplica);
-        mark_lost(&mut cluster, 2);
-        assert!(
-            cluster.view().leader(RangeId(1)).is_some(),
-            "the remaining store still claims leadership"
-        );
-        assert_eq!(health(&cluster), RangeHealth::NoLeader);
-    }
-
-    #[test]
-    fn too_few_stores_still_count_as_under_replicated() {
-        let mut cluster = MockCluster::new(&["a", "b"]);
-        cluster.replicate(&[2]);
-        let status = |cluster: &MockCluster| {
-            let view = cluster.view();
-            let range = cluster.state.map.iter().next().expect("a range");
-            let health = view.range_health(range);
-            (
-                health,
-                view.is_under_replicated(range),
-                view.is_fully_replicated(range),
-            )
-        };
-        assert_eq!(status(&cluster), (RangeHealth::UnderReplicated, true, true));
-        cluster.state.settings.replication_factor = 2;
-        assert_eq!(
-            status(&cluster),
-            (RangeHealth::Ok, false, true),
-            "two replicas match the replication factor"
-        );
-    }
 }

@@ -29,6 +29,7 @@ use super::observe;
 use super::pacing::ScanPacer;
 use super::reconcile::ConfChangeInFlight;
 use super::{reconcile, replica_checker};
+use crate::cluster::health::ClusterHealth;
 use crate::cluster::lag::LagTracker;
 use crate::cluster::load_history::LoadHistory;
 use crate::cluster::view::{ClusterView, StoreHealth};
@@ -239,12 +240,14 @@ async fn update_stats(
     let history = scans.run(|| member.with_view(leader, observe_load)).await;
     leader.reports.lock().history = history;
 
-    let health = scans.run(|| member.health(leader)).await;
+    // One view serves both, so that the metrics agree with the health and share its scan.
+    let group = member.group_status();
+    let assess =
+        |view: &ClusterView<'_>| (ClusterHealth::evaluate(view, group), observe::cluster(view));
+    let health;
+    (health, *gauges) = scans.run(|| member.with_view(leader, assess)).await;
     observe::health(&health);
     observe::log_host_problems(&health, logged);
-    *gauges = scans
-        .run(|| member.with_view(leader, observe::cluster))
-        .await;
     scans.run(|| update_loads(member, leader, elapsed)).await;
     scans.run(|| reconcile_reports(member, leader)).await;
     scans.busy

@@ -19,7 +19,7 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use super::leader_state::LeaderState;
-use crate::cluster::health::{ClusterHealth, MemberProblem};
+use crate::cluster::health::{ClusterHealth, GroupStatus, MemberProblem};
 use crate::cluster::view::{ClusterView, Millis};
 use crate::fsm::command::Command;
 use crate::fsm::map_watch::WatchHub;
@@ -216,8 +216,9 @@ impl Member {
             .collect()
     }
 
-    /// Describes each member that is not a responsive, up-to-date voter. Valid only on the leader.
-    pub(crate) fn member_problems(&self) -> Vec<MemberProblem> {
+    /// Lists the voters, and describes each member that is not a responsive, up-to-date voter.
+    /// Valid only on the leader.
+    pub(crate) fn group_status(&self) -> GroupStatus {
         let list = self.group.member_list();
         let responsive = self.responsive_members();
         let metrics = self.group.raft().metrics().borrow_watched().clone();
@@ -252,7 +253,7 @@ impl Member {
             format!("the placement driver has only {count} members: replace the removed one")
         });
 
-        admitted
+        let problems = admitted
             .chain(
                 list.never_joined(&state)
                     .map(|name| (name, "has not joined yet")),
@@ -261,14 +262,22 @@ impl Member {
                 name: Some(name.to_owned()),
                 reason: format!("placement member {name} {problem}"),
             })
-            .chain(vacancy.map(|reason| MemberProblem { name: None, reason }))
-            .collect()
+            .chain(vacancy.map(|reason| MemberProblem { name: None, reason }));
+        let names = |voters: &BTreeSet<ReplicaId>| {
+            let members = state.members.iter();
+            let members = members.filter(|(id, _)| voters.contains(&replica_id(id)));
+            members.map(|(_, member)| member.name.clone()).collect()
+        };
+        GroupStatus {
+            voters: configs.iter().map(names).collect(),
+            problems: problems.collect(),
+        }
     }
 
     /// Evaluates the health of the cluster.
     pub(crate) fn health(&self, leader_state: &LeaderState) -> ClusterHealth {
-        let members = self.member_problems();
-        self.with_view(leader_state, |view| ClusterHealth::evaluate(view, members))
+        let group = self.group_status();
+        self.with_view(leader_state, |view| ClusterHealth::evaluate(view, group))
     }
 
     /// Returns whether this member is in the leader's member list, or `None` if no acting leader

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use holdfast_api::range::RangeHealth;
 use holdfast_api::upgrade::UpgradeState;
 use holdfast_common::env::clock;
 use holdfast_common::telemetry::scoped::GaugeGuard;
-use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::range::Descriptor;
 
 use crate::cluster::health::{self, ClusterHealth};
-use crate::cluster::view::{ClusterView, StoreHealth, store_state};
+use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::cluster::{quota, upgrade};
 use crate::fsm::state::{BackupStatus, StoreRecord};
 use crate::metrics::{Direction, FinalState, METRICS, QuotaKind, Resource, ScoreKind, VoterCount};
@@ -104,12 +105,11 @@ pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
             .export(1),
     );
 
-    // A new leader knows no range leaders until stores report, which says nothing about range
-    // health.
-    let map = &view.state.map;
+    for health in RangeHealth::ALL {
+        METRICS.ranges[health].set(view.range_totals().count(health) as f64);
+    }
+    // A new leader knows no sizes until the stores report.
     if view.has_all_reports() {
-        let health = map.iter().map(|range| view.range_health(range));
-        METRICS.ranges.set_counts(health);
         gauges.extend(quotas(view));
     }
 
@@ -120,10 +120,11 @@ pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
     gauges.extend(hot_ranges(view, Direction::Read));
     gauges.extend(hot_ranges(view, Direction::Write));
 
-    if let Some(range) = map.system() {
-        METRICS.sequencer_voters[VoterCount::Live].set(view.live_voters(range) as f64);
+    if let Some(range) = view.state.map.system() {
+        let live_voters = view.range_status(range).live_voters;
+        METRICS.sequencer_voters[VoterCount::Live].set(live_voters as f64);
         METRICS.sequencer_voters[VoterCount::Target].set(view.target_voters(range) as f64);
-        let leader = leader_name(view, range.id);
+        let leader = leader_name(view, range);
         gauges.extend(leader.map(|name| METRICS.sequencer_leader.with(name).export(1)));
     }
     gauges
@@ -149,14 +150,13 @@ fn set_backup(backup: Option<BackupStatus>) {
 }
 
 fn stores(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
-    let state = |store: &StoreRecord| store_state(store.intent, view.store_health(store.id));
+    let state = |store: &StoreRecord| view.store_state(store);
     METRICS
         .stores
         .set_counts(view.state.stores.values().map(state));
 
     // A replacement has the name of a lost store and a higher ID, so it takes over the series.
     let by_name = BTreeMap::from_iter(view.state.present_stores().map(|it| (&it.name, it)));
-    let leaders = view.reports.leader_counts();
     let loads = current_store_loads(view);
     let mut gauges = Vec::new();
     for (name, store) in by_name {
@@ -171,7 +171,7 @@ fn stores(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
         gauges.extend([
             METRICS.heartbeat_age.with(name.clone()).export(age),
             scores[ScoreKind::Replicas].export(view.replica_count(id) as f64),
-            scores[ScoreKind::Leaders].export(leaders.get(&id).copied().unwrap_or(0) as f64),
+            scores[ScoreKind::Leaders].export(view.range_totals().leaders_on(id) as f64),
             scores[ScoreKind::Load].export(loads.get(&id).copied().unwrap_or(0.0)),
         ]);
 
@@ -197,19 +197,19 @@ fn hot_ranges(view: &ClusterView<'_>, direction: Direction) -> Vec<GaugeGuard> {
             Direction::Read => stats.reads_per_second,
             Direction::Write => stats.writes_per_second,
         };
-        (rate >= 1.0).then_some((range.id, rate))
+        (rate >= 1.0).then_some((range, rate))
     }));
     rates.sort_by(|(_, a), (_, b)| b.total_cmp(a));
 
     let gauges = rates.into_iter().filter_map(|(range, rate)| {
-        let gauge = METRICS.hot_ranges[direction].with(range.to_string());
+        let gauge = METRICS.hot_ranges[direction].with(range.id.to_string());
         Some(gauge.with(leader_name(view, range)?).export(rate))
     });
     gauges.take(HOT_RANGES).collect()
 }
 
-fn leader_name(view: &ClusterView<'_>, range: RangeId) -> Option<String> {
-    let store = view.state.stores.get(&view.leader(range)?.store)?;
+fn leader_name(view: &ClusterView<'_>, range: &Descriptor) -> Option<String> {
+    let store = view.state.stores.get(&view.range_status(range).leader?)?;
     Some(store.name.clone())
 }
 

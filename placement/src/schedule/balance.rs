@@ -9,7 +9,8 @@
 //! range's other replicas than its current zone, so such a move is never undone. The target must
 //! therefore keep a quarter of its capacity free: a store that is alone in its zone cannot shed the
 //! replica later. Zone moves come before byte balancing, so that data does not move twice, but they
-//! never use up a whole pass.
+//! never use up a whole pass. If a quorum depends on one of three or more zones, `repair` moves the
+//! replica first, and needs less free space.
 //!
 //! **Bytes.** Replicas move from heavy stores to light ones. A range's weight is its size plus a
 //! small constant, so that empty ranges are spread too. A move is made only if the source remains
@@ -130,7 +131,7 @@ impl<'a> BalancePlan<'a> {
                 let zones = zones_by_rule
                     .entry(view.rule(range).map(|rule| &rule.name))
                     .or_insert_with(|| target_zones(range));
-                if is_zone_skewed(range, zones, view) {
+                if is_zone_skewed(range, zones.iter().copied(), view) {
                     skewed.push(ZoneSkewedRange {
                         weight,
                         range,

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_api::range::RangeHealth;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Role};
 
@@ -35,7 +34,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         .map
         .iter_with_system()
         .filter(|range| view.is_idle(range))
-        .filter(|range| view.range_health(range) != RangeHealth::NoLeader);
+        .filter(|range| view.can_run_operator(range));
 
     // The counts include this pass's choices, so that they do not all go to the same store.
     let mut leaders = projected_leader_counts(view);

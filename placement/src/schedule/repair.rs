@@ -1,15 +1,19 @@
 //! The `repair` scheduler: keeps every range at its replica count by adding missing voters,
-//! replacing lost ones and removing surplus ones.
+//! replacing lost ones and removing surplus ones. It also moves voters out of a zone whose loss
+//! would leave their range without a quorum.
 //!
 //! The system range comes first, because every write depends on it. No balancing scheduler moves
-//! its replicas, so this one also keeps them spread over zones.
+//! its replicas, so this one spreads them even if there are only two zones.
+
+use std::cmp::Reverse;
 
 use holdfast_api::range::RangeHealth;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::selector::{
-    can_remove_voter, count_zone_peers, preference_rank, rank_stores, rank_targets, score_tier,
+    can_remove_voter, count_zone_peers, is_zone_skewed, preference_rank, rank_stores, rank_targets,
+    score_tier,
 };
 use super::{Proposal, StoreScore, limit_proposals};
 use crate::cluster::view::{ClusterView, StoreHealth};
@@ -25,7 +29,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     // starve the others.
     let idle = view
         .idle_ranges()
-        .filter(|range| view.range_health(range) != RangeHealth::NoLeader);
+        .filter(|range| view.can_run_operator(range));
     let mut unhealthy: Vec<(RepairPriority, &Descriptor, RepairAction)> = idle
         .filter_map(|range| {
             needed_repair(range, view).map(|(priority, action)| (priority, range, action))
@@ -54,7 +58,8 @@ pub(crate) fn is_sequencer_changing(view: &ClusterView<'_>) -> bool {
     };
     let is_due = view.state.settings.schedulers.repair
         && repair_sequencer(view).is_some_and(|proposal| proposal.is_actionable(view));
-    is_due || (view.has_operator(range.id) && !view.is_unavailable(range))
+    is_due
+        || (view.has_operator(range.id) && view.range_status(range).health != RangeHealth::NoLeader)
 }
 
 /// Returns true if user ranges must not get a third voter yet, because the sequencer has fewer than
@@ -68,7 +73,7 @@ fn waits_for_sequencer(view: &ClusterView<'_>) -> bool {
 
 fn repair_sequencer(view: &ClusterView<'_>) -> Option<Proposal> {
     let range = view.state.map.system()?;
-    if !view.is_idle(range) || view.range_health(range) == RangeHealth::NoLeader {
+    if !view.is_idle(range) || !view.can_run_operator(range) {
         return None;
     }
     match needed_repair(range, view) {
@@ -86,14 +91,15 @@ fn spread_over_zones(range: &Descriptor, view: &ClusterView<'_>) -> Option<Propo
         (
             zone_peers(voter.store, **voter),
             view.store_health(voter.store),
+            Reverse(view.move_count(voter.store)),
         )
     })?;
     let from = voter.store;
     let peers = zone_peers(voter.store, voter);
-    let scores = rank_targets(range, Some(voter), view);
-    let to = scores.first()?.store;
-    let is_needed = 2 * (peers + 1) >= range.voters().count();
-    (is_needed && zone_peers(to, voter) < peers).then(|| {
+    let mut scores = rank_targets(range, Some(voter), view);
+    scores.retain(|score| zone_peers(score.store, voter) < peers);
+    let to = choose_target(&scores, view)?;
+    (2 * (peers + 1) >= range.voters().count()).then(|| {
         let reason = format!(
             "a failure of the zone of store {from} would leave no quorum",
             from = view.state.store_name(from)
@@ -108,6 +114,7 @@ fn spread_over_zones(range: &Descriptor, view: &ClusterView<'_>) -> Option<Propo
 enum RepairPriority {
     /// Holds the number of live voters. Fewer is more urgent.
     UnderReplicated(usize),
+    ZoneMajority,
     Surplus,
     StrayLearner,
 }
@@ -124,6 +131,8 @@ enum RepairAction {
     RemoveVoter,
     /// Replaces this voter with a new one.
     ReplaceVoter(Replica),
+    /// Moves a voter to a zone that has fewer of them.
+    SpreadOverZones,
 }
 
 fn needed_repair(
@@ -161,7 +170,14 @@ fn needed_repair(
     if view.has_surplus_voter(range) {
         return Some((RepairPriority::Surplus, RepairAction::RemoveVoter));
     }
-    lost.map(|lost| (under_replicated, RepairAction::ReplaceVoter(*lost)))
+    if let Some(lost) = lost {
+        return Some((under_replicated, RepairAction::ReplaceVoter(*lost)));
+    }
+
+    // No move helps if the voters are already spread evenly, as four are over three zones.
+    view.majority_zone(range, voters.iter())?;
+    is_zone_skewed(range, view.usable_zones(view.rule(range)), view)
+        .then_some((RepairPriority::ZoneMajority, RepairAction::SpreadOverZones))
 }
 
 fn propose_repair(
@@ -187,6 +203,8 @@ fn propose_repair(
         }
         RepairAction::RemoveVoter => remove_surplus(range, view),
         RepairAction::ReplaceVoter(lost) => Some(replace_voter(range, lost, view)),
+        RepairAction::SpreadOverZones => spread_over_zones(range, view)
+            .or_else(|| Some(Proposal::no_target(range, "the quorum depends on one zone"))),
     }
 }
 
@@ -569,11 +587,9 @@ mod tests {
         cluster.stores.running.get_mut(&StoreId(3)).unwrap().clear();
         let health = |cluster: &MockCluster| {
             let range = cluster.state.map.iter().next().unwrap();
-            cluster.view().range_health(range)
+            cluster.view().range_status(range).health
         };
-        (0..20).for_each(|_| cluster.heartbeats());
-        assert_eq!(health(&cluster), RangeHealth::Ok, "the outage may be brief");
-        (0..20).for_each(|_| cluster.heartbeats());
+        (0..40).for_each(|_| cluster.heartbeats());
         assert_eq!(health(&cluster), RangeHealth::DownReplica);
         assert_eq!(changes(&cluster), []);
         (0..600).for_each(|_| cluster.heartbeats());

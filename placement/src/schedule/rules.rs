@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_api::range::RangeHealth;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
 
@@ -29,7 +28,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     let (unsplit, aligned): (Vec<_>, Vec<_>) = system
         .into_iter()
         .chain(view.idle_ranges())
-        .filter(|range| view.range_health(range) != RangeHealth::NoLeader)
+        .filter(|range| view.can_run_operator(range))
         .partition(|range| view.state.rules.has_bound_in(&range.span));
     let mut assigned = BTreeMap::new();
     let splits = unsplit.into_iter().filter_map(|range| split(range, view));

@@ -140,15 +140,15 @@ pub(super) fn zone_gain(
 
 /// Returns true if some zone has at least two more replicas of the range than one of `zones`, where
 /// one of them would be safer.
-pub(super) fn is_zone_skewed(
+pub(super) fn is_zone_skewed<'z>(
     range: &Descriptor,
-    zones: &BTreeSet<&String>,
+    zones: impl IntoIterator<Item = &'z String>,
     view: &ClusterView<'_>,
 ) -> bool {
     let replica_zones = Vec::from_iter(range.replicas.iter().filter_map(|it| view.zone(it.store)));
     let count = |zone: &String| replica_zones.iter().filter(|other| **other == zone).count();
     let max_count = replica_zones.iter().map(|zone| count(zone)).max();
-    let min_count = zones.iter().map(|zone| count(zone)).min();
+    let min_count = zones.into_iter().map(count).min();
     max_count
         .zip(min_count)
         .is_some_and(|(max_count, min_count)| max_count > min_count + 1)

@@ -17,7 +17,7 @@ use holdfast_common::types::revision::Revision;
 
 use crate::api::auth::audit_object::describe_target;
 use crate::cluster::routers::RouterState;
-use crate::cluster::view::{ClusterView, store_state};
+use crate::cluster::view::ClusterView;
 use crate::coordinator::access;
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, MAX_ROUTERS, PlacementResult, check_text};
@@ -97,7 +97,6 @@ fn summarize(address: String, view: &ClusterView<'_>) -> ClusterSummary {
 /// Lists the stores.
 pub(super) fn stores(member: &Member) -> Result<Vec<StoreSummary>, Error> {
     Ok(member.with_view(&*member.leader_state()?, |view| {
-        let leaders = view.reports.leader_counts();
         let stores = view.state.stores.values().map(|store| {
             let report = view.reports.store(store.id);
             let replicas = report.iter().flat_map(|report| report.replicas.values());
@@ -107,11 +106,9 @@ pub(super) fn stores(member: &Member) -> Result<Vec<StoreSummary>, Error> {
                 id: store.id,
                 name: store.name.clone(),
                 rpc_address: store.rpc_address.clone(),
-                state: store_state(store.intent, view.store_health(store.id))
-                    .name()
-                    .to_owned(),
+                state: view.store_state(store).name().to_owned(),
                 replicas: replicas.count() as u64,
-                leaders: leaders.get(&store.id).map_or(0, |count| *count as u64),
+                leaders: view.range_totals().leaders_on(store.id) as u64,
                 capacity: report.map(|report| report.capacity).unwrap_or_default(),
             }
         });

@@ -22,9 +22,9 @@ use crate::api::problem::Problem;
 use crate::api::render;
 use crate::api::response::Reply;
 use crate::api::state::{AdminState, LeaderContext};
-use crate::cluster::health::{ClusterHealth, MemberProblem};
+use crate::cluster::health::{ClusterHealth, GroupStatus, redundancy_warnings};
 use crate::cluster::routers::RouterState;
-use crate::cluster::view::{ClusterView, store_state};
+use crate::cluster::view::ClusterView;
 use crate::fsm::command::{Command, PlacementResult, check_text};
 use crate::membership::raft_group::replica_id;
 use crate::schedule::repair::is_sequencer_changing;
@@ -39,14 +39,15 @@ pub(crate) async fn show(
     _: NoQuery,
 ) -> Json<Cluster> {
     let members = members(&ctx);
-    let problems = ctx.member.member_problems();
-    let mut cluster = ctx.with_view(|view| status(&ctx, &admin, members, problems, view));
+    let group = ctx.member.group_status();
+    let mut cluster = ctx.with_view(|view| status(&ctx, &admin, members, group, view));
     let missing_peers = admin
         .config
         .missing_peers_warning(ctx.state().members.len());
     let exceeded = ctx.state().rules.exceeded();
     let history = ctx.leader_state.stats_history.lock();
-    cluster.warnings = history.certificates.warnings(clock::wall_ms());
+    let expiring = history.certificates.warnings(clock::wall_ms());
+    cluster.warnings.splice(..0, expiring);
     cluster.warnings.extend(missing_peers);
     cluster.warnings.extend(exceeded.iter().map(|quota| {
         let rule = &quota.rule;
@@ -61,24 +62,23 @@ fn status(
     ctx: &LeaderContext,
     admin: &AdminState,
     members: Vec<Member>,
-    member_problems: Vec<MemberProblem>,
+    group: GroupStatus,
     view: &ClusterView<'_>,
 ) -> Cluster {
     let mut stores = BTreeMap::new();
     for store in view.state.stores.values() {
-        let state = store_state(store.intent, view.store_health(store.id));
-        *stores.entry(state).or_default() += 1;
+        *stores.entry(render::store_state(store, view)).or_default() += 1;
     }
 
     let map = &view.state.map;
     let mut ranges = BTreeMap::new();
-    let mut under_replicated_ranges = 0;
-    for range in map.iter() {
-        *ranges.entry(view.range_health(range)).or_default() += 1;
-        under_replicated_ranges += usize::from(view.is_under_replicated(range));
+    for (health, count) in &view.range_totals().by_health {
+        *ranges
+            .entry(render::range_health(*health, view))
+            .or_default() += count;
     }
 
-    let health = ClusterHealth::evaluate(view, member_problems);
+    let health = ClusterHealth::evaluate(view, group);
     let routers = view.state.routers.iter().map(|(address, router)| Router {
         name: router.name.clone(),
         address: address.clone(),
@@ -91,7 +91,7 @@ fn status(
         health: health.status(),
         reasons: health.reasons(),
         problems: health.problems,
-        warnings: Vec::new(),
+        warnings: redundancy_warnings(view),
         leader: ctx.member.name.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         has_launcher: admin.config.control.is_some(),
@@ -106,7 +106,7 @@ fn status(
         },
         stores,
         ranges,
-        under_replicated_ranges,
+        under_replicated_ranges: view.range_totals().under_replicated,
         unknown_spans: map.holes().len(),
         divergent_ranges: divergent_ranges.collect(),
         replication_factor: view.state.settings.replication_factor,

@@ -55,7 +55,7 @@ pub(crate) async fn show(
     let known = known_processes(&admin.member()?.state());
     let checks = stream::iter(known).map(|process| check(&admin, process));
     let processes = checks.buffered(MAX_CONCURRENT_CHECKS).collect().await;
-    Ok(Json(Readiness { processes }))
+    Ok(Json(Readiness::new(processes)))
 }
 
 /// Lists each process once. A server is checked on its client port.

@@ -34,10 +34,8 @@ impl<S: Sync> FromRequestParts<S> for StorePath {
 pub(crate) async fn list(ctx: LeaderContext, page: PageRequest) -> Reply<Page<Store>> {
     let from = StoreId(page.start_id()?.unwrap_or(0));
     Ok(ctx.with_view(|view| {
-        let leaders = view.reports.leader_counts();
         page.respond(view.state.stores.range(from..).map(|(id, store)| {
-            let leaders = leaders.get(id).copied().unwrap_or(0);
-            let store = render::store(store, leaders, &ctx.leader_state.scheduling.lock(), view);
+            let store = render::store(store, &ctx.leader_state.scheduling.lock(), view);
             (id.0.to_be_bytes(), store)
         }))
     }))
@@ -53,9 +51,8 @@ pub(crate) async fn show(ctx: LeaderContext, StorePath(id): StorePath, _: NoQuer
 pub(super) fn find(ctx: &LeaderContext, id: StoreId) -> Option<Store> {
     ctx.with_view(|view| {
         let store = view.state.stores.get(&id)?;
-        let leaders = view.reports.leader_counts().get(&id).copied().unwrap_or(0);
         // The scheduling lock is last in the lock order.
         let scheduling = ctx.leader_state.scheduling.lock();
-        Some(render::store(store, leaders, &scheduling, view))
+        Some(render::store(store, &scheduling, view))
     })
 }

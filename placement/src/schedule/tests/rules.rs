@@ -57,7 +57,7 @@ fn state(cluster: &MockCluster, name: &str) -> &'static str {
 }
 
 fn is_violated(cluster: &MockCluster) -> bool {
-    let problems = ClusterHealth::evaluate(&cluster.view(), Vec::new()).problems;
+    let problems = ClusterHealth::evaluate(&cluster.view(), Default::default()).problems;
     problems
         .iter()
         .any(|problem| problem.check == "rule_violated")

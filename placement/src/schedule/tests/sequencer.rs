@@ -1,6 +1,5 @@
 //! Tests of the placement of the system range.
 
-use holdfast_api::range::RangeHealth;
 use holdfast_common::types::ids::StoreId;
 
 use super::convergence::set_intent;
@@ -19,10 +18,11 @@ fn add_stores(cluster: &mut MockCluster, zones: &str) {
     cluster.converge();
 }
 
-/// Returns the sorted zones of the sequencer's voters, which must be healthy.
+/// Returns the sorted zones of the sequencer's voters, of which none may be missing, down or
+/// surplus.
 fn voter_zones(cluster: &MockCluster) -> String {
     let range = cluster.state.map.system().unwrap();
-    assert_eq!(cluster.view().range_health(range), RangeHealth::Ok);
+    assert!(cluster.view().is_fully_replicated(range));
     let stores = range
         .voters()
         .map(|voter| &cluster.state.stores[&voter.store]);
