@@ -31,9 +31,10 @@ pub struct Settings {
     pub store_down_after_ms: u64,
     /// Time that a store can be down before its replicas are replaced.
     pub store_replace_after_ms: u64,
-    /// Maximum number of running operators.
+    /// Maximum number of running operators. A repair of the sequencer may exceed it.
     pub max_operators: u32,
-    /// Maximum number of running operators that move data to or from one store.
+    /// Maximum number of running operators that move data to or from one store. A repair of the
+    /// sequencer may exceed it.
     pub max_operators_per_store: u32,
     /// Time for which a store or range must be busy before ranges are split and leaders are spread.
     pub split_load_after_ms: u64,

@@ -17,7 +17,7 @@ use crate::fsm::operator_start::Plan;
 use crate::fsm::state::{ClusterState, IdCounters, StoreIntent};
 use crate::operator::PlanError::Conflict;
 use crate::operator::step::voter_ids;
-use crate::operator::{OperatorIntent, OperatorKind, OperatorStep, PlanError, ReplicaMove};
+use crate::operator::{OperatorIntent, OperatorKind, OperatorStep, PlanError, ReplicaMove, source};
 
 /// Plans any number of operators on one state, for one command.
 pub struct Planner<'a> {
@@ -50,7 +50,8 @@ impl<'a> Planner<'a> {
             }
             running += usize::from(!earlier.kind.is_irrevocable());
         }
-        if !intent.kind.is_irrevocable() && running >= self.state.settings.max_operators as usize {
+        let is_exempt = intent.kind.is_irrevocable() || is_sequencer_repair(intent, self.state);
+        if !is_exempt && running >= self.state.settings.max_operators as usize {
             return Err(PlanError::TooManyOperators(running));
         }
 
@@ -76,6 +77,12 @@ impl<'a> Planner<'a> {
             })
         })
     }
+}
+
+/// Returns true for a repair of the system range, to which the operator limits do not apply. Every
+/// write depends on that range, so it must not wait for the moves of large ranges to end.
+pub(crate) fn is_sequencer_repair(intent: &OperatorIntent, state: &ClusterState) -> bool {
+    intent.source == source::REPAIR && state.map.is_system(intent.range)
 }
 
 impl IdCounters {

@@ -10,6 +10,7 @@ use crate::cluster::view::{ClusterView, Millis, StoreHealth};
 use crate::operator::{
     Operator, OperatorIntent, OperatorKind, OperatorStatus, OperatorStep, source,
 };
+use crate::plan::is_sequencer_repair;
 
 /// Time for which a scheduler backs off from a range after one of its operators there failed or
 /// timed out.
@@ -156,8 +157,9 @@ pub struct SchedulerPass {
 
 impl SchedulerPass {
     fn admit(&mut self, intent: &OperatorIntent, view: &ClusterView<'_>) -> Result<(), String> {
+        let is_limited = !is_sequencer_repair(intent, view.state);
         let running = view.state.operators.len_for_limit();
-        if running + self.admitted >= view.state.settings.max_operators as usize {
+        if is_limited && running + self.admitted >= view.state.settings.max_operators as usize {
             return Err(format!(
                 "max_operators reached: {running} operators are running"
             ));
@@ -173,12 +175,16 @@ impl SchedulerPass {
         }
 
         let mut stores = affected_stores(intent, view);
+        if is_limited && !stores.is_empty() && self.must_wait_for_sequencer(intent, view) {
+            return Err("the sequencer is being spread over the zones first".to_owned());
+        }
+
         // A down store sends no data. Other stores send its replicas, and each has its own limit.
         stores.retain(|store| view.store_health(*store) != StoreHealth::Down);
         let limit = view.state.settings.max_operators_per_store as usize;
         for store in &stores {
             let moves = view.move_count(*store) + self.move_counts.get(store).copied().unwrap_or(0);
-            if moves >= limit {
+            if is_limited && moves >= limit {
                 return Err(format!(
                     "max_operators_per_store reached: {moves} operators are moving data to or from \
                      store {store}",
@@ -210,6 +216,19 @@ impl SchedulerPass {
         self.admitted += 1;
         self.claimed_ranges.extend(intent.ranges());
         Ok(())
+    }
+
+    /// Returns true if a move must wait while the sequencer is moved out of a zone. A store
+    /// transfers only two snapshots at a time, so other moves could delay that for minutes. A range
+    /// that lacks a voter does not wait.
+    fn must_wait_for_sequencer(&self, intent: &OperatorIntent, view: &ClusterView<'_>) -> bool {
+        let map = &view.state.map;
+        let is_spreading = map.system().is_some_and(|system| {
+            (self.claimed_ranges.contains(&system.id) || view.has_operator(system.id))
+                && view.range_status(system).majority_zone.is_some()
+        });
+        let range = map.get(intent.range);
+        is_spreading && range.is_some_and(|range| view.is_fully_replicated(range))
     }
 }
 

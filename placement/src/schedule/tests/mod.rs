@@ -6,3 +6,4 @@ mod hot;
 mod rules;
 mod sequencer;
 mod utilization;
+mod zones;
