@@ -5,7 +5,10 @@ use std::time::Duration;
 use clap::Args;
 use futures::future::join_all;
 use holdfast_client::Error;
-use holdfast_client::admin::cluster::{Cluster, HealthStatus, ProcessReadiness, RouterState};
+use holdfast_client::admin::cluster::{
+    Cluster, HealthStatus, ProcessReadiness, Readiness, RouterState,
+};
+use holdfast_client::admin::range::RangeHealth;
 use holdfast_client::admin::store::{Store, StoreState};
 use holdfast_common::text::rfc3339;
 use serde::Serialize;
@@ -46,6 +49,33 @@ struct PartialStatus {
     health: &'static str,
     reasons: Vec<String>,
     processes: Vec<ProcessReadiness>,
+}
+
+impl PartialStatus {
+    /// `error` is the failure to reach the leader.
+    fn new(processes: Vec<ProcessReadiness>, error: &Error) -> Self {
+        let Readiness {
+            processes,
+            problems,
+        } = Readiness::new(processes);
+        let is_critical = problems
+            .iter()
+            .any(|it| it.severity == HealthStatus::Critical);
+        let is_serving = processes
+            .iter()
+            .any(|it| it.is_router() && it.ready == Some(true));
+
+        let mut reasons = Vec::from_iter(problems.into_iter().map(|problem| problem.reason));
+        reasons.extend(is_serving.then(|| "a router serves requests".to_owned()));
+        reasons.push(format!(
+            "the state of the ranges is unknown without a placement leader ({error})"
+        ));
+        Self {
+            health: if is_critical { "critical" } else { "unknown" },
+            reasons,
+            processes,
+        }
+    }
 }
 
 /// Prints a cluster summary. Fails if health is critical or unknown.
@@ -118,24 +148,10 @@ fn report_partial(args: &AdminArgs, error: Error, processes: Vec<ProcessReadines
         return Err(error.into());
     }
 
-    // A router that does not respond may still serve its clients.
-    let routers = processes
-        .iter()
-        .filter(|process| matches!(&*process.role, "router" | "server"));
-    let (health, exit, finding) = match routers.filter_map(|router| router.ready).max() {
-        Some(false) => (
-            "critical",
-            ExitKind::Critical,
-            "requests fail on every router that responds",
-        ),
-        Some(true) => ("unknown", ExitKind::Unavailable, "a router serves requests"),
-        None => ("unknown", ExitKind::Unavailable, "no router responds"),
-    };
-    let cause = format!("the state of the ranges is unknown without a placement leader ({error})");
-    let status = PartialStatus {
-        health,
-        reasons: vec![finding.to_owned(), cause],
-        processes,
+    let status = PartialStatus::new(processes, &error);
+    let exit = match status.health {
+        "critical" => ExitKind::Critical,
+        _ => ExitKind::Unavailable,
     };
 
     print::report(args, &status, |status| {
@@ -218,8 +234,18 @@ fn print_details(args: &AdminArgs, cluster: &Cluster, stores: Vec<Store>) -> Cli
         ..
     } = cluster;
     let reachable = members.iter().filter(|member| member.reachable).count();
-    let serving = routers.iter().filter(|it| it.state == RouterState::Up);
-    let stores_up = cluster.stores.get(&StoreState::Up).unwrap_or(&0);
+    let routers_in = |state| routers.iter().filter(|it| it.state == state).count();
+    let stores_in = |state| cluster.stores.get(&state).copied().unwrap_or(0);
+    let stores = describe_up(
+        stores_in(StoreState::Up),
+        stores_in(StoreState::Unknown),
+        counts.stores,
+    );
+    let routers = describe_up(
+        routers_in(RouterState::Up),
+        routers_in(RouterState::Unknown),
+        routers.len(),
+    );
     let backup = cluster
         .backup
         .as_ref()
@@ -228,21 +254,50 @@ fn print_details(args: &AdminArgs, cluster: &Cluster, stores: Vec<Store>) -> Cli
         });
     let lines = [
         String::new(),
-        format!("stores:     {stores_up} of {} up", counts.stores),
-        format!("routers:    {} of {} up", serving.count(), routers.len()),
+        format!("stores:     {stores}"),
+        format!("routers:    {routers}"),
         format!(
             "placement:  {reachable} of {} up, led by {}",
             members.len(),
             cluster.leader
         ),
         format!(
-            "ranges:     {}, of which {} under-replicated; {} operators running",
-            counts.ranges, cluster.under_replicated_ranges, counts.operators
+            "ranges:     {}; {} operators running",
+            describe_ranges(cluster),
+            counts.operators
         ),
         format!("sequencer:  {}", sequencer.join(", ")),
         format!("backup:     {backup}"),
     ];
     print::messages("", &lines)
+}
+
+/// Describes `total` processes. Those whose state is `unknown` must not appear to be down.
+fn describe_up(up: usize, unknown: usize, total: usize) -> String {
+    match (up, unknown) {
+        (_, 0) => format!("{up} of {total} up"),
+        (0, _) => format!("{total}, of which {unknown} not known yet"),
+        _ => format!("{total}, of which {up} up and {unknown} not known yet"),
+    }
+}
+
+/// Counts the ranges and their problems.
+fn describe_ranges(cluster: &Cluster) -> String {
+    let count = |health| cluster.ranges.get(&health).copied().unwrap_or(0);
+    let problems = [
+        (count(RangeHealth::NoLeader), "unavailable"),
+        (cluster.under_replicated_ranges, "under-replicated"),
+        (count(RangeHealth::LaggingReplica), "with a lagging replica"),
+        (count(RangeHealth::ZoneMajority), "dependent on one zone"),
+        (count(RangeHealth::Unknown), "not known yet"),
+    ];
+    let problems = problems.iter().filter(|(count, _)| *count > 0);
+    let problems = Vec::from_iter(problems.map(|(count, label)| format!("{count} {label}")));
+    let total = cluster.counts.ranges;
+    match problems.is_empty() {
+        true => format!("{total}, of which 0 under-replicated"),
+        false => format!("{total}, of which {}", problems.join(", ")),
+    }
 }
 
 /// Builds a row for each server or store, starting with those that are not up.
@@ -258,7 +313,7 @@ fn store_rows(cluster: &Cluster, mut stores: Vec<Store>) -> Vec<Vec<String>> {
             store.state,
             member.map_or("-", |member| member.role.name()),
             store.ranges,
-            store.leaders,
+            print::optional((store.state != StoreState::Unknown).then_some(store.leaders)),
             print::optional(capacity.map(|it| output::bytes(it.used))),
             print::optional(capacity.map(|it| output::bytes(it.available)))
         ]
@@ -278,6 +333,35 @@ mod tests {
         let rows = store_rows(&Cluster::default(), stores);
         assert_eq!(rows[0][..2], ["z", "down"]);
         assert_eq!(rows[1][..2], ["kv1", "up"]);
+    }
+
+    #[test]
+    fn unknown_state_is_not_reported_as_down_or_as_healthy() {
+        assert_eq!(describe_up(0, 3, 3), "3, of which 3 not known yet");
+        assert_eq!(describe_up(2, 0, 3), "2 of 3 up");
+        let mut cluster = Cluster::default();
+        cluster.counts.ranges = 4;
+        cluster.ranges.insert(RangeHealth::Unknown, 4);
+        assert_eq!(describe_ranges(&cluster), "4, of which 4 not known yet");
+    }
+
+    #[test]
+    fn lost_majority_is_critical_and_has_a_remedy() {
+        let server = |(name, ready): (&str, _)| ProcessReadiness {
+            role: "server".to_owned(),
+            name: name.to_owned(),
+            ready,
+            reason: None,
+        };
+        let servers = [("a", Some(false)), ("b", None), ("c", None)].map(server);
+        let status = PartialStatus::new(servers.to_vec(), &Error::Unavailable(String::new()));
+        assert_eq!(status.health, "critical");
+        let remedy = "cannot reach server b, server c: start them";
+        assert!(
+            status.reasons[1].starts_with(remedy),
+            "{:?}",
+            status.reasons
+        );
     }
 
     #[test]

@@ -90,6 +90,14 @@ async fn loss_of_two_hosts_is_reported_without_a_placement_leader() -> Result<()
         "{report}"
     );
 
+    // The console shows the problems that the member derives.
+    let readiness = cluster.admin().get("/v1/readiness").await?;
+    let problems = &readiness["problems"];
+    ensure!(
+        problems[0]["severity"] == "critical" && problems[1]["reason"] == report["reasons"][1],
+        "{readiness}"
+    );
+
     // The data path recovers without the placement driver.
     cluster.spawn(&second)?;
     await_readiness(&cluster, 200).await?;
