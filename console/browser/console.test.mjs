@@ -476,6 +476,28 @@ test('a lost connection is reported and recovers', async () => {
   await close();
 });
 
+test('a page that is opened without a placement leader shows the outage', async () => {
+  const { page, close, screenshot } = await open('/stores', ['503']);
+  const json = {
+    processes: [
+      { role: 'server', name: 'a', ready: false, reason: 'no quorum' },
+      { role: 'server', name: 'b', ready: null, reason: null },
+    ],
+    problems: [
+      { check: 'no_router', severity: 'critical', reason: 'requests fail' },
+      { check: 'process_unreachable', severity: 'degraded', reason: 'start server b' },
+    ],
+  };
+  await page.route('**/v1/cluster', (route) => route.fulfill({ status: 503 }));
+  await page.route('**/v1/readiness', (route) => route.fulfill({ json }));
+  await page.reload();
+  await page.getByRole('heading', { name: 'Critical' }).waitFor();
+  await page.getByText('Start server b.').waitFor();
+  await page.getByRole('row', { name: 'server b unreachable' }).waitFor();
+  await screenshot('outage');
+  await close();
+});
+
 test('thousands of ranges are virtualized and searchable by key', async () => {
   const fake = await serve(10_000);
   const page = await browser.newPage();

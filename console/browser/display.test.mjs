@@ -127,7 +127,7 @@ test('CPU and memory follow the time range, which links and other pages keep', a
   await picker.selectOption('Recent');
   await page.getByText('21.0 ms').waitFor();
   assert.equal(new URL(page.url()).search, '');
-  await page.getByRole('link', { name: '1 range is under-replicated' }).click();
+  await page.getByRole('link', { name: 'Ranges are under-replicated' }).click();
   await page.locator('[data-range="3"]').waitFor();
   assert.equal(new URL(page.url()).search, '?state=unhealthy');
 });

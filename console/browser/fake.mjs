@@ -213,8 +213,14 @@ function clusterState(count) {
   }));
   const cluster = {
     id: '42',
-    health: 'ok',
-    problems: [],
+    health: 'degraded',
+    problems: [
+      {
+        check: 'under_replicated',
+        severity: 'degraded',
+        reason: 'ranges with too few replicas: 1',
+      },
+    ],
     routers: [],
     leader: 'placement-1',
     version: '0',
@@ -233,8 +239,8 @@ function clusterState(count) {
     backup: { revision: '9000', time_ms: Date.now() - 3_600_000, continuous: true },
     counts: { stores: STORES, ranges: count, replicas: 3 * count, operators: 0 },
     stores: { up: STORES },
-    ranges: { ok: count },
-    under_replicated_ranges: 0,
+    ranges: { ok: count - 1, under: 1 },
+    under_replicated_ranges: 1,
     unknown_spans: 0,
     divergent_ranges: [],
     replication_factor: 3,

@@ -1,6 +1,7 @@
 <script lang="ts">
   import { onMount } from 'svelte';
   import ConnectionStatus from './components/ConnectionStatus.svelte';
+  import HealthPanel from './components/HealthPanel.svelte';
   import Login from './components/Login.svelte';
   import Toasts from './components/Toasts.svelte';
   import ConfirmDialog from './components/ConfirmDialog.svelte';
@@ -12,7 +13,6 @@
   import { route } from './lib/route.svelte';
   import { session } from './lib/session.svelte';
   import { theme } from './lib/theme.svelte';
-  import { assessHealth, disconnected } from './lib/health';
   import Data from './pages/Data.svelte';
   import HeatMapPage from './pages/HeatMapPage.svelte';
   import Leases from './pages/Leases.svelte';
@@ -48,20 +48,7 @@
 
   /** Changes whenever a store changes state, which triggers a refresh of the launcher's list. */
   const storeStates = $derived(live.stores.map((store) => `${store.id}${store.state}`).join());
-  const health = $derived(
-    live.connection === 'lost'
-      ? disconnected(live.unreachable)
-      : live.cluster
-        ? assessHealth(
-            live.cluster,
-            live.stores,
-            live.ranges,
-            live.operators,
-            live.stats.at(-1),
-            live.heartbeatMs,
-          )
-        : null,
-  );
+  const health = $derived(live.health);
   let shortcuts = $state<Shortcuts>();
 
   /** Pages that do not require read access to all keys. */
@@ -205,6 +192,12 @@
         <Login />
       {:else if CurrentPage}
         {#if canShowPage}
+          {#if route.page !== '' && health?.severity === 'error'}
+            <p role="alert" class="mb-4 rounded-md bg-error-soft p-3 text-error">
+              <b class="font-semibold">Critical:</b>
+              {health.findings[0]?.title}. <a class="underline" href="/">See what to do</a>
+            </p>
+          {/if}
           <CurrentPage />
         {:else if !session.may.read}
           <h1 tabindex="-1" class="outline-none">Permission denied</h1>
@@ -212,15 +205,12 @@
             This page requires read access to all keys, but {session.principal?.name}
             is limited to specific keys. <a class="link" href="/data">Browse your keys</a>
           </p>
+        {:else if health}
+          <section aria-live="polite"><HealthPanel {health} /></section>
         {:else}
           <p class="pt-24 text-center text-lg text-fg-subtle">
-            {live.connection === 'lost'
-              ? 'The placement driver is unreachable. Retrying…'
-              : 'Connecting to the placement driver…'}
+            Connecting to the placement driver…
           </p>
-          {#each live.unreachable as process (process)}
-            <p class="pt-2 text-center text-fg-muted">Cannot reach {process}</p>
-          {/each}
         {/if}
       {:else}
         <p class="pt-24 text-center text-lg text-fg-subtle">

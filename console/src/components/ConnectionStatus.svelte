@@ -4,8 +4,12 @@
 
   // Result of the last poll, which shows if the data on the page is current.
   let { compact = false }: { compact?: boolean } = $props();
+  const isUnreachable = (member: string) =>
+    live.readiness?.processes.some(({ name, ready }) => name === member && ready === null);
   const otherMembers = $derived(
-    (live.cluster?.members ?? []).filter((member) => member.http !== location.host),
+    (live.cluster?.members ?? []).filter(
+      (member) => member.http !== location.host && !isUnreachable(member.name),
+    ),
   );
 </script>
 
@@ -25,7 +29,8 @@
     </p>
     {#if !compact}
       <p class="text-fg-subtle">
-        Data is {duration(Math.max(0, live.now - live.updatedAt))} old. Reconnecting…
+        {#if live.cluster}Data is {duration(Math.max(0, live.now - live.updatedAt))} old.{/if}
+        Reconnecting…
       </p>
       {#each otherMembers as member (member.id)}
         <a

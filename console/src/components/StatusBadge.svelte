@@ -20,6 +20,8 @@
     over: 'warn',
     under: 'warn',
     down_replica: 'warn',
+    lagging_replica: 'warn',
+    zone_majority: 'warn',
     draining: 'busy',
     decommissioning: 'busy',
     timed_out: 'error',

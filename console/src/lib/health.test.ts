@@ -1,6 +1,6 @@
 import { expect, test } from 'vitest';
-import type { Cluster, Range, Store } from './types.ts';
-import { assessHealth, liveVoters } from './health.ts';
+import type { Cluster, Store } from './types.ts';
+import { assessHealth, disconnected, liveVoters, storesUp } from './health.ts';
 
 const cluster = (overrides: Partial<Cluster> = {}): Cluster => ({
   id: '1',
@@ -39,53 +39,44 @@ const store = (id: number, overrides: Partial<Store> = {}): Store => ({
   drain: null,
   ...overrides,
 });
-const range = (state: Range['state']): Range => ({
-  id: 1,
-  start: '',
-  end: '',
-  epoch: { bounds: 1, membership: 1 },
-  replicas: [],
-  leader_store: state === 'no_leader' ? null : 1,
-  size_bytes: 0,
-  keys: 0,
-  reads_per_second: 0,
-  writes_per_second: 0,
-  state,
-  operator_id: null,
-});
+const failing = (check: string, severity: Cluster['health'] = 'degraded'): Cluster =>
+  cluster({ health: severity, problems: [{ check, severity, reason: 'the reason' }] });
 const stores = [store(1), store(2), store(3)];
 
 test('a healthy cluster has no findings', () => {
-  expect(assessHealth(cluster(), stores, [range('ok')], [])).toMatchObject({
+  expect(assessHealth(cluster(), stores)).toMatchObject({
     severity: 'ok',
     findings: [],
   });
 });
 
-test('a leaderless range ranks above a down store', () => {
-  const result = assessHealth(
-    cluster(),
-    [store(1, { state: 'down' }), store(2), store(3)],
-    [range('no_leader')],
-    [],
-  );
-  expect(result.severity).toBe('error');
-  expect(result.findings.map((finding) => finding.severity)).toEqual(['error', 'warn']);
+test('only the placement driver decides the health', () => {
+  const stale = [store(1, { last_heartbeat_age_ms: 2_300 }), store(2, { state: 'suspect' })];
+  expect(assessHealth(cluster(), stale)).toMatchObject({ title: 'Healthy', findings: [] });
+  expect(assessHealth(failing('ranges_unavailable', 'critical'), stores)).toMatchObject({
+    title: 'Critical',
+    findings: [{ severity: 'error', title: 'Ranges are unavailable' }],
+  });
+  expect(assessHealth(cluster({ warnings: ['rule eu is risky'] }), stores)).toMatchObject({
+    title: 'Healthy',
+    findings: [{ detail: 'Rule eu is risky.' }],
+  });
 });
 
-test('missed heartbeats are reported before the store is suspect', () => {
-  const severityAt = (age: number) =>
-    assessHealth(cluster(), [store(1, { last_heartbeat_age_ms: age })], [range('ok')], []).severity;
-  expect([severityAt(2_100), severityAt(2_300)]).toEqual(['ok', 'warn']);
+test('an outage without a placement leader is critical if the member says so', () => {
+  const problems: Cluster['problems'] = [
+    { check: 'no_router', severity: 'critical', reason: 'requests fail' },
+    { check: 'process_unreachable', severity: 'degraded', reason: 'cannot reach server b' },
+  ];
+  const outage = disconnected({ processes: [], problems });
+  expect(outage.title).toBe('Critical');
+  expect(outage.findings[1]?.detail).toBe('Cannot reach server b.');
+  expect(disconnected({ processes: [], problems: problems.slice(1) }).title).toBe('Health unknown');
+  expect(disconnected(null).title).toBe('Health unknown');
 });
 
 test('a lost store is reported by name', () => {
-  const result = assessHealth(
-    cluster(),
-    [store(1, { state: 'lost' }), store(2), store(3), store(4)],
-    [range('ok')],
-    [],
-  );
+  const result = assessHealth(failing('store_not_up'), [store(1, { state: 'lost' }), store(2)]);
   expect(result).toMatchObject({
     severity: 'warn',
     findings: [{ title: 'store-1 is lost', href: '/stores/1' }],
@@ -99,7 +90,7 @@ test('every problem that the placement driver reports is shown once', () => {
     { check: 'future_check', severity: 'degraded', reason: 'something else' },
   ];
   expect(
-    assessHealth(cluster({ problems }), [store(1, { state: 'down' })], [range('ok')], []),
+    assessHealth(cluster({ health: 'critical', problems }), [store(1, { state: 'down' })]),
   ).toMatchObject({
     title: 'Critical',
     findings: [
@@ -126,7 +117,7 @@ test('a dead or replaced server is one finding', () => {
     problems: [{ check: 'server_not_up', severity: 'degraded', reason: '' }],
   });
   const titles = (...stores: Store[]) =>
-    assessHealth(degraded, stores, [range('down_replica')], []).findings.map(({ title }) => title);
+    assessHealth(degraded, stores).findings.map(({ title }) => title);
   expect(titles(store(1, { state: 'down' }))).toEqual(['store-1 is down']);
   expect(titles(store(1, { state: 'lost' }), store(4, { name: 'store-1' }))).toEqual([
     'store-1 is being rebuilt',
@@ -143,35 +134,28 @@ test('decommissioning is reported with its progress', () => {
     state: 'decommissioning',
     drain: { leaders_left: 0, ranges_left: 4, bytes_left: 9, problems: [] },
   });
-  expect(assessHealth(cluster(), [decommissioning], [range('ok')], [])).toMatchObject({
+  expect(assessHealth(failing('store_not_up'), [decommissioning])).toMatchObject({
     severity: 'warn',
     findings: [{ detail: '4 ranges remaining.' }],
   });
 });
 
-test('health is degraded until a new placement leader has settled', () => {
-  const problems: Cluster['problems'] = [
-    { check: 'not_settled', severity: 'degraded', reason: '' },
-  ];
-  expect(
-    assessHealth(cluster({ settled: false, problems }), stores, [range('no_leader')], []).severity,
-  ).toBe('warn');
+test('stores that have yet to report are not counted as down', () => {
+  expect(storesUp([store(1), store(2, { state: 'unknown' })])).toBeNull();
+  expect(storesUp([store(1), store(2, { state: 'suspect' })])).toBe(1);
 });
 
-test('almost full disks form one finding, and a full disk is critical', () => {
+test('almost full disks form one warning', () => {
   const withFreeSpace = (available: number) => ({ capacity: { total: 100, used: 1, available } });
-  const result = assessHealth(
-    cluster(),
-    [store(1, withFreeSpace(15)), store(2, withFreeSpace(12)), store(3)],
-    [range('ok')],
-    [],
-  );
+  const result = assessHealth(cluster(), [
+    store(1, withFreeSpace(15)),
+    store(2, withFreeSpace(12)),
+    store(3),
+  ]);
   expect(result.findings.map((finding) => [finding.severity, finding.title])).toEqual([
     ['warn', 'Disks on 2 stores are 88% full'],
   ]);
-  expect(assessHealth(cluster(), [store(1, withFreeSpace(5))], [range('ok')], []).severity).toBe(
-    'error',
-  );
+  expect(result.severity).toBe('ok');
 });
 
 test('inconsistent replicas are reported with the minority stores', () => {
@@ -185,7 +169,10 @@ test('inconsistent replicas are reported with the minority stores', () => {
     })),
   });
   const healthWith = (suspects: number[]) =>
-    assessHealth(cluster({ divergent_ranges: [divergence(suspects)] }), stores, [range('ok')], []);
+    assessHealth(
+      { ...failing('replicas_diverged', 'critical'), divergent_ranges: [divergence(suspects)] },
+      stores,
+    );
   expect(healthWith([3])).toMatchObject({
     severity: 'error',
     findings: [{ title: 'Range 7 has inconsistent replicas', href: '/ranges/7' }],

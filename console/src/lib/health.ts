@@ -1,10 +1,10 @@
 // Cluster health summary for the overview page. Performs no I/O.
 //
-// The summary is never better than the health that the placement driver reports. The console adds
-// links, progress and early warnings.
+// The health and its problems come from the placement driver, so they match `holdfast status`. The
+// console adds links, progress and early warnings, which do not change the health.
 
 import { count, duration, humanize, plural } from './format.ts';
-import type { Cluster, StatsSample, Operator, Range, Sequencer, Store } from './types.ts';
+import type { Cluster, HealthProblem, Readiness, Sequencer, StatsSample, Store } from './types.ts';
 
 export type Severity = 'ok' | 'warn' | 'error';
 
@@ -27,43 +27,53 @@ export interface HealthSummary {
   findings: Finding[];
 }
 
-const DISK_CRITICAL_FRACTION = 0.9;
 const DISK_WARNING_FRACTION = 0.8;
 
-/** The summary while the console has no connection, when the last known health may be outdated. */
-export const disconnected = (unreachable: string[]): HealthSummary => ({
-  severity: 'warn',
-  title: 'Health unknown',
-  detail: 'The data on this page is out of date.',
-  findings: [
-    ...unreachable.map((process) => ({
-      severity: 'warn' as const,
-      title: `Cannot reach ${process}`,
-      detail: 'Start it, or check its network.',
-      href: '/stores',
-    })),
-    {
-      severity: 'warn',
-      title: 'The placement driver is unreachable',
-      detail: 'This member is down or has no leader. Run holdfast status to check the processes.',
-      href: '/settings',
-    },
-  ],
-});
+/**
+ * The summary while no placement leader responds. `readiness` is what the member that served this
+ * page knows about the processes, or null if it does not respond either.
+ */
+export function disconnected(readiness: Readiness | null): HealthSummary {
+  const findings = (readiness?.problems ?? []).map(toFinding);
+  findings.push({
+    severity: 'warn',
+    href: '/settings',
+    ...(readiness
+      ? {
+          title: 'The placement driver has no leader',
+          detail: 'The state of the ranges is unknown until a majority of its members runs.',
+        }
+      : {
+          title: 'The placement driver is unreachable',
+          detail: 'Open the console on another member, or run `holdfast status`.',
+        }),
+  });
+  if (findings.some(({ severity }) => severity === 'error')) {
+    const detail = 'Reads and writes fail. The issues below need immediate attention.';
+    return { severity: 'error', title: 'Critical', detail, findings };
+  }
+  const detail = 'Other data in the console is out of date.';
+  return { severity: 'warn', title: 'Health unknown', detail, findings };
+}
 
 /** Title and page of the placement driver's health checks. */
 const CHECKS: Record<string, [string, string]> = {
   no_range_map: ['The range map is incomplete', '/stores'],
   sequencer_unavailable: ['The sequencer is unavailable', '/stores'],
   sequencer_under_replicated: ['The sequencer is under-replicated', '/stores'],
-  ranges_unavailable: ['Ranges are unavailable', '/stores'],
+  ranges_unavailable: ['Ranges are unavailable', '/ranges?state=unhealthy'],
   puts_rejected: ['Puts are rejected', '/stores'],
   no_router: ['Clients cannot reach the cluster', '/settings'],
   server_not_up: ['A server needs attention', '/stores'],
   store_not_up: ['A store needs attention', '/stores'],
   no_redundancy: ['Too few hosts', '/stores'],
   not_settled: ['Waiting for store heartbeats', '/stores'],
-  replicas_lagging: ['Replicas are not keeping up', '/ranges'],
+  unknown_spans: ['The range map has gaps', '/ranges'],
+  under_replicated: ['Ranges are under-replicated', '/ranges?state=unhealthy'],
+  zone_majority: ['Data depends on one zone', '/ranges?state=unhealthy'],
+  placement_zone_majority: ['The placement driver depends on one zone', '/settings'],
+  process_unreachable: ['Processes are unreachable', '/stores'],
+  replicas_lagging: ['Replicas are not keeping up', '/ranges?state=unhealthy'],
   disk_full: ['A disk is full', '/stores'],
   link_broken: ['A network link is broken', '/stores'],
   disk_slow: ['A disk is slow', '/stores'],
@@ -77,50 +87,39 @@ const CHECKS: Record<string, [string, string]> = {
 export function assessHealth(
   cluster: Cluster,
   stores: Store[],
-  ranges: Range[],
-  operators: Operator[],
   sample?: StatsSample,
-  heartbeatMs = 1_000,
 ): HealthSummary {
-  // A longer silence means a missed heartbeat. With a higher threshold, a killed store would take
-  // more than three seconds to be reported.
-  const maxHeartbeatAgeMs = heartbeatMs * 2.2;
-  const fails = (name: string) => cluster.problems.some(({ check }) => check === name);
-  // A new placement leader does not know the range leaders yet.
-  const awaitsReports =
-    fails('not_settled') ||
-    stores.some((store) => store.state === 'suspect' && store.last_heartbeat_age_ms === null);
-  const hosts = storeFindings(cluster, stores, maxHeartbeatAgeMs);
-  // Missing replicas follow from a missing host, unless the placement driver reports them too.
-  const isExplained = ({ check }: Finding) =>
-    check === 'under_replicated' && !fails(check) && (hosts.length > 0 || fails('no_redundancy'));
+  // Show each problem once, in more detail if the lists have any.
+  const details = [...divergenceFindings(cluster, stores), ...storeFindings(cluster, stores)];
+  const problems = cluster.problems.flatMap((problem) => {
+    const own = details.filter(({ check }) => check === problem.check);
+    return own.length > 0 ? own : [toFinding(problem)];
+  });
   const findings = [
-    ...divergenceFindings(cluster, stores),
-    ...hosts,
-    ...(awaitsReports ? [] : rangeFindings(cluster, ranges, operators)),
+    ...problems,
+    ...(cluster.warnings ?? []).map(warningFinding),
     ...diskFindings(stores),
     ...trafficFindings(sample),
-  ].filter((finding) => !isExplained(finding));
-  findings.push(...remainingProblems(cluster, findings));
-  const order: Severity[] = ['error', 'warn', 'ok'];
-  findings.sort((a, b) => order.indexOf(a.severity) - order.indexOf(b.severity));
-  const worst = findings[0]?.severity ?? 'ok';
-  if (worst === 'ok') {
-    const up = stores.filter((store) => store.state === 'up').length;
-    const replicas = ranges.some((range) => range.rule)
-      ? 'its replicas'
-      : plural(Math.min(cluster.replication_factor, up), 'replica');
-    const detail =
-      `${plural(cluster.counts.ranges, 'range')} on ${plural(up, hostNoun(cluster, stores))}, ` +
-      `each with ${replicas} and a leader.`;
-    return { severity: 'ok', title: 'Healthy', detail, findings };
+  ];
+
+  if (cluster.health === 'critical') {
+    const detail = 'The issues below need immediate attention.';
+    return { severity: 'error', title: 'Critical', detail, findings };
   }
-  const headlines = {
-    error: ['Critical', 'The issues below need immediate attention.'],
-    warn: ['Degraded', 'No data is known to be unavailable.'],
-  } as const;
-  const [title, detail] = headlines[worst];
-  return { severity: worst, title, detail, findings };
+  if (cluster.health === 'degraded') {
+    const detail = 'No data is known to be unavailable, but another failure may change that.';
+    return { severity: 'warn', title: 'Degraded', detail, findings };
+  }
+  const hosts = plural(cluster.stores.up ?? 0, hostNoun(cluster, stores));
+  const ranges = plural(cluster.counts.ranges, 'range');
+  const detail = `${ranges} on ${hosts}, each with its replicas and a leader.`;
+  return { severity: 'ok', title: 'Healthy', detail, findings };
+}
+
+/** Returns the number of stores that are up, or null while some have yet to report. */
+export function storesUp(stores: Store[]): number | null {
+  if (stores.some(({ state }) => state === 'unknown')) return null;
+  return stores.filter(({ state }) => state === 'up').length;
 }
 
 function divergenceFindings(cluster: Cluster, stores: Store[]): Finding[] {
@@ -140,51 +139,6 @@ function divergenceFindings(cluster: Cluster, stores: Store[]): Finding[] {
       href: `/ranges/${divergence.range_id}`,
     };
   });
-}
-
-function rangeFindings(cluster: Cluster, ranges: Range[], operators: Operator[]): Finding[] {
-  const findings: Finding[] = [];
-  const inState = (state: Range['state']) => ranges.filter((range) => range.state === state);
-  const [leaderless, under, down] = [
-    inState('no_leader'),
-    inState('under'),
-    inState('down_replica'),
-  ];
-  if (leaderless.length > 0) {
-    findings.push({
-      severity: 'error',
-      check: 'ranges_unavailable',
-      title: `${plural(leaderless.length, 'range has', 'ranges have')} no leader`,
-      detail: 'The affected keys are unavailable until quorum is restored.',
-      href: leaderless[0] ? `/ranges/${leaderless[0].id}` : '/ranges',
-    });
-  }
-  const underReplicated = new Set([...under, ...down].map((range) => range.id));
-  if (underReplicated.size > 0) {
-    const repairing = operators.filter(
-      (operator) => operator.state === 'running' && underReplicated.has(operator.range_id),
-    ).length;
-    findings.push({
-      severity: 'warn',
-      check: 'under_replicated',
-      title: `${plural(underReplicated.size, 'range is', 'ranges are')} under-replicated`,
-      detail:
-        repairing > 0
-          ? `${plural(repairing, 'repair')} in progress.`
-          : 'Another failure may cause loss of quorum.',
-      href: '/ranges?state=unhealthy',
-    });
-  }
-  if (cluster.unknown_spans > 0) {
-    findings.push({
-      severity: 'warn',
-      check: 'unknown_spans',
-      title: `${plural(cluster.unknown_spans, 'gap')} in the range map`,
-      detail: 'Waiting for stores to report a split.',
-      href: '/ranges',
-    });
-  }
-  return findings;
 }
 
 /** Returns true if `name` is a server: one process with a placement member, store and router. */
@@ -216,7 +170,7 @@ export function liveVoters({ replicas }: Pick<Sequencer, 'replicas'>, stores: St
   ).length;
 }
 
-function storeFindings(cluster: Cluster, stores: Store[], maxHeartbeatAgeMs: number): Finding[] {
+function storeFindings(cluster: Cluster, stores: Store[]): Finding[] {
   return currentStores(stores).flatMap((store): Finding[] => {
     const { id, name, state, drain, last_heartbeat_age_ms: age } = store;
     const check = isServer(cluster, name) ? 'server_not_up' : 'store_not_up';
@@ -235,10 +189,8 @@ function storeFindings(cluster: Cluster, stores: Store[], maxHeartbeatAgeMs: num
       );
     }
     if (state === 'lost') return finding('lost', 'Its data was abandoned. Start it again.');
-    // A new placement leader has no heartbeats at first.
-    if (age == null && cluster.problems.some((it) => it.check === 'not_settled')) return [];
-    if (state === 'suspect' || (state === 'up' && (age ?? 0) >= maxHeartbeatAgeMs)) {
-      return finding('missing heartbeats', lastSeen);
+    if (state === 'suspect') {
+      return finding('missing heartbeats', `${lastSeen} Start it, or check its network.`);
     }
     if (drain) {
       const left =
@@ -269,7 +221,7 @@ function diskFindings(stores: Store[]): Finding[] {
       : `Disks on ${count(almostFull.length)} stores are`;
   return [
     {
-      severity: maxUsage >= DISK_CRITICAL_FRACTION ? 'error' : 'warn',
+      severity: 'warn',
       title: `${subject} ${Math.floor(maxUsage * 100)}% full`,
       detail: 'Writes are rejected when a disk is almost full.',
       href: almostFull.length === 1 ? `/stores/${almostFull[0]?.id}` : '/stores',
@@ -277,15 +229,15 @@ function diskFindings(stores: Store[]): Finding[] {
   ];
 }
 
-/** Returns a finding for each problem of the cluster that `findings` does not cover. */
-function remainingProblems(cluster: Cluster, findings: Finding[]): Finding[] {
-  return cluster.problems
-    .filter(({ check }) => !findings.some((finding) => finding.check === check))
-    .map(({ check, severity, reason }) => {
-      const [title, href] = CHECKS[check] ?? [capitalize(humanize(check)), '/stores'];
-      const detail = `${capitalize(reason)}.`;
-      return { severity: severity === 'critical' ? 'error' : 'warn', title, detail, href };
-    });
+function toFinding({ check, severity, reason }: HealthProblem): Finding {
+  const [title, href] = CHECKS[check] ?? [capitalize(humanize(check)), '/stores'];
+  const detail = `${capitalize(reason)}.`;
+  return { severity: severity === 'critical' ? 'error' : 'warn', title, detail, href };
+}
+
+function warningFinding(warning: string): Finding {
+  const href = warning.startsWith('rule ') ? '/rules' : '/settings';
+  return { severity: 'warn', title: 'Warning', detail: `${capitalize(warning)}.`, href };
 }
 
 function capitalize(text: string): string {

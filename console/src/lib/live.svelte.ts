@@ -1,6 +1,7 @@
 // The cluster state that all pages share. One loop polls the admin API, so polls never overlap.
 
 import { get, listAll } from './api.ts';
+import { assessHealth, disconnected } from './health.ts';
 import { toBytes, compareBytes } from './keys.ts';
 import { whenVisible } from './poll.svelte.ts';
 import type { Settings, Cluster, StatsSample, Operator, Range, Readiness, Store } from './types.ts';
@@ -38,8 +39,8 @@ class LiveState {
   updatedAt = $state(Date.now());
   /** Number of polls that have failed. */
   failures = $state(0);
-  /** While the connection is lost: the processes that this member cannot reach. */
-  unreachable = $state.raw<string[]>([]);
+  /** While the connection is lost: the state of the processes, if this member responds. */
+  readiness = $state.raw<Readiness | null>(null);
   now = $state(Date.now());
   cluster = $state.raw<Cluster | null>(null);
   config = $state.raw<Settings | null>(null);
@@ -55,7 +56,12 @@ class LiveState {
   );
   /** Sorted by start key. */
   readonly ranges = $derived([...this.#ranges.values()]);
-  readonly heartbeatMs = $derived(Number(this.config?.heartbeat_interval_ms ?? 1_000));
+  /** Null until the first poll has ended. */
+  readonly health = $derived(
+    this.connection === 'lost'
+      ? disconnected(this.readiness)
+      : this.cluster && assessHealth(this.cluster, this.stores, this.stats.at(-1)),
+  );
 
   #rangesDueAt = 0;
   #operatorsDueAt = 0;
@@ -100,6 +106,7 @@ class LiveState {
     this.#pauses++;
     this.cluster = null;
     this.config = null;
+    this.readiness = null;
     this.operators = [];
     this.stats = [];
     this.#stores = new Map();
@@ -155,7 +162,7 @@ class LiveState {
         this.#operatorsDueAt = performance.now() + operators.length * DELAY_PER_OPERATOR_MS;
       }
       this.connection = 'open';
-      this.unreachable = [];
+      this.readiness = null;
       this.updatedAt = Date.now();
     } catch {
       if (pauses !== this.#pauses) return;
@@ -165,9 +172,7 @@ class LiveState {
       // A member can check the other processes without a leader.
       const readiness = await get<Readiness>('/v1/readiness', withTimeout()).catch(() => null);
       if (pauses !== this.#pauses) return;
-      this.unreachable = (readiness?.processes ?? [])
-        .filter((process) => typeof process.ready !== 'boolean')
-        .map((process) => `${process.role} ${process.name}`);
+      this.readiness = readiness;
     }
   }
 

@@ -392,7 +392,15 @@ export interface components {
       writes_per_second: number;
       written_bytes_per_second: number;
     };
-    RangeHealth: 'ok' | 'over' | 'under' | 'down_replica' | 'no_leader';
+    RangeHealth:
+      | 'ok'
+      | 'over'
+      | 'under'
+      | 'down_replica'
+      | 'no_leader'
+      | 'lagging_replica'
+      | 'zone_majority'
+      | 'unknown';
     RangeRecovery: components['schemas']['Span'] & {
       from_store: number | null;
       keeps?: components['schemas']['Span'];
@@ -404,6 +412,7 @@ export interface components {
       verdict: components['schemas']['RecoveryVerdict'];
     };
     Readiness: {
+      problems?: components['schemas']['HealthProblem'][];
       processes: components['schemas']['ProcessReadiness'][];
     };
     Recovery: {
@@ -719,7 +728,8 @@ export interface components {
       score: number;
       store_id: number;
     };
-    StoreState: 'up' | 'suspect' | 'down' | 'draining' | 'decommissioning' | 'lost' | 'removed';
+    StoreState:
+      'up' | 'suspect' | 'down' | 'draining' | 'decommissioning' | 'lost' | 'removed' | 'unknown';
     StoreStats: {
       id: number;
       stages: {

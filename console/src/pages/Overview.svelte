@@ -2,7 +2,7 @@
   import ProgressBar from '../components/ProgressBar.svelte';
   import BackupPanel from '../components/BackupPanel.svelte';
   import Chart from '../components/Chart.svelte';
-  import InlineCodeText from '../components/InlineCodeText.svelte';
+  import HealthPanel from '../components/HealthPanel.svelte';
   import SequencerPanel from '../components/SequencerPanel.svelte';
   import StatusBadge from '../components/StatusBadge.svelte';
   import StoreName from '../components/StoreName.svelte';
@@ -16,7 +16,7 @@
   import { ChartData } from '../lib/timeline.svelte';
   import type { StatsSample } from '../lib/types';
   import { route } from '../lib/route.svelte';
-  import { assessHealth, currentStores, disconnected, hostNoun } from '../lib/health';
+  import { currentStores, hostNoun, storesUp } from '../lib/health';
   import { UPGRADE_POLL_MS, loadUpgrade } from '../lib/upgrade';
 
   const cluster = $derived(live.cluster!);
@@ -24,11 +24,7 @@
   const noun = $derived(hostNoun(cluster, hosts) === 'server' ? 'Server' : 'Store');
   const isLost = $derived(live.connection === 'lost');
   const latest = $derived(isLost ? undefined : live.stats.at(-1));
-  const health = $derived(
-    isLost
-      ? disconnected(live.unreachable)
-      : assessHealth(cluster, live.stores, live.ranges, live.operators, latest, live.heartbeatMs),
-  );
+  const health = $derived(live.health!);
   const upgrade = new Poll(loadUpgrade, UPGRADE_POLL_MS);
   const charts = new ChartData();
   const latency = (operation: 'read' | 'write' | 'batch', quantile: 'p50' | 'p99') =>
@@ -47,13 +43,8 @@
   });
   const dataBytes = $derived(live.ranges.reduce((sum, range) => sum + range.size_bytes, 0));
   const keys = $derived(live.ranges.reduce((sum, range) => sum + range.keys, 0));
-  const up = $derived(isLost ? '–' : live.stores.filter((store) => store.state === 'up').length);
+  const up = $derived((isLost ? null : storesUp(live.stores)) ?? '–');
   const recent = $derived(live.operators.slice(0, 5));
-  const severityClasses = {
-    ok: 'bg-ok',
-    warn: 'bg-warn',
-    error: 'bg-error',
-  };
 </script>
 
 <svelte:head>
@@ -61,46 +52,13 @@
 </svelte:head>
 
 <section class="pb-5" aria-live="polite">
-  <div class="flex items-start gap-3.5">
-    <span
-      class="mt-2.5 size-3 shrink-0
-        {health.severity === 'error' ? 'rounded-[2px]' : 'rounded-full'}
-        {severityClasses[health.severity]}"
-      aria-hidden="true"
-    ></span>
-    <div>
-      <h1 tabindex="-1" class="text-2xl outline-none" data-health={health.severity}>
-        {health.title}
-      </h1>
-      <p class="mt-0.5 text-lg text-fg-muted">{health.detail}</p>
-    </div>
+  <HealthPanel {health}>
     {#if upgrade.value}
       <p class="mt-2 ml-auto shrink-0 text-sm text-fg-subtle">
         Cluster version {upgrade.value.cluster_version}
       </p>
     {/if}
-  </div>
-  {#if health.findings.length > 0}
-    <ul class="panel mt-4 divide-y divide-line">
-      {#each health.findings as finding (finding.title)}
-        <li>
-          <a
-            href={finding.href}
-            class="flex flex-wrap items-baseline gap-x-3 gap-y-0.5 px-4 py-2 hover:bg-inset"
-          >
-            <span
-              class="size-2 shrink-0 self-center
-                {finding.severity === 'error' ? 'rounded-[1px]' : 'rounded-full'}
-                {severityClasses[finding.severity]}"
-              aria-hidden="true"
-            ></span>
-            <span class="font-semibold">{finding.title}</span>
-            <span class="text-fg-muted"><InlineCodeText text={finding.detail} /></span>
-          </a>
-        </li>
-      {/each}
-    </ul>
-  {/if}
+  </HealthPanel>
   {#if upgrade.value && !isLost}<UpgradeNotice status={upgrade.value} />{/if}
 </section>
 

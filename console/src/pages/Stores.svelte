@@ -8,7 +8,7 @@
   import { runAction } from '../lib/feedback.svelte';
   import { addStore, decommission, drain, resume, start, stop } from '../lib/actions';
   import { bytes, count, duration, percent, plural } from '../lib/format';
-  import { currentStores, hostNoun } from '../lib/health';
+  import { currentStores, hostNoun, storesUp } from '../lib/health';
   import { launcher } from '../lib/launcher.svelte';
   import { live } from '../lib/live.svelte';
   import { Poll } from '../lib/poll.svelte';
@@ -19,10 +19,11 @@
 
   const selected = $derived(live.store(Number(route.itemId)));
   const leaders = $derived(live.stores.reduce((sum, store) => sum + store.leaders, 0));
-  const up = $derived(live.stores.filter((store) => store.state === 'up').length);
+  const up = $derived(live.connection === 'lost' ? null : storesUp(live.stores));
   const hosts = $derived(currentStores(live.stores));
+  const total = $derived(plural(hosts.length, hostNoun(live.cluster, hosts)));
   const description = $derived(
-    `${up} of ${plural(hosts.length, hostNoun(live.cluster, hosts))} up.`,
+    up === null ? `The state of ${total} is not known yet.` : `${up} of ${total} up.`,
   );
   const poll = new Poll(loadUpgrade, UPGRADE_POLL_MS);
   const upgrade = $derived(poll.value && isUpgrading(poll.value) ? poll.value : null);
