@@ -21,7 +21,7 @@ groups:
         expr: |
           max by (job, check) (holdfast_placement_health_check_failing{
             check!~"no_redundancy|under_replicated|replicas_lagging|repair_disabled|link_broken",
-            check!~"router_not_up|placement_member_not_up"
+            check!~"router_not_up|placement_member_not_up|(placement_)?zone_majority"
           }) > 0
             unless on (job, check) (
               holdfast_placement_health_check_failing{
@@ -47,6 +47,19 @@ groups:
           description: >-
             Its data has fewer replicas than replication_factor. Add servers or stores.
           runbook_url: docs/operations/runbook.md#holdfastnoredundancy
+      - alert: HoldfastZoneMajority
+        expr: |
+          max by (job) (
+            holdfast_placement_health_check_failing{check=~"(placement_)?zone_majority"}
+          ) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} would not survive the loss of a zone"
+          description: >-
+            A range, the sequencer or the placement driver has half or more of its voters in one
+            zone. Run holdfast status for the zone, and do not stop it.
+          runbook_url: docs/operations/runbook.md#holdfastzonemajority
       - alert: HoldfastPlacementMemberDown
         expr: |
           max by (job) (holdfast_placement_health_check_failing{check="placement_member_not_up"})

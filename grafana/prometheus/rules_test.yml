@@ -141,6 +141,37 @@ tests:
               runbook_url: docs/operations/runbook.md#holdfastreplicaslagging
       - {alertname: HoldfastReplicasLagging, eval_time: 23m}
 
+  - name: HoldfastZoneMajority fires alone, for ranges and for the placement driver
+    interval: 1m
+    input_series:
+      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="zone_majority"}'
+        values: '1x20 0x30'
+      - series: >-
+          holdfast_placement_health_check_failing{job="holdfast",check="placement_zone_majority"}
+        values: '0x25 1x25'
+    alert_rule_test:
+      - {alertname: HoldfastZoneMajority, eval_time: 4m}
+      - alertname: HoldfastZoneMajority
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: holdfast}
+            exp_annotations:
+              summary: "holdfast would not survive the loss of a zone"
+              description: >-
+                A range, the sequencer or the placement driver has half or more of its voters in one
+                zone. Run holdfast status for the zone, and do not stop it.
+              runbook_url: docs/operations/runbook.md#holdfastzonemajority
+      - {alertname: HoldfastZoneMajority, eval_time: 23m}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="HoldfastZoneMajority"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - {labels: '{alertname="HoldfastZoneMajority"}', value: 1}
+
   - name: HoldfastRepairDisabled fires and clears
     interval: 1m
     input_series:
