@@ -3,7 +3,8 @@
 //! Twice a second, an observer sends requests through each router and reads both reports. A report
 //! is wrong if it contradicts every request of the preceding seconds.
 
-use std::time::Duration;
+use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use holdfast_common::env::clock;
@@ -60,6 +61,7 @@ struct Sample {
 
 /// Samples every router until it is finished or dropped.
 pub struct ReadinessObserver {
+    started: Instant,
     stop: DropGuard,
     routers: Vec<(String, JoinHandle<Vec<Sample>>)>,
 }
@@ -67,25 +69,35 @@ pub struct ReadinessObserver {
 impl ReadinessObserver {
     /// Starts to observe the routers at these URLs, and the health that `admins` report.
     pub fn start(routers: Vec<String>, admins: &[Admin]) -> Self {
+        let started = Instant::now();
         let stop = CancellationToken::new();
         let routers = routers.into_iter().map(|url| {
-            let samples = observe(Client::new(url.clone()), admins.to_vec(), stop.clone());
+            let samples = observe(
+                Client::new(url.clone()),
+                admins.to_vec(),
+                started,
+                stop.clone(),
+            );
             (url, tokio::spawn(samples))
         });
         Self {
+            started,
             routers: routers.collect(),
             stop: stop.drop_guard(),
         }
     }
 
-    /// Stops, and describes the first wrong report about each router.
-    pub async fn finish(self) -> anyhow::Result<Vec<String>> {
+    /// Stops, and describes the first wrong report about each router. `onsets` has the period in
+    /// which each fault began.
+    pub async fn finish(self, onsets: &[Range<Instant>]) -> anyhow::Result<Vec<String>> {
         drop(self.stop);
+        let elapsed = |at: Instant| at.saturating_duration_since(self.started);
+        let onsets = Vec::from_iter(onsets.iter().map(|it| elapsed(it.start)..elapsed(it.end)));
         let mut violations = Vec::new();
         for (url, samples) in self.routers {
             let samples = samples.await?;
             violations.extend(samples.iter().enumerate().find_map(|(index, sample)| {
-                let violation = check_last(&samples[..=index])?;
+                let violation = check_last(&samples[..=index], &onsets)?;
                 Some(format!(
                     "readiness: {url} at {:.1?}: {violation}",
                     sample.at
@@ -96,8 +108,12 @@ impl ReadinessObserver {
     }
 }
 
-async fn observe(client: Client, admins: Vec<Admin>, stop: CancellationToken) -> Vec<Sample> {
-    let started = clock::now();
+async fn observe(
+    client: Client,
+    admins: Vec<Admin>,
+    started: Instant,
+    stop: CancellationToken,
+) -> Vec<Sample> {
     let mut samples = JoinSet::new();
     for admin in admins.iter().cycle().take_while(|_| !stop.is_cancelled()) {
         samples.spawn(sample(client.clone(), admin.clone(), started.elapsed()));
@@ -162,8 +178,8 @@ fn has_succeeded(response: Option<&HttpResponse>) -> Option<bool> {
     }
 }
 
-/// Checks the reports in the last of `samples`.
-fn check_last(samples: &[Sample]) -> Option<&'static str> {
+/// Checks the reports in the last of `samples`, given the periods in which faults began.
+fn check_last(samples: &[Sample], onsets: &[Range<Duration>]) -> Option<&'static str> {
     let last = samples.last()?;
     let throughout = |count: usize, holds: &dyn Fn(&Sample) -> bool| {
         samples.len() >= count && samples.iter().rev().take(count).all(holds)
@@ -187,9 +203,14 @@ fn check_last(samples: &[Sample]) -> Option<&'static str> {
         return Some("the router is not ready, but requests have succeeded for 5 s");
     }
 
-    // After a reported problem, the failures may come from a new fault, which takes 5 s to detect.
-    let is_health_ok = last.is_health_ok == Some(true)
-        && throughout(HEALTH_SAMPLES, &|sample| sample.is_health_ok != Some(false));
+    // Health may have reported one fault and its end, and needs 5 s to detect the next. The
+    // requests of the last sample can still fail because of a fault that begins after it.
+    let first = samples.get(samples.len().checked_sub(HEALTH_SAMPLES)?)?;
+    let has_new_fault = onsets
+        .iter()
+        .any(|onset| onset.end >= first.at && onset.start <= last.at + REQUEST_TIMEOUT);
+    let was_reported = !throughout(HEALTH_SAMPLES, &|sample| sample.is_health_ok != Some(false));
+    let is_health_ok = last.is_health_ok == Some(true) && !(has_new_fault && was_reported);
     let is_unwritable =
         |key: usize| throughout(HEALTH_SAMPLES, &|sample| sample.writes[key] == Some(false));
     if is_health_ok && (0..KEY_PREFIXES.len()).any(is_unwritable) {
@@ -223,9 +244,34 @@ mod tests {
                 revision: Some(revision),
                 writes: [Some(writes); KEY_PREFIXES.len()],
             };
-            assert_eq!(check_last(&[sample; READINESS_SAMPLES - 1]), None);
-            let found = check_last(&[sample; HEALTH_SAMPLES]);
+            assert_eq!(check_last(&[sample; READINESS_SAMPLES - 1], &[]), None);
+            let found = check_last(&[sample; HEALTH_SAMPLES], &[]);
             assert_eq!(found.is_some(), is_violation, "{sample:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_new_fault_explains_health_that_returns_to_ok_too_early() {
+        let seconds = Duration::from_secs;
+        let samples = |was_ok: bool| {
+            Vec::from_iter((0..HEALTH_SAMPLES).map(|index| Sample {
+                at: seconds(10) + SAMPLE_INTERVAL * index as u32,
+                is_ready: Some(true),
+                is_restarting: false,
+                is_health_ok: Some(was_ok || index > 2),
+                revision: Some(true),
+                writes: [Some(false); KEY_PREFIXES.len()],
+            }))
+        };
+        for (was_ok, onset, is_violation) in [
+            (false, 5, true),
+            (false, 15, false),
+            (false, 25, true),
+            (true, 15, true),
+        ] {
+            let onset = seconds(onset)..seconds(onset + 1);
+            let found = check_last(&samples(was_ok), std::slice::from_ref(&onset));
+            assert_eq!(found.is_some(), is_violation, "{was_ok} {onset:?}");
         }
     }
 
@@ -240,8 +286,8 @@ mod tests {
             writes: [Some(true); KEY_PREFIXES.len()],
         }; READINESS_SAMPLES];
         samples[READINESS_SAMPLES - 1].is_ready = Some(false);
-        assert!(check_last(&samples).is_some());
+        assert!(check_last(&samples, &[]).is_some());
         samples[READINESS_SAMPLES - 1].is_restarting = true;
-        assert_eq!(check_last(&samples), None);
+        assert_eq!(check_last(&samples, &[]), None);
     }
 }

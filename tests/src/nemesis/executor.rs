@@ -1,6 +1,7 @@
 //! Executes a fault schedule and undoes each fault when it ends.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -60,6 +61,7 @@ enum UndoAction {
 /// Injects faults into a cluster.
 pub struct Nemesis<'a> {
     cluster: &'a mut NetnsCluster,
+    onsets: &'a mut Vec<Range<Instant>>,
     active: Vec<ActiveFault>,
     /// A wiped member that has not rejoined yet, and the ID of its old store.
     wiped: Option<(MemberIndex, u64)>,
@@ -69,10 +71,11 @@ pub struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    /// Creates a nemesis for `cluster`.
-    pub fn new(cluster: &'a mut NetnsCluster) -> Self {
+    /// Creates a nemesis for `cluster`. It adds the period in which each fault began to `onsets`.
+    pub fn new(cluster: &'a mut NetnsCluster, onsets: &'a mut Vec<Range<Instant>>) -> Self {
         Self {
             cluster,
+            onsets,
             active: Vec::new(),
             wiped: None,
             missed: Vec::new(),
@@ -139,8 +142,10 @@ impl<'a> Nemesis<'a> {
         log: &mut impl FnMut(&str),
     ) -> anyhow::Result<()> {
         let fault = scheduled.fault;
+        let started = Instant::now();
         let injected = self.inject(fault).await;
         let (undo, victim) = injected.with_context(|| format!("failed to inject {fault:?}"))?;
+        self.onsets.push(started..Instant::now());
         log(&format!("{scheduled} {victim}"));
         self.active.push(ActiveFault {
             scheduled,
@@ -239,7 +244,7 @@ impl<'a> Nemesis<'a> {
                 Ok(())
             }
             UndoAction::RestartFromSnapshot(snapshot, member) => {
-                self.cluster.kill(member)?;
+                self.kill_to_undo(member)?;
                 snapshot.restore()?;
                 self.cluster.restart(member)
             }
@@ -256,10 +261,18 @@ impl<'a> Nemesis<'a> {
                 }
                 drop(injector);
                 // The process may be about to exit.
-                self.cluster.kill(member)?;
+                self.kill_to_undo(member)?;
                 self.cluster.restart(member)
             }
         }
+    }
+
+    /// Kills a member in order to end a fault, which is a new fault.
+    fn kill_to_undo(&mut self, member: MemberIndex) -> anyhow::Result<()> {
+        let started = Instant::now();
+        self.cluster.kill(member)?;
+        self.onsets.push(started..Instant::now());
+        Ok(())
     }
 
     async fn inject(&mut self, fault: Fault) -> anyhow::Result<(UndoAction, String)> {

@@ -114,7 +114,8 @@ impl Round<'_> {
         let stop = Arc::new(AtomicBool::new(!self.admin_ops));
         let admin_ops_task =
             tokio::spawn(admin_ops::run(cluster.admins(), self.seed, stop.clone()));
-        let summary = Nemesis::new(cluster)
+        let mut onsets = Vec::new();
+        let summary = Nemesis::new(cluster, &mut onsets)
             .run(self.faults, |description| println!("{description}"))
             .await;
         stop.store(true, Ordering::Relaxed);
@@ -122,7 +123,7 @@ impl Round<'_> {
         report.admin_ops = admin_ops_task.await?;
         let replicated = liveness::wait_replicated(&cluster.admin()).await;
         let replicated = cluster.wait_for_placement().await.and(replicated);
-        report.failures.extend(readiness.finish().await?);
+        report.failures.extend(readiness.finish(&onsets).await?);
         coordination.iter().for_each(Coordination::stop_clients);
         let mut stopped = workload.stop().await?;
         let compared = replica_check::verify_each_replica(&cluster.admin(), &mut stopped).await;
