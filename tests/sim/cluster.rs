@@ -13,6 +13,7 @@ use holdfast_common::types::version::SupportedVersions;
 use holdfast_placement::config::{Founding, ServerMember};
 use rand::Rng;
 
+use crate::invariants::health::HealthMonitor;
 use crate::layout::{Layout, PLACEMENT_HTTP, PLACEMENT_RPC, ROUTER_HTTP, STORE_HTTP, STORE_RPC};
 use crate::machine::{Machine, MachineRole, ProcessFuture, never_cancelled, process_future};
 
@@ -27,6 +28,7 @@ pub(crate) const DISK_RESERVE_BYTES: u64 = 64 << 20;
 pub(crate) struct SimCluster {
     pub(crate) world: Arc<SimWorld>,
     layout: Layout,
+    health: Arc<HealthMonitor>,
     pub(crate) machines: Vec<Machine>,
     /// Milliseconds since the start of the simulation.
     pub(crate) now: u64,
@@ -52,6 +54,7 @@ impl SimCluster {
         root_dir: &Path,
         layout: Layout,
         clients: ProcessFuture,
+        health: Arc<HealthMonitor>,
     ) -> anyhow::Result<Self> {
         let mut machines = Vec::new();
         for (role, prefix) in [
@@ -75,6 +78,7 @@ impl SimCluster {
         let mut cluster = Self {
             world,
             layout,
+            health,
             machines,
             now: 0,
             unexpected_exits: Vec::new(),
@@ -160,6 +164,7 @@ impl SimCluster {
         for (_, machine) in due {
             self.boot(machine)?;
         }
+        self.record_outages();
         let count = self.machines.len();
         for offset in 0..count {
             let machine = &mut self.machines[(offset + now as usize) % count];
@@ -193,6 +198,18 @@ impl SimCluster {
             }
         }
         Ok(())
+    }
+
+    fn record_outages(&self) {
+        let disks = self.world.disks();
+        for machine in &self.machines {
+            let free_bytes = disks.get(&machine.ip).and_then(|disk| disk.free_bytes);
+            let is_full = machine.role == MachineRole::Store
+                && free_bytes.is_some_and(|free| free < DISK_RESERVE_BYTES);
+            let is_stopped = !machine.is_running() || machine.paused_until > self.now;
+            self.health
+                .record(self.now, machine.ip, is_stopped || is_full);
+        }
     }
 
     /// Crashes a machine and schedules its restart.
@@ -260,8 +277,12 @@ impl SimCluster {
                 ))
             }
             MachineRole::Store => {
+                let zone = self.layout.zone_of(&name).map(|zone| ("zone", zone));
+                let labels = zone.into_iter().chain([("host", name.as_str())]);
                 let config = holdfast_store::Config {
-                    labels: [("host".to_owned(), name.clone())].into(),
+                    labels: labels
+                        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                        .collect(),
                     name,
                     data_dir: machine.store_dir(),
                     http: machine.address(STORE_HTTP),

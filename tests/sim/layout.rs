@@ -17,7 +17,7 @@ pub(crate) const ROUTER_HTTP: u16 = 7400;
 pub(crate) enum Layout {
     /// Three servers, each with a placement member, a store and a router
     ThreeServers,
-    /// Four servers, so that replicas can move
+    /// Four servers in three zones, so that replicas can move
     FourServers,
     /// Three placement members, four stores and two routers
     SeparateRoles,
@@ -39,6 +39,17 @@ impl Layout {
 
     pub(crate) fn has_servers(self) -> bool {
         matches!(self, Self::ThreeServers | Self::FourServers)
+    }
+
+    /// Returns the zone of the machine with this name. Two servers share one, so that a move can
+    /// make a quorum depend on it.
+    pub(crate) fn zone_of(self, machine: &str) -> Option<&'static str> {
+        match (self, machine) {
+            (Self::FourServers, "s1" | "s4") => Some("a"),
+            (Self::FourServers, "s2") => Some("b"),
+            (Self::FourServers, "s3") => Some("c"),
+            _ => None,
+        }
     }
 
     /// Returns the last octets of the IP addresses of the machines that run `role`.

@@ -43,7 +43,8 @@ pub(crate) fn run_seed(
     let world = SimWorld::new(seed);
     let scenario = Scenario::new(world.clone(), options);
     let clients = scenario.clients(seed);
-    let mut cluster = SimCluster::start(seed, world, root_dir, options.layout, clients)?;
+    let health = scenario.health.clone();
+    let mut cluster = SimCluster::start(seed, world, root_dir, options.layout, clients, health)?;
     options.arm_bootstrap_crash(&cluster);
 
     let has_old_founder = seed % 7 == 4
@@ -118,6 +119,7 @@ pub(crate) fn run_seed(
     report("coordination", coordination.violations());
     report("rollback", rollback::violations(&cluster).collect());
     report("recovery", liveness::violations(&results));
+    report("health", Vec::from_iter(scenario.health.violation()));
     report("coverage", Vec::from_iter(tiling::violations(&results)));
     report(
         "replicas",
@@ -149,7 +151,8 @@ pub(crate) fn run_seed(
     let stats = format!(
         "{:?}, {:.1} s simulated, {} packets, {} faults {:?}, clients: {}, bank: {}, \
          coordination: {}, admin operations {:?}, writable after {:.1} s, \
-         replicated after {:.1} s, delayed {link_delay:.1} s by a broken link",
+         replicated after {:.1} s, delayed {link_delay:.1} s by a broken link, \
+         health ok in {} samples",
         options.layout,
         cluster.now as f64 / 1_000.0,
         delivered,
@@ -161,6 +164,7 @@ pub(crate) fn run_seed(
         results.changes,
         results.writable_after.as_secs_f64(),
         results.replicated_after.as_secs_f64(),
+        scenario.health.ok_samples(),
     );
     let fingerprint =
         xxh3_64(&[history, format!("{} {delivered}", cluster.now).into_bytes()].concat());

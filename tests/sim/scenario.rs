@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use crate::degraded::{Requests, SimMachines};
 use crate::fault_schedule::FaultOptions;
+use crate::invariants::health::HealthMonitor;
 use crate::layout::Layout;
 use crate::machine::ProcessFuture;
 use crate::{directed, ingest};
@@ -61,6 +62,7 @@ pub(crate) struct Scenario {
     pub(crate) clock_skews: directed::ClockSkews,
     pub(crate) machine_actions: Requests,
     pub(crate) operator: Mutex<upgrade::Operator>,
+    pub(crate) health: Arc<HealthMonitor>,
     pub(crate) results: Mutex<ClientResults>,
 }
 
@@ -94,6 +96,7 @@ impl Scenario {
             clock_skews: Mutex::default(),
             machine_actions: Mutex::default(),
             operator: Mutex::default(),
+            health: Arc::default(),
             results: Mutex::default(),
         })
     }
@@ -110,7 +113,12 @@ impl Scenario {
     pub(crate) fn clients(self: &Arc<Self>, seed: u64) -> ProcessFuture {
         let scenario = self.clone();
         Box::pin(async move {
-            if let Err(error) = scenario.run(seed).await {
+            let result = tokio::select! {
+                biased;
+                result = scenario.run(seed) => result,
+                () = scenario.health.run(scenario.options.layout) => Ok(()),
+            };
+            if let Err(error) = result {
                 scenario.results.lock().errors.push(format!("{error:#}"));
             }
             scenario.enter_phase(SimPhase::Finished);
@@ -178,6 +186,9 @@ impl Scenario {
         coordination.close().await;
         recovered?;
         compared.context("failed to verify each replica")?;
+        if layout == Layout::FourServers {
+            self.health.check_zone_majority(admin, layout).await?;
+        }
         if self.options.upgrade {
             return self.record_final_state(admin).await;
         }

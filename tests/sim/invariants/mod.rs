@@ -1,6 +1,7 @@
-//! The invariants of ARCHITECTURE.md that are checked at the end of every simulation run. The run
-//! itself monitors that no process panics or exits unexpectedly.
+//! The invariants of ARCHITECTURE.md that are checked in every simulation run. The run itself
+//! monitors that no process panics or exits unexpectedly.
 
+pub(crate) mod health;
 pub(crate) mod liveness;
 pub(crate) mod replica_consistency;
 pub(crate) mod serializability;
