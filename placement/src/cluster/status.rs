@@ -204,6 +204,7 @@ impl<'a> ClusterView<'a> {
             let old = Vec::from_iter(range.voters().filter(|it| !promoted.contains(&it.id)));
             let live = old.iter().filter(|voter| !state(voter).has_failed());
             has_quorum &= 2 * live.count() > old.len();
+            worst = old.iter().map(|voter| state(voter)).fold(worst, Ord::max);
             majority_zone = majority_zone.or(self.majority_zone(range, old.into_iter()));
         }
 
@@ -458,6 +459,24 @@ mod tests {
             assert_eq!((first_range(&view).health.name(), count), expected);
             assert!(view.is_fully_replicated(view.state.map.get(FIRST_RANGE).unwrap()));
         }
+    }
+
+    #[test]
+    fn joint_configuration_is_not_ok_without_its_outgoing_voter() {
+        let mut cluster = MockCluster::new(&["a", "b", "c", "c"]);
+        cluster.replicate(&[2, 3]);
+        cluster.stores.stall_in_joint = true;
+        let (from, to) = (StoreId(3), StoreId(4));
+        let change = OperatorKind::MoveReplica { from, to };
+        cluster.start(FIRST_RANGE.0, change).unwrap();
+        while !cluster.state.map.get(FIRST_RANGE).unwrap().is_joint() {
+            cluster.tick();
+            cluster.heartbeats();
+        }
+        cluster.stores.stop(from);
+        (0..20).for_each(|_| cluster.heartbeats());
+        let health = first_range(&cluster.view()).health;
+        assert_eq!(health, RangeHealth::DownReplica);
     }
 
     #[test]
