@@ -12,6 +12,7 @@ pub mod reports;
 pub(crate) mod routers;
 pub(crate) mod rule_status;
 mod sequencer;
+pub(crate) mod space;
 pub(crate) mod status;
 pub(crate) mod unknown_stores;
 pub(crate) mod upgrade;

@@ -21,6 +21,7 @@ use super::lag::LagTracker;
 use super::links::BrokenLinks;
 use super::load_history::LoadHistory;
 use super::range_load::RangeLoads;
+use super::space::SpaceTracker;
 use super::unknown_stores::UnknownStores;
 use super::view::{Millis, count_by_store};
 
@@ -57,6 +58,8 @@ pub struct StoreReports {
     pub(super) replaced_router_seen_at: Option<Millis>,
     /// Voters that are behind their leaders.
     pub(crate) lag: LagTracker,
+    /// Replicas that full stores cannot bring up to date.
+    pub(crate) space: SpaceTracker,
     /// The recent past of utilization, writes and leaders.
     pub(crate) history: LoadHistory,
     /// Links that processes bypass through relays.

@@ -302,9 +302,10 @@ impl<'a> ClusterView<'a> {
         stores.filter(move |store| self.is_valid_target(store, range))
     }
 
-    /// Like [`Self::candidates`], but lets the replica use a store's [`headroom`].
+    /// Like [`Self::candidates`], but lets the replica use a store's [`headroom`], and its snapshot
+    /// the store's reserve while it is installed.
     pub(crate) fn last_resorts(&self, range: &Descriptor) -> impl Iterator<Item = &'a StoreRecord> {
-        let needed = self.replica_bytes(range.id).saturating_mul(2);
+        let needed = self.replica_bytes(range.id);
         self.state.stores.values().filter(move |store| {
             let report = self.reports.store(store.id);
             self.is_eligible(store, range)
@@ -317,7 +318,7 @@ impl<'a> ClusterView<'a> {
         self.is_eligible(store, range) && self.has_space_for(store.id, range.id)
     }
 
-    fn is_eligible(&self, store: &StoreRecord, range: &Descriptor) -> bool {
+    pub(super) fn is_eligible(&self, store: &StoreRecord, range: &Descriptor) -> bool {
         store.intent == StoreIntent::Active
             && self.store_health(store.id) == StoreHealth::Up
             && range.replica_on(store.id).is_none()

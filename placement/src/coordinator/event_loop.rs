@@ -32,6 +32,7 @@ use super::{reconcile, replica_checker};
 use crate::cluster::health::ClusterHealth;
 use crate::cluster::lag::LagTracker;
 use crate::cluster::load_history::LoadHistory;
+use crate::cluster::space::SpaceTracker;
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::cluster::{quota, upgrade};
 use crate::execution::step::next_command;
@@ -236,6 +237,14 @@ async fn update_stats(
         .run(|| member.with_view(leader, LagTracker::observe))
         .await;
     leader.reports.lock().lag = lag;
+    let space = scans
+        .run(|| member.with_view(leader, SpaceTracker::observe))
+        .await;
+    let drops_history = space.is_history_in_the_way;
+    let previous = std::mem::replace(&mut leader.reports.lock().space, space);
+    if drops_history && !previous.is_history_in_the_way {
+        tracing::warn!("a missing replica fits on no store: shortening the history to make room");
+    }
     let observe_load = |view: &ClusterView<'_>| LoadHistory::observe(view, clock::wall_ms());
     let history = scans.run(|| member.with_view(leader, observe_load)).await;
     leader.reports.lock().history = history;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::placement::{Error, Step, StoreHeartbeat, StoreHeartbeatResponse};
+use holdfast_common::proto::sequencer::MIN_RETENTION_SECONDS;
 use holdfast_common::types::ids::{OperatorId, ReplicaId, StoreId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -159,6 +160,7 @@ impl LeaderState {
         member.update_rollback_check(&view);
 
         let settings = &state.settings;
+        let (history_retention_seconds, history_retention_bytes) = history_retention(&view);
         let response = StoreHeartbeatResponse {
             is_behind_relays: view.is_behind_relays(&Process::Store(heartbeat.store)),
             needs_full: accepted.needs_full,
@@ -166,16 +168,8 @@ impl LeaderState {
             steps,
             sample_threshold: self.sample_above.load(Ordering::Relaxed),
             move_bytes_per_second: settings.move_bytes_per_second,
-            history_retention_seconds: if state.awaits_settings() {
-                0
-            } else {
-                settings.history_retention_seconds
-            },
-            history_retention_bytes: if state.awaits_settings() {
-                u64::MAX
-            } else {
-                settings.history_retention_bytes
-            },
+            history_retention_seconds,
+            history_retention_bytes,
             ids: state.watermarks(),
             version: state.version,
             auth_required: member.is_auth_required(&view),
@@ -231,6 +225,21 @@ impl LeaderState {
 /// Returns true if the coordinator was paused for so long that every store would count as down.
 pub(crate) fn is_long_pause(waited: Duration, store_down_after_ms: u64) -> bool {
     waited >= Duration::from_millis(store_down_after_ms).max(MIN_PAUSE)
+}
+
+/// Returns the seconds and the bytes of history that the stores keep.
+fn history_retention(view: &ClusterView<'_>) -> (u64, u64) {
+    let settings = &view.state.settings;
+    if view.state.awaits_settings() {
+        (0, u64::MAX)
+    } else if view.reports.space.is_history_in_the_way && settings.schedulers.repair {
+        (MIN_RETENTION_SECONDS, 0)
+    } else {
+        (
+            settings.history_retention_seconds,
+            settings.history_retention_bytes,
+        )
+    }
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ mod hot;
 pub mod interval;
 mod merge;
 pub mod precheck;
+mod rebuild;
 pub(crate) mod repair;
 mod rules;
 mod scatter;

@@ -45,6 +45,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         .into_iter()
         .filter_map(|(_, range, action)| propose_repair(range, action, view));
     let proposals = repair_sequencer(view).into_iter().chain(proposals);
+    let proposals = proposals.chain(super::rebuild::propose(view));
     limit_proposals(proposals, view)
 }
 
@@ -421,7 +422,7 @@ mod tests {
         cluster
             .stores
             .range_mut(holdfast_common::types::ids::RangeId(1))
-            .size_bytes = 600 << 30;
+            .size_bytes = 1_000 << 30;
         cluster.heartbeats();
         assert_eq!(changes(&cluster), [None]);
     }

@@ -2,6 +2,7 @@
 
 mod balance;
 mod convergence;
+mod full_store;
 mod hot;
 mod rules;
 mod sequencer;

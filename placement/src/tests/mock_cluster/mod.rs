@@ -14,6 +14,7 @@ use holdfast_common::types::version::ClusterVersion;
 pub(crate) use self::stores::MockStores;
 use crate::cluster::load_history::LoadHistory;
 use crate::cluster::reports::StoreReports;
+use crate::cluster::space::SpaceTracker;
 use crate::cluster::view::{ClusterView, Millis};
 use crate::execution::step::next_command;
 use crate::execution::{OperatorProgress, check_progress};
@@ -226,6 +227,7 @@ impl MockCluster {
                 .collect();
             self.apply(Command::UpdateRanges(descriptors));
         }
+        self.reports.space = SpaceTracker::observe(&self.view());
         self.reports.history = LoadHistory::observe(&self.view(), self.now);
     }
 

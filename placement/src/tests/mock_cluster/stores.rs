@@ -44,6 +44,10 @@ pub(crate) struct MockStores {
     pub(crate) traffic: MockTraffic,
     /// Bytes that each store could fill if it were empty. Defaults to the whole disk.
     pub(crate) usable_bytes: BTreeMap<StoreId, u64>,
+    /// Followers that receive no entries, with the bytes that each had at that point.
+    pub(crate) stalled: BTreeMap<ReplicaId, u64>,
+    /// The history of every range, in bytes.
+    pub(crate) history_bytes: u64,
 }
 
 /// The actual state of a range.
@@ -89,9 +93,11 @@ impl MockStores {
     }
 
     fn capacity(&self, store: StoreId) -> Capacity {
-        let replicas_on_store = self.running[&store].values();
-        let ranges = replicas_on_store.filter_map(|range| self.ranges.get(range));
-        let used = ranges.map(|mock_range| mock_range.size_bytes).sum();
+        let bytes = self.running[&store].iter().filter_map(|(replica, range)| {
+            let current = self.ranges.get(range)?.size_bytes;
+            Some(self.stalled.get(replica).copied().unwrap_or(current))
+        });
+        let used = bytes.sum();
         let usable_bytes = self.usable_bytes.get(&store).copied().unwrap_or(DISK_BYTES);
         Capacity {
             total: DISK_BYTES,
@@ -111,7 +117,7 @@ impl MockStores {
         }
         let stats = (mock_range.leader == Some(replica)).then(|| LeaderStats {
             size_bytes: mock_range.size_bytes,
-            history_bytes: 0,
+            history_bytes: self.history_bytes,
             keys: mock_range
                 .size_bytes
                 .checked_div(self.record_bytes)
@@ -145,9 +151,10 @@ impl MockStores {
             .filter(|replica| replica.id != leader);
         let progress = |peer: &Replica| {
             let live = self.is_live(peer);
+            let stalled_lag = self.stalled.get(&peer.id).map(|_| 100_000);
             PeerProgress {
                 replica: peer.id,
-                lag_entries: live.then_some(mock_range.lag),
+                lag_entries: live.then_some(stalled_lag.unwrap_or(mock_range.lag)),
                 match_index: 0,
                 live,
             }

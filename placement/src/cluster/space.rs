@@ -1,0 +1,162 @@
+//! Detects replicas that a full store can neither catch up nor rebuild. Performs no I/O.
+//!
+//! The store that fills first stops receiving entries, so it also misses the deletes that would
+//! free its disk. Its replicas then hold data that no longer exists, and there is no room for a
+//! snapshot beside them. Such a replica is *stuck*. The `repair` scheduler removes it, which frees
+//! the space, and adds a new one once that fits.
+//!
+//! A new replica also receives the range's history, which includes the deleted values. If only that
+//! keeps it from fitting, the stores drop their history.
+
+use std::collections::{BTreeMap, HashMap};
+
+use holdfast_common::types::ids::{ReplicaId, StoreId};
+use holdfast_common::types::range::{Descriptor, Replica};
+
+use super::view::{ClusterView, Millis, StoreHealth};
+
+/// Time without an acknowledged entry after which a voter that is behind counts as stalled. A store
+/// that deletes in steps pauses for less between them.
+const STALL_MS: Millis = 20_000;
+
+/// Bytes that a store can use without any data, for its WAL files and its reserve file.
+const STORE_OVERHEAD_BYTES: u64 = 160 << 20;
+
+/// A snapshot may need this multiple of its range's size: once for the received file and once to
+/// install it, and small records take more space on disk than their keys and values.
+const SNAPSHOT_SPACE_FACTOR: u64 = 4;
+
+/// The stores that are short of space, and what keeps their replicas from recovering.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SpaceTracker {
+    /// The last entry that each voter has acknowledged, and since when it has been behind there.
+    stalls: HashMap<ReplicaId, (u64, Millis)>,
+    stores: BTreeMap<StoreId, StoreData>,
+    /// True if an under-replicated range would get a replica if there were no history.
+    pub(crate) is_history_in_the_way: bool,
+}
+
+/// The current size of the ranges that have a replica on a store.
+#[derive(Clone, Copy, Debug, Default)]
+struct StoreData {
+    live_bytes: u64,
+    history_bytes: u64,
+}
+
+impl SpaceTracker {
+    /// Returns the tracker in `view`, updated with the latest reports. Call it periodically.
+    pub(crate) fn observe(view: &ClusterView<'_>) -> Self {
+        let mut tracker = Self::default();
+        let ample_bytes = view.state.settings.split_bytes;
+        let ample_bytes = ample_bytes.saturating_mul(2 * SNAPSHOT_SPACE_FACTOR);
+        let is_short = |store| available(view, store).is_some_and(|bytes| bytes < ample_bytes);
+        if !view.state.stores.keys().any(|store| is_short(*store)) {
+            return tracker;
+        }
+
+        for range in view.state.map.iter() {
+            let Some(stats) = view.reports.leader_stats(range.id) else {
+                continue;
+            };
+            for replica in &range.replicas {
+                let data = tracker.stores.entry(replica.store).or_default();
+                data.live_bytes = data.live_bytes.saturating_add(stats.size_bytes);
+                data.history_bytes = data.history_bytes.saturating_add(stats.history_bytes);
+            }
+
+            // A peer that does not respond is down or partitioned, which is a different fault.
+            let behind = stats.peers.iter();
+            for peer in behind.filter(|peer| peer.live && peer.lag_entries != Some(0)) {
+                let since = match view.reports.space.stalls.get(&peer.replica) {
+                    Some((index, since)) if *index >= peer.match_index => *since,
+                    _ => view.now,
+                };
+                let stall = (peer.match_index, since);
+                tracker.stalls.insert(peer.replica, stall);
+            }
+        }
+
+        let mut ranges = view.state.map.iter();
+        tracker.is_history_in_the_way =
+            ranges.any(|range| tracker.history_blocks_repair(range, view));
+        tracker
+    }
+
+    /// Returns true if a voter is stalled for lack of space, and rebuilding the replicas of its
+    /// store would end that.
+    pub(crate) fn is_stuck(
+        &self,
+        range: &Descriptor,
+        voter: &Replica,
+        view: &ClusterView<'_>,
+    ) -> bool {
+        let stall = self.stalls.get(&voter.id);
+        let is_stalled = stall.is_some_and(|(_, since)| view.now >= since + STALL_MS);
+        let (Some(data), Some(report)) = (
+            self.stores.get(&voter.store),
+            view.reports.store(voter.store),
+        ) else {
+            return false;
+        };
+        if !is_stalled
+            || report.capacity.total == 0
+            || view.store_health(voter.store) != StoreHealth::Up
+        {
+            return false;
+        }
+
+        // If another program has filled the disk, or the data has outgrown it, nothing is gained. A
+        // stale replica is then better than none, because a quorum may yet need it. The estimate is
+        // low on purpose: deleting 2 % of a large store must be enough. If it is too low, the store
+        // ends up with the replicas that fit, and those are up to date.
+        let capacity = report.capacity;
+        let needed = STORE_OVERHEAD_BYTES.saturating_add(self.disk_bytes(data.live_bytes, view));
+        if needed >= capacity.used.saturating_add(capacity.available) {
+            return false;
+        }
+
+        // Installing a snapshot also writes a tombstone for each stale row.
+        let stale_bytes = capacity.used.saturating_sub(needed);
+        let tombstone_bytes = stale_bytes.min(view.state.settings.split_bytes);
+        let snapshot_bytes = view
+            .replica_bytes(range.id)
+            .saturating_mul(SNAPSHOT_SPACE_FACTOR);
+        capacity.available < snapshot_bytes.saturating_add(tombstone_bytes)
+    }
+
+    /// Estimates the disk space of `bytes` of keys and values, from the store on which they
+    /// compress best.
+    fn disk_bytes(&self, bytes: u64, view: &ClusterView<'_>) -> u64 {
+        let ratios = self.stores.iter().filter_map(|(store, data)| {
+            let used = view.reports.store(*store)?.capacity.used;
+            (data.live_bytes > 0).then(|| used as f64 / data.live_bytes as f64)
+        });
+        (bytes as f64 * ratios.fold(1.0, f64::min)) as u64
+    }
+
+    /// Returns true if `range` lacks a voter and fits on no store, but would without any history.
+    fn history_blocks_repair(&self, range: &Descriptor, view: &ClusterView<'_>) -> bool {
+        if range.voters().count() >= view.target_voters(range)
+            || view.last_resorts(range).next().is_some()
+            || view.leader(range.id).is_none()
+        {
+            return false;
+        }
+
+        // A store without any room does not report how much it lacks. It drops its own history.
+        let stores = view.state.stores.values();
+        let mut eligible = stores.filter(|store| view.is_eligible(store, range));
+        eligible.any(|store| {
+            let history_bytes = self.stores.get(&store.id).map_or(0, |it| it.history_bytes);
+            available(view, store.id).is_some_and(|bytes| {
+                bytes > 0 && bytes.saturating_add(history_bytes) > view.size_bytes(range.id)
+            })
+        })
+    }
+}
+
+/// Returns the bytes that a store can write before it rejects puts, if it has reported them.
+fn available(view: &ClusterView<'_>, store: StoreId) -> Option<u64> {
+    let capacity = view.reports.store(store)?.capacity;
+    (capacity.total > 0).then_some(capacity.available)
+}

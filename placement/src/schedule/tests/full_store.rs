@@ -1,0 +1,107 @@
+//! A store that filled first, and has missed the later writes and the deletes.
+
+use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::key::Key;
+
+use crate::operator::OperatorKind;
+use crate::schedule::{rebuild, repair};
+use crate::tests::mock_cluster::MockCluster;
+
+const MIB: u64 = 1 << 20;
+const FULL: StoreId = StoreId(3);
+
+/// Returns three stores with two ranges of 400 MiB. The third is full and receives no entries.
+fn cluster_with_full_store() -> MockCluster {
+    let mut cluster = MockCluster::new(&["a", "b", "c"]);
+    cluster.replicate(&[2, 3]);
+    let at = vec![Key::new("m").unwrap()];
+    cluster.start(1, OperatorKind::Split { at }).unwrap();
+    cluster.run();
+
+    let schedulers = &mut cluster.state.settings.schedulers;
+    (schedulers.merge, schedulers.balance_leaders) = (false, false);
+    set_sizes(&mut cluster, [400, 400]);
+    cluster.stores.usable_bytes.insert(FULL, 800 * MIB);
+    let replicas = cluster.stores.running[&FULL].keys();
+    cluster.stores.stalled = replicas.map(|replica| (*replica, 400 * MIB)).collect();
+    cluster
+}
+
+fn set_sizes(cluster: &mut MockCluster, mib: [u64; 2]) {
+    for (range, mib) in cluster.stores.ranges.values_mut().zip(mib) {
+        range.size_bytes = mib * MIB;
+    }
+}
+
+/// Returns the ranges from which a replica would be removed, after `seconds` more.
+fn removals_after(cluster: &mut MockCluster, seconds: u64) -> Vec<RangeId> {
+    (0..seconds).for_each(|_| cluster.heartbeats());
+    let proposals = rebuild::propose(&cluster.view());
+    proposals.into_iter().map(|it| it.range).collect()
+}
+
+#[test]
+fn stale_replicas_are_rebuilt_one_at_a_time_once_their_data_is_deleted() {
+    let mut cluster = cluster_with_full_store();
+    assert_eq!(
+        removals_after(&mut cluster, 60),
+        [],
+        "the data would not fit again"
+    );
+
+    set_sizes(&mut cluster, [300, 1]);
+    let smallest = cluster.state.map.find(b"m").unwrap().id;
+    assert_eq!(removals_after(&mut cluster, 1), [smallest]);
+    let first = repair::propose(&cluster.view()).remove(0);
+    cluster.start(first.range.0, first.change.unwrap()).unwrap();
+    assert_eq!(removals_after(&mut cluster, 1), []);
+
+    cluster.converge();
+    let stalled = &cluster.stores.stalled;
+    for range in cluster.state.map.iter() {
+        let replica = range.replica_on(FULL).expect("a new replica");
+        assert!(!stalled.contains_key(&replica.id));
+    }
+}
+
+#[test]
+fn replica_that_pauses_briefly_is_kept() {
+    let mut cluster = cluster_with_full_store();
+    set_sizes(&mut cluster, [1, 1]);
+    assert_eq!(removals_after(&mut cluster, 15), []);
+    assert_eq!(removals_after(&mut cluster, 10).len(), 1);
+}
+
+#[test]
+fn stale_replica_is_kept_while_the_quorum_needs_it() {
+    let mut cluster = cluster_with_full_store();
+    set_sizes(&mut cluster, [1, 1]);
+    cluster.stores.stop(StoreId(2));
+    assert_eq!(removals_after(&mut cluster, 60), []);
+    cluster.stores.restart(StoreId(2));
+    assert_eq!(removals_after(&mut cluster, 1).len(), 1);
+}
+
+#[test]
+fn stale_replica_is_kept_if_another_program_has_filled_the_disk() {
+    let mut cluster = cluster_with_full_store();
+    set_sizes(&mut cluster, [1, 1]);
+    cluster.stores.stalled.values_mut().for_each(|it| *it = MIB);
+    cluster.stores.usable_bytes.insert(FULL, 0);
+    assert_eq!(removals_after(&mut cluster, 60), []);
+}
+
+#[test]
+fn history_is_dropped_only_if_that_lets_a_replica_be_rebuilt() {
+    for (history_mib, size_mib, is_in_the_way) in
+        [(900, 1, true), (100, 1, false), (900, 850, false)]
+    {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2]);
+        cluster.stores.usable_bytes.insert(FULL, 800 * MIB);
+        cluster.stores.history_bytes = history_mib * MIB;
+        cluster.stores.range_mut(RangeId(1)).size_bytes = size_mib * MIB;
+        cluster.heartbeats();
+        assert_eq!(cluster.reports.space.is_history_in_the_way, is_in_the_way);
+    }
+}
