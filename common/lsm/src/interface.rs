@@ -94,8 +94,11 @@ pub enum ReclaimMode {
     Routine,
     /// Rewrites files of which as little as 3 % is dead.
     LowSpace,
-    /// Rewrites every file that is known to hold dead data. A small keyspace is compacted as a
-    /// whole.
+    /// Like `LowSpace`, but also merges scattered tombstones with the rows that they delete. That
+    /// can rewrite a whole keyspace to free 0.2 % of it.
+    OutOfSpace,
+    /// Rewrites every file that holds a dead value, and reads all SSTs to find them. Needs free
+    /// space for the levels above the last, which hold up to a sixth of a keyspace.
     Manual,
 }
 
@@ -158,6 +161,28 @@ pub trait Database: Send + Sync {
     /// Sets the free disk space that steps of [`reclaim`](Self::reclaim) should stay within, unless
     /// space is low already.
     fn set_spare_bytes(&self, _bytes: u64) {}
+
+    /// Returns the free disk space that the database needs to keep reclaiming space. Blocks.
+    fn disk_needs(&self) -> Result<DiskNeeds> {
+        Ok(DiskNeeds::default())
+    }
+
+    /// Returns the files of the WAL, oldest first. A simulated disk has none. Blocks.
+    fn wal_files(&self) -> Result<Vec<WalFile>> {
+        Ok(Vec::new())
+    }
+
+    /// Makes the next commit write a few more megabytes to the WAL, but not to the SSTs. Returns
+    /// false, and does nothing, if the disk has too little space.
+    fn pad_next_commit(&self) -> bool {
+        true
+    }
+
+    /// Deletes the files that were replaced and that no reader uses. Returns false if a reader may
+    /// still use one. Blocks.
+    fn release_old_files(&self) -> Result<bool> {
+        Ok(true)
+    }
 
     /// Returns the current state; all zeroes on a simulated disk.
     fn stats(&self) -> Stats {
@@ -248,7 +273,7 @@ pub struct Stats {
     pub dead_bytes: u64,
     /// Bytes of SSTs that are due to move down one level.
     pub pending_bytes: u64,
-    /// Free bytes that a compaction of level 0 and a step of blob relocation need.
+    /// See [`DiskNeeds::working_bytes`].
     pub working_bytes: u64,
     /// Most sorted runs in the level 0 of a keyspace. Commits stall at 30.
     pub l0_runs: usize,
@@ -257,6 +282,24 @@ pub struct Stats {
     pub full_memtables: usize,
     /// Entries in memtables and SSTs, including overwritten ones and tombstones.
     pub entries: u64,
+}
+
+/// The free disk space that a database needs, in bytes. With less, it may be unable to free any.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskNeeds {
+    /// Space to flush the memtables, compact level 0 and run one step of reclamation.
+    pub working_bytes: u64,
+    /// Space that the WAL will take before any of it can be deleted.
+    pub wal_bytes: u64,
+}
+
+/// A file of the WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WalFile {
+    /// A newer file has a higher ID.
+    pub id: u64,
+    /// The disk space that it takes.
+    pub bytes: u64,
 }
 
 /// I/O performed between two calls of [`Database::take_io`].

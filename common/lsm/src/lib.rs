@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod disk;
+mod erase;
 pub mod file;
 mod interface;
 #[cfg(feature = "simulation")]
@@ -18,10 +19,11 @@ use std::sync::Arc;
 
 use fjall::Result;
 
+pub use self::erase::erase;
 pub use self::interface::{
-    BYTES_PER_COST, BlockBounds, Database, GarbageFilter, Ingestion, IoDelta, Iter, KeyRange,
-    KeyspaceId, KeyspaceKind, KeyspaceWrite, Options, ReclaimMode, SEEK_COST, Scan, ScannedKey,
-    Snapshot, Stats,
+    BYTES_PER_COST, BlockBounds, Database, DiskNeeds, GarbageFilter, Ingestion, IoDelta, Iter,
+    KeyRange, KeyspaceId, KeyspaceKind, KeyspaceWrite, Options, ReclaimMode, SEEK_COST, Scan,
+    ScannedKey, Snapshot, Stats, WalFile,
 };
 
 /// Opens or creates the database in `dir`. Blocks while the WAL is replayed and flushed.

@@ -100,7 +100,7 @@ async fn run_rounds(host: &Host) {
         advance_manual(CompactionState::Running, state);
         pause = match mode {
             ReclaimMode::Routine => (PAUSE_FACTOR * started.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE),
-            ReclaimMode::LowSpace | ReclaimMode::Manual => MIN_PAUSE,
+            _ => MIN_PAUSE,
         };
     }
 }

@@ -41,7 +41,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// State that the compaction filter shares with the database.
 #[derive(Default)]
 pub(super) struct CompactionControl {
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     /// [`MIN_FREE_BYTES`], except in tests.
     pub(super) min_free_bytes: AtomicU64,
     /// Size of the memtables that are being flushed. Other work leaves this much space for them.

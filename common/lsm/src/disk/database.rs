@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{io, mem};
@@ -34,11 +34,11 @@ use tokio::sync::oneshot;
 
 use super::compaction::{self, CompactionControl};
 use super::keyspace::Keyspace;
-use super::{SENTINEL, reached, reclaim};
+use super::{SENTINEL, reached, reclaim, wal_files};
 use crate::wal::MARKER_KEY;
 use crate::{
-    Database, Ingestion, IoDelta, KeyspaceId, KeyspaceKind, KeyspaceWrite, Options, ReclaimMode,
-    Snapshot, Stats,
+    Database, DiskNeeds, Ingestion, IoDelta, KeyspaceId, KeyspaceKind, KeyspaceWrite, Options,
+    ReclaimMode, Snapshot, Stats, WalFile,
 };
 
 /// Interval at which a running flush is polled; fjall has no completion callback.
@@ -88,6 +88,8 @@ pub(super) struct FjallShared {
     pub(super) control: Arc<CompactionControl>,
     /// See [`Database::set_spare_bytes`].
     pub(super) spare_bytes: AtomicU64,
+    /// See [`Database::pad_next_commit`].
+    pads_next_commit: AtomicBool,
 }
 
 /// Held to write or sync the WAL and to seal a memtable.
@@ -185,6 +187,7 @@ impl FjallDatabase {
             changed: Condvar::new(),
             control,
             spare_bytes: AtomicU64::new(u64::MAX),
+            pads_next_commit: AtomicBool::new(false),
         });
 
         // If a thread cannot be spawned, dropping the database stops the others.
@@ -300,6 +303,13 @@ impl FjallShared {
     /// Returns true if a flush of all keyspaces would delete a WAL file.
     pub(super) fn has_old_wal(&self) -> bool {
         self.db.journal_count() > 1
+    }
+
+    /// Returns true if a flush of all keyspaces would start a new WAL file or delete an old one.
+    pub(super) fn can_shorten_wal(&self) -> Result<bool> {
+        let files = wal_files::list(&self.control.dir)?;
+        let is_long = |file: &WalFile| file.bytes > wal_files::ROTATION_BYTES;
+        Ok(files.len() > 1 || files.iter().any(is_long))
     }
 
     fn is_flushing(&self) -> bool {
@@ -461,6 +471,17 @@ impl Database for FjallDatabase {
             shared.db.clone(),
             changes.len() + shared.keyspaces.len(),
         );
+        if shared.pads_next_commit.swap(false, Ordering::Relaxed) {
+            // All rows of a batch have one sequence number, so in the memtable the second of these
+            // replaces the first.
+            for value in [wal_files::padding(), Bytes::new()] {
+                batch.insert(
+                    &shared.keyspaces[0].inner,
+                    Bytes::from_static(SENTINEL),
+                    value,
+                );
+            }
+        }
         for (id, keyspace) in shared.keyspaces.iter().enumerate() {
             // The sequence marker is never dropped either, so it can stand in for the sentinel.
             let mut writes = changes
@@ -556,6 +577,43 @@ impl Database for FjallDatabase {
 
     fn set_spare_bytes(&self, bytes: u64) {
         self.shared.spare_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    fn disk_needs(&self) -> Result<DiskNeeds> {
+        let keyspaces = self.shared.keyspaces.iter();
+        let memtable_bytes = keyspaces.clone().map(|it| it.memtable_bytes).max();
+
+        // The flush that starts a new file can come a whole memtable after the limit. Older files
+        // count as room, because a flush deletes them.
+        let max_wal_bytes = wal_files::ROTATION_BYTES + memtable_bytes.unwrap_or(0);
+        let wal_bytes = self.wal_files()?.iter().map(|file| file.bytes).sum();
+        Ok(DiskNeeds {
+            working_bytes: keyspaces.map(Keyspace::working_bytes).sum(),
+            wal_bytes: max_wal_bytes.saturating_sub(wal_bytes),
+        })
+    }
+
+    fn wal_files(&self) -> Result<Vec<WalFile>> {
+        Ok(wal_files::list(&self.shared.control.dir)?)
+    }
+
+    fn pad_next_commit(&self) -> bool {
+        let keyspaces = self.shared.keyspaces.iter();
+        let working_bytes: u64 = keyspaces.map(Keyspace::working_bytes).sum();
+        let needed = working_bytes + wal_files::PADDING_BYTES as u64;
+        let has_space = self.shared.control.has_space(needed);
+        self.shared
+            .pads_next_commit
+            .store(has_space, Ordering::Relaxed);
+        has_space
+    }
+
+    fn release_old_files(&self) -> Result<bool> {
+        let mut is_released = true;
+        for keyspace in &self.shared.keyspaces {
+            is_released &= keyspace.clean_up()?;
+        }
+        Ok(is_released)
     }
 
     fn stats(&self) -> Stats {

@@ -161,14 +161,25 @@ impl Keyspace {
         stats.bytes += version.bytes;
         stats.dead_bytes += self.dead_bytes.load(Ordering::Relaxed).min(version.bytes);
         stats.pending_bytes += shape.pending_bytes();
-        stats.working_bytes += match self.kind {
-            // A step rewrites all pointers and at least one blob file.
-            KeyspaceKind::Blobs => shape.bytes() + version.bytes.min(3 * self.memtable_bytes),
-            _ => shape.levels[0].bytes,
-        };
+        stats.working_bytes += self.working_bytes();
         stats.l0_runs = stats.l0_runs.max(version.l0_runs);
         stats.full_memtables = stats.full_memtables.max(self.full_memtables(&version));
         stats.entries += version.sst_entries + in_memory as u64;
+    }
+
+    /// See [`DiskNeeds::working_bytes`](crate::DiskNeeds::working_bytes).
+    pub(super) fn working_bytes(&self) -> u64 {
+        let version = self.version();
+        let shape = &version.shape;
+        let dead_bytes = self.dead_bytes.load(Ordering::Relaxed);
+        let live_bytes = version.bytes.saturating_sub(dead_bytes);
+        let job_bytes = match self.kind {
+            // A step rewrites all pointers and at least one blob file.
+            KeyspaceKind::Blobs => shape.bytes() + live_bytes.min(3 * self.memtable_bytes),
+            // A step copies about two SSTs. It does not run beside a compaction of level 0.
+            _ => live_bytes.min(shape.levels[0].bytes.max(2 * shape.sst_bytes())),
+        };
+        version.unflushed_bytes() + job_bytes
     }
 
     /// fjall does not count written bytes, so they are derived from the files that have changed.

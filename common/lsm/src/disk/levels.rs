@@ -34,6 +34,13 @@ const MAX_SSTS: u64 = 1_500;
 /// bytes.
 const MAX_LEVEL_BYTES: u64 = 512 << 20;
 
+/// Number of SSTs into which a narrow compaction cuts a level. One of them then overlaps so little
+/// of the next level that their merge fits in a reserve of 2 %.
+const NARROW_SSTS: u64 = 256;
+
+/// Smallest SST that a narrow compaction writes, in bytes.
+const MIN_NARROW_BYTES: u64 = 32 << 10;
+
 /// A level size, in bytes, that is never reached.
 const UNLIMITED: f32 = 1e18;
 
@@ -67,6 +74,12 @@ pub(super) enum Compaction {
     Level0 { to: usize },
     /// Moves a level to the empty one below it, without rewriting it.
     Move { from: usize },
+    /// Like `Partial`, but writes [`NARROW_SSTS`] small SSTs per level, each of which overlaps
+    /// little of the next.
+    NarrowPartial { from: usize },
+    /// Merges all of level 0, which must have two runs, into such SSTs. They form a new level above
+    /// the top one, or join that one if it is tiny. The top level must not be level 1.
+    NarrowLevel0,
 }
 
 impl Compaction {
@@ -74,7 +87,10 @@ impl Compaction {
     pub(super) fn levels(self) -> RangeInclusive<usize> {
         match self {
             Self::Level { from, to } => from..=to,
-            Self::Partial { from } | Self::Move { from } => from..=from + 1,
+            Self::Partial { from } | Self::NarrowPartial { from } | Self::Move { from } => {
+                from..=from + 1
+            }
+            Self::NarrowLevel0 => 0..=LAST_LEVEL,
             Self::Level0 { to } => 0..=to,
         }
     }
@@ -191,7 +207,7 @@ impl Shape {
         let tombstones: u64 = levels.iter().map(|level| level.tombstone_bytes).sum();
         let bytes = match compaction {
             Compaction::Move { .. } => 0,
-            Compaction::Partial { .. } => {
+            Compaction::Partial { .. } | Compaction::NarrowPartial { .. } => {
                 (levels[0].bytes + levels[0].overlap) / levels[0].ssts.max(1) as u64
             }
             _ => levels.iter().map(|level| level.bytes).sum(),
@@ -205,14 +221,20 @@ impl Shape {
             Compaction::Level { from, to } => return Arc::new(PullDown(from as u8, to as u8)),
             Compaction::Move { from } => return Arc::new(MoveDown(from as u8, from as u8 + 1)),
             Compaction::Level0 { .. } => 0,
-            Compaction::Partial { from } => from,
+            Compaction::NarrowLevel0 => return self.narrow_level0_strategy(),
+            Compaction::Partial { from } | Compaction::NarrowPartial { from } => from,
         };
 
         // `Leveled` picks the level that is furthest above its target. The top level's target is
         // the SST size times the threshold for level 0, and the other targets follow from ratios.
         let top = self.next_used(0);
         let mut l0_threshold = if from == 0 { L0_SSTS as u8 } else { u8::MAX };
-        let mut sst_bytes = self.sst_bytes();
+        let mut sst_bytes = match compaction {
+            Compaction::NarrowPartial { .. } => {
+                self.narrow_sst_bytes(self.levels[from].bytes + self.levels[from + 1].bytes)
+            }
+            _ => self.sst_bytes(),
+        };
         if from > 0 {
             // The input may be at most 50 times the target size. `Level` can leave much larger
             // SSTs.
@@ -232,6 +254,40 @@ impl Shape {
             leveled
                 .with_l0_threshold(l0_threshold)
                 .with_table_target_size(sst_bytes.max(1)),
+        )
+    }
+
+    /// Returns the size of the SSTs into which a narrow compaction cuts a level of `bytes`.
+    fn narrow_sst_bytes(&self, bytes: u64) -> u64 {
+        (bytes / NARROW_SSTS)
+            .max(MIN_NARROW_BYTES)
+            .min(self.sst_bytes())
+    }
+
+    /// Returns the strategy for [`Compaction::NarrowLevel0`].
+    ///
+    /// `Leveled` starts a new level if every existing one exceeds its target, and then compares
+    /// each with the target of the next. It compacts level 0 only if that is the furthest above its
+    /// target. So each level gets a target below its own size, and above that of the previous one.
+    fn narrow_level0_strategy(&self) -> Arc<dyn CompactionStrategy> {
+        let sst_bytes = self.narrow_sst_bytes(self.levels[0].bytes);
+        let top = self.next_used(0);
+        let joins_top = self.levels[top].bytes < 2 * sst_bytes;
+        let mut target = sst_bytes as f32;
+        let ratios = (top..LAST_LEVEL).map(|level| {
+            let [own, next] = [level, level + 1].map(|it| self.levels[it].bytes as f32);
+            let next = match next > 0.0 {
+                _ if joins_top => UNLIMITED,
+                true => (own * 1.01 + 1.0).min(next * 0.99),
+                false => own * 1.01 + 1.0,
+            };
+            next / std::mem::replace(&mut target, next)
+        });
+        let leveled = Leveled::default().with_level_ratio_policy(ratios.collect());
+        Arc::new(
+            leveled
+                .with_l0_threshold(1)
+                .with_table_target_size(sst_bytes),
         )
     }
 }

@@ -18,6 +18,7 @@ mod scan;
 #[cfg(test)]
 mod tests;
 mod version;
+pub(crate) mod wal_files;
 
 pub(crate) use self::database::FjallDatabase;
 

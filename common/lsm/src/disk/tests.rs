@@ -728,3 +728,72 @@ fn block_bounds_divide_a_range_into_blocks() {
     let count = coarse.expect("read").keys.len();
     assert!((1..inner.len() / 10).contains(&count), "{count}");
 }
+
+/// Returns true if a file under `dir` contains `text`.
+fn has_text(dir: &std::path::Path, text: &[u8]) -> bool {
+    fs::read_dir(dir).expect("list").any(|entry| {
+        let path = entry.expect("list").path();
+        if path.is_dir() {
+            return has_text(&path, text);
+        }
+        let contents = fs::read(path).unwrap_or_default();
+        contents.windows(text.len()).any(|window| window == text)
+    })
+}
+
+/// No sample of the SSTs is likely to include the one deleted row.
+#[tokio::test]
+async fn erase_removes_one_value_from_a_large_keyspace_and_from_the_wal() {
+    const SECRET: &[u8] = b"correct horse battery staple";
+    let dir = tempfile::tempdir().expect("create a temp directory");
+    let fjall = Arc::new(open_in(&dir, 256 << 10, None));
+    let key = |number: usize| format!("{number:06}");
+    for number in 0..20_000 {
+        let value = if number == 7_001 { SECRET } else { &[7; 200] };
+        write(&fjall, &key(number), Some(value)).expect("commit");
+    }
+    assert_eq!(fjall.reclaim(ReclaimMode::Manual).await, Ok(true));
+    write(&fjall, &key(7_001), None).expect("commit");
+    assert!(has_text(dir.path(), SECRET));
+
+    let db: Arc<dyn Database> = fjall.clone();
+    let commit = || std::future::ready(write(&fjall, "other", Some(b"")).is_ok());
+    assert!(erase(&db, commit).await);
+    assert!(!has_text(dir.path(), SECRET));
+    assert!(db.stats().bytes < 6 * MIB as u64, "the padding was flushed");
+    let rows = db.snapshot(0).range((Unbounded, Unbounded));
+    assert_eq!(rows.count(), 20_000);
+}
+
+/// One row in a hundred is deleted, so no SST is worth a rewrite, and each tombstone is as large as
+/// its row.
+#[test]
+fn scattered_tombstones_are_merged_in_small_steps_when_out_of_space() {
+    let (_dir, db) = create(256 << 10);
+    let key = |number: u64| {
+        let hash = xxhash_rust::xxh3::xxh3_64(&number.to_le_bytes());
+        format!("{number:06}{}", format!("{hash:016x}").repeat(60))
+    };
+    for number in 0..20_000 {
+        write(&db, &key(number), Some(b"")).expect("commit");
+    }
+    let round = |mode| assert_eq!(db.reclaim(mode).blocking_recv(), Ok(true));
+    round(ReclaimMode::Manual);
+    let full = db.stats().entries;
+
+    for (number, flushes) in [(50, true), (100, false)] {
+        for number in (number..20_000).step_by(200) {
+            write(&db, &key(number), None).expect("commit");
+        }
+        assert!(!flushes || db.flush().expect("flush"));
+    }
+    round(ReclaimMode::LowSpace);
+    assert!(db.stats().entries >= full);
+
+    // Each round needs a write, because a pass starts with two runs in level 0.
+    wait_until("the rows to be dropped", || {
+        write(&db, "0", Some(b"")).expect("commit");
+        round(ReclaimMode::OutOfSpace);
+        db.stats().entries < full - 100
+    });
+}

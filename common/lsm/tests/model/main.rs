@@ -253,6 +253,7 @@ fn write(seed: u64, db: &dyn Database, recovered: u64, dir: &Path) -> fjall::Res
             let modes = [
                 ReclaimMode::Routine,
                 ReclaimMode::LowSpace,
+                ReclaimMode::OutOfSpace,
                 ReclaimMode::Manual,
             ];
             let next = db.reclaim(modes[rng.random_range(0..modes.len())]);

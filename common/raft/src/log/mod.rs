@@ -47,8 +47,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use holdfast_lsm::ReclaimMode;
 pub use holdfast_lsm::wal::OpenError;
+use holdfast_lsm::{DiskNeeds, ReclaimMode};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -370,6 +370,18 @@ impl LogEngine {
         // Entries are dropped only once their purge is durable.
         let is_synced = mode == ReclaimMode::Routine || self.sync().await.is_ok();
         is_synced && self.shared.database.lsm.reclaim(mode).await == Ok(true)
+    }
+
+    /// Removes the purged entries from all files, including the WAL. Returns false if some may
+    /// remain. See [`holdfast_lsm::erase`].
+    pub async fn erase_purged(&self) -> bool {
+        let commit = || async { self.sync().await.is_ok() };
+        commit().await && holdfast_lsm::erase(&self.shared.database.lsm, commit).await
+    }
+
+    /// Returns the free disk space that the log needs to keep reclaiming space. Blocks.
+    pub fn disk_needs(&self) -> Result<DiskNeeds, Error> {
+        Ok(self.shared.database.lsm.disk_needs()?)
     }
 
     /// Estimates the size of the entries that are flushed and not purged, in bytes.

@@ -81,7 +81,7 @@ impl Round<'_> {
         let replaced = self.estimator.replaced_blob_bytes(&version)?;
         let (min_gain, min_replaced) = match self.mode {
             ReclaimMode::Routine => (version.shape.bytes(), version.bytes / 16),
-            ReclaimMode::LowSpace => (version.shape.bytes() / 8, 0),
+            ReclaimMode::LowSpace | ReclaimMode::OutOfSpace => (version.shape.bytes() / 8, 0),
             ReclaimMode::Manual => (0, 0),
         };
         let min_gain = min_gain.max(self.min_gain());
@@ -197,7 +197,7 @@ impl Round<'_> {
         // Each step rewrites all pointers, which would be most of the work of a smaller one.
         let pointers = version.shape.bytes();
         let spare = match self.mode {
-            ReclaimMode::LowSpace => u64::MAX,
+            ReclaimMode::LowSpace | ReclaimMode::OutOfSpace => u64::MAX,
             _ => self.shared.spare_bytes.load(Ordering::Relaxed) / 2,
         };
         let max_bytes =

@@ -9,6 +9,7 @@ use fjall::{Result, SeqNo};
 use lsm_tree::table::BlockHandle;
 use lsm_tree::{InternalValue, KeyRange, Table};
 
+use super::is_padding;
 use crate::disk::blob::BlobPointer;
 use crate::disk::compaction::CompactionControl;
 use crate::disk::index;
@@ -54,6 +55,9 @@ pub(super) struct SstUsage {
     pub(super) level: usize,
     pub(super) keys: KeyRange,
     pub(super) usage: Usage,
+    /// Bytes of the tombstones above the last level that hide no older row. They are not part of
+    /// `usage.dead`, because only a rewrite drops them, and a merge does not.
+    pub(super) unneeded_bytes: u64,
 }
 
 /// The last key of a block. A row is the last with a probability that is proportional to its size.
@@ -61,7 +65,10 @@ struct Sample {
     key: Box<[u8]>,
     block: BlockHandle,
     is_tombstone: bool,
+    is_padding: bool,
     is_dead: bool,
+    /// True for a tombstone that hides no older row.
+    is_unneeded: bool,
 }
 
 struct SstSamples {
@@ -123,11 +130,13 @@ impl Estimator {
                 }
 
                 let mut sampled = Usage::default();
+                let mut unneeded = 0;
                 for sample in &mut state.samples {
                     let key = &sample.key;
                     if is_new && sst.tombstone_count() > 0 {
                         let own = search(rest, key, SeqNo::MAX)?;
-                        sample.is_tombstone = own.is_some_and(|entry| entry.is_tombstone());
+                        sample.is_tombstone = own.as_ref().is_some_and(InternalValue::is_tombstone);
+                        sample.is_padding = own.as_ref().is_some_and(is_padding);
                     }
 
                     // Compactions do not apply the garbage filter to tombstones.
@@ -139,6 +148,12 @@ impl Estimator {
                         || is_dropped
                         || (is_stale && search(newer, key, SeqNo::MAX)?.is_some());
 
+                    // Every rewrite ends its SST with padding, so another would gain nothing.
+                    let is_known = sample.is_dead || sample.is_unneeded || sample.is_padding;
+                    if is_stale && sample.is_tombstone && !is_known {
+                        sample.is_unneeded = search(&rest[1..], key, SeqNo::MAX)?.is_none();
+                    }
+
                     let is_replaced = matches!(scope, Scope::Memtables)
                         && version
                             .memtables()
@@ -147,17 +162,22 @@ impl Estimator {
                     sampled.bytes += bytes;
                     if sample.is_dead || is_replaced {
                         sampled.dead += bytes;
+                    } else if sample.is_unneeded {
+                        unneeded += bytes;
                     }
                 }
                 self.samples.insert(sst.id(), state);
 
                 let bytes = sst.metadata.file_size;
-                let dead = (bytes as f64 * sampled.dead_fraction()) as u64;
+                let scale =
+                    |part: u64| (bytes as f64 * (part as f64 / sampled.bytes.max(1) as f64)) as u64;
+                let dead = scale(sampled.dead);
                 ssts.push(SstUsage {
                     id: sst.id(),
                     level: run.level,
                     keys: sst.metadata.key_range.clone(),
                     usage: Usage { bytes, dead },
+                    unneeded_bytes: scale(unneeded).min(bytes - dead),
                 });
             }
         }
@@ -215,7 +235,9 @@ fn read_samples(sst: &Table) -> Result<Vec<Sample>> {
             key,
             block,
             is_tombstone: false,
+            is_padding: false,
             is_dead: false,
+            is_unneeded: false,
         });
         Ok(samples.collect())
     };

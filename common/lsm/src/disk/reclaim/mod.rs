@@ -7,7 +7,9 @@
 
 mod blobs;
 mod estimate;
+mod exhaustive;
 pub(super) mod rewrite;
+mod tombstones;
 
 use std::sync::atomic::Ordering;
 
@@ -50,7 +52,9 @@ pub(super) fn run(shared: &FjallShared) -> Result<()> {
 
         // A flush of all keyspaces also frees the older WAL files.
         let mut had_space = true;
-        if mode == ReclaimMode::Manual || (mode == ReclaimMode::LowSpace && shared.has_old_wal()) {
+        if mode == ReclaimMode::Manual
+            || (mode != ReclaimMode::Routine && shared.can_shorten_wal()?)
+        {
             had_space = flush(shared, &shared.keyspaces)?;
         }
         for (keyspace, estimator) in shared.keyspaces.iter().zip(&mut estimators) {
@@ -58,11 +62,18 @@ pub(super) fn run(shared: &FjallShared) -> Result<()> {
                 shared,
                 keyspace,
                 estimator,
-                mode,
+                mode: match mode {
+                    ReclaimMode::OutOfSpace if !tombstones::are_worth_merging(keyspace) => {
+                        ReclaimMode::LowSpace
+                    }
+                    mode => mode,
+                },
                 reply: &reply,
             };
             had_space &= match keyspace.kind {
                 KeyspaceKind::Blobs => round.reclaim_blobs()?,
+                _ if mode == ReclaimMode::Manual => round.reclaim_all_ssts()?,
+                _ if round.mode == ReclaimMode::OutOfSpace => round.reclaim_at_any_cost()?,
                 _ => round.reclaim_ssts()?,
             };
             keyspace.clean_up()?;
@@ -92,6 +103,7 @@ fn threshold(mode: ReclaimMode, keyspace: Usage, has_started: bool) -> f64 {
         ReclaimMode::Routine if keyspace.dead_fraction() < tolerated => 0.5,
         ReclaimMode::Routine => 0.125,
         ReclaimMode::LowSpace => 0.03,
+        ReclaimMode::OutOfSpace => 0.25,
         ReclaimMode::Manual => f64::MIN_POSITIVE,
     }
 }
@@ -115,7 +127,7 @@ impl Round<'_> {
     fn min_gain(&self) -> u64 {
         match self.mode {
             ReclaimMode::Routine => self.keyspace.memtable_bytes / 8,
-            ReclaimMode::LowSpace => self.keyspace.memtable_bytes / 64,
+            ReclaimMode::LowSpace | ReclaimMode::OutOfSpace => self.keyspace.memtable_bytes / 64,
             ReclaimMode::Manual => 0,
         }
     }
@@ -136,6 +148,19 @@ impl Round<'_> {
         Ok((ssts, total))
     }
 
+    /// Returns the usage of an SST as a rewrite sees it.
+    ///
+    /// If keys are long and values short, a tombstone is as large as the row that it deletes, so
+    /// nothing is gained until it is dropped too. Compactions do that eventually, but a store that
+    /// is low on space cannot wait for them.
+    fn rewritable(&self, sst: &SstUsage) -> Usage {
+        let mut usage = sst.usage;
+        if matches!(self.mode, ReclaimMode::LowSpace | ReclaimMode::OutOfSpace) {
+            usage.dead += sst.unneeded_bytes;
+        }
+        usage
+    }
+
     fn reclaim_ssts(&mut self) -> Result<bool> {
         // An early flush of a log would write entries that are about to become garbage.
         let flushes = !matches!(self.keyspace.kind, KeyspaceKind::Log(_));
@@ -145,19 +170,12 @@ impl Round<'_> {
             Scope::Ssts
         };
         let (mut candidates, total) = self.survey(scope)?;
-        if self.mode == ReclaimMode::Manual && total.bytes > 0 && self.is_small(total) {
-            let _levels = self.keyspace.locks.lock(0..=LAST_LEVEL);
-            if self.merge_down(0, LAST_LEVEL)? {
-                self.keyspace.dead_bytes.store(0, Ordering::Relaxed);
-                return Ok(true);
-            }
-        }
-
         let min_fraction = threshold(self.mode, total, false);
-        candidates.retain(|sst| sst.usage.dead_fraction() >= min_fraction);
-        candidates.sort_by(|a, b| b.usage.dead_fraction().total_cmp(&a.usage.dead_fraction()));
+        let fraction = |sst: &SstUsage| self.rewritable(sst).dead_fraction();
+        candidates.retain(|sst| fraction(sst) >= min_fraction);
+        candidates.sort_by(|a, b| fraction(b).total_cmp(&fraction(a)));
         let mut had_space = true;
-        let gain: u64 = candidates.iter().map(|sst| sst.usage.dead).sum();
+        let gain: u64 = candidates.iter().map(|sst| self.rewritable(sst).dead).sum();
         if gain <= self.min_gain() {
             return Ok(true);
         }
@@ -192,9 +210,10 @@ impl Round<'_> {
     fn reclaim_sst(&mut self, target: &SstUsage, min_fraction: f64) -> Result<bool> {
         let (ssts, total) = self.survey(Scope::Keys(&target.keys))?;
         let min_fraction = min_fraction.max(threshold(self.mode, total, true));
-        let is_due =
-            |sst: &&SstUsage| sst.id == target.id && sst.usage.dead_fraction() >= min_fraction;
-        if !ssts.iter().any(|sst| is_due(&sst)) {
+        let is_due = |round: &Self, sst: &SstUsage| {
+            sst.id == target.id && round.rewritable(sst).dead_fraction() >= min_fraction
+        };
+        if !ssts.iter().any(|sst| is_due(self, sst)) {
             return Ok(true);
         }
 
@@ -203,7 +222,7 @@ impl Round<'_> {
         let _levels = self.keyspace.locks.lock(0..=LAST_LEVEL);
         self.keyspace.clean_up()?;
         let (ssts, _) = self.survey(Scope::Keys(&target.keys))?;
-        let Some(target) = ssts.iter().find(is_due) else {
+        let Some(target) = ssts.iter().find(|sst| is_due(self, sst)) else {
             return Ok(true);
         };
 
@@ -222,17 +241,24 @@ impl Round<'_> {
         let inside = ssts
             .iter()
             .filter(|sst| target.keys.contains_range(&sst.keys));
-        let inside: Usage = inside.map(|sst| sst.usage).sum();
+        let inside: Usage = inside.map(|sst| self.rewritable(sst)).sum();
         let max_bytes = target.usage.bytes / 4 * 5 + self.keyspace.version().shape.sst_bytes();
         if inside.dead_fraction() < min_fraction || inside.bytes > max_bytes {
             return Ok(true);
         }
-        let has_room = has_room_in_l0(self.keyspace) || inside.live() == 0;
-        Ok(
-            has_room
-                && self.fits(inside)
-                && rewrite::run(self.shared, self.keyspace, &target.keys)?,
-        )
+        Ok(self.can_copy_to_l0(inside) && rewrite::run(self.shared, self.keyspace, &target.keys)?)
+    }
+
+    /// True if a rewrite may copy the live part of `usage` to level 0.
+    ///
+    /// Level 0 is compacted as a whole. If copies made it larger than the free space, it could
+    /// never be compacted, and writes would stall permanently. So it must still fit afterwards,
+    /// unless the step frees more than it adds.
+    fn can_copy_to_l0(&self, usage: Usage) -> bool {
+        let l0_bytes = self.keyspace.version().shape.levels[0].bytes;
+        let keeps_l0_small = usage.dead >= usage.live()
+            || self.shared.control.has_space(l0_bytes + 2 * usage.live());
+        usage.live() == 0 || (has_room_in_l0(self.keyspace) && self.fits(usage) && keeps_l0_small)
     }
 
     /// Merges the levels from `from` to `last`, which the caller has locked, into `last`.

@@ -1,0 +1,112 @@
+//! The last resort of a database that is out of space: moves all tombstones to the last level,
+//! where they and their rows are dropped.
+//!
+//! Suppose that deletes in random order have removed 1 % of the rows, and used up the free space.
+//! No SST has enough dead data to be rewritten. If keys are long, a rewrite would not help either,
+//! because the tombstones take as much space as their rows did.
+//!
+//! An ordinary compaction does not fit, because the few SSTs with the tombstones each overlap a
+//! large part of the last level. So they are cut into narrow SSTs on their way down. Each pass
+//! frees space for more deletes, and the next one frees more.
+
+use fjall::Result;
+
+use super::Round;
+use crate::KeyspaceKind;
+use crate::disk::compaction::{self, Outcome};
+use crate::disk::keyspace::Keyspace;
+use crate::disk::level_locks::SHAPE;
+use crate::disk::levels::{Compaction, LAST_LEVEL};
+
+/// A pass runs only if the tombstones take at least the size of the keyspace divided by this.
+const MIN_TOMBSTONE_DIVISOR: u64 = 512;
+
+/// Returns the bytes of the tombstones above the last level, at most.
+fn tombstone_bytes(keyspace: &Keyspace) -> u64 {
+    let levels = keyspace.version().shape.levels;
+    levels[..LAST_LEVEL]
+        .iter()
+        .map(|it| it.tombstone_bytes)
+        .sum()
+}
+
+/// Returns true if a pass would free enough. Other kinds of keyspace need none: a log has few
+/// tombstones, and those of blobs are merged by every round.
+pub(super) fn are_worth_merging(keyspace: &Keyspace) -> bool {
+    let bytes = keyspace
+        .version()
+        .shape
+        .bytes()
+        .max(keyspace.memtable_bytes);
+    matches!(keyspace.kind, KeyspaceKind::Rows(_))
+        && tombstone_bytes(keyspace) > bytes / MIN_TOMBSTONE_DIVISOR
+}
+
+impl Round<'_> {
+    /// Rewrites the SSTs in which that is cheap, and runs a pass if they free less than the
+    /// tombstones take. Deletes of adjacent keys need no pass.
+    pub(super) fn reclaim_at_any_cost(&mut self) -> Result<bool> {
+        let before = self.keyspace.version().shape.bytes();
+        let had_space = self.reclaim_ssts()?;
+        let freed = before.saturating_sub(self.keyspace.version().shape.bytes());
+        if freed >= tombstone_bytes(self.keyspace) || !are_worth_merging(self.keyspace) {
+            return Ok(had_space);
+        }
+        Ok(self.merge_tombstones()? && had_space)
+    }
+
+    fn merge_tombstones(&self) -> Result<bool> {
+        // Cut level 0. With a single run, lsm-tree would move it as it is, so the pass waits for
+        // the flush of a later round.
+        self.flush()?;
+        let levels = self.keyspace.locks.lock(0..=LAST_LEVEL);
+        let version = self.keyspace.version();
+        if version.shape.next_used(0) > 1 {
+            if version.l0_runs < 2 {
+                return Ok(true);
+            }
+            self.compact_if_fits(Compaction::NarrowLevel0, version.shape.levels[0].bytes)?;
+        }
+        drop((version, levels));
+
+        // The lower levels stay locked, because an ordinary compaction would merge the narrow SSTs
+        // again. Level 0 can still be compacted into a new level.
+        let top = self.keyspace.version().shape.next_used(0);
+        for from in top..LAST_LEVEL {
+            let _levels = self.keyspace.locks.lock(from..=LAST_LEVEL);
+            if self.drain_level(from)? == Outcome::NoSpace {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Moves a level that has tombstones into the next one, a few SSTs at a time.
+    fn drain_level(&self, from: usize) -> Result<Outcome> {
+        loop {
+            let shape = self.keyspace.version().shape;
+            if shape.levels[from].tombstone_bytes == 0 || self.is_cancelled() {
+                return Ok(Outcome::Unchanged);
+            }
+            let compaction = match shape.levels[from + 1].ssts {
+                0 => Compaction::Move { from },
+                _ if from + 1 == LAST_LEVEL => Compaction::Partial { from },
+                _ => Compaction::NarrowPartial { from },
+            };
+            match self.compact_if_fits(compaction, shape.input_bytes(compaction).0)? {
+                Outcome::Changed => {}
+                outcome => return Ok(outcome),
+            }
+        }
+    }
+
+    /// Runs a compaction of about `bytes`, whose levels the caller has locked.
+    fn compact_if_fits(&self, compaction: Compaction, bytes: u64) -> Result<Outcome> {
+        self.keyspace.clean_up()?;
+        if !self.shared.control.has_space(bytes) {
+            return Ok(Outcome::NoSpace);
+        }
+        let guard = self.keyspace.locks.lock(SHAPE);
+        compaction::compact(self.shared, self.keyspace, compaction, guard, None)
+    }
+}
