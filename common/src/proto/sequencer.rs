@@ -152,13 +152,21 @@ pub enum Request {
     EndRestore,
     /// Advances the compact revision toward this one, as far as holds and the retention time allow.
     Expire(Revision),
+    /// Like [`Request::Compact`], but first ends the holds that would limit it. Needs cluster
+    /// version 0.5.
+    CompactPastHolds(Revision),
+    /// Fails with [`Error::Compacted`] while a hold delays a [`Request::CompactNow`]. Needs cluster
+    /// version 0.5.
+    CheckCompaction,
 }
 
 impl Request {
     /// Returns the RPC method that carries this request, which determines who may send it.
     pub fn method(&self) -> u16 {
         match self {
-            Self::Allocate(..) | Self::InvalidateHistory => method::SEQUENCER_ADVANCE,
+            Self::Allocate(..) | Self::InvalidateHistory | Self::CompactPastHolds(_) => {
+                method::SEQUENCER_ADVANCE
+            }
             _ => method::SEQUENCER,
         }
     }

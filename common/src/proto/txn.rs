@@ -53,6 +53,9 @@ pub enum TxnStep {
     /// Lets the anchor's range discard a transaction's record once all its keys are resolved. The
     /// write's key is the anchor.
     Forget(TxnId),
+    /// Like `Lock`, for a transaction that puts none of these keys. A store with a full disk
+    /// accepts it, and proposes it as `Lock`. Needs cluster version 0.5.
+    LockToDelete(Box<LockKeys>),
 }
 
 impl TxnStep {

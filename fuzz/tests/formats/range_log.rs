@@ -52,6 +52,7 @@ fn range_apply_rules_are_frozen() {
         sessions(log, writer);
         idempotency_keys(log, writer);
         size_limits(log, writer);
+        lock_to_delete(log, writer);
         splits_and_merges(log, writer);
         system_range(log);
     });
@@ -538,6 +539,14 @@ fn transactions(log: &mut Log<Store>, writer: &Writer) {
         entries.extend(finish(writer, 20, "r", deletes.collect()));
         log.undone(&format!("run of {count} deletes"), entries);
     }
+}
+
+fn lock_to_delete(log: &mut Log<Store>, writer: &Writer) {
+    let mut write = lock(60, |it| it.writes = vec![key("b")]);
+    if let Mutation::Step(TxnStep::Lock(lock)) = write.mutation {
+        write.mutation = Mutation::Step(TxnStep::LockToDelete(lock));
+    }
+    log.undone("lock to delete", writer.now([write, put("b", 1)]));
 }
 
 fn sessions(log: &mut Log<Store>, writer: &Writer) {

@@ -102,7 +102,7 @@ impl MockStoreService {
             return Err(kv::Error::Invalid("write has no session".to_owned()));
         };
         match step {
-            TxnStep::Lock(lock) => lock_keys(state, lock),
+            TxnStep::Lock(lock) | TxnStep::LockToDelete(lock) => lock_keys(state, lock),
             TxnStep::Finish(finish) => {
                 finish_keys(state, finish);
                 Ok(WriteOutcome::WasAbsent)

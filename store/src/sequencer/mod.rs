@@ -20,6 +20,7 @@ use holdfast_common::proto::sequencer::{
 };
 use holdfast_common::rpc::Reply;
 use holdfast_common::sequencer_client::Locator;
+use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -174,12 +175,26 @@ impl Sequencer {
                     Ok(counter.bounds_at(state, unix_ms, clock::wall_ms())?)
                 })?;
             }
+            Request::CheckCompaction => {
+                let requested = leader.with_counter(|_, state| state.requested_compact)?;
+                let bounds = leader.bounds()?;
+                return match bounds.compact < requested {
+                    true => Err(Error::Compacted(bounds.compact).into()),
+                    false => Ok(bounds),
+                };
+            }
             Request::Hold(hold) => {
                 leader.bounds()?.check(hold.revision)?;
                 SequencerOp::Hold(hold)
             }
             Request::Release(id) => SequencerOp::Release(id),
-            Request::Compact(mut target) | Request::Expire(mut target) => {
+            Request::Compact(mut target)
+            | Request::Expire(mut target)
+            | Request::CompactPastHolds(mut target) => {
+                if matches!(request, Request::CompactPastHolds(_)) {
+                    self.end_holds(leader, target).await?;
+                }
+
                 // Stores repeat these requests for as long as they have too much history.
                 let has_effect = leader.with_counter(|counter, state| {
                     if matches!(request, Request::Expire(_)) {
@@ -227,6 +242,24 @@ impl Sequencer {
         let _permit = self.proposals.acquire().await;
         leader.commit(op).await?;
         leader.bounds()
+    }
+
+    /// Ends the holds that keep a compaction from reaching `target`. A holder that renews its hold
+    /// after the compaction learns that its revision is compacted.
+    async fn end_holds(&self, leader: &Leader<'_>, target: Revision) -> Result<(), Rejection> {
+        let holds =
+            leader.with_counter(|counter, state| state.holds_below(target, counter.clock_ms))?;
+        if !holds.is_empty() {
+            tracing::warn!(
+                holds = holds.len(),
+                "a store is out of disk space: discarding history that backups or exports hold"
+            );
+        }
+        let _permit = self.proposals.acquire().await;
+        for id in holds {
+            leader.commit(SequencerOp::Release(id)).await?;
+        }
+        Ok(())
     }
 
     /// Confirms that `replica` leads and has applied the entries of all earlier terms.

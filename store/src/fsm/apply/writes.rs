@@ -273,7 +273,9 @@ impl ApplyContext<'_> {
                 self.apply_single_key(state, write)
             }
             Mutation::Txn(txn) => self.apply_txn(state, write, txn),
-            Mutation::Step(TxnStep::Lock(lock)) => self.lock(state, &write.key, lock),
+            Mutation::Step(TxnStep::Lock(lock) | TxnStep::LockToDelete(lock)) => {
+                self.lock(state, &write.key, lock)
+            }
             Mutation::Step(TxnStep::Finish(finish)) => self.finish(state, finish),
             Mutation::Step(TxnStep::Decide(txn)) => {
                 decide(state, &write.key, *txn, self.rows.reader)

@@ -30,6 +30,7 @@ pub(crate) fn needs_disk_space(write: &Write) -> bool {
             .actions()
             .any(|action| matches!(action.kind, ActionKind::Put { .. })),
         Mutation::Step(TxnStep::Lock(lock)) => !lock.writes.is_empty(),
+        Mutation::Step(TxnStep::LockToDelete(_)) => false,
         Mutation::Step(TxnStep::Finish(_) | TxnStep::Decide(_) | TxnStep::Forget(_)) => false,
     }
 }
@@ -163,7 +164,7 @@ fn check_step(write: &Write, step: &TxnStep) -> Result<(), String> {
         );
     }
     match step {
-        TxnStep::Lock(lock) => check_lock(write, lock),
+        TxnStep::Lock(lock) | TxnStep::LockToDelete(lock) => check_lock(write, lock),
         TxnStep::Finish(finish) => check_finish(write, finish),
         TxnStep::Decide(_) | TxnStep::Forget(_) => Ok(()),
     }
@@ -186,7 +187,7 @@ fn check_finish(write: &Write, FinishKeys { span, writes, .. }: &FinishKeys) -> 
 /// The part of [`check`] that the lock table relies on. Every replica repeats it before apply.
 pub(super) fn check_locked_spans(write: &Write) -> Result<(), String> {
     match &write.mutation {
-        Mutation::Step(TxnStep::Lock(lock)) => check_lock_lists(lock),
+        Mutation::Step(TxnStep::Lock(lock) | TxnStep::LockToDelete(lock)) => check_lock_lists(lock),
         Mutation::Step(TxnStep::Finish(finish)) if finish.span.is_system() => {
             Err("a finish step must not name the system span".to_owned())
         }

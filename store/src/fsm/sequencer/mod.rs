@@ -95,7 +95,7 @@ pub struct SequencerState {
     pub(crate) index: TimeIndex,
     holds: BTreeMap<u64, ActiveHold>,
     /// The highest target of [`SequencerOp::CompactNow`].
-    requested_compact: Revision,
+    pub(crate) requested_compact: Revision,
     pub(crate) timelines: Timelines,
     /// True while ingest writes are allowed.
     pub(crate) is_restoring: bool,
@@ -187,11 +187,23 @@ impl SequencerState {
 
     /// Returns the retained revision that a request to compact up to `target` would produce.
     pub(crate) fn compactable(&self, target: Revision, now_ms: u64) -> Revision {
-        let limit = target.min(self.index.revision_before(now_ms, MIN_RETENTION_MS));
+        let limit = self.compaction_limit(target, now_ms);
         let live = self.holds.values().filter(|hold| hold.expires_ms > now_ms);
         live.map(|hold| hold.revision)
             .fold(limit, Ord::min)
             .max(self.retained)
+    }
+
+    /// Returns the IDs of the holds that limit a request to compact up to `target`.
+    pub(crate) fn holds_below(&self, target: Revision, now_ms: u64) -> Vec<u64> {
+        let limit = self.compaction_limit(target, now_ms);
+        let below = self.holds.iter().filter(|(_, hold)| hold.revision < limit);
+        below.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the revision that a request to compact up to `target` reaches without holds.
+    fn compaction_limit(&self, target: Revision, now_ms: u64) -> Revision {
+        target.min(self.index.revision_before(now_ms, MIN_RETENTION_MS))
     }
 
     fn apply_op(&mut self, op: SequencerOp) -> Result<(), Error> {

@@ -163,7 +163,9 @@ impl LockTable {
                 Mutation::Put { .. } | Mutation::Delete | Mutation::Expire | Mutation::Ingest(_),
             ) => self.check_unlocked([&write.key]),
             (condition, Mutation::Txn(txn)) => self.check_txn(condition, txn),
-            (_, Mutation::Step(TxnStep::Lock(lock))) => self.check_lock(lock),
+            (_, Mutation::Step(TxnStep::Lock(lock) | TxnStep::LockToDelete(lock))) => {
+                self.check_lock(lock)
+            }
             (_, Mutation::Step(TxnStep::Finish(_) | TxnStep::Decide(_) | TxnStep::Forget(_))) => {
                 Ok(())
             }
