@@ -427,12 +427,13 @@ impl Backup<'_> {
                 let message = format!("{error}; use --full to start a new full backup");
                 Err(Error::Corrupt(message))
             }
-            // A store whose disk is full discards history despite the hold.
+            // A store whose disk is full discards history despite the hold. The next attempt
+            // scans a newer revision.
             Err(Error::Client(error)) if error.is_compacted() => {
                 writer.discard_checkpoint(sequence).await?;
                 let message = "the backup's revision was compacted: check the stores' free disk \
-                    space, and run the command again";
-                Err(Error::PreconditionFailed(message.into()))
+                    space";
+                Err(Error::Unavailable(message.into()))
             }
             Err(error) => Err(error),
         }
