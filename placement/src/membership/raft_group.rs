@@ -15,7 +15,7 @@ use holdfast_common::proto::{self};
 use holdfast_common::rpc::Client;
 use holdfast_common::types::ids::{MemberId, RangeId, ReplicaId, StoreId};
 use holdfast_raft::log::LogEngine;
-use holdfast_raft::network::{AddressResolver, MessageLeader, RaftGroups};
+use holdfast_raft::network::{AddressResolver, InstallGuard, MessageLeader, RaftGroups};
 use holdfast_raft::rollback::RollbackDetector;
 use holdfast_raft::types::{
     Callback, Command as Encoded, CommittedLeaderId, Payload, Raft, TypeConfig,
@@ -391,10 +391,9 @@ impl RaftGroups<PlacementStateMachine> for GroupSlot {
         Ok(())
     }
 
-    fn accept_file(&self, _: RangeId, _: ReplicaId, file: &Path) -> Result<(), String> {
-        StateSnapshot::read(file)
-            .map(drop)
-            .map_err(|error| error.to_string())
+    fn accept_file(&self, _: RangeId, _: ReplicaId, file: &Path) -> Result<InstallGuard, String> {
+        StateSnapshot::read(file).map_err(|error| error.to_string())?;
+        Ok(Box::new(()))
     }
 }
 

@@ -1,30 +1,35 @@
-//! Disk guard: rejects puts before the disk fills up, and reserves space to recover from a full
-//! disk.
+//! Disk guard: measures the disk, rejects puts before it fills up, and sets the limits of the
+//! [disk budget](crate::storage::disk_budget), which paces all other writes.
 //!
-//! Past the soft limit a store still serves deletes and reads, moves replicas away and compacts; a
-//! full disk would stop all of these. Once part of the free-space reserve is used as well, the
-//! store is *almost full* (TiKV's `AlmostFull`). It notifies the other stores, which then send it
-//! as little as they can (see [peer disk status](crate::health)).
+//! Once its free space is below the reserve, a store still serves deletes and reads, moves replicas
+//! away and compacts; a full disk would stop all of these. When a quarter of the reserve is used as
+//! well, the store is *almost full* (TiKV's `AlmostFull`). It notifies the other stores, which then
+//! send it as little as they can (see [peer disk status](crate::health)).
 //!
 //! A preallocated reserve file holds space that nothing else can take. If the file system nearly
 //! fills up anyway, because of another process, the guard deletes the file so that compaction and
 //! deletes can free more.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use holdfast_common::env::{blocking, clock, data_dir};
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::env::{blocking, data_dir};
 use holdfast_common::proto::placement::Capacity;
 use holdfast_common::types::ids::ReplicaId;
+use holdfast_lsm::DiskNeeds;
+use holdfast_raft::log::LogEngine;
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, StatVfs};
-use tokio_util::sync::CancellationToken;
 
 use crate::metrics::METRICS;
+use crate::storage::disk_budget::{self, DiskBudget, Limits};
 use crate::storage::engine::Engine;
 
 /// Bounds of the interval between disk usage measurements.
@@ -37,7 +42,7 @@ const RESERVE_FILE: &str = "RESERVE";
 const RESERVE_BYTES: u64 = 32 << 20;
 
 /// Time for which the size of a refused snapshot is remembered. Its range may shrink meanwhile.
-const REFUSAL_TIME: Duration = Duration::from_secs(600);
+const REFUSAL_TIME: Duration = Duration::from_secs(60);
 
 /// Returns the default reserve for a store that can use `bytes`: 2 %, and at least 1 GiB unless
 /// that is more than a quarter of the `total` file system.
@@ -95,6 +100,26 @@ impl DiskLimits {
         )
     }
 
+    /// Returns the free space at which the store is almost full, unless the databases need more.
+    fn almost_full_bytes(&self) -> u64 {
+        self.min_available - self.min_available / 4
+    }
+
+    /// Returns the limits of the disk budget, given what the databases need on a file system of
+    /// `total` bytes.
+    ///
+    /// Deletes leave the space that reclamation works in. Puts also leave what the deletes will
+    /// write before anything is freed: the rest of the WAL files, and one step of `step_bytes`.
+    fn budget_limits(&self, needs: DiskNeeds, step_bytes: u64, total: u64) -> Limits {
+        let deletes = disk_budget::MIN_FREE_BYTES + needs.working_bytes;
+        // A file system that is too small for the WAL files must still be able to hold some data.
+        let for_deletes = (needs.wal_bytes + step_bytes).min(total / 3);
+        Limits {
+            puts: self.almost_full_bytes().max(deletes + for_deletes),
+            deletes,
+        }
+    }
+
     /// Returns true if puts must be rejected.
     fn should_reject(&self, capacity: Capacity, rejecting: bool) -> bool {
         self.shortfall(capacity, rejecting) > 0
@@ -112,7 +137,7 @@ impl DiskLimits {
     /// puts are accepted again. The remaining space is left for compaction.
     fn is_almost_full(&self, capacity: Capacity, rejecting: bool, almost_full: bool) -> bool {
         let margin = self.min_available / 4;
-        capacity.available < self.min_available - margin
+        capacity.available < self.almost_full_bytes()
             || capacity.used > self.max_used.saturating_add(margin)
             || (rejecting && almost_full)
     }
@@ -132,41 +157,62 @@ impl DiskLimits {
     }
 }
 
+/// A snapshot that did not fit.
+#[derive(Clone, Copy, Debug)]
+struct Refusal {
+    /// The bytes that had been received.
+    received: u64,
+    /// The further bytes that installing them takes.
+    to_install: u64,
+    at: Instant,
+}
+
 /// Monitors the disk usage of one data directory.
 #[derive(Debug)]
 pub(crate) struct DiskGuard {
     dir: PathBuf,
     limits: DiskLimits,
     check_interval: Duration,
+    budget: Arc<DiskBudget>,
+    /// Bytes that deletes can always write between two rounds of reclamation.
+    step_bytes: u64,
     shortfall: AtomicU64,
     almost_full: AtomicBool,
     free_bytes: AtomicU64,
-    /// Free bytes set aside for an upcoming large compaction.
-    compaction_reserve: AtomicU64,
     capacity: Mutex<Capacity>,
-    /// The bytes after which a replica's snapshot was refused, and when.
-    refused_snapshots: Mutex<HashMap<ReplicaId, (u64, clock::Instant)>>,
+    measured_at: Mutex<Instant>,
+    refused_snapshots: Mutex<HashMap<ReplicaId, Refusal>>,
+    /// Replaces the free bytes that the file system reports.
+    #[cfg(test)]
+    pub(crate) test_free_bytes: Mutex<Option<u64>>,
 }
 
 impl DiskGuard {
-    /// Creates the guard and takes the first measurement. Blocks.
+    /// Creates a guard that has not [measured](Self::refresh) the disk yet. Blocks.
     ///
     /// # Errors
     /// Fails if the file system cannot be queried.
-    pub(crate) fn new(dir: &Path, limits: DiskLimits) -> io::Result<Self> {
-        let guard = Self {
+    pub(crate) fn new(
+        dir: &Path,
+        limits: DiskLimits,
+        budget: Arc<DiskBudget>,
+        memtable_bytes: u64,
+    ) -> io::Result<Self> {
+        Ok(Self {
             dir: dir.to_owned(),
             limits,
             check_interval: check_interval(measure_reserve(dir)?),
+            budget,
+            step_bytes: 2 * memtable_bytes,
             shortfall: AtomicU64::new(0),
             almost_full: AtomicBool::new(false),
             free_bytes: AtomicU64::new(0),
-            compaction_reserve: AtomicU64::new(0),
             capacity: Mutex::new(Capacity::default()),
+            measured_at: Mutex::new(clock::now()),
             refused_snapshots: Mutex::default(),
-        };
-        guard.refresh()?;
-        Ok(guard)
+            #[cfg(test)]
+            test_free_bytes: Mutex::default(),
+        })
     }
 
     /// Returns true if writes that consume space are currently rejected.
@@ -195,32 +241,52 @@ impl DiskGuard {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Reserves space for a compaction of `bytes`, starting with the next measurement. If writes
-    /// used that space, the store could not compact and so could not free any.
-    pub(crate) fn reserve_for_compaction(&self, bytes: u64) {
-        // Three quarters of the reserve are meant for that.
-        let compaction_reserve = bytes.saturating_sub(self.limits.min_available / 4 * 3);
-        self.compaction_reserve
-            .store(compaction_reserve, Ordering::Relaxed);
+    /// Returns true if the disk budget is slowing down deletes for lack of space.
+    pub(crate) fn delays_writes(&self) -> bool {
+        self.budget.delays_writes()
     }
 
-    /// Returns true if the snapshot for `replica`, of which `bytes` have been received, can still
-    /// be installed. That takes as much again, and a second snapshot may be arriving.
+    /// Waits until [`delays_writes`](Self::delays_writes) is true.
+    pub(crate) async fn wait_for_delayed_writes(&self) {
+        while !self.delays_writes() {
+            self.budget.updated().await;
+        }
+    }
+
+    /// Returns true if more of the snapshot for `replica` may be received, given the `bytes` so
+    /// far.
+    ///
+    /// The received file is as large as the replica will be, so it must not make the store reject
+    /// puts. Installing it takes as much again, but only briefly, so that part may use the reserve.
     ///
     /// A snapshot's size is known only at its end. So an offer, which has 0 bytes, needs room for
-    /// the part of the previous attempt that did not fit.
+    /// the previous attempt, if that did not fit.
     pub(crate) fn admit_snapshot(&self, replica: ReplicaId, bytes: u64) -> bool {
         let mut refused = self.refused_snapshots.lock();
-        refused.retain(|_, (_, at)| at.elapsed() < REFUSAL_TIME);
-        let needed = match refused.get(&replica) {
-            Some((received, _)) if bytes == 0 => 3 * received,
-            _ => 2 * bytes,
+        refused.retain(|_, refusal| refusal.at.elapsed() < REFUSAL_TIME);
+        let (to_receive, to_install) = match refused.get(&replica) {
+            Some(refusal) if bytes == 0 => (refusal.received, refusal.to_install),
+            _ => (0, bytes),
         };
-        let has_room = self.capacity().available > needed;
+        drop(refused);
+
+        let has_room = self.capacity().available > to_receive
+            && self.budget.is_above_limits(to_receive)
+            && self.budget.spare_bytes() >= to_receive + to_install;
         if !has_room && bytes > 0 {
-            refused.insert(replica, (bytes, clock::now()));
+            self.record_refusal(replica, bytes, bytes);
         }
         has_room
+    }
+
+    /// Records that a snapshot did not fit. It had `received` bytes, and needed `to_install` more.
+    pub(crate) fn record_refusal(&self, replica: ReplicaId, received: u64, to_install: u64) {
+        let refusal = Refusal {
+            received,
+            to_install,
+            at: clock::now(),
+        };
+        self.refused_snapshots.lock().insert(replica, refusal);
     }
 
     /// Returns the bytes of Raft log that all replicas together may retain for lagging peers.
@@ -230,45 +296,57 @@ impl DiskGuard {
         share.max(self.limits.min_available / 8)
     }
 
-    /// Returns the bytes of previous records that may be stored until the next measurement without
-    /// making the file system almost full. Each takes space in the WAL and in an SST.
-    pub(crate) fn history_budget(&self) -> u64 {
-        let keep_free = (self.limits.min_available / 4 * 3).max(RESERVE_BYTES);
-        self.free_bytes().saturating_sub(keep_free) / 2
-    }
+    /// Measures the disk periodically, and sooner while the budget refuses writes.
+    pub(crate) async fn run(self: Arc<Self>, engine: Engine, log: LogEngine) -> Infallible {
+        loop {
+            clock::sleep(MIN_CHECK_INTERVAL).await;
+            let rest = self.check_interval - MIN_CHECK_INTERVAL;
+            let _ = clock::timeout(rest, self.budget.refused()).await;
 
-    /// Returns the bytes of tombstones that one deletion of old value rows may write. They take
-    /// space in the WAL and in an SST before they free any, and a full WAL would stop the store.
-    pub(crate) fn tombstone_budget(&self) -> u64 {
-        self.free_bytes().saturating_sub(RESERVE_BYTES / 2) / 4
-    }
-
-    /// Measures the disk periodically until `shutdown`, and renews the engine's budgets.
-    pub(crate) async fn run(
-        self: std::sync::Arc<Self>,
-        engine: Engine,
-        shutdown: CancellationToken,
-    ) {
-        let mut ticks = clock::every(self.check_interval);
-        while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
-            let guard = self.clone();
-            let result = blocking::run(move || guard.refresh()).await;
-            if let Ok(Err(error)) = result {
+            let (guard, engine, log) = (self.clone(), engine.clone(), log.clone());
+            if let Ok(Err(error)) = blocking::run(move || guard.refresh(&engine, &log)).await {
                 tracing::warn!(%error, "failed to measure disk usage");
             }
-            engine.set_history_budget(self.history_budget());
-            engine.set_spare_bytes(self.capacity().available);
         }
     }
 
-    fn refresh(&self) -> io::Result<()> {
+    /// Measures the disk, and passes the result to the budget and the engine. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the file system cannot be queried.
+    pub(crate) fn refresh(&self, engine: &Engine, log: &LogEngine) -> io::Result<()> {
+        let data = engine.disk_needs().map_err(io::Error::other)?;
+        let log = log.disk_needs().map_err(io::Error::other)?;
+        self.refresh_for(DiskNeeds {
+            working_bytes: data.working_bytes + log.working_bytes,
+            wal_bytes: data.wal_bytes + log.wal_bytes,
+        })?;
+        engine.set_discards_records(self.is_almost_full() && !self.budget.is_above_limits(0));
+        engine.set_spare_bytes(self.capacity().available);
+        Ok(())
+    }
+
+    fn refresh_for(&self, needs: DiskNeeds) -> io::Result<()> {
         let mut capacity = measure(&self.dir)?;
+        #[cfg(test)]
+        if let Some(bytes) = *self.test_free_bytes.lock() {
+            capacity.available = bytes;
+        }
         self.free_bytes.store(capacity.available, Ordering::Relaxed);
         self.manage_reserve_file(capacity)?;
 
-        capacity.available = capacity
-            .available
-            .saturating_sub(self.compaction_reserve.load(Ordering::Relaxed));
+        // Replace the budget's estimate with the measurement.
+        let limits = self
+            .limits
+            .budget_limits(needs, self.step_bytes, capacity.total);
+        let now = clock::now();
+        let elapsed = now - std::mem::replace(&mut *self.measured_at.lock(), now);
+        self.budget.update(capacity.available, limits, elapsed);
+
+        // If the databases need more than their part of the reserve, puts stop earlier by the
+        // difference.
+        let extra_reserve = limits.puts - self.limits.almost_full_bytes();
+        capacity.available = capacity.available.saturating_sub(extra_reserve);
         let was_rejecting = self.rejects_puts();
         let rejecting = self.limits.should_reject(capacity, was_rejecting);
         let usable = self.limits.usable_capacity(capacity, rejecting);
@@ -383,6 +461,28 @@ mod tests {
         }
     }
 
+    fn measured_guard(dir: &Path, limits: DiskLimits) -> DiskGuard {
+        let guard = DiskGuard::new(dir, limits, Arc::default(), 1 << 20).expect("create the guard");
+        guard.refresh_for(DiskNeeds::default()).expect("measure");
+        guard
+    }
+
+    #[test]
+    fn puts_leave_what_deletes_need_however_small_the_reserve() {
+        let limits = |reserve_mib: u64, total_mib: u64| {
+            let needs = DiskNeeds {
+                working_bytes: 32 << 20,
+                wal_bytes: 120 << 20,
+            };
+            let limits = DiskLimits::new(reserve_mib << 20, 0);
+            let limits = limits.budget_limits(needs, 30 << 20, total_mib << 20);
+            (limits.puts >> 20, limits.deletes >> 20)
+        };
+        assert_eq!(limits(10_000, 500_000), (7_500, 50));
+        assert_eq!(limits(20, 1_000), (200, 50));
+        assert_eq!(limits(20, 150), (100, 50), "the WAL files cannot fit");
+    }
+
     #[test]
     fn reserved_blocks_do_not_count_as_used() {
         let mut stat = rustix::fs::statvfs("/").expect("statvfs");
@@ -403,10 +503,13 @@ mod tests {
     #[test]
     fn space_is_reserved_for_a_large_compaction() {
         let dir = tempfile::tempdir().expect("create a temporary directory");
-        let guard = DiskGuard::new(dir.path(), DiskLimits::new(1, 0)).expect("create the guard");
-        for (compaction_bytes, is_rejected) in [(1 << 20, false), (u64::MAX, true), (0, false)] {
-            guard.reserve_for_compaction(compaction_bytes);
-            guard.refresh().expect("measure the disk");
+        let guard = measured_guard(dir.path(), DiskLimits::new(1, 0));
+        for (compaction_bytes, is_rejected) in [(1 << 20, false), (1 << 60, true), (0, false)] {
+            let needs = DiskNeeds {
+                working_bytes: compaction_bytes,
+                wal_bytes: 0,
+            };
+            guard.refresh_for(needs).expect("measure the disk");
             assert_eq!(
                 guard.rejects_puts(),
                 is_rejected,
@@ -495,7 +598,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dangling = dir.path().join("missing/file");
         std::os::unix::fs::symlink(dangling, dir.path().join(RESERVE_FILE)).unwrap();
-        let guard = DiskGuard::new(dir.path(), DiskLimits::new(0, 0)).unwrap();
+        let guard = measured_guard(dir.path(), DiskLimits::new(0, 0));
         assert!(!guard.rejects_puts());
     }
 
@@ -513,13 +616,9 @@ mod tests {
     fn directory_over_its_limit_rejects_puts() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("table"), vec![0; 1_000]).unwrap();
-        let full = DiskGuard::new(dir.path(), DiskLimits::new(0, 999)).unwrap();
+        let full = measured_guard(dir.path(), DiskLimits::new(0, 999));
         assert!(full.rejects_puts() && full.capacity().available == 0);
-        assert!(
-            !DiskGuard::new(dir.path(), DiskLimits::new(0, 0))
-                .unwrap()
-                .rejects_puts()
-        );
+        assert!(!measured_guard(dir.path(), DiskLimits::new(0, 0)).rejects_puts());
     }
 
     #[test]
@@ -546,13 +645,37 @@ mod tests {
         assert_eq!(scaled(800_000), (1_000, 2_000));
     }
 
+    /// Returns a guard with `available_mib` above a reserve of 400 MiB.
+    fn guard_with(dir: &Path, available_mib: u64) -> DiskGuard {
+        let guard = measured_guard(dir, DiskLimits::new(0, 0));
+        guard.capacity.lock().available = available_mib << 20;
+        let limits = Limits {
+            puts: 300 << 20,
+            deletes: 100 << 20,
+        };
+        let free = (400 + available_mib) << 20;
+        guard.budget.update(free, limits, Duration::ZERO);
+        guard
+    }
+
+    #[test]
+    fn installing_a_snapshot_may_use_the_reserve() {
+        let dir = tempfile::tempdir().unwrap();
+        let admits = |available_mib, received_mib: u64| {
+            guard_with(dir.path(), available_mib).admit_snapshot(ReplicaId(1), received_mib << 20)
+        };
+        assert!(admits(10, 300) && admits(200, 500));
+        assert!(!admits(10, 320), "it would not leave the working space");
+        assert!(!admits(0, 1), "the store rejects puts");
+    }
+
     #[test]
     fn a_snapshot_that_did_not_fit_is_not_received_again() {
         let dir = tempfile::tempdir().unwrap();
-        let guard = DiskGuard::new(dir.path(), DiskLimits::new(0, 1 << 20)).unwrap();
-        let admits = |replica, bytes| guard.admit_snapshot(ReplicaId(replica), bytes);
-        assert!(admits(1, 0) && admits(1, 400 << 10));
-        assert!(!admits(1, 600 << 10) && !admits(1, 0));
-        assert!(admits(2, 0));
+        let guard = guard_with(dir.path(), 500);
+        let admits = |replica| guard.admit_snapshot(ReplicaId(replica), 0);
+        guard.record_refusal(ReplicaId(1), 400 << 20, 400 << 20);
+        guard.record_refusal(ReplicaId(2), 401 << 20, 401 << 20);
+        assert!(admits(1) && !admits(2) && admits(3));
     }
 }

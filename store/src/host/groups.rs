@@ -5,21 +5,29 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_common::env::clock;
+use holdfast_common::proto::kv::Mutation;
+use holdfast_common::proto::raft::{Entry, Payload};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
-use holdfast_raft::network::{MessageLeader, RaftGroups};
+use holdfast_common::types::key::Span;
+use holdfast_raft::network::{InstallGuard, MessageLeader, RaftGroups};
 use holdfast_raft::rollback::RollbackDetector;
 use holdfast_raft::types::Raft;
 use tokio::sync::Notify;
 
 use super::Host;
-use crate::fsm::snapshot;
+use crate::fsm::command::{Command, validation};
+use crate::fsm::snapshot::{self, SnapshotHeader};
 use crate::fsm::state_machine::RangeStateMachine;
+use crate::storage::disk_budget::{Reservation, WriteKind};
 
 /// Maximum time that a chunk of a snapshot waits for admission. It then proceeds, so that a range
 /// is repaired even during a write stall.
 const MAX_CHUNK_DELAY: Duration = Duration::from_millis(500);
+
+const NO_SPACE: &str = "the disk has too little free space for it";
 
 impl RaftGroups<RangeStateMachine> for Host {
     fn raft(
@@ -58,6 +66,32 @@ impl RaftGroups<RangeStateMachine> for Host {
         Some(self.rollback_detector.clone())
     }
 
+    fn admit_entries(&self, range: RangeId, entries: &[Entry]) -> bool {
+        // Elections and membership changes must work on a full disk. So must the system range,
+        // because the deletes that free space need revisions.
+        let commands = entries.iter().filter_map(|entry| match &entry.payload {
+            Payload::Command(command) => Some(command),
+            Payload::Blank | Payload::Membership(_) => None,
+        });
+        let bytes: u64 = commands.clone().map(|command| command.len() as u64).sum();
+        if bytes == 0 || self.ctx.ranges.system() == Some(range) {
+            return true;
+        }
+
+        // The log writes an entry to its WAL and to an SST. Decoding it to find its kind is
+        // needed only on a disk that is short of space. The commands that precede a new leader's
+        // first entry or a membership change get the last of the space.
+        let budget = self.ctx.engine.disk_budget();
+        let kind = if commands.clone().count() < entries.len() {
+            WriteKind::Finish
+        } else if budget.is_above_limits(2 * bytes) || commands.into_iter().any(has_puts) {
+            WriteKind::Put
+        } else {
+            WriteKind::Delete
+        };
+        budget.try_admit(kind, 2 * bytes)
+    }
+
     fn accept_snapshot(
         &self,
         range: RangeId,
@@ -70,12 +104,13 @@ impl RaftGroups<RangeStateMachine> for Host {
         // The system range is small, and the deletes that free space depend on it.
         if self.ctx.ranges.system() != Some(range) && !self.ctx.disk.admit_snapshot(replica, bytes)
         {
-            return Err("the disk has too little free space for it".to_owned());
+            return Err(NO_SPACE.to_owned());
         }
         Ok(())
     }
 
     fn admit_chunk(&self, bytes: usize) -> BoxFuture<'static, ()> {
+        self.ctx.engine.disk_budget().charge(bytes as u64);
         let permit = self.ctx.flow.offer(None, bytes, 0);
         Box::pin(async move {
             if let Some(mut permit) = permit {
@@ -84,21 +119,101 @@ impl RaftGroups<RangeStateMachine> for Host {
         })
     }
 
-    fn accept_file(&self, range: RangeId, replica: ReplicaId, file: &Path) -> Result<(), String> {
+    fn accept_first_chunk(&self, replica: ReplicaId, file: &Path) -> Result<(), String> {
+        // A replica that has missed a split still covers both halves. Until it has caught up, the
+        // right half's snapshots would only take the space and the slots that its own needs.
+        let Ok(header) = snapshot::read_header(file) else {
+            return Ok(());
+        };
+        let displaced = self.displaced_ranges(replica, &header);
+        let mut overlapping = self.ctx.ranges.overlapping(replica, &header.row.span);
+        let conflict = overlapping.find(|other| !displaced.contains(&other.id));
+        drop(overlapping);
+        match conflict {
+            Some(other) => Err(self.reject_overlap(replica, &header, other.id)),
+            None => Ok(()),
+        }
+    }
+
+    fn accept_file(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+        file: &Path,
+    ) -> Result<InstallGuard, String> {
         let header = snapshot::read_header(file).map_err(|error| error.to_string())?;
         let span = &header.row.span;
-        let overlap_error = |other: RangeId| {
-            format!("range {other} holds or has reserved part of {span} on this store")
-        };
         if let Some(other) = self.db.local_state.overlapping_intent(span) {
-            return Err(overlap_error(other));
+            return Err(overlap_error(other, span));
         }
+        let space = match span.is_system() {
+            true => None,
+            false => Some(self.reserve_install_space(range, replica, span, file)?),
+        };
+
+        let displaced = self.displaced_ranges(replica, &header);
+        match self.ctx.ranges.reserve(range, replica, span, &displaced) {
+            Ok(()) => Ok(Box::new(space)),
+            Err(other) => Err(self.reject_overlap(replica, &header, other)),
+        }
+    }
+}
+
+impl Host {
+    fn displaced_ranges(&self, replica: ReplicaId, header: &SnapshotHeader) -> Vec<RangeId> {
         let displaced = self.displaced(replica, &header.row);
-        let displaced: Vec<_> = displaced.map(|merged| merged.id).collect();
-        let reserved = self.ctx.ranges.reserve(range, replica, span, &displaced);
-        reserved.map_err(|other| {
-            self.destroy_stale_source(replica, &header);
-            overlap_error(other)
+        displaced.map(|merged| merged.id).collect()
+    }
+
+    /// Returns the error for a snapshot that overlaps range `other`, and starts to destroy the
+    /// local replica of that range if a merge has made it obsolete.
+    fn reject_overlap(
+        &self,
+        replica: ReplicaId,
+        header: &SnapshotHeader,
+        other: RangeId,
+    ) -> String {
+        self.destroy_stale_source(replica, header);
+        overlap_error(other, &header.row.span)
+    }
+
+    /// Sets aside the disk space to install the snapshot of `span` in `file`: its own size, and a
+    /// tombstone for each row that it replaces. Blocks.
+    fn reserve_install_space(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+        span: &Span,
+        file: &Path,
+    ) -> Result<Reservation, String> {
+        let old = self.find(range, replica).and_then(|it| it.descriptor());
+        let replaced = old.map_or(span.clone(), |old| old.span.covering(span));
+        let engine = &self.ctx.engine;
+        let tombstone_bytes = engine.tombstone_bytes(&replaced);
+        let tombstone_bytes = tombstone_bytes.map_err(|error| error.to_string())?;
+        let file_bytes = file.metadata().map_err(|error| error.to_string())?.len();
+
+        // The SSTs also have indexes and filters, which the file lacks.
+        let bytes = file_bytes + file_bytes / 8 + tombstone_bytes;
+        engine.disk_budget().try_reserve(bytes).ok_or_else(|| {
+            self.ctx.disk.record_refusal(replica, file_bytes, bytes);
+            NO_SPACE.to_owned()
         })
     }
+}
+
+fn overlap_error(other: RangeId, span: &Span) -> String {
+    format!("range {other} holds or has reserved part of {span} on this store")
+}
+
+/// Returns true if an encoded command has a put. The lock of a transaction does not count, because
+/// the log does not say whether a put or a delete will follow it.
+fn has_puts(command: &Bytes) -> bool {
+    let Ok((_, Command::Writes { writes, .. })) = Command::decode(command) else {
+        return false;
+    };
+    let mut writes = writes
+        .iter()
+        .filter(|it| !matches!(it.mutation, Mutation::Step(_)));
+    writes.any(validation::needs_disk_space)
 }

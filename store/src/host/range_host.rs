@@ -3,9 +3,11 @@
 
 use std::io;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use holdfast_common::env::clock;
 use holdfast_common::proto::history::Change;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
@@ -24,13 +26,16 @@ use crate::fsm::range_row::RangeRow;
 use crate::fsm::state::{RangeState, ReplicaIdentity};
 use crate::fsm::state_machine::RangeHost;
 
+/// Interval at which a state machine that waits for disk space checks whether it must stop.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
 /// A state machine's handle to the host. The reference is weak because the host owns the state
 /// machine.
 struct HostHandle {
     host: Weak<Host>,
     supported: SupportedVersions,
     /// Dropped together with the state machine.
-    _machine: TaskTrackerToken,
+    machine: TaskTrackerToken,
 }
 
 impl HostHandle {
@@ -132,6 +137,19 @@ impl RangeHost for HostHandle {
         .boxed()
     }
 
+    fn wait_for_disk_space(&self) -> BoxFuture<'_, io::Result<()>> {
+        async {
+            // Hold only the budget, not the host, because stopping the host waits for apply.
+            let budget = self.upgrade()?.ctx.engine.disk_budget().clone();
+            let _ = clock::timeout(STOP_CHECK_INTERVAL, budget.updated()).await;
+            match self.machine.task_tracker().is_closed() {
+                true => Err(io::Error::other("the replica is stopping")),
+                false => Ok(()),
+            }
+        }
+        .boxed()
+    }
+
     fn descriptor_changed(&self, range: RangeId) {
         if let Some(host) = self.host.upgrade() {
             // Any snapshot that had reserved a span is installed by now.
@@ -148,7 +166,7 @@ impl Host {
         Arc::new(HostHandle {
             host: self.weak_self.clone(),
             supported: self.ctx.versions.supported(),
-            _machine: machines.token(),
+            machine: machines.token(),
         })
     }
 

@@ -20,6 +20,7 @@ use holdfast_common::types::key::Span;
 
 use super::databases::Databases;
 use super::error::Error;
+use crate::storage::disk_budget::WriteKind;
 use crate::storage::engine::{Engine, EngineSnapshot, WriteBatch};
 use crate::storage::keys::Interval;
 use crate::storage::{engine, history, keys, record_index};
@@ -95,6 +96,9 @@ async fn delete_interval(engine: &Engine, mut interval: Interval) -> Result<(), 
             return Ok(());
         };
         interval.start = keys::successor(&last.key);
+
+        // Tombstones take space until reclamation has dropped them with their rows.
+        engine.disk_budget().admit(WriteKind::Finish, 0).await;
         engine.write(batch);
     }
 }

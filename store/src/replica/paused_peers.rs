@@ -6,6 +6,9 @@
 //! replication continues and the leader instead rejects writes: for a full disk those that consume
 //! space, and for a write stall those of all clients. A follower that lags far behind does not
 //! count toward the quorum, because nothing would commit until it caught up.
+//!
+//! A pause takes a second or two to start. The follower's own
+//! [disk budget](crate::storage::disk_budget) protects it meanwhile, and while the quorum needs it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -62,11 +65,24 @@ impl Replica {
         full.retain(|store| self.ctx.statuses.of(*store).is_almost_full);
         let all = pause(stores);
         let is_needed = all.is_none();
-        let paused = all.or_else(|| pause(&full));
+        let mut paused = all.or_else(|| pause(&full));
         self.quorum_disk_full
             .store(paused.is_none(), Ordering::Relaxed);
         self.quorum_stalled
             .store(is_needed && paused.is_some(), Ordering::Relaxed);
+
+        // While the range rejects puts, its new entries are deletes, which a full follower needs
+        // most. But one that is paused already would first get all the puts that it has missed.
+        if self.is_disk_full() {
+            let is_paused = |store: &StoreId| {
+                let stored = self.stored_membership();
+                let mut nodes = stored.membership().nodes();
+                nodes.any(|(id, node)| node.store == *store && self.is_replication_paused(*id))
+            };
+            let mut kept = stores.clone();
+            kept.retain(|store| !full.contains(store) || is_paused(store));
+            paused = pause(&kept).or_else(|| pause(&(&kept & &full)));
+        }
 
         let resumed = self.paused_followers.replace(paused.unwrap_or_default());
         if !resumed.is_empty() {

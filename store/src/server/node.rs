@@ -189,8 +189,11 @@ impl Store {
         // Raft passes on only the text of a database's error.
         let classify =
             |error| corruption(&engine, &log).map_or(Error::Replica(error), Error::Corrupt);
-        unsafe_recovery::resume(&db).await.map_err(classify)?;
-        let replicas = startup::recover(&db).await?;
+        let recovery = async {
+            unsafe_recovery::resume(&db).await.map_err(classify)?;
+            Ok::<_, Error>(startup::recover(&db).await?)
+        };
+        let replicas = reclaim::during(recovery, &disk, &db).await?;
         let staging = dir.join("snapshots");
         let staging =
             SnapshotStaging::open(&staging, Role::Store).map_err(io_error(staging.display()))?;
@@ -342,7 +345,11 @@ impl Store {
         self.spawn(|host, stop| async move {
             stop.run_until_cancelled(host.end_startup_embargo()).await;
         });
-        self.spawn(|host, stop| host.ctx.disk.clone().run(host.ctx.engine.clone(), stop));
+        self.spawn(|host, stop| async move {
+            let (engine, log) = (host.db.engine.clone(), host.db.log.clone());
+            stop.run_until_cancelled(host.ctx.disk.clone().run(engine, log))
+                .await;
+        });
         self.spawn(history_gc::run);
         self.spawn(lost_leases::run);
         self.spawn(reclaim::run);
@@ -469,6 +476,7 @@ async fn open_storage(
         engine_options.memtable_bytes = engine_options.memtable_bytes.min(max_memtable_bytes);
         log_options.memtable_bytes = log_options.memtable_bytes.min(max_memtable_bytes);
 
+        let memtable_bytes = engine_options.memtable_bytes;
         let is_data_new = data_dir::is_missing_or_empty(&dir.join("data"));
         let (engine, log) = blocking::join(
             || Engine::open(&dir.join("data"), engine_options),
@@ -487,8 +495,10 @@ async fn open_storage(
             bytes => bytes,
         };
         let limits = DiskLimits::new(reserve, soft_limit);
-        let disk = DiskGuard::new(&dir, limits).map_err(io_error(dir.display()))?;
-        engine.set_history_budget(disk.history_budget());
+        let budget = engine.disk_budget().clone();
+        let disk = DiskGuard::new(&dir, limits, budget, memtable_bytes)
+            .and_then(|disk| disk.refresh(&engine, &log).map(|()| disk))
+            .map_err(io_error(dir.display()))?;
         Ok((log, engine, Arc::new(disk)))
     };
     blocking::run(open_all)

@@ -2,6 +2,7 @@
 
 pub(crate) mod codec;
 pub mod corruption;
+pub mod disk_budget;
 pub(crate) mod du;
 pub mod engine;
 pub mod history;

@@ -4,11 +4,17 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome};
+use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome, WriteRequest};
 use holdfast_common::proto::placement::Step;
+use holdfast_common::proto::txn::{LockKeys, TxnStep};
+use holdfast_common::types::ids::{ReplicaId, SessionId};
+use holdfast_common::types::version::{ClusterVersion, VersionState};
 use holdfast_lsm::ReclaimMode;
+use holdfast_raft::network::RaftGroups;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use super::locks::TXN;
+use super::sequencer::hold;
 use super::{
     Cluster, DISK_BYTES, FIRST, TIMEOUT, Timers, eventually, incompressible, key, replica,
 };
@@ -27,6 +33,22 @@ impl Cluster {
 
     fn free_disk(&self, store: usize) {
         fs::remove_file(self.ballast(store)).unwrap();
+    }
+
+    /// Makes the store measure `bytes` of free space, or what it really has.
+    fn set_free_bytes(&self, store: usize, bytes: Option<u64>) {
+        let ctx = &self.store(store).host.ctx;
+        *ctx.disk.test_free_bytes.lock() = bytes;
+        ctx.disk
+            .refresh(&ctx.engine, &self.store(store).log)
+            .unwrap();
+    }
+
+    /// Waits until a write has run into the store's disk budget.
+    async fn await_delayed_write(&self, store: usize) {
+        let disk = &self.store(store).host.ctx.disk;
+        let delayed = clock::timeout(TIMEOUT, disk.wait_for_delayed_writes());
+        delayed.await.expect("a write to be delayed");
     }
 
     /// Returns the last log index of the first range on `store`.
@@ -98,11 +120,12 @@ async fn full_follower_is_paused_until_freed_or_needed() {
     assert!(cluster.last_log_index(1) > before);
     assert_eq!(cluster.last_log_index(2), before);
 
-    // The quorum now needs a full store, so only deletes are accepted, and the full stores receive
-    // them.
+    // The quorum now needs a full store, so only deletes are accepted. Store 2 stays paused,
+    // because it would get the puts that it has missed first.
     cluster.fill_disk(3);
     cluster.await_deletes_only().await;
-    cluster.await_caught_up().await;
+    assert_eq!(cluster.last_log_index(2), before);
+    assert_eq!(cluster.last_log_index(3), cluster.last_log_index(1));
 
     cluster.free_disk(2);
     cluster.free_disk(3);
@@ -131,7 +154,8 @@ async fn full_follower_is_needed_while_others_lag() {
 }
 
 /// This must work without a restart and without writes that would trigger a compaction.
-/// The deleted values are history at first, so the store must also shorten the retention.
+/// The deleted values are history at first, so the store must also shorten the retention, although
+/// a backup holds it.
 #[tokio::test]
 async fn full_store_reclaims_space_of_deleted_keys() {
     let cluster = Cluster::with_first_range(1).await;
@@ -141,8 +165,10 @@ async fn full_store_reclaims_space_of_deleted_keys() {
         cluster.write(name, &value).await;
     }
     cluster.write("small", "1").await;
-    let engine = &cluster.store(1).host.ctx.engine;
-    assert!(engine.reclaim_space(ReclaimMode::Manual).await, "flush");
+    let ctx = &cluster.store(1).host.ctx;
+    assert!(ctx.engine.reclaim_space(ReclaimMode::Manual).await, "flush");
+    ctx.versions.raise(VersionState::at(ClusterVersion::V0_5));
+    hold(&cluster, cluster.revision().await).await.unwrap();
     cluster.fill_disk(1);
     let disk = &cluster.store(1).host.ctx.disk;
     eventually("puts to be rejected", || async {
@@ -219,5 +245,90 @@ async fn one_full_store_of_three_does_not_justify_shorter_history() {
         quorum_needs_space(host).then_some(())
     })
     .await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn delete_waits_for_space_on_the_leader() {
+    let cluster = Cluster::with_first_range(1).await;
+    cluster.write("a", "1").await;
+    let before = cluster.last_log_index(1);
+    cluster.set_free_bytes(1, Some(1 << 20));
+    let free_space = async {
+        cluster.await_delayed_write(1).await;
+        assert_eq!(cluster.last_log_index(1), before);
+        cluster.set_free_bytes(1, None);
+    };
+    tokio::join!(cluster.delete_key("a"), free_space);
+    cluster.stop_all().await;
+}
+
+/// The quorum needs this follower, so the leader does not pause it.
+#[tokio::test]
+async fn follower_without_space_refuses_entries_until_it_has_some() {
+    let cluster = Cluster::with_first_range_and(2, Timers::without_elections()).await;
+    cluster.write("a", "1").await;
+    let before = cluster.last_log_index(2);
+    cluster.set_free_bytes(2, Some(1 << 20));
+    let free_space = async {
+        cluster.await_delayed_write(2).await;
+        assert!(cluster.last_log_index(1) > before);
+        assert_eq!(cluster.last_log_index(2), before);
+        cluster.set_free_bytes(2, None);
+    };
+    tokio::join!(cluster.delete_key("a"), free_space);
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn full_store_locks_keys_for_a_transaction_that_only_deletes() {
+    let cluster = Cluster::with_first_range(1).await;
+    cluster.write("a", "1").await;
+    cluster.fill_disk(1);
+    cluster.await_deletes_only().await;
+
+    let (address, target) = cluster.target(&key("b")).unwrap();
+    let lock = Box::new(LockKeys {
+        txn: TXN,
+        anchor: key("a"),
+        conditions: Vec::new(),
+        reads: Vec::new(),
+        writes: vec![key("b")],
+        spans: Vec::new(),
+        grace_ms: 0,
+        wait: true,
+        leases: Default::default(),
+    });
+    let request = |step| WriteRequest {
+        session: SessionId::NONE,
+        mutation: Mutation::Step(step),
+        ..cluster.put(target, "b", "")
+    };
+    let put = request(TxnStep::Lock(lock.clone()));
+    assert_eq!(
+        cluster.try_write(&address, &put).await,
+        Err(Error::DiskFull)
+    );
+    let delete = request(TxnStep::LockToDelete(lock));
+    let locked = cluster.try_write(&address, &delete).await;
+    assert!(matches!(locked, Ok(WriteOutcome::Locked(_))), "{locked:?}");
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn snapshot_is_refused_before_it_is_installed_or_received_in_vain() {
+    let cluster = Cluster::with_first_range(1).await;
+    cluster.write("a", "1").await;
+    let (_dir, file) = cluster.snapshot_file(1).await;
+    let host = &cluster.store(1).host;
+
+    // For any other replica, the local one is a stale left half that covers it.
+    assert_eq!(host.accept_first_chunk(replica(FIRST, 1), &file), Ok(()));
+    let error = host.accept_first_chunk(ReplicaId(999), &file).unwrap_err();
+    assert!(error.contains("holds or has reserved"), "{error}");
+
+    cluster.set_free_bytes(1, Some(1 << 20));
+    let accepted = host.accept_file(FIRST, replica(FIRST, 1), &file);
+    assert!(accepted.is_err_and(|error| error.contains("free space")));
     cluster.stop_all().await;
 }

@@ -177,7 +177,7 @@ async fn history_survives_a_move_a_split_a_merge_and_a_restart() {
     );
 
     // Whichever store deleted the oldest value, it is not left without an owner.
-    replica.ctx.engine.collect_values(u64::MAX).await.unwrap();
+    replica.ctx.engine.collect_values().await.unwrap();
     let values = keys::value_rows(&Span::everything());
     let count = replica
         .ctx

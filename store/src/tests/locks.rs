@@ -16,7 +16,7 @@ use holdfast_common::types::revision::Revision;
 use super::{Cluster, FIRST, deadline, eventually, key, text};
 use crate::context::flow::WriteLimit;
 
-const TXN: TxnId = TxnId {
+pub(super) const TXN: TxnId = TxnId {
     started_at: TxnTimestamp(1),
     router: 1,
 };

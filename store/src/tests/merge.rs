@@ -92,7 +92,7 @@ impl Cluster {
 
     /// Writes the store's snapshot of the first range to a file, as a leader would for a lagging
     /// follower.
-    async fn snapshot_file(&self, store: usize) -> (TempDir, PathBuf) {
+    pub(super) async fn snapshot_file(&self, store: usize) -> (TempDir, PathBuf) {
         let engine = &self.store(store).host.ctx.engine;
         let snapshot = snapshot::take(engine, FIRST, Default::default())
             .await

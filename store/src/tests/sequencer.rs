@@ -46,7 +46,7 @@ async fn write_after(cluster: &Cluster, last: &mut Revision) {
     assert!(written <= *last);
 }
 
-async fn hold(cluster: &Cluster, revision: Revision) -> Result<(), sequencer::Error> {
+pub(super) async fn hold(cluster: &Cluster, revision: Revision) -> Result<(), sequencer::Error> {
     let hold = Hold {
         id: 1,
         owner: PrincipalId::Admin(1),

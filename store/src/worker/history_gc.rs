@@ -1,5 +1,5 @@
 //! History GC: follows the cluster's retained revision, measures the history that remains, and asks
-//! the sequencer to compact when that exceeds `history_retention_bytes` or a quorum needs space.
+//! the sequencer to compact when that exceeds `history_retention_bytes` or fills the disk.
 //!
 //! The worker deletes only old value rows, and wakes no range. Compactions drop the other rows
 //! below the GC revision, and [reclamation](super::reclaim) those that they do not reach.
@@ -11,6 +11,7 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::proto::sequencer::{Request, RevisionBounds};
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::hibernation::liveness::LivenessStatus::Suspected;
@@ -29,6 +30,10 @@ const MEASUREMENT_PAUSE_FACTOR: u32 = 50;
 /// Bytes of history below which a store does not shorten the retention of the whole cluster.
 const MIN_EARLY_COMPACTION_BYTES: u64 = 1 << 20;
 
+/// Time for which a store rejects puts before it shortens the history although no quorum needs it.
+/// Meanwhile its replicas can move away, or reclamation can free enough.
+const LOW_SPACE_DELAY: Duration = Duration::from_secs(30);
+
 /// Time after which a silent store no longer counts toward a quorum. It outlasts a restart.
 const DOWN_AFTER: Duration = Duration::from_secs(300);
 
@@ -46,12 +51,11 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
     let mut size = HistorySize::default();
     let mut measured = None;
     let mut next_measurement = clock::now();
+    let mut had_space_at = clock::now();
     loop {
         // This revision is one round old, so reads that were admitted just above it can finish.
         engine.advance_gc_revision(retained).await?;
-        engine
-            .collect_values(host.ctx.disk.tombstone_budget())
-            .await?;
+        engine.collect_values().await?;
 
         let state = Some((engine.gc_revision(), engine.stats().entries));
         let started = clock::now();
@@ -64,6 +68,10 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
         METRICS.history_bytes.set(size.total() as f64);
         METRICS.gc_revision.set(engine.gc_revision().0 as f64);
 
+        if !host.ctx.disk.rejects_puts() {
+            had_space_at = clock::now();
+        }
+
         // While the sequencer is unavailable, nothing is written and the history is kept.
         if let Ok(bounds) = sequencer.current(clock::now() + INTERVAL).await {
             retained = bounds.retained;
@@ -75,24 +83,45 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
                     .await;
             }
 
-            let available = host.ctx.disk.capacity().available;
-            let is_excess = is_excess(size.total(), available, host.ctx.disk.shortfall());
+            let disk = &host.ctx.disk;
+            let space = Space {
+                history_bytes: size.total(),
+                available: disk.capacity().available,
+                shortfall: disk.shortfall(),
+                delays_writes: disk.delays_writes(),
+                low_for: had_space_at.elapsed(),
+            };
             host.ctx
                 .statuses
-                .update_local(|status| status.has_excess_history = is_excess);
-            if is_excess
-                && quorum_needs_space(host)
-                && state == measured
-                && let Some(target) = early_compaction(bounds, available)
-                && sequencer
-                    .call(Request::Compact(target), clock::now() + INTERVAL)
-                    .await
-                    .is_ok()
+                .update_local(|status| status.has_excess_history = space.is_excess());
+            if state == measured
+                && let Some(target) = early_compaction(bounds, space, || quorum_needs_space(host))
             {
-                METRICS.early_compactions.increment(1);
+                compact_early(host, bounds, target).await;
             }
         }
         clock::sleep(INTERVAL).await;
+    }
+}
+
+/// Asks the sequencer to compact up to `target`. The next round repeats a failed request.
+async fn compact_early(host: &Host, bounds: RevisionBounds, target: Revision) {
+    let ctx = &host.ctx;
+    let call = |request| ctx.sequencer.call(request, clock::now() + INTERVAL);
+    let Ok(compacted) = call(Request::Compact(target)).await else {
+        return;
+    };
+    METRICS.early_compactions.increment(1);
+
+    // A hold can last for hours. If the store has dropped all other history and still rejects puts,
+    // the held history must go too. A backup then continues with a differential one.
+    let has_dropped_the_rest =
+        compacted.retained == bounds.retained && ctx.engine.gc_revision() >= bounds.retained;
+    if has_dropped_the_rest
+        && ctx.disk.rejects_puts()
+        && ctx.versions.active() >= ClusterVersion::V0_5
+    {
+        let _ = call(Request::CompactPastHolds(target)).await;
     }
 }
 
@@ -129,13 +158,39 @@ fn expiry_target(bounds: RevisionBounds, size: &HistorySize, budget: u64) -> Opt
     (target > bounds.retained).then_some(target)
 }
 
-/// Returns true if a store is short of space because of its history.
-///
-/// The history must exceed the bytes that are `available` until puts are rejected, because a
-/// compaction could then no longer copy it. If they are rejected already, it must also account for
-/// the `shortfall`. It takes up to four times its size while it is in the WALs and in an SST.
-fn is_excess(history_bytes: u64, available: u64, shortfall: u64) -> bool {
-    history_bytes > available.max(shortfall / 4).max(MIN_EARLY_COMPACTION_BYTES)
+/// The state of a store's disk, as far as it decides about an early compaction.
+#[derive(Clone, Copy, Debug)]
+struct Space {
+    history_bytes: u64,
+    /// The bytes that can be written until puts are rejected.
+    available: u64,
+    /// The bytes that must be freed until puts are accepted again.
+    shortfall: u64,
+    /// True if deletes are waiting for space.
+    delays_writes: bool,
+    /// The time for which puts have been rejected.
+    low_for: Duration,
+}
+
+impl Space {
+    /// Returns true if the store is short of space because of its history.
+    ///
+    /// The history must exceed the available bytes, because a compaction could then no longer copy
+    /// it. If another program has filled the disk, dropping the history would gain little. So it
+    /// must also account for the shortfall, in which it counts four times because it is in the WALs
+    /// and in an SST. While deletes wait for space, any gain is worth it.
+    fn is_excess(self) -> bool {
+        let shortfall = if self.delays_writes {
+            0
+        } else {
+            self.shortfall
+        };
+        self.history_bytes
+            > self
+                .available
+                .max(shortfall / 4)
+                .max(MIN_EARLY_COMPACTION_BYTES)
+    }
 }
 
 /// Returns true if a local range has no quorum without this store and the others that are short of
@@ -162,15 +217,26 @@ pub(crate) fn quorum_needs_space(host: &Host) -> bool {
     })
 }
 
-/// Returns the revision to compact to. Each step drops a quarter of the revisions, or all of them
-/// if no bytes are `available` for puts.
-fn early_compaction(bounds: RevisionBounds, available: u64) -> Option<Revision> {
-    let retained = bounds.current.0.saturating_sub(bounds.retained.0);
-    let step = match available {
-        0 => retained,
-        _ => retained.div_ceil(4),
-    };
-    (step > 0).then_some(Revision(bounds.retained.0 + step))
+/// Returns the revision to compact to, if the history is in the way.
+///
+/// A compaction affects the whole cluster. So a store asks for one only if the quorum of a range
+/// needs its space, or if it keeps rejecting puts and the compaction would end that.
+///
+/// Each step drops a quarter of the revisions, or all of them if there is no room for puts.
+fn early_compaction(
+    bounds: RevisionBounds,
+    space: Space,
+    quorum_needs_space: impl FnOnce() -> bool,
+) -> Option<Revision> {
+    let revisions = bounds.current.0.saturating_sub(bounds.retained.0);
+    let ends_shortfall = space.low_for >= LOW_SPACE_DELAY && space.history_bytes >= space.shortfall;
+    if revisions == 0 || !space.is_excess() || !(ends_shortfall || quorum_needs_space()) {
+        return None;
+    }
+    Some(match space.available {
+        0 => bounds.current,
+        _ => Revision(bounds.retained.0 + revisions.div_ceil(4)),
+    })
 }
 
 #[cfg(test)]
@@ -200,26 +266,53 @@ mod tests {
         }
     }
 
+    fn space(history_mib: u64, available_mib: u64, shortfall_mib: u64) -> Space {
+        Space {
+            history_bytes: history_mib << 20,
+            available: available_mib << 20,
+            shortfall: shortfall_mib << 20,
+            delays_writes: false,
+            low_for: Duration::ZERO,
+        }
+    }
+
+    fn target(space: Space, quorum_needs_space: bool) -> Option<u64> {
+        let bounds = RevisionBounds {
+            current: Revision(500),
+            compact: Revision(400),
+            retained: Revision(100),
+            ..RevisionBounds::default()
+        };
+        early_compaction(bounds, space, || quorum_needs_space).map(|revision| revision.0)
+    }
+
     #[test]
     fn retention_is_shortened_only_if_history_takes_the_missing_space() {
-        for (history_mib, available_mib, shortfall_mib, target) in [
-            (50, 50, 0, None),
-            (51, 50, 0, Some(200)),
-            (2, 0, 1, Some(500)),
-            (1, 0, 1, None),
-            (20, 0, 200, None),
+        for (space, expected) in [
+            (space(50, 50, 0), None),
+            (space(51, 50, 0), Some(200)),
+            (space(2, 0, 1), Some(500)),
+            (space(1, 0, 1), None),
+            (space(20, 0, 200), None),
         ] {
-            let bounds = RevisionBounds {
-                current: Revision(500),
-                compact: Revision(400),
-                retained: Revision(100),
-                ..RevisionBounds::default()
-            };
-            let is_excess = is_excess(history_mib << 20, available_mib << 20, shortfall_mib << 20);
-            assert_eq!(
-                early_compaction(bounds, available_mib << 20).filter(|_| is_excess),
-                target.map(Revision)
-            );
+            assert_eq!(target(space, true), expected, "{space:?}");
+            assert_eq!(target(space, false), None, "{space:?}");
+        }
+    }
+
+    #[test]
+    fn any_history_is_dropped_while_deletes_wait_for_space() {
+        let mut space = space(20, 0, 200);
+        space.delays_writes = true;
+        assert_eq!(target(space, true), Some(500));
+    }
+
+    #[test]
+    fn store_that_no_quorum_needs_drops_history_that_keeps_it_full() {
+        for (history_mib, expected) in [(199, None), (200, Some(500))] {
+            let mut space = space(history_mib, 0, 200);
+            space.low_for = LOW_SPACE_DELAY;
+            assert_eq!(target(space, false), expected);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Starts the rounds in which the databases free the space of dead data: routinely, more thoroughly
-//! while the store rejects puts, and when an administrator asks. See `docs/internals/storage.md`.
+//! while the store is short of space, and completely when an administrator asks. See
+//! `docs/internals/storage.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +12,21 @@ use holdfast_common::proto::compaction::{
 use holdfast_lsm::ReclaimMode;
 use tokio_util::sync::CancellationToken;
 
+use crate::context::disk_guard::DiskGuard;
 use crate::host::Host;
+use crate::lifecycle::databases::Databases;
 
 /// A round is followed by a pause that is this many times as long, within these bounds.
 const PAUSE_FACTOR: u32 = 20;
 const MIN_PAUSE: Duration = Duration::from_secs(3);
 const MAX_PAUSE: Duration = Duration::from_secs(20);
+
+/// The pause between two rounds while the disk budget delays writes.
+const URGENT_PAUSE: Duration = Duration::from_millis(250);
+
+/// Time for which writes may wait for space before a manual compaction gives way to the automatic
+/// rounds, which free it sooner.
+const MAX_WRITE_DELAY: Duration = Duration::from_secs(10);
 
 /// Serves an administrator's request to start a round or to report on it.
 pub(crate) async fn serve(host: Arc<Host>, request: CompactionRequest) -> CompactionStatus {
@@ -45,18 +55,69 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     shutdown.run_until_cancelled(both).await;
 }
 
-fn automatic_mode(host: &Host) -> ReclaimMode {
-    match host.ctx.disk.rejects_puts() {
-        true => ReclaimMode::LowSpace,
-        false => ReclaimMode::Routine,
+/// Runs `work` before the store's background tasks have started. Meanwhile it measures the disk and
+/// frees space, because `work` may wait for the disk budget.
+pub(crate) async fn during<T>(
+    work: impl Future<Output = T>,
+    disk: &Arc<DiskGuard>,
+    db: &Databases,
+) -> T {
+    let rounds = async {
+        loop {
+            pause(disk, MIN_PAUSE).await;
+            if disk.delays_writes() {
+                db.log.reclaim_space(ReclaimMode::OutOfSpace).await;
+                db.engine.reclaim_space(ReclaimMode::OutOfSpace).await;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = work => result,
+        never = disk.clone().run(db.engine.clone(), db.log.clone()) => match never {},
+        never = rounds => never,
+    }
+}
+
+/// Waits for `duration`, or less if writes are waiting for the space that the next round frees.
+async fn pause(disk: &DiskGuard, duration: Duration) {
+    let end = clock::now() + duration;
+    clock::sleep(URGENT_PAUSE).await;
+    let _ = clock::timeout_at(end, disk.wait_for_delayed_writes()).await;
+}
+
+/// Waits until the disk budget has delayed writes for [`MAX_WRITE_DELAY`] without a break.
+async fn wait_for_lasting_delay(disk: &DiskGuard) {
+    loop {
+        disk.wait_for_delayed_writes().await;
+        let since = clock::now();
+        while disk.delays_writes() {
+            if since.elapsed() >= MAX_WRITE_DELAY {
+                return;
+            }
+            clock::sleep(URGENT_PAUSE).await;
+        }
+    }
+}
+
+fn automatic_mode(disk: &DiskGuard) -> ReclaimMode {
+    if disk.delays_writes() {
+        ReclaimMode::OutOfSpace
+    } else if disk.rejects_puts() {
+        ReclaimMode::LowSpace
+    } else {
+        ReclaimMode::Routine
     }
 }
 
 /// The log does not wait for the data's rounds, because its budget depends on a recent estimate.
 async fn run_log_rounds(host: &Host) {
     loop {
-        clock::sleep(MIN_PAUSE).await;
-        host.db.log.reclaim_space(automatic_mode(host)).await;
+        pause(&host.ctx.disk, MIN_PAUSE).await;
+        host.db
+            .log
+            .reclaim_space(automatic_mode(&host.ctx.disk))
+            .await;
     }
 }
 
@@ -72,18 +133,30 @@ async fn run_rounds(host: &Host) {
         })
     };
     let mut states = manual.subscribe();
-    let mut pause = MIN_PAUSE;
+    let mut interval = MIN_PAUSE;
     let mut had_space = true;
     loop {
-        let _ = clock::timeout(pause, states.wait_for(|it| *it == CompactionState::Queued)).await;
-        let mode = if advance_manual(CompactionState::Queued, CompactionState::Running) {
-            ReclaimMode::Manual
-        } else {
-            automatic_mode(host)
-        };
+        tokio::select! {
+            biased;
+            _ = states.wait_for(|it| *it == CompactionState::Queued) => {}
+            () = pause(&host.ctx.disk, interval) => {}
+        }
+        if advance_manual(CompactionState::Queued, CompactionState::Running) {
+            let state = tokio::select! {
+                biased;
+                has_space = compact(host) => match has_space {
+                    true => CompactionState::Succeeded,
+                    false => CompactionState::Failed,
+                },
+                () = wait_for_lasting_delay(&host.ctx.disk) => CompactionState::Failed,
+            };
+            advance_manual(CompactionState::Running, state);
+            continue;
+        }
 
+        let mode = automatic_mode(&host.ctx.disk);
         let started = clock::now();
-        let has_space = reclaim(host, mode).await;
+        let has_space = host.ctx.engine.reclaim_space(mode).await;
         if had_space && !has_space {
             let free_bytes = host.ctx.disk.free_bytes();
             tracing::warn!(
@@ -92,29 +165,16 @@ async fn run_rounds(host: &Host) {
             );
         }
         had_space = has_space;
-        let state = if has_space {
-            CompactionState::Succeeded
-        } else {
-            CompactionState::Failed
-        };
-        advance_manual(CompactionState::Running, state);
-        pause = match mode {
+        interval = match mode {
             ReclaimMode::Routine => (PAUSE_FACTOR * started.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE),
             _ => MIN_PAUSE,
         };
     }
 }
 
-/// Runs one round of the data engine. A manual one first frees all else that it can.
-async fn reclaim(host: &Host, mode: ReclaimMode) -> bool {
-    let engine = &host.ctx.engine;
-    let mut is_collected = true;
-    if mode == ReclaimMode::Manual {
-        host.db.log.reclaim_space(mode).await;
-        let collected = engine
-            .collect_values(host.ctx.disk.tombstone_budget())
-            .await;
-        is_collected = matches!(collected, Ok(true));
-    }
-    engine.reclaim_space(mode).await && is_collected
+/// Frees all the space that it can. Returns false if the disk has too little room for that.
+async fn compact(host: &Host) -> bool {
+    host.db.log.reclaim_space(ReclaimMode::Manual).await;
+    let is_collected = matches!(host.ctx.engine.collect_values().await, Ok(true));
+    host.ctx.engine.reclaim_space(ReclaimMode::Manual).await && is_collected
 }

@@ -117,14 +117,13 @@ async fn gc_raft_logs(replicas: &[Arc<Replica>], share: Option<u64>, now: Instan
     }
 }
 
-/// Passes the engine's compaction backlog to the flow controller, the disk guard and the metrics.
+/// Passes the engine's compaction backlog to the flow controller and the metrics.
 fn update_flow_control(host: &Host, now: Instant) {
     let pressure = host.ctx.engine.pressure();
     host.ctx.flow.tick(&pressure, now);
     let statuses = &host.ctx.statuses;
     statuses.update_local(|status| status.is_write_stalled = pressure.l0_runs >= STOP_L0_RUNS);
     let stats = host.ctx.engine.stats();
-    host.ctx.disk.reserve_for_compaction(stats.working_bytes);
     METRICS.dead_bytes.set(stats.dead_bytes as f64);
     METRICS
         .pending_compaction

@@ -36,7 +36,7 @@ mod timings;
 #[cfg(test)]
 mod tests;
 
-pub use self::inbound::{Inbound, MessageLeader, RaftGroups, is_raft};
+pub use self::inbound::{Inbound, InstallGuard, MessageLeader, RaftGroups, is_raft};
 pub use self::outbound::{
     AddressResolver, GroupNetwork, HeartbeatGate, Outbound, PausedFollowers, PeerReplica,
     PurgeWatermark,

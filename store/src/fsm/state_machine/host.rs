@@ -60,6 +60,14 @@ pub trait RangeHost: Send + Sync + 'static {
     /// [`stop_merged_sources`](Self::stop_merged_sources).
     fn find_overlap(&self, identity: ReplicaId, span: &Span) -> Option<RangeId>;
 
+    /// Waits until the disk budget may have more room.
+    ///
+    /// # Errors
+    /// Fails if the replica is being stopped. A full disk must not keep it from being destroyed.
+    fn wait_for_disk_space(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(std::future::ready(Err(io::ErrorKind::StorageFull.into())))
+    }
+
     /// Called after the range's bounds or membership change. Must not block.
     fn descriptor_changed(&self, range: RangeId);
 

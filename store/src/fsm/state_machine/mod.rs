@@ -48,6 +48,7 @@ use super::transactions::TxnTable;
 use super::{apply, range_row, snapshot};
 use crate::metrics::METRICS;
 use crate::storage::corruption::Corruption;
+use crate::storage::disk_budget::WriteKind;
 use crate::storage::engine::{Engine, EngineSnapshot, IngestRequest, WriteBatch};
 use crate::storage::{codec, keys};
 
@@ -347,6 +348,13 @@ impl RangeStateMachine {
         command: &Command,
         is_proposer: bool,
     ) -> io::Result<CommandResult> {
+        // A follower can have any number of entries to apply, and deletes write far more here than
+        // they did in the log. The proposer was charged for both when it admitted the writes.
+        let budget = self.engine.disk_budget();
+        while !is_proposer && !budget.try_admit(WriteKind::Finish, 0) {
+            self.host.wait_for_disk_space().await?;
+        }
+
         // Always prefetch for bulk deletes. Their records have rarely been read recently, so these
         // lookups may all hit the disk, however fast recent reads were.
         if self.engine.is_slow() || is_bulk_delete(command) {
@@ -500,6 +508,15 @@ impl RangeStateMachine {
         let mut intervals = vec![keys::range_row_interval(self.identity.range)];
         intervals.extend(keys::SPAN_INTERVALS.map(|rows| rows(&child.descriptor.span)));
         let rows = Box::new(std::iter::once(Ok((key, row))));
+
+        let (engine, span) = (self.engine.clone(), child.descriptor.span.clone());
+        let bytes = blocking::run(move || engine.tombstone_bytes(&span)).await??;
+        let _reservation = loop {
+            match self.engine.disk_budget().try_reserve(bytes) {
+                Some(reservation) => break reservation,
+                None => self.host.wait_for_disk_space().await?,
+            }
+        };
         self.engine
             .ingest(IngestRequest { intervals, rows })
             .await?;

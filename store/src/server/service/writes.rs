@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use holdfast_common::env::clock;
 use holdfast_common::proto;
-use holdfast_common::proto::kv::{Error, Origin, TargetRange, WriteOutcome};
+use holdfast_common::proto::kv::{Error, Mutation, Origin, TargetRange, WriteOutcome};
+use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::rpc::{Reply, Request};
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 
@@ -13,11 +15,15 @@ use crate::host::Host;
 use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::replica::write::{PendingWrite, Responder};
+use crate::storage::disk_budget::WriteKind;
 
 /// Error for a write that the store has no capacity for.
 const BUSY: Error = Error::Busy {
     retry_after_ms: 100,
 };
+
+/// Disk space that a change of one key takes for the headers of its rows, in bytes.
+const KEY_DISK_BYTES: usize = 256;
 
 /// Admits and queues a write. Returns the replica on which the caller must call
 /// [`propose`](Replica::propose), or `None` if the write was rejected or delayed.
@@ -25,10 +31,16 @@ pub(super) fn enqueue(
     host: &Arc<Host>,
     request: &Request,
     (target, origin): (TargetRange, Origin),
-    write: Write,
+    mut write: Write,
     reply: Reply,
 ) -> Option<Arc<Replica>> {
-    let (replica, mut permit) = match admit(host, request, target, origin, &write) {
+    // The two kinds of lock differ only in how they are admitted.
+    let kind = write_kind(&write);
+    if let Mutation::Step(TxnStep::LockToDelete(lock)) = write.mutation {
+        write.mutation = Mutation::Step(TxnStep::Lock(lock));
+    }
+
+    let (replica, mut permit) = match admit(host, request, (target, origin), &write, kind) {
         Ok(admitted) => admitted,
         Err(error) => {
             reject(reply, error);
@@ -36,16 +48,19 @@ pub(super) fn enqueue(
         }
     };
 
+    let disk_bytes = disk_bytes(&write);
+    let has_space = host.ctx.engine.disk_budget().try_admit(kind, disk_bytes);
+
     let (arrived, deadline) = (request.arrived, request.deadline);
-    let pending = move |reservation| PendingWrite {
+    let pending = move |write, reservation| PendingWrite {
         write,
         responder: Responder::Rpc { reply, reservation },
         deadline,
         arrived,
         claim: None,
     };
-    if !permit.is_delayed() {
-        replica.enqueue(pending(permit));
+    if has_space && !permit.is_delayed() {
+        replica.enqueue(pending(write, permit));
         return Some(replica);
     }
 
@@ -54,12 +69,28 @@ pub(super) fn enqueue(
     let timeout = deadline.map_or(DEFAULT_DEADLINE, |it| it.saturating_duration_since(arrived));
     let host = host.clone();
     tokio::spawn(async move {
-        let is_admitted = permit.wait(arrived + timeout / 4 * 3).await;
+        let give_up_at = arrived + timeout / 4 * 3;
+        let mut is_admitted = permit.wait(give_up_at).await;
+        if is_admitted && !has_space {
+            permit.leave_window();
+            let budget = host.ctx.engine.disk_budget();
+            let waited = clock::timeout_at(give_up_at, async {
+                // A put stops waiting once the store rejects puts, which gives a clearer error.
+                while find_proposer(&host, target, &write, kind).is_ok() {
+                    if budget.try_admit(kind, disk_bytes) {
+                        return true;
+                    }
+                    budget.updated().await;
+                }
+                false
+            });
+            is_admitted = waited.await == Ok(true);
+        }
         METRICS.write_delay.record(arrived.elapsed());
 
         // The range may have split or moved in the meantime.
-        let pending = pending(permit);
-        match find_proposer(&host, target, &pending.write) {
+        let pending = pending(write, permit);
+        match find_proposer(&host, target, &pending.write, kind) {
             Ok(replica) if is_admitted => {
                 replica.enqueue(pending);
                 replica.propose();
@@ -71,15 +102,38 @@ pub(super) fn enqueue(
     None
 }
 
+/// Returns the limit of the disk budget that applies to a write.
+fn write_kind(write: &Write) -> WriteKind {
+    if validation::needs_disk_space(write) {
+        WriteKind::Put
+    } else if validation::releases_locks(write) && write.keys().count() == 1 {
+        // Reads wait for locks, so a step that only releases them gets the last of the space.
+        WriteKind::Finish
+    } else {
+        WriteKind::Delete
+    }
+}
+
+/// Estimates the disk space that a write takes, in bytes.
+///
+/// The log and the data engine each write it to a WAL and to an SST. The data engine writes each
+/// key twice more, for its history.
+fn disk_bytes(write: &Write) -> u64 {
+    let key_bytes = write
+        .keys()
+        .map(|key| 4 * key.as_bytes().len() + KEY_DISK_BYTES);
+    (4 * write.encoded_len() + key_bytes.sum::<usize>()) as u64
+}
+
 /// Checks a write and offers it to admission control.
 fn admit(
     host: &Host,
     request: &Request,
-    target: TargetRange,
-    origin: Origin,
+    (target, origin): (TargetRange, Origin),
     write: &Write,
+    kind: WriteKind,
 ) -> Result<(Arc<Replica>, WritePermit), Error> {
-    let replica = find_proposer(host, target, write)?;
+    let replica = find_proposer(host, target, write, kind)?;
     if let Some(deadline) = request.deadline {
         let available = host.ctx.sequencer.check_available(deadline);
         available.map_err(|error| Error::NotReady(error.to_string()))?;
@@ -98,7 +152,12 @@ fn admit(
 }
 
 /// Returns the replica that can propose the write now.
-fn find_proposer(host: &Host, target: TargetRange, write: &Write) -> Result<Arc<Replica>, Error> {
+fn find_proposer(
+    host: &Host,
+    target: TargetRange,
+    write: &Write,
+    kind: WriteKind,
+) -> Result<Arc<Replica>, Error> {
     let key = write.key.as_bytes();
     let replica = host.replica(target.range);
     let replica = replica.ok_or_else(|| host.range_not_found(target, key))?;
@@ -107,7 +166,7 @@ fn find_proposer(host: &Host, target: TargetRange, write: &Write) -> Result<Arc<
         return Err(replica.redirect());
     }
     validation::check(write).map_err(Error::Invalid)?;
-    if validation::needs_disk_space(write) && replica.is_disk_full() {
+    if kind == WriteKind::Put && replica.is_disk_full() {
         return Err(match replica.expects_fitter_leader() {
             true => Error::NotReady("the leader's disk is low".to_owned()),
             false => Error::DiskFull,

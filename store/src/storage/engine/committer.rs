@@ -300,9 +300,14 @@ impl CommitWorker {
         let mut bytes = 0;
         let mut puts = vec![MARKER_KEY.into()];
         let mut derived = Vec::new();
+        let gc_revision = shared.history.gc_revision();
         for row in coalesced.rows() {
             // Empty spans never cover history or value rows, so `puts` omits them.
             match (row.key.first(), &mut row.value) {
+                // A large delete can outlast the history of its own revision.
+                (Some(&keys::UNDO), Some(_)) if format::is_garbage(&row.key, gc_revision) => {
+                    continue;
+                }
                 (Some(&keys::UNDO), _) => {
                     shared.history.prepare_undo_row(row, &mut derived);
                     if format::is_creation(&row.key) {

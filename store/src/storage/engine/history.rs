@@ -2,7 +2,7 @@
 //! commits them, and drops those below the GC revision when it compacts.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use holdfast_common::types::revision::Revision;
@@ -18,7 +18,7 @@ use crate::storage::keys;
 
 /// Previous records up to this size are never discarded, because that would save little. This
 /// includes all records that own a value row.
-const SMALL_RECORD_BYTES: u64 = 64;
+const SMALL_RECORD_BYTES: usize = 64;
 
 /// History state that the engine handles, the data thread and the compaction filter share.
 pub(super) struct HistoryState {
@@ -26,8 +26,8 @@ pub(super) struct HistoryState {
     gc_revision: AtomicU64,
     /// Held while the GC revision is written, so that a lower one cannot replace it.
     advancing: tokio::sync::Mutex<()>,
-    /// See [`Engine::set_history_budget`].
-    budget_bytes: AtomicU64,
+    /// See [`Engine::set_discards_records`].
+    discards_records: AtomicBool,
     recent_deletes: Mutex<RecentDeletes>,
     pub(super) value_gc: ValueGc,
 }
@@ -37,7 +37,7 @@ impl HistoryState {
         Arc::new(Self {
             gc_revision: AtomicU64::new(0),
             advancing: tokio::sync::Mutex::default(),
-            budget_bytes: AtomicU64::new(u64::MAX),
+            discards_records: AtomicBool::new(false),
             recent_deletes: Mutex::default(),
             value_gc: ValueGc::default(),
         })
@@ -78,7 +78,7 @@ impl HistoryState {
         // An undo row is kept even without its value, so that a read fails instead of missing the
         // change.
         let Some(value) = &mut row.value else { return };
-        if !self.try_spend(value.len() as u64) {
+        if value.len() > SMALL_RECORD_BYTES && self.discards_records.load(Ordering::Relaxed) {
             *value = Bytes::from_static(DISCARDED);
             METRICS.discarded_values.increment(1);
         }
@@ -94,15 +94,6 @@ impl HistoryState {
                 .lock()
                 .push(undo.key.into_bytes(), revision);
         }
-    }
-
-    fn try_spend(&self, bytes: u64) -> bool {
-        let spend = |budget: u64| budget.checked_sub(bytes);
-        bytes <= SMALL_RECORD_BYTES
-            || self
-                .budget_bytes
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend)
-                .is_ok()
     }
 }
 
@@ -149,14 +140,11 @@ impl Engine {
         Ok(())
     }
 
-    /// Limits the bytes of previous records that are committed until the next call. Further undo
-    /// rows are marked as [`DISCARDED`] instead, so that deletes cannot fill the disk.
-    pub(crate) fn set_history_budget(&self, bytes: u64) {
-        self.0
-            .shared
-            .history
-            .budget_bytes
-            .store(bytes, Ordering::Relaxed);
+    /// While this is set, a new undo row is marked as [`DISCARDED`] and does not copy the previous
+    /// record. Deleting a small value then takes less space than it frees.
+    pub(crate) fn set_discards_records(&self, discards: bool) {
+        let history = &self.0.shared.history;
+        history.discards_records.store(discards, Ordering::Relaxed);
     }
 
     /// Locks the list of recent deletes. The list is at least as recent as every open snapshot.

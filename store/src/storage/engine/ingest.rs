@@ -19,6 +19,7 @@ use bytes::Bytes;
 use holdfast_common::env::blocking;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
+use holdfast_common::types::key::Span;
 use tokio::sync::oneshot;
 
 use super::committer::CommitterRequest;
@@ -32,6 +33,9 @@ use crate::storage::{history, keys};
 
 /// Size at which a batch of deletes is written, in bytes.
 const MAX_DELETE_BATCH_BYTES: usize = 1 << 20;
+
+/// Bytes that a tombstone takes in an SST and its filter, apart from its key.
+const TOMBSTONE_OVERHEAD_BYTES: usize = 8;
 
 /// Rows that replace the entire contents of some intervals.
 ///
@@ -75,6 +79,22 @@ pub(super) async fn run(engine: &Engine, request: IngestRequest) -> Result<(), E
             .try_for_each(|values| finish_intent(&engine, is_replacing.then_some(&view), values))
     });
     result.await.unwrap_or(Err(Error::Closed))
+}
+
+impl Engine {
+    /// Returns an upper bound for the bytes of the tombstones that an ingestion writes to replace
+    /// the rows of `span`. Blocks while it reads their keys.
+    pub(crate) fn tombstone_bytes(&self, span: &Span) -> Result<u64, Error> {
+        // An estimate needs no consistent view, so this does not wait for the data thread.
+        let view = EngineSnapshot::new(&self.0.shared);
+        let mut bytes = 0;
+        for interval in keys::SPAN_INTERVALS.map(|rows| rows(span)) {
+            for key in view.keys(&interval) {
+                bytes += (key?.len() + TOMBSTONE_OVERHEAD_BYTES) as u64;
+            }
+        }
+        Ok(bytes)
+    }
 }
 
 fn holds_values(interval: &Interval) -> bool {

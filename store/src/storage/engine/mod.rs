@@ -40,13 +40,14 @@ pub(crate) use cursor::Cursor;
 pub use error::{Error, OpenError};
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::types::role::Role;
-use holdfast_lsm::{KeyspaceId, ReclaimMode, Stats};
+use holdfast_lsm::{DiskNeeds, KeyspaceId, ReclaimMode, Stats};
 pub use ingest::IngestRequest;
 pub use snapshot::{EngineSnapshot, RowIter};
 use tokio::sync::{oneshot, watch};
 pub(crate) use value_reader::ValueReader;
 
 use crate::metrics::{Cache, Lookup, METRICS};
+use crate::storage::disk_budget::DiskBudget;
 use crate::storage::{keys, record_index};
 
 /// The keyspaces of the database. Value rows have their own so that compactions do not rewrite
@@ -105,6 +106,7 @@ struct Inner {
     shared: Arc<EngineShared>,
     overlay_bytes: usize,
     memtable_bytes: u64,
+    budget: Arc<DiskBudget>,
     committer: Committer,
 }
 
@@ -140,6 +142,7 @@ impl Engine {
             shared,
             overlay_bytes: options.overlay_bytes,
             memtable_bytes: options.memtable_bytes,
+            budget: Arc::default(),
             committer,
         }));
         ingest::resume(&engine).map_err(OpenError::Recovery)?;
@@ -179,10 +182,13 @@ impl Engine {
     /// Makes a batch visible and queues it for commit. Snapshots see the batch atomically;
     /// [`Engine::get`] sees it row by row.
     ///
-    /// Never blocks; use [`Engine::admit`] to bound the pending writes. After a failure (see
-    /// [`Engine::failure`]) writes stay in memory.
+    /// Never blocks; use [`Engine::admit`] to bound the pending writes. The batch is charged to the
+    /// disk budget, whether or not that has room. After a failure (see [`Engine::failure`]) writes
+    /// stay in memory.
     pub fn write(&self, batch: WriteBatch) {
         if !batch.is_empty() {
+            // Each row is written to the WAL and to an SST.
+            self.0.budget.charge(2 * batch.bytes() as u64);
             let expiry_ms = record_index::earliest_added(&batch);
             self.0.committer.write(&self.0.shared, batch);
             self.announce_expiry(expiry_ms);
@@ -254,6 +260,19 @@ impl Engine {
     pub(crate) async fn reclaim_space(&self, mode: ReclaimMode) -> bool {
         let is_committed = mode == ReclaimMode::Routine || self.snapshot().await.is_ok();
         is_committed && self.0.shared.db.reclaim(mode).await == Ok(true)
+    }
+
+    /// Returns the store's disk budget.
+    pub(crate) fn disk_budget(&self) -> &Arc<DiskBudget> {
+        &self.0.budget
+    }
+
+    /// Returns the free disk space that the engine needs to keep reclaiming space, including that
+    /// for the uncommitted writes. Blocks.
+    pub(crate) fn disk_needs(&self) -> Result<DiskNeeds, Error> {
+        let mut needs = self.0.shared.db.disk_needs()?;
+        needs.working_bytes += 2 * self.0.shared.pending_bytes() as u64;
+        Ok(needs)
     }
 
     /// Sets the bytes that reclamation can write without making the store reject puts.

@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, RwLock};
 
 use super::{Engine, EngineSnapshot, Error, WriteBatch};
 use crate::storage::corruption::Corruption;
+use crate::storage::disk_budget::WriteKind;
 use crate::storage::history::format;
 use crate::storage::keys::Interval;
 
@@ -46,8 +47,8 @@ impl ValueGc {
 
 impl Engine {
     /// Deletes the value rows that were replaced below the GC revision. Returns false if some
-    /// remain, because the tombstones have used up `budget_bytes`. The last page can exceed it.
-    pub(crate) async fn collect_values(&self, mut budget_bytes: u64) -> Result<bool, Error> {
+    /// remain, because the disk budget has no room for their tombstones.
+    pub(crate) async fn collect_values(&self) -> Result<bool, Error> {
         let gc = &self.0.shared.history.value_gc;
         let mut start = gc.start.lock().await;
         start.0 = start
@@ -56,15 +57,29 @@ impl Engine {
 
         let end = self.gc_revision();
         let mut remaining = (*start < end).then(|| format::index_interval(*start, end));
+        let mut has_deleted = false;
         while let Some(entries) = remaining {
             self.admit().await;
             let _exclusive = gc.ingestions.write().await;
-            let (deletes, rest) = self.read(move |view| read_page(view, entries)).await?;
-            if budget_bytes == 0 && !deletes.is_empty() {
-                return Ok(false);
+            let read = move |view: &EngineSnapshot| {
+                read_page(view, entries, |entry, batch| {
+                    delete_value(view, entry, batch)
+                })
+            };
+            let (deletes, rest) = self.read(read).await?;
+
+            // These deletes free more than they take, so other writes must not starve them. The
+            // first page of a pass therefore does not compete for the allowance.
+            if !deletes.is_empty() {
+                let budget = self.disk_budget();
+                let has_room = (!has_deleted && budget.has_min_free())
+                    || budget.try_admit(WriteKind::Finish, 0);
+                if !has_room {
+                    return Ok(false);
+                }
+                has_deleted = true;
+                self.write(deletes);
             }
-            budget_bytes = budget_bytes.saturating_sub(deletes.bytes() as u64);
-            self.write(deletes);
 
             // A pass that ends early is resumed at the start of the unfinished bucket.
             if let Some(next) = rest.as_ref().and_then(|it| format::revision_of(&it.start)) {
@@ -75,42 +90,102 @@ impl Engine {
         *start = end;
         Ok(true)
     }
+
+    /// Discards the records that the changes at the GC revision have replaced.
+    ///
+    /// A watch can start at that revision, so its changes are kept. But no read can ask for the
+    /// revision before it, and a user who deletes a secret and compacts up to that delete expects
+    /// the value to be gone, as in etcd. Returns false if the disk budget has no room.
+    pub(crate) async fn discard_oldest_records(&self) -> Result<bool, Error> {
+        let revision = self.gc_revision();
+        let mut remaining = Some(format::index_interval(revision, revision));
+        while let Some(entries) = remaining {
+            self.admit().await;
+            let _exclusive = self.0.shared.history.value_gc.ingestions.write().await;
+            let read = move |view: &EngineSnapshot| {
+                read_page(view, entries, |entry, batch| {
+                    discard_record(view, entry, revision, batch)
+                })
+            };
+            let (batch, rest) = self.read(read).await?;
+            if !batch.is_empty() && !self.disk_budget().try_admit(WriteKind::Finish, 0) {
+                return Ok(false);
+            }
+            self.write(batch);
+            remaining = rest;
+        }
+        Ok(true)
+    }
 }
 
-/// Returns the deletes for the first index entries in `entries`, and the rest of that interval.
+/// Calls `visit` with the keys of the first index entries in `entries`. Returns the writes that it
+/// adds, and the rest of that interval.
 fn read_page(
     view: &EngineSnapshot,
     entries: Interval,
+    visit: impl Fn(&[u8], &mut WriteBatch) -> Result<(), Error>,
 ) -> Result<(WriteBatch, Option<Interval>), Error> {
-    let mut deletes = WriteBatch::default();
+    let mut batch = WriteBatch::default();
     let mut cost = 0;
     let max_cost = table_limit(MAX_PAGE_COST, 16);
     for entry in view.scan(&entries, false) {
         let entry = entry?;
         if cost >= max_cost {
             let start = Bytes::copy_from_slice(&entry.key);
-            return Ok((deletes, Some(Interval { start, ..entries })));
+            return Ok((batch, Some(Interval { start, ..entries })));
         }
         cost += entry.cost;
-        if entry.value.is_none()
-            || !format::owns_value(&entry.key)
-            || !format::is_below(&entry.key, view.gc_revision())
-        {
-            continue;
+        if entry.value.is_some() {
+            visit(&entry.key, &mut batch)?;
         }
-
-        // Deleting an undo row also deletes its index entry. An ingestion can leave an entry
-        // without its row, which the log may yet write.
-        let undo_key = format::indexed_undo_key(&entry.key)
-            .ok_or_else(|| Corruption::truncated("history key"))?;
-        let Some(previous) = view.get(undo_key)? else {
-            deletes.delete(&entry.key[..]);
-            continue;
-        };
-        if let Some((value_key, _)) = format::owned_value(undo_key, &previous) {
-            deletes.delete(value_key);
-        }
-        deletes.delete(undo_key);
     }
-    Ok((deletes, None))
+    Ok((batch, None))
+}
+
+/// Deletes the undo row of an index entry and its value row, if it owns one and is below the GC
+/// revision.
+fn delete_value(view: &EngineSnapshot, entry: &[u8], batch: &mut WriteBatch) -> Result<(), Error> {
+    if !format::owns_value(entry) || !format::is_below(entry, view.gc_revision()) {
+        return Ok(());
+    }
+
+    // Deleting an undo row also deletes its index entry. An ingestion can leave an entry without
+    // its row, which the log may yet write.
+    let undo_key = undo_key_of(entry)?;
+    let Some(previous) = view.get(undo_key)? else {
+        batch.delete(entry);
+        return Ok(());
+    };
+    if let Some((value_key, _)) = format::owned_value(undo_key, &previous) {
+        batch.delete(value_key);
+    }
+    batch.delete(undo_key);
+    Ok(())
+}
+
+/// Marks the undo row of an index entry as discarded and deletes its value row, if the change is at
+/// `revision`.
+fn discard_record(
+    view: &EngineSnapshot,
+    entry: &[u8],
+    revision: Revision,
+    batch: &mut WriteBatch,
+) -> Result<(), Error> {
+    if format::revision_of(entry) != Some(revision) {
+        return Ok(());
+    }
+    let undo_key = undo_key_of(entry)?;
+    let previous = view.get(undo_key)?;
+    let Some(previous) = previous.filter(|it| !it.is_empty() && it != format::DISCARDED) else {
+        return Ok(());
+    };
+    if let Some((value_key, _)) = format::owned_value(undo_key, &previous) {
+        batch.delete(value_key);
+    }
+    batch.put(undo_key, Bytes::from_static(format::DISCARDED));
+    Ok(())
+}
+
+fn undo_key_of(entry: &[u8]) -> Result<&[u8], Corruption> {
+    format::indexed_undo_key(entry).ok_or_else(|| Corruption::truncated("history key"))
 }

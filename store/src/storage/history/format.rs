@@ -49,7 +49,8 @@ const SUFFIX_BYTES: usize = 13;
 /// Average bytes of history per size sample.
 const SAMPLE_BYTES: u64 = 128 << 10;
 
-/// The value of an undo row whose previous record was not stored, because the disk was almost full.
+/// The value of an undo row whose previous record was not stored, because the disk was almost full,
+/// or was erased by a manual compaction.
 pub(crate) const DISCARDED: &[u8] = &[0];
 
 /// The kind of change that an undo row reverts.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use holdfast_common::proto::feed::{FeedChange, FeedCursor, Projection};
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest};
@@ -15,6 +16,7 @@ use tempfile::TempDir;
 
 use super::recent_deletes::RecentDeletes;
 use super::*;
+use crate::storage::disk_budget::Limits;
 use crate::storage::engine::{Engine, EngineSnapshot, IngestRequest, Options, ValueReader};
 use crate::storage::keys;
 use crate::storage::record;
@@ -127,7 +129,7 @@ impl Model {
             .advance_gc_revision(Revision(below))
             .await
             .unwrap();
-        assert!(self.engine.collect_values(u64::MAX).await.unwrap());
+        assert!(self.engine.collect_values().await.unwrap());
         assert!(self.engine.reclaim_space(ReclaimMode::Manual).await);
     }
 
@@ -416,12 +418,17 @@ async fn deletion_of_values_stops_at_its_budget_and_resumes() {
     }
     let engine = &model.engine;
     engine.advance_gc_revision(Revision(4_501)).await.unwrap();
-    for (budget, is_done, rows) in [
+    let limits = Limits {
+        puts: 1 << 30,
+        deletes: 1 << 30,
+    };
+    for (free, is_done, rows) in [
         (0, false, 4_500..4_501),
-        (1, false, 2..4_500),
-        (1, true, 1..2),
+        (1 << 29, false, 2..4_500),
+        (1 << 29, true, 1..2),
     ] {
-        assert_eq!(engine.collect_values(budget).await.unwrap(), is_done);
+        engine.disk_budget().update(free, limits, Duration::ZERO);
+        assert_eq!(engine.collect_values().await.unwrap(), is_done);
         assert!(rows.contains(&model.value_rows().await));
     }
 }
@@ -515,10 +522,11 @@ async fn page_inside_a_run_reads_only_the_entries_of_its_keys() {
 async fn discarded_value_fails_only_the_reads_that_need_it() {
     let mut model = Model::new();
     let all = Span::everything();
-    model.engine.set_history_budget(1_500);
     for (name, deleted) in [("a", 2), ("b", 3)] {
+        model.engine.set_discards_records(name == "b");
         model.write(name, 1, UndoKind::Put, &[7; 1_000]);
         model.write(name, deleted, UndoKind::Delete, b"");
+        model.engine.persist().await.unwrap();
     }
     let view = model.view().await;
     model.check_scans(&view, &Span::prefix("a"), Revision(1));

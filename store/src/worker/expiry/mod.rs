@@ -29,6 +29,7 @@ use crate::context::flow::WriteLimit;
 use crate::fsm::state::MergeState;
 use crate::host::Host;
 use crate::replica::Replica;
+use crate::storage::disk_budget::WriteKind;
 use crate::storage::engine::Error;
 
 /// Time between readings of the wall clock, which may jump. Also the longest wait for the deletes
@@ -227,6 +228,9 @@ fn unlocked_keys(replica: &Replica, keys: &[Key]) -> Vec<Key> {
 
 async fn delete_records(replica: Arc<Replica>, keys: Vec<Key>) -> Result<(), kv::Error> {
     for keys in keys.chunks(MAX_KEYS_PER_PROPOSAL) {
+        let budget = replica.ctx.engine.disk_budget();
+        let log_bytes = keys.iter().map(|key| 2 * key.as_bytes().len() as u64);
+        budget.admit(WriteKind::Delete, log_bytes.sum()).await;
         for outcome in replica.expire(keys.to_vec()).await {
             outcome?;
         }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use holdfast_common::proto::raft::{
-    AppendRequest, RaftRejection, Route, TransferRequest, TransferResponse, VoteRequest,
+    AppendRequest, Entry, RaftRejection, Route, TransferRequest, TransferResponse, VoteRequest,
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ErrorCode, Reply, Request};
@@ -75,6 +75,13 @@ pub trait RaftGroups<SM: StateMachine>: Send + Sync + 'static {
         None
     }
 
+    /// Returns true if the process has the disk space for these entries of `range`. Otherwise the
+    /// append is rejected, and the leader sends it again later. Must not block.
+    fn admit_entries(&self, range: RangeId, entries: &[Entry]) -> bool {
+        let _ = (range, entries);
+        true
+    }
+
     /// Checks that the replica can accept this snapshot now. Called when it is offered, and as the
     /// `bytes` that have been received grow.
     ///
@@ -90,16 +97,34 @@ pub trait RaftGroups<SM: StateMachine>: Send + Sync + 'static {
         Box::pin(async {})
     }
 
+    /// Checks the first chunk of a snapshot, so that one that cannot be installed is not received
+    /// in full. `file` may end anywhere. May block.
+    ///
+    /// # Errors
+    /// A human-readable reason for the rejection. The leader retries later.
+    fn accept_first_chunk(&self, replica: ReplicaId, file: &Path) -> Result<(), String> {
+        let _ = (replica, file);
+        Ok(())
+    }
+
     /// Checks that the replica can install this fully received file. Called just before
     /// installation, because a failed installation stops the group. May block.
     ///
     /// # Errors
     /// A human-readable reason for the rejection. The leader retries later.
-    fn accept_file(&self, range: RangeId, replica: ReplicaId, file: &Path) -> Result<(), String> {
+    fn accept_file(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+        file: &Path,
+    ) -> Result<InstallGuard, String> {
         let _ = (range, replica, file);
-        Ok(())
+        Ok(Box::new(()))
     }
 }
+
+/// Resources that a process sets aside for a snapshot. They are dropped once it is installed.
+pub type InstallGuard = Box<dyn Send>;
 
 /// Returns true if [`Inbound::handle`] serves `method`.
 pub fn is_raft(method: u16) -> bool {
@@ -167,12 +192,14 @@ impl<SM: StateMachine> Inbound<SM> {
         let route = append.route;
         let term = append.term;
         let released = append.released;
+        let has_space = self.groups.admit_entries(route.range, &append.entries);
         let append = match convert::from_append(append) {
             Ok(append) => append,
             Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
         match self.find_follower(route, term, released) {
-            Ok(raft) => appends::submit(raft, append, reply),
+            Ok(raft) if has_space => appends::submit(raft, append, reply),
+            Ok(_) => reject(self.metrics, reply, RaftRejection::Busy),
             Err(rejection) => reject(self.metrics, reply, rejection),
         }
     }

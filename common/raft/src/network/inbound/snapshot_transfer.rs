@@ -152,6 +152,15 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
             .write(offset, data)
             .await
             .map_err(|error| file_error("cannot be written", &error))?;
+        if offset == 0 {
+            let groups = self.groups.clone();
+            let path = staged.temp_file.path().to_owned();
+            blocking(move || Ok(groups.accept_first_chunk(route.to, &path)))
+                .await
+                .map_err(|error| file_error("cannot be validated", &error))?
+                .map_err(RaftRejection::Snapshot)?;
+        }
+
         *received += len;
         self.metrics.snapshot_bytes[Direction::Receive].increment(len);
         self.metrics.record_write(DiskIoKind::Snapshot, len);
@@ -188,7 +197,7 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         let groups = self.groups.clone();
         let path = staged.temp_file.path().to_owned();
         let accepted = blocking(move || Ok(groups.accept_file(route.range, route.to, &path))).await;
-        accepted
+        let _guard = accepted
             .map_err(|error| file_error("cannot be validated", &error))?
             .map_err(RaftRejection::Snapshot)?;
 
