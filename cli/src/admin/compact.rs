@@ -1,4 +1,4 @@
-//! `holdfast store compact`: frees the disk space of a store's deleted and overwritten data.
+//! `holdfast store compact`: removes a store's deleted and overwritten data from its files.
 
 use std::time::Duration;
 
@@ -43,9 +43,9 @@ pub(super) async fn run(args: &ChangeArgs, store: &str) -> CliResult {
         Failed => Err(CliError::new(
             ExitKind::Other,
             format!(
-                "store {name} could not rewrite all files, for lack of disk space or because of a \
-                 compaction backlog: delete more data, grow its disk or reduce the write load, and \
-                 run the command again"
+                "store {name} could not rewrite all files, so deleted values may remain: check \
+                 that health is ok and the store has free disk space, wait for any replica moves, \
+                 backups and exports to end, and run the command again"
             ),
         )),
         Idle => Err(CliError::new(

@@ -273,8 +273,6 @@ pub struct Stats {
     pub dead_bytes: u64,
     /// Bytes of SSTs that are due to move down one level.
     pub pending_bytes: u64,
-    /// See [`DiskNeeds::working_bytes`].
-    pub working_bytes: u64,
     /// Most sorted runs in the level 0 of a keyspace. Commits stall at 30.
     pub l0_runs: usize,
     /// 0 unless a flush is running; then the most unflushed data in a keyspace, in multiples of

@@ -27,9 +27,9 @@ pub enum CompactionState {
     Queued,
     /// It is running.
     Running,
-    /// It has finished.
+    /// It has finished, and no file has a value that was compacted before it started.
     Succeeded,
-    /// Some files were not rewritten, for lack of space or because compactions are too far behind.
+    /// Some files were not rewritten, for example for lack of space.
     Failed,
 }
 

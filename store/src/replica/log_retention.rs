@@ -19,9 +19,10 @@
 //! megabyte.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::env::clock::Instant;
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::types::limits::{LogEntryCount, log_entries};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
@@ -59,6 +60,12 @@ const SNAPSHOT_RETAIN_TIME: Duration = Duration::from_secs(600);
 const PURGE_ENTRIES: LogEntryCount = log_entries(256, 6);
 /// A purge of fewer entries also proceeds if it frees this many bytes.
 const PURGE_BYTES: u64 = 128 << 10;
+/// Time for which a purge of the whole log waits for a follower to receive its entries.
+const FOLLOWER_GRACE: Duration = Duration::from_secs(5);
+/// Time after which a purge of the whole log fails.
+const FULL_PURGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum time between two attempts during a purge of the whole log.
+const FULL_PURGE_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of marks in a [`LogSizeIndex`].
 const MAX_MARKS: usize = 64;
 
@@ -357,6 +364,49 @@ impl Replica {
         if let Some(upto) = upto {
             // The monitor task handles errors here too.
             let _ = self.raft.trigger().purge_log(upto).await;
+        }
+    }
+
+    /// Applies all writes that were acknowledged before the call, and purges their entries, even if
+    /// a follower that is behind will then need a snapshot. Returns false if the replica stops, or
+    /// if that takes longer than [`FULL_PURGE_TIMEOUT`].
+    pub(crate) async fn purge_whole_log(self: &Arc<Self>) -> bool {
+        let started = clock::now();
+        let has_failed = || self.is_stopped() || started.elapsed() >= FULL_PURGE_TIMEOUT;
+        while self.catch_up_with_leader().await.is_none() {
+            if has_failed() {
+                return false;
+            }
+            clock::sleep(FULL_PURGE_INTERVAL).await;
+        }
+
+        let last = self.metrics.borrow_watched().last_log_index.unwrap_or(0);
+        let last = last.max(self.log_state().0.applied);
+        let mut changes = self.metrics.clone();
+        loop {
+            let (log, matched) = self.log_state();
+            if log.purged >= last {
+                return true;
+            }
+            if has_failed() {
+                return false;
+            }
+
+            // A healthy follower needs only a moment, which saves it a snapshot.
+            let is_replicated = matched.iter().all(|matched| *matched >= last);
+            if log.applied >= last && log.checkpointed < last {
+                self.checkpoint().await;
+            } else if log.checkpointed >= last
+                && (is_replicated || started.elapsed() >= FOLLOWER_GRACE)
+            {
+                {
+                    let mut retention = self.retention.lock();
+                    retention.last_purge = retention.last_purge.max(last);
+                }
+                // The monitor task handles errors.
+                let _ = self.raft.trigger().purge_log(last).await;
+            }
+            let _ = clock::timeout(FULL_PURGE_INTERVAL, changes.changed()).await;
         }
     }
 

@@ -5,16 +5,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::proto::compaction::{
     CompactionRequest, CompactionState, CompactionStatus, MAX_WAIT,
 };
+use holdfast_common::proto::sequencer::{self, Request};
+use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_lsm::ReclaimMode;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::disk_guard::DiskGuard;
 use crate::host::Host;
 use crate::lifecycle::databases::Databases;
+use crate::storage::engine;
 
 /// A round is followed by a pause that is this many times as long, within these bounds.
 const PAUSE_FACTOR: u32 = 20;
@@ -23,6 +28,14 @@ const MAX_PAUSE: Duration = Duration::from_secs(20);
 
 /// The pause between two rounds while the disk budget delays writes.
 const URGENT_PAUSE: Duration = Duration::from_millis(250);
+
+/// Number of replicas whose logs a manual compaction purges at a time. They share their syncs.
+const MAX_CONCURRENT_PURGES: usize = 512;
+
+/// Time for which a manual compaction waits for the sequencer, and for a hold that delays the
+/// compaction of the history. A continuous backup advances its hold every few seconds.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(15);
+const HISTORY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time for which writes may wait for space before a manual compaction gives way to the automatic
 /// rounds, which free it sooner.
@@ -144,7 +157,7 @@ async fn run_rounds(host: &Host) {
         if advance_manual(CompactionState::Queued, CompactionState::Running) {
             let state = tokio::select! {
                 biased;
-                has_space = compact(host) => match has_space {
+                is_erased = erase(host) => match is_erased {
                     true => CompactionState::Succeeded,
                     false => CompactionState::Failed,
                 },
@@ -172,9 +185,52 @@ async fn run_rounds(host: &Host) {
     }
 }
 
-/// Frees all the space that it can. Returns false if the disk has too little room for that.
-async fn compact(host: &Host) -> bool {
-    host.db.log.reclaim_space(ReclaimMode::Manual).await;
-    let is_collected = matches!(host.ctx.engine.collect_values().await, Ok(true));
-    host.ctx.engine.reclaim_space(ReclaimMode::Manual).await && is_collected
+/// Removes every value that can no longer be read from all files of the store. Returns false if one
+/// may remain. It frees as much space as it can in that case too.
+async fn erase(host: &Host) -> bool {
+    // The log has the puts that wrote those values. A follower may also lack their deletes, and a
+    // replica that is being destroyed will never apply them.
+    let mut replicas = host.replicas().to_vec();
+    replicas.retain(|replica| !replica.is_system());
+    let mut is_purged = true;
+    for replicas in replicas.chunks(MAX_CONCURRENT_PURGES) {
+        let purges = replicas.iter().map(|replica| replica.purge_whole_log());
+        is_purged &= !join_all(purges).await.contains(&false);
+    }
+    is_purged &= host.db.local_state.destroy_intents().is_empty();
+    let is_log_erased = host.db.log.erase_purged().await;
+
+    let is_history_dropped = matches!(drop_compacted_history(host).await, Ok(true));
+    let is_data_erased = host.ctx.engine.erase_dead_rows().await;
+    is_purged && is_log_erased && is_history_dropped && is_data_erased
+}
+
+/// Deletes the history that is compacted, without the usual delay for watches that lag. Returns
+/// false if a requested compaction is incomplete, or if the disk has no room for the deletes.
+async fn drop_compacted_history(host: &Host) -> Result<bool, engine::Error> {
+    let engine = &host.ctx.engine;
+    let (compact, is_complete) = wait_for_compact_revision(host).await;
+    engine.advance_gc_revision(compact).await?;
+    let is_collected = engine.collect_values().await?;
+    let is_discarded = engine.discard_oldest_records().await?;
+    Ok(is_complete && is_collected && is_discarded)
+}
+
+/// Returns the compact revision, and true if it has reached the one that clients have asked for.
+async fn wait_for_compact_revision(host: &Host) -> (Revision, bool) {
+    let (sequencer, deadline) = (&host.ctx.sequencer, clock::now() + HISTORY_TIMEOUT);
+    let request = match host.ctx.versions.active() >= ClusterVersion::V0_5 {
+        true => Request::CheckCompaction,
+        false => Request::Current,
+    };
+    let mut compact = Revision::ZERO;
+    while clock::now() < deadline {
+        match sequencer.call(request.clone(), deadline).await {
+            Ok(bounds) => return (bounds.compact, true),
+            Err(sequencer::Error::Compacted(held)) => compact = held,
+            Err(_) => break,
+        }
+        clock::sleep(HISTORY_INTERVAL).await;
+    }
+    (compact, false)
 }

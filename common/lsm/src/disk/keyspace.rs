@@ -161,7 +161,6 @@ impl Keyspace {
         stats.bytes += version.bytes;
         stats.dead_bytes += self.dead_bytes.load(Ordering::Relaxed).min(version.bytes);
         stats.pending_bytes += shape.pending_bytes();
-        stats.working_bytes += self.working_bytes();
         stats.l0_runs = stats.l0_runs.max(version.l0_runs);
         stats.full_memtables = stats.full_memtables.max(self.full_memtables(&version));
         stats.entries += version.sst_entries + in_memory as u64;

@@ -128,7 +128,7 @@ impl Replica {
     }
 
     /// Waits until this replica has all writes that were acknowledged before the call.
-    async fn catch_up_with_leader(self: &Arc<Self>) -> Option<()> {
+    pub(crate) async fn catch_up_with_leader(self: &Arc<Self>) -> Option<()> {
         if self.is_leader() {
             return self.confirm_leadership().await.ok().map(drop);
         }

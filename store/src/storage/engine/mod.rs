@@ -262,6 +262,19 @@ impl Engine {
         is_committed && self.0.shared.db.reclaim(mode).await == Ok(true)
     }
 
+    /// Removes the deleted and overwritten rows from all files, including the WAL. Returns false if
+    /// some may remain. See [`holdfast_lsm::erase`].
+    pub(crate) async fn erase_dead_rows(&self) -> bool {
+        // An empty batch is not committed, and no row has this key.
+        let commit = || async {
+            let mut batch = WriteBatch::with_capacity(1);
+            batch.delete([keys::INGESTION]);
+            self.write(batch);
+            self.persist().await.is_ok()
+        };
+        self.persist().await.is_ok() && holdfast_lsm::erase(&self.0.shared.db, commit).await
+    }
+
     /// Returns the store's disk budget.
     pub(crate) fn disk_budget(&self) -> &Arc<DiskBudget> {
         &self.0.budget

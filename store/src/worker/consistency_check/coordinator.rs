@@ -76,10 +76,12 @@ impl Host {
         };
 
         // Stores collect garbage behind the compact revision. If the sequencer is unavailable, they
-        // all stop at about the same GC revision.
+        // all stop at about the same GC revision. A manual compaction erases part of the changes at
+        // that revision itself.
         let bounds = self.ctx.sequencer.current(clock::now() + RPC_TIMEOUT).await;
         let gc_revision = self.ctx.engine.gc_revision();
         let history_from = bounds.map_or(gc_revision, |bounds| bounds.compact.max(gc_revision));
+        let history_from = history_from.next();
 
         if !replica.is_leader() {
             return Err(StepError::NotLeader(range));
