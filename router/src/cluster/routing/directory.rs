@@ -16,6 +16,7 @@ use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::{IdHash, RangeId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::Role;
+use holdfast_common::types::version::ClusterVersion;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -133,6 +134,11 @@ impl RoutingTable {
             changed: watch::Sender::new(()),
             metrics,
         }
+    }
+
+    /// Returns the cluster version whose messages the router may send.
+    pub(crate) fn cluster_version(&self) -> ClusterVersion {
+        self.clients[0].versions().active()
     }
 
     /// Creates a sequencer client on each of the first `count` workers.

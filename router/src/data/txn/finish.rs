@@ -30,6 +30,10 @@ use crate::data::kv::point::lane_for_size;
 /// Timeout of one request that finishes a transaction.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Timeout of one step of a span delete. A store with a full disk delays a step until it has
+/// reclaimed the space of the previous ones.
+const SPAN_DELETE_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// Maximum number of ranges that are finished concurrently. It is high, so that unavailable ranges
 /// do not keep the others locked.
 const MAX_CONCURRENT_RANGES: usize = 1_024;
@@ -173,7 +177,11 @@ impl Unfinished {
                 requested: span.clone(),
                 lane: Lane::Fast,
             };
-            send_despite_overload(sender, &mut op, clock::now() + CLEANUP_TIMEOUT).await?;
+            let timeout = match self.span_deletes.is_empty() {
+                true => CLEANUP_TIMEOUT,
+                false => SPAN_DELETE_TIMEOUT,
+            };
+            send_despite_overload(sender, &mut op, clock::now() + timeout).await?;
             rest = span.after(&op.requested);
         }
         Ok(())

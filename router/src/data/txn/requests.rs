@@ -7,12 +7,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{CommittedTxn, Condition, Mutation, WriteOutcome, WriteRequest};
+use holdfast_common::proto::kv::{
+    Action, ActionKind, CommittedTxn, Condition, Mutation, WriteOutcome, WriteRequest,
+};
 use holdfast_common::proto::txn::{LockKeys, LockKeysResponse, TxnId, TxnStep};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Key;
+use holdfast_common::types::version::ClusterVersion;
 
 use super::context::TxnContext;
 use crate::cluster::dispatch::origin;
@@ -87,6 +90,8 @@ pub(super) struct LockOp<'a> {
     lane: Lane,
     /// See [`LockKeys::grace_ms`].
     grace: Duration,
+    /// The cluster version when the request was first sent.
+    version: ClusterVersion,
 }
 
 impl<'a> LockOp<'a> {
@@ -103,6 +108,7 @@ impl<'a> LockOp<'a> {
             reads: Vec::new(),
             lane: Lane::Fast,
             grace,
+            version: ClusterVersion::V0_4,
         }
     }
 
@@ -112,6 +118,7 @@ impl<'a> LockOp<'a> {
         sender: &RequestSender,
         deadline: Instant,
     ) -> Result<LockKeysResponse, RequestError> {
+        self.version = sender.routing.cluster_version();
         match sender.send(self, deadline).await? {
             WriteOutcome::Locked(locked) => Ok(*locked),
             _ => Err(INVALID_RESPONSE),
@@ -143,8 +150,17 @@ impl Operation for LockOp<'_> {
         let mut lock = lock_keys(self.ctx, self.id, keys, self.wait_on_conflict);
         lock.grace_ms = self.grace.as_millis() as u32;
         self.reads = lock.reads.clone();
-        let request = sessionless_request(route, self.last, TxnStep::Lock(Box::new(lock)));
-        let request = proto::encode(&request);
+
+        // A store with a full disk rejects an ordinary lock, although deletes would free space.
+        let is_put = |it: &&Action| matches!(it.kind, ActionKind::Put { .. });
+        let mut puts = self.ctx.txn.actions().filter(is_put);
+        let has_puts = puts.any(|put| keys.binary_search(&put.key).is_ok());
+        let step = match has_puts || self.version < ClusterVersion::V0_5 {
+            true => TxnStep::Lock(Box::new(lock)),
+            false => TxnStep::LockToDelete(Box::new(lock)),
+        };
+
+        let request = proto::encode(&sessionless_request(route, self.last, step));
         self.lane = lane_for_size(request.len());
         request
     }
@@ -291,6 +307,39 @@ mod tests {
     /// Returns the lock request that a range starting at `start` receives, and its routing key.
     fn lock_request(ctx: &TxnContext, start: &'static str) -> (LockKeys, Key) {
         encoded_lock(LockOp::new(ctx, ID, &ctx.keys, Duration::ZERO), start)
+    }
+
+    #[test]
+    fn lock_without_puts_is_marked_once_the_stores_support_that() {
+        let key = |name| Key::new(name).expect("valid key");
+        let put = ActionKind::Put {
+            value: Bytes::new(),
+            ttl_ms: 0,
+            lease: Default::default(),
+        };
+        let action = |(name, kind)| Action {
+            key: key(name),
+            kind,
+        };
+        let txn = Txn {
+            conditions: Vec::new(),
+            then: [("a", put), ("m", ActionKind::Delete)].map(action).into(),
+            otherwise: Vec::new(),
+        };
+        let ctx = TxnContext::new(txn, None, clock::now()).expect("it has keys");
+        for (version, range_start, is_marked) in [
+            (ClusterVersion::V0_5, "m", true),
+            (ClusterVersion::V0_5, "", false),
+            (ClusterVersion::V0_4, "m", false),
+        ] {
+            let mut lock = LockOp::new(&ctx, ID, &ctx.keys, Duration::ZERO);
+            lock.version = version;
+            let request: WriteRequest =
+                proto::decode(&lock.encode_request(&route(range_start))).expect("valid request");
+            let is_for_deletes =
+                matches!(request.mutation, Mutation::Step(TxnStep::LockToDelete(_)));
+            assert_eq!(is_for_deletes, is_marked, "{version} at {range_start:?}");
+        }
     }
 
     fn encoded_lock(mut lock: LockOp<'_>, start: &'static str) -> (LockKeys, Key) {
