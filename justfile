@@ -63,7 +63,7 @@ nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "
 # Run the nightly simulations and fault tests
 nightly-faults: (keep-going "'sim --seeds 200'" "'sim --upgrade --seeds 50'" \
     "sim-crash-points" "faults" "'faults --separate-roles'" "'faults --servers 5'" \
-    "'faults --degraded'" "'disk-faults 30'")
+    "'faults --degraded'" "'disk-faults 30'" "full-disk")
 
 # Runs each recipe even if an earlier one failed, and lists the failures at the end.
 [private]
@@ -180,6 +180,10 @@ faults *args:
 disk-faults rounds="2":
     # A mount namespace that another program creates would keep a shared mount alive.
     unshare --mount cargo test --workspace --test model -- --disk-faults={{rounds}}
+
+# Needs what `just disk-faults` needs. A round takes about five minutes.
+[doc("Fill small disks, delete, and check the recovery: `just full-disk --first-seed 7 --rounds 1`")]
+full-disk *args: (compat "full_disk" args)
 
 # Run the deterministic simulation: `just sim --seeds 2000`, or `just sim --seed 7 --log info`
 sim *args:

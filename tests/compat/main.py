@@ -33,6 +33,7 @@ DEFAULT_TESTS = [
 ]
 # These need a lot of disk space or an idle machine, so they run only when named.
 LARGE_TESTS = [
+    "full_disk",
     "kubernetes_large",
     "memory_benchmark",
     "network_benchmark",
