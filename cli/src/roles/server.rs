@@ -7,6 +7,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use holdfast_common::env::data_dir::make_private;
 use holdfast_common::process::Process;
 use holdfast_common::types::role::Role;
 use holdfast_placement::Error as PlacementError;
@@ -83,7 +84,7 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
         placement,
         store,
         router,
-        ..
+        data_dir,
     } = configs;
     let process = &context.process;
     let threads = context.threads;
@@ -105,6 +106,7 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
         (_, result) = roles.next_exit() => return result,
         () = context.shutdown.cancelled() => return roles.stop().await,
     }
+    make_private(&data_dir);
 
     roles.start(Role::Store, threads, async move |process, stop| {
         Ok(holdfast_store::run(store.clone(), process, stop).await?)

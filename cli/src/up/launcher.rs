@@ -98,6 +98,7 @@ impl Launcher {
         std::fs::create_dir_all(dir).map_err(dir_error)?;
         let dir = dir.canonicalize().map_err(dir_error)?;
         let lock = lock_data_dir(&dir)?;
+        holdfast_common::env::data_dir::make_private(&dir);
 
         // The previous run overrides flags that would drop voters or turn authentication off.
         let previous = ClusterFile::read(&dir)?.unwrap_or_default();

@@ -347,7 +347,8 @@ pub fn check_version<T: RoleFields>(dir: &Path, versions: SupportedVersions) -> 
     }
 }
 
-/// Creates `dir` if it is missing, and locks it until the returned file is dropped.
+/// Creates `dir` if it is missing, makes it private to its owner, and locks it until the returned
+/// file is dropped.
 ///
 /// # Errors
 /// Fails if another process holds the lock, or as [`check_version`] does.
@@ -359,6 +360,7 @@ pub fn lock<T: RoleFields>(dir: &Path, versions: SupportedVersions) -> Result<Fi
 
     // The previous holder may have raised the version while this process waited.
     check_version::<T>(dir, versions)?;
+    data_dir::make_private(dir);
     Ok(lock)
 }
 

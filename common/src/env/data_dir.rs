@@ -2,7 +2,7 @@
 //! that holds the lock on its `LOCK` file.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -91,6 +91,18 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
         io::ErrorKind::AlreadyExists => io::ErrorKind::NotADirectory.into(),
         _ => error,
     })
+}
+
+/// Removes all access to `dir`, and thus to its contents, for users other than its owner. Only the
+/// owner can do that, so a failure is logged: a volume may belong to root and to this user's group.
+pub fn make_private(dir: &Path) {
+    let result = fs::metadata(dir).and_then(|metadata| match metadata.mode() & 0o7777 {
+        mode if mode & 0o077 == 0 => Ok(()),
+        mode => fs::set_permissions(dir, fs::Permissions::from_mode(mode & !0o077)),
+    });
+    if let Err(error) = result {
+        tracing::info!(dir = %dir.display(), %error, "cannot restrict a directory to its owner");
+    }
 }
 
 /// Returns true if `dir` is missing or has no entries. Returns false if it cannot be read.

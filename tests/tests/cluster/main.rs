@@ -47,6 +47,7 @@ mod placement_failover;
 mod placement_rules;
 mod placement_scale_out;
 mod plaintext;
+mod private_data;
 mod quotas;
 mod readiness;
 mod restore;
