@@ -7,14 +7,14 @@
 //! this process as the page's own server, marks requests as same-origin and lets the page read the
 //! responses. Only the host name in each request reveals the attack, so [`AllowedHosts`] checks it.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use http::header::{HOST, HeaderMap, ORIGIN};
 use http::uri::Uri;
 
-/// The host names that requests may use to address this process. A plaintext loopback listener
-/// allows only names that a third-party page cannot have.
+/// The host names that requests may use to address this process. A plaintext listener that is meant
+/// for its own machine allows only names that a third-party page cannot have.
 #[derive(Clone, Debug, Default)]
 pub struct AllowedHosts {
     /// The advertised host, allowed in addition to IP addresses and `localhost`. `None` allows any
@@ -26,7 +26,9 @@ impl AllowedHosts {
     /// Creates the allowlist for a listener bound to `address`. `advertised` is a host with an
     /// optional port, or empty.
     pub fn new(address: SocketAddr, has_tls: bool, advertised: &str) -> Self {
-        let restricted = address.ip().is_loopback() && !has_tls;
+        // A container listens on a wildcard address, even if its port is published on loopback.
+        let is_for_loopback = address.ip().is_loopback() || is_loopback(host_of(advertised));
+        let restricted = is_for_loopback && !has_tls;
         Self {
             advertised: restricted.then(|| host_of(advertised).into()),
         }
@@ -66,6 +68,14 @@ fn host_of(authority: &str) -> &str {
         host_and_port.filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     let host = host_and_port.map_or(authority, |(host, _)| host);
     host.strip_suffix('.').unwrap_or(host)
+}
+
+/// Returns true if `host` is a loopback address or `localhost`.
+fn is_loopback(host: &str) -> bool {
+    match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) => address.to_canonical().is_loopback(),
+        Err(_) => is_local(host),
+    }
 }
 
 /// Returns true if no third-party page can use `host`: it is an IP address, or a name that always
@@ -225,6 +235,23 @@ mod tests {
                     && !is_allowed(&allowed_hosts, &["a.kv.example.com"])
             );
         }
+    }
+
+    #[test]
+    fn wildcard_listener_that_advertises_loopback_checks_hosts() {
+        let allows_foreign = |advertised| {
+            let allowed_hosts = allowed_hosts("0.0.0.0:7400", false, advertised);
+            is_allowed(&allowed_hosts, &["example.com"])
+        };
+        for advertised in [
+            "127.0.0.1:7400",
+            "127.0.0.2",
+            "[::1]:7400",
+            "localhost:7400",
+        ] {
+            assert!(!allows_foreign(advertised), "{advertised}");
+        }
+        assert!(allows_foreign("10.0.0.1:7400") && allows_foreign("kv1:7400"));
     }
 
     #[test]
