@@ -58,7 +58,7 @@ impl TlsOptions {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(options),
             result => RevokedSet::parse(&result.map_err(|error| invalid(&crl, &error))?),
         };
-        options.revoked = revoked.ok_or_else(|| invalid(&crl, &"invalid PEM revocation list"))?;
+        options.revoked = revoked.ok_or_else(|| invalid(&crl, &"invalid revocation list"))?;
         Ok(options)
     }
 

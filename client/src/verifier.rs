@@ -20,15 +20,20 @@ use x509_parser::{parse_x509_certificate, parse_x509_crl};
 pub(crate) struct RevokedSet(HashSet<(String, BigUint)>);
 
 impl RevokedSet {
-    /// Parses one or more CRLs. An empty file is invalid, because it may be a copy in progress.
-    pub(crate) fn parse(pem: &[u8]) -> Option<Self> {
-        let mut crls = CertificateRevocationListDer::pem_slice_iter(pem).peekable();
-        crls.peek()?;
+    /// Parses one or more CRLs in PEM or DER. An empty file is invalid, because it may be a copy in
+    /// progress.
+    pub(crate) fn parse(file: &[u8]) -> Option<Self> {
+        let sections = CertificateRevocationListDer::pem_slice_iter(file);
+        let sections = sections.collect::<Result<Vec<_>, _>>().ok()?;
+        let mut encoded = Vec::from_iter(sections.iter().map(|der| &der[..]));
+        if encoded.is_empty() {
+            encoded.push(file);
+        }
 
         let mut revoked = HashSet::new();
-        for der in crls {
-            let der = der.ok()?;
-            let (_, crl) = parse_x509_crl(&der).ok()?;
+        while let Some(der) = encoded.pop() {
+            let (rest, crl) = parse_x509_crl(der).ok()?;
+            encoded.extend((!rest.trim_ascii().is_empty()).then_some(rest));
             for entry in crl.iter_revoked_certificates() {
                 revoked.insert((crl.issuer().to_string(), entry.serial().clone()));
             }

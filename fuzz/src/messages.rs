@@ -119,6 +119,7 @@ methods! {
     RELAY_LISTEN "relay-listen": String => relay::ConnectNotice,
     RELAY_OPEN "relay-open": relay::Endpoint => relay::Ticket,
     KV_DU "du": kv::DuRequest => Kv<Breakdown>,
+    PLACEMENT_REPORT_TLS_ERROR "tls-error": String => Pd<()>,
 }
 
 const fn message<T: Serialize + DeserializeOwned>(method: u16, name: &'static str) -> Message {

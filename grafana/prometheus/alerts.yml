@@ -21,7 +21,8 @@ groups:
         expr: |
           max by (job, check) (holdfast_placement_health_check_failing{
             check!~"no_redundancy|under_replicated|replicas_lagging|repair_disabled|link_broken",
-            check!~"router_not_up|placement_member_not_up|(placement_)?zone_majority"
+            check!~"router_not_up|placement_member_not_up|(placement_)?zone_majority",
+            check!~"tls_reload_failed|revocations_missing"
           }) > 0
             unless on (job, check) (
               holdfast_placement_health_check_failing{
@@ -433,6 +434,17 @@ groups:
           summary: "The TLS certificate of {{ $labels.name }} expires within 14 days"
           description: "Other processes will reject the certificate once it expires."
           runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
+      - alert: HoldfastTlsFileNotApplied
+        expr: |
+          max by (job, check) (
+            holdfast_placement_health_check_failing{check=~"tls_reload_failed|revocations_missing"}
+          ) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate or revocation list of {{ $labels.job }} is not in force"
+          description: "`holdfast status` names the process and the reason."
+          runbook_url: docs/operations/runbook.md#holdfasttlsfilenotapplied
       # The age is 0 before the first backup. The window keeps an election from restarting the wait.
       - alert: HoldfastNoBackup
         expr: max by (job) (max_over_time(holdfast_placement_backup_age_seconds[1h])) == 0

@@ -731,6 +731,23 @@ tests:
               runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
       - {alertname: HoldfastCertificateExpiring, eval_time: 4m}
 
+  - name: HoldfastTlsFileNotApplied fires and clears
+    interval: 1m
+    input_series:
+      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="tls_reload_failed"}'
+        values: '1x20 0x10'
+    alert_rule_test:
+      - alertname: HoldfastTlsFileNotApplied
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: holdfast, check: tls_reload_failed}
+            exp_annotations:
+              summary: "A certificate or revocation list of holdfast is not in force"
+              description: "`holdfast status` names the process and the reason."
+              runbook_url: docs/operations/runbook.md#holdfasttlsfilenotapplied
+      - {alertname: HoldfastClusterDegraded, eval_time: 18m}
+      - {alertname: HoldfastTlsFileNotApplied, eval_time: 23m}
+
   # Evaluating 26 hours is slow, so check the time at which the wait began.
   - name: the wait for a first backup survives a leader change
     interval: 1m

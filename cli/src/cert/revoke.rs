@@ -28,7 +28,7 @@ pub(crate) struct RevokeArgs {
     /// Directory that contains ca.pem and ca-key.pem; crl.pem is created or updated there
     #[arg(long, value_name = "DIR", default_value = ".")]
     ca: PathBuf,
-    /// Send this revocation list (PEM) of any CA to the cluster instead
+    /// Send this revocation list (PEM or DER) of any CA to the cluster instead
     #[arg(long, value_name = "FILE", requires = "placement")]
     #[arg(conflicts_with_all = ["files", "serials"])]
     crl: Option<PathBuf>,

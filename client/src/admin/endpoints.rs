@@ -271,13 +271,23 @@ impl AdminClient {
 
     /// Revokes certificates on all processes, permanently. A long list takes several requests.
     pub async fn revoke_certificates(&self, all: &Revocation) -> Result<()> {
-        for serials in all.serials.chunks(400) {
-            let part = Revocation {
-                issuer: all.issuer.clone(),
-                serials: serials.to_vec(),
-                ..*all
-            };
-            let _: Revocation = self.call(Method::POST, "/v1/revocations", &part).await?;
+        // A request body can have 64 KiB.
+        let longest = all.serials.iter().map(String::len).max().unwrap_or(0);
+        let parts = all.serials.chunks((56_000 / (longest + 3)).max(1));
+        let parts = Vec::from_iter(parts.map(|serials| Revocation {
+            issuer: all.issuer.clone(),
+            serials: serials.to_vec(),
+            ..*all
+        }));
+
+        // Each request waits until the routers have all rules, and concurrent ones share that wait.
+        // Many more would keep the placement leader from its other work.
+        for concurrent in parts.chunks(4) {
+            let mut requests = Vec::new();
+            for part in concurrent {
+                requests.push(self.call(Method::POST, "/v1/revocations", part));
+            }
+            let _: Vec<Revocation> = futures::future::try_join_all(requests).await?;
         }
         Ok(())
     }

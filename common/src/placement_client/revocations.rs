@@ -1,11 +1,13 @@
 //! Keeps the revoked certificates of a process and of its cluster equal.
 //!
 //! Both sets only grow, so each side adds what the other has. A CRL file on one host thus reaches
-//! all hosts, and a placement driver that has lost its state gets the revocations back.
+//! all hosts, and a placement driver that has lost its state gets the revocations back. The same
+//! loop reports TLS files that fail to reload, because a revocation in one would have no effect.
 
 use std::convert::Infallible;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{ATTEMPT_TIMEOUT, PlacementClient};
@@ -13,44 +15,50 @@ use crate::env::{blocking, clock, data_dir};
 use crate::proto::revocation::{RevokedCerts, SyncRequest, SyncResponse};
 use crate::proto::{self, method};
 use crate::security::tls::Tls;
+use crate::types::version::ClusterVersion;
 
 /// The copy in a data directory, which applies from a restart until a leader responds.
 const FILE: &str = "REVOKED";
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Maximum number of certificates in a request. The leader commits them in one Raft entry.
+const MAX_SENT: usize = 25_000;
+
 /// The exchange of one process. It does nothing without TLS.
 #[derive(Clone)]
 pub struct RevocationSync {
     tls: Option<Tls>,
     dir: Option<PathBuf>,
-    /// The leader's last response.
+    /// The leader's last response. `tls` includes these certificates.
     version: Option<u64>,
-    replicated: RevokedCerts,
-    /// The contents of [`FILE`].
-    saved: RevokedCerts,
+    replicated: Arc<RevokedCerts>,
+    /// The number of certificates in [`FILE`], if it exists. `tls` includes them too.
+    saved: Option<usize>,
+}
+
+/// Applies the copy in the data directory `dir`. Returns the number of its certificates, or `None`
+/// if there is no usable copy.
+fn apply_copy(tls: &Tls, dir: &Path) -> Option<usize> {
+    let bytes = std::fs::read(dir.join(FILE)).ok()?;
+    let damaged = |_: &_| tracing::warn!("ignoring the damaged file {FILE}");
+    let saved: RevokedCerts = proto::ROW.decode(&bytes).inspect_err(damaged).ok()?;
+    tls.revoke(&saved);
+    Some(saved.count())
 }
 
 impl RevocationSync {
     /// Applies the copy in the data directory `dir`, if there is one. Call this before listening.
     pub fn open(tls: Option<Tls>, dir: Option<&Path>) -> Self {
-        let bytes = dir.and_then(|dir| std::fs::read(dir.join(FILE)).ok());
-        let saved = bytes.map_or_else(RevokedCerts::default, |bytes| {
-            let damaged = |_: &_| tracing::warn!("ignoring the damaged file {FILE}");
-            proto::ROW
-                .decode(&bytes)
-                .inspect_err(damaged)
-                .unwrap_or_default()
-        });
-        if let Some(tls) = &tls {
-            tls.revoke(&saved);
-        }
         Self {
+            saved: tls
+                .as_ref()
+                .zip(dir)
+                .and_then(|(tls, dir)| apply_copy(tls, dir)),
             tls,
             dir: dir.map(Path::to_owned),
             version: None,
-            replicated: RevokedCerts::default(),
-            saved,
+            replicated: Arc::default(),
         }
     }
 
@@ -58,6 +66,7 @@ impl RevocationSync {
     pub async fn run(mut self, placement: &PlacementClient) -> Infallible {
         while self.tls.is_some() {
             self.exchange(placement).await;
+            self.report_reload_error(placement).await;
             clock::sleep(SYNC_INTERVAL).await;
         }
         std::future::pending().await
@@ -66,11 +75,15 @@ impl RevocationSync {
     /// Exchanges revocations with the leader, if it responds within three seconds.
     pub async fn exchange(&mut self, placement: &PlacementClient) {
         let Some(tls) = &self.tls else { return };
-        let missing = self.version.map(|_| tls.revoked_beyond(&self.replicated));
-        let request = SyncRequest {
+        let mut request = SyncRequest {
             version: self.version,
-            missing: missing.unwrap_or_default(),
+            missing: RevokedCerts::default(),
         };
+        let own = tls.revoked();
+        if self.version.is_some() && own.count() > self.replicated.count() {
+            request.missing = own.without(&self.replicated).truncated(MAX_SENT);
+        }
+
         let deadline = clock::now() + ATTEMPT_TIMEOUT;
         let call = placement.call::<_, SyncResponse>(
             method::PLACEMENT_SYNC_REVOCATIONS,
@@ -83,27 +96,42 @@ impl RevocationSync {
                 tls.revoke(&replicated);
                 tls.synced().cancel();
                 self.version = Some(version);
-                self.replicated = replicated;
+                self.replicated = Arc::new(replicated);
             }
             // The next leader may have other rules under the same version.
             Err(_) => self.version = None,
         }
 
-        if let Err(error) = self.save(tls.revoked_beyond(&self.saved)).await {
+        if let Err(error) = self.save(tls.revoked()).await {
             tracing::warn!(%error, "failed to save the revoked certificates");
         }
     }
 
-    async fn save(&mut self, mut new: RevokedCerts) -> io::Result<()> {
-        if new.count() > 0
+    /// Writes [`FILE`] if it lacks some of `all`.
+    async fn save(&mut self, all: Arc<RevokedCerts>) -> io::Result<()> {
+        let count = all.count();
+        if self.saved != Some(count)
+            && count > 0
             && let Some(dir) = self.dir.clone()
         {
-            new.merge(&self.saved);
-            let bytes = proto::ROW.encode(&new);
-            let write = move || data_dir::replace_file(&dir, FILE, |file| file.write_all(&bytes));
+            let write = move || {
+                let bytes = proto::ROW.encode(&*all);
+                data_dir::replace_file(&dir, FILE, |file| file.write_all(&bytes))
+            };
             blocking::run(write).await.map_err(io::Error::other)??;
-            self.saved = new;
+            self.saved = Some(count);
         }
         Ok(())
+    }
+
+    async fn report_reload_error(&self, placement: &PlacementClient) {
+        let errors = self.tls.iter().flat_map(Tls::reload_errors);
+        let reason = Vec::from_iter(errors).join("; ");
+        if !reason.is_empty() && placement.0.client.versions().active() >= ClusterVersion::V0_5 {
+            let deadline = clock::now() + ATTEMPT_TIMEOUT;
+            let method = method::PLACEMENT_REPORT_TLS_ERROR;
+            // The next report replaces a lost one.
+            let _ = placement.call::<_, ()>(method, &reason, deadline).await;
+        }
     }
 }

@@ -146,6 +146,9 @@ pub mod method {
     pub const PLACEMENT_HAS_CAUGHT_UP: u16 = 0x0333;
     /// [`super::revocation::SyncRequest`] → `Result<SyncResponse, placement::Error>`.
     pub const PLACEMENT_SYNC_REVOCATIONS: u16 = 0x0334;
+    /// The reason (`String`) why a TLS file cannot be reloaded → `Result<(), placement::Error>`,
+    /// from any role. Since cluster version 0.5.
+    pub const PLACEMENT_REPORT_TLS_ERROR: u16 = 0x0335;
 
     /// `StoreId` and [`super::placement::Step`] → `Result<(), StepError>`, from the placement
     /// driver to a store.
@@ -212,7 +215,7 @@ pub mod method {
 /// | admin tool | nothing | nothing |
 ///
 /// All three roles may also call the sequencer, but only stores may allocate revisions.
-/// Every process may use a relay, fetch revocations and report its broken links.
+/// Every process may use a relay, fetch revocations, and report broken links and TLS files.
 pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
     use method::{PLACEMENT_JOIN, PLACEMENT_PROBE, PLACEMENT_RETIRE_MEMBER, PLACEMENT_WATCH_MAP};
     let between_stores = matches!(
@@ -248,6 +251,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         _ if method == method::RELAY_LISTEN => caller != Role::Router,
         _ if method == method::RELAY_OPEN || method == method::PLACEMENT_REPORT_LINKS => true,
         _ if method == method::PLACEMENT_SYNC_REVOCATIONS => callee == Role::Placement,
+        _ if method == method::PLACEMENT_REPORT_TLS_ERROR => callee == Role::Placement,
         _ if from_routers => caller == Role::Router,
         _ if method == method::PLACEMENT_IS_MEMBER => caller == Role::Placement,
         _ if method == method::PLACEMENT_HAS_CAUGHT_UP => caller != Role::Router,

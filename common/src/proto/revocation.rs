@@ -38,12 +38,23 @@ impl RevokedCerts {
     pub fn without(&self, other: &Self) -> Self {
         let mut rest = Self::default();
         for (issuer, serials) in &self.0 {
-            let missing = serials
-                .iter()
-                .filter(|serial| !other.contains(issuer, serial));
-            rest.insert(issuer, missing.cloned());
+            match other.0.get(issuer) {
+                Some(known) => rest.insert(issuer, serials.difference(known).cloned()),
+                None => rest.insert(issuer, serials.iter().cloned()),
+            }
         }
         rest
+    }
+
+    /// Returns at most `count` of the certificates.
+    #[must_use]
+    pub fn truncated(&self, count: usize) -> Self {
+        let mut part = Self::default();
+        for (issuer, serials) in &self.0 {
+            let room = count - part.count();
+            part.insert(issuer, serials.iter().take(room).cloned());
+        }
+        part
     }
 
     /// Returns true if a certificate is listed under exactly this issuer.

@@ -76,6 +76,8 @@ const CHECKS: Record<string, [string, string]> = {
   replicas_lagging: ['Replicas are not keeping up', '/ranges?state=unhealthy'],
   disk_full: ['A disk is full', '/stores'],
   link_broken: ['A network link is broken', '/stores'],
+  tls_reload_failed: ['A TLS file cannot be reloaded', '/settings'],
+  revocations_missing: ['Revocations are not replicated', '/settings'],
   disk_slow: ['A disk is slow', '/stores'],
   router_not_up: ['A router needs attention', '/settings'],
   rule_violated: ['A placement rule is not met', '/rules'],

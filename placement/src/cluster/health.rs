@@ -53,6 +53,8 @@ const DEGRADED: &[(&str, Check)] = &[
     ("disk_slow", disk_slow),
     ("link_broken", link_broken),
     ("router_not_up", router_not_up),
+    ("tls_reload_failed", tls_reload_failed),
+    ("revocations_missing", revocations_missing),
     ("restore_unfinished", restore_unfinished),
     ("repair_disabled", repair_disabled),
 ];
@@ -406,6 +408,23 @@ fn router_not_up(view: &ClusterView<'_>) -> Option<String> {
         let label = Process::Router(address.clone()).label(view.state)?;
         Some(format!("{label} {problem}"))
     }))
+}
+
+fn tls_reload_failed(view: &ClusterView<'_>) -> Option<String> {
+    let errors = view.reports.tls.reload_errors.current(view.now);
+    let errors = join_truncated(errors.map(|(name, reason)| format!("{name} ({reason})")))?;
+    Some(format!(
+        "a TLS file cannot be reloaded on {errors}: correct it, or the process will not restart"
+    ))
+}
+
+fn revocations_missing(view: &ClusterView<'_>) -> Option<String> {
+    let counts = view.reports.tls.unreplicated.current(view.now);
+    let counts = join_truncated(counts.map(|(name, count)| format!("{count} on {name}")))?;
+    Some(format!(
+        "revoked certificates that the rest of the cluster still accepts ({counts}): send their \
+         list with `holdfast cert revoke --crl`"
+    ))
 }
 
 fn restore_unfinished(view: &ClusterView<'_>) -> Option<String> {

@@ -14,6 +14,7 @@ pub(crate) mod rule_status;
 mod sequencer;
 pub(crate) mod space;
 pub(crate) mod status;
+pub(crate) mod tls;
 pub(crate) mod unknown_stores;
 pub(crate) mod upgrade;
 pub mod view;

@@ -22,6 +22,7 @@ use super::links::BrokenLinks;
 use super::load_history::LoadHistory;
 use super::range_load::RangeLoads;
 use super::space::SpaceTracker;
+use super::tls::TlsReports;
 use super::unknown_stores::UnknownStores;
 use super::view::{Millis, count_by_store};
 
@@ -64,6 +65,8 @@ pub struct StoreReports {
     pub(crate) history: LoadHistory,
     /// Links that processes bypass through relays.
     pub(crate) links: BrokenLinks,
+    /// The processes' problems with TLS files and revocations.
+    pub(crate) tls: TlsReports,
     /// Stores that are missing from the replicated state.
     pub(crate) unknown_stores: UnknownStores,
     /// Stores of another incarnation of the cluster that have tried to connect.

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::{AccessChange, AccessError};
+use holdfast_common::proto::encoded_len;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::revocation::{SyncRequest, SyncResponse};
+use holdfast_common::rpc::PeerInfo;
 use holdfast_common::types::role::Role;
 
 use super::member::Member;
@@ -51,17 +53,29 @@ pub(crate) async fn commit(
 pub(crate) async fn sync_revocations(
     member: Arc<Member>,
     request: SyncRequest,
-    sender: Role,
+    sender: Arc<PeerInfo>,
 ) -> Result<SyncResponse, Error> {
-    member.leader_state()?;
+    let leader = member.leader_state()?;
     let new = request
         .missing
         .without(&member.state().access.rules.revoked);
-    // The sender repeats the certificates until the cluster has them.
-    if new.count() > 0 && sender != Role::Store && member.check_not_rolled_back().is_ok() {
-        let change = AccessChange::RevokeCertificates(new);
-        if let Err(error) = commit(&member, &change, clock::random_id()).await? {
-            tracing::error!(%error, "cannot replicate revoked certificates");
+    let count = new.count();
+    if count > 0 {
+        // The sender repeats the certificates until the cluster has them. Proposing those that do
+        // not fit would add a large entry to the log every second.
+        let mut is_replicated = false;
+        let is_allowed = sender.role != Role::Store && member.check_not_rolled_back().is_ok();
+        let bytes = encoded_len(&new);
+        if is_allowed && member.state().access.has_room_for_revocations(bytes) {
+            let change = AccessChange::RevokeCertificates(new);
+            let result = commit(&member, &change, clock::random_id()).await?;
+            let failed =
+                |error: &_| tracing::error!(%error, "cannot replicate revoked certificates");
+            is_replicated = result.inspect_err(failed).is_ok();
+        }
+        if !is_replicated {
+            let unreplicated = &mut leader.reports.lock().tls.unreplicated;
+            unreplicated.record(&sender.name, &count.to_string(), member.now());
         }
     }
 

@@ -22,6 +22,9 @@ use super::rollback::MAX_SEEN_ID;
 /// Maximum encoded size of the rules. Routers receive them in one message.
 const MAX_RULES_BYTES: usize = 8 << 20;
 
+/// Part of [`MAX_RULES_BYTES`] that lists of revoked certificates leave to users and tokens.
+const SPARE_RULES_BYTES: usize = 1 << 20;
+
 /// Maximum size of the names of a user's roles. A restore sends them in one request.
 const MAX_ROLE_NAMES_BYTES: usize = 16 << 10;
 
@@ -135,6 +138,11 @@ impl AccessControl {
         let limits = self.rules.user_limits();
         let entries = limits.iter().map(|entry| proto::encoded_len(&entry));
         proto::encoded_len(&self.rules) + entries.sum::<usize>()
+    }
+
+    /// Returns true if `bytes` of a list of revoked certificates can be added.
+    pub(crate) fn has_room_for_revocations(&self, bytes: usize) -> bool {
+        self.encoded_len() + bytes + SPARE_RULES_BYTES <= MAX_RULES_BYTES
     }
 
     fn change(&mut self, change: AccessChange, now: Generation) -> Result<u64> {

@@ -178,7 +178,14 @@ impl PlacementService {
 
             // All roles.
             method::PLACEMENT_SYNC_REVOCATIONS => {
-                call.handle(|member, request| sync_revocations(member, request, sender.role))
+                call.handle(|member, request| sync_revocations(member, request, sender))
+            }
+            method::PLACEMENT_REPORT_TLS_ERROR => {
+                let (reason, call) = call.decode::<String>()?;
+                call.on_leader(|leader| {
+                    let errors = &mut leader.reports.lock().tls.reload_errors;
+                    errors.record(&sender.name, &reason, member.now());
+                });
             }
             method::PLACEMENT_HAS_CAUGHT_UP => call.handle(has_caught_up),
             method::PLACEMENT_REPORT_LINKS => {

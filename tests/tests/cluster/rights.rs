@@ -238,6 +238,30 @@ async fn withdrawn_access_never_returns() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn operator_learns_of_an_unusable_list() -> Result<()> {
+    let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::servers(1)).await?;
+    let admin = Caller::anonymous(&cluster, 1).certificate("admin");
+    let list = cluster.pki().join("crl.pem");
+
+    let is_reported = async || {
+        let (_, status) = admin
+            .send("placement", "GET /v1/cluster", Value::Null)
+            .await?;
+        anyhow::Ok(status.contains("tls_reload_failed") && status.contains("crl.pem"))
+    };
+    let waiter = cluster.admin();
+    fs::write(&list, "damaged")?;
+    waiter
+        .wait_until("health reports the list", TIMEOUT, is_reported)
+        .await?;
+    fs::remove_file(&list)?;
+    let has_cleared = async || Ok(!is_reported().await?);
+    waiter
+        .wait_until("health recovers", TIMEOUT, has_cleared)
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_apis_follow_one_table_of_rights() -> Result<()> {
     let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::servers(1)).await?;
     let anyone = Caller::anonymous(&cluster, 1);

@@ -2,16 +2,20 @@
 
 use std::fs;
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// Name of the PEM file with the certificate revocation lists.
+/// Name of the PEM or DER file with the certificate revocation lists.
 pub const CRL_FILE: &str = "crl.pem";
 
 /// Maximum size of a certificate or key file, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// Identifies a version of a file: inode, length, and ctime in seconds and nanoseconds.
+pub(super) type FileStamp = (u64, u64, i64, i64);
 
 /// Paths of a process's TLS files, all in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +99,7 @@ impl TlsFiles {
 /// # Errors
 /// Fails if the file cannot be read or parsed, or contains no certificate.
 pub fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let text = read_file(path)?;
+    let text = read_file(path, MAX_FILE_BYTES)?;
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(chain) if chain.is_empty() => Err(invalid_file(path, "no certificate found")),
         result => result.map_err(|error| invalid_file(path, error)),
@@ -108,25 +112,37 @@ pub fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
 /// Fails if the file cannot be read or contains no key. The error never includes the file's
 /// contents.
 pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    let text = read_file(path)?;
+    let text = read_file(path, MAX_FILE_BYTES)?;
     PrivateKeyDer::from_pem_slice(&text)
         .map_err(|_| invalid_file(path, "no unencrypted PEM private key found"))
 }
 
-pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
+/// Returns the current version of a file, or `None` if it is missing.
+pub(super) fn stamp(path: &Path) -> Option<FileStamp> {
+    let metadata = fs::metadata(path).ok()?;
+    Some((
+        metadata.ino(),
+        metadata.len(),
+        // Use ctime instead of mtime, so that permission changes are detected too.
+        metadata.ctime(),
+        metadata.ctime_nsec(),
+    ))
+}
+
+pub(super) fn read_file(path: &Path, max_bytes: u64) -> Result<Vec<u8>, Error> {
     let io_error = |source| Error::Io {
         path: path.to_owned(),
         source,
     };
     let file = fs::File::open(path).map_err(io_error)?;
     let mut text = Vec::new();
-    file.take(MAX_FILE_BYTES + 1)
+    file.take(max_bytes + 1)
         .read_to_end(&mut text)
         .map_err(io_error)?;
-    if text.len() as u64 > MAX_FILE_BYTES {
+    if text.len() as u64 > max_bytes {
         return Err(invalid_file(
             path,
-            format!("file is larger than {MAX_FILE_BYTES} bytes"),
+            format!("file is larger than {max_bytes} bytes"),
         ));
     }
     Ok(text)

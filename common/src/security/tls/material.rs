@@ -1,10 +1,12 @@
 //! The contents of a process's TLS files, and the decision of who a peer is.
 
+use std::sync::Arc;
+
 use rustls::Side;
 use rustls::pki_types::CertificateDer;
 
 use super::chain::{OwnChain, common_name, describe, not_after, parse};
-use super::files::{ClientTlsFiles, Error, TlsFiles, invalid_file};
+use super::files::{ClientTlsFiles, Error, FileStamp, TlsFiles, invalid_file, stamp};
 use super::identity::{CertIdentity, IdentityKind};
 use super::revocation::{RevokedSet, read_revoked};
 use super::trust::{Rejection, Roots, TrustPath, names};
@@ -15,7 +17,10 @@ use crate::proto::revocation::RevokedCerts;
 pub(crate) struct TlsMaterial {
     pub(super) node: NodeMaterial,
     /// From the files, and from the cluster. It only grows.
-    pub(super) revoked: RevokedCerts,
+    pub(super) revoked: Arc<RevokedCerts>,
+    /// The versions of the cluster CA's and the client CA's list that `revoked` includes. A long
+    /// list is slow to parse, so it is not read again when another file changes.
+    crl_stamps: [Option<FileStamp>; 2],
     /// The certificate for a router's clients, if it differs from the node's.
     pub(super) public: Option<OwnChain>,
     /// The client CA, if it differs from the cluster's.
@@ -64,12 +69,25 @@ impl TlsMaterial {
         let mut parts = Parts { old, errors };
 
         let mut revoked = old.map(|old| old.revoked.clone()).unwrap_or_default();
+        let mut crl_stamps = old.map(|old| old.crl_stamps).unwrap_or_default();
         let client_crl = client_files.crl().filter(|path| *path != files.crl());
-        for (path, clients_only) in [(Some(files.crl()), false), (client_crl, true)] {
-            if let Some(path) = path {
-                revoked
-                    .merge(&parts.or_old(read_revoked(&path, clients_only), |old| &old.revoked)?);
+        let lists = [(Some(files.crl()), false), (client_crl, true)];
+        for ((path, clients_only), included) in lists.into_iter().zip(&mut crl_stamps) {
+            let Some(path) = path else { continue };
+            let current = stamp(&path);
+            if current.is_some() && current == *included {
+                continue;
             }
+            match read_revoked(&path, clients_only) {
+                Ok(listed) if listed.count() > 0 => Arc::make_mut(&mut revoked).merge(&listed),
+                Ok(_) => {}
+                Err(error) if old.is_none() => return Err(error),
+                Err(error) => {
+                    parts.errors.push(error);
+                    continue;
+                }
+            }
+            *included = current;
         }
 
         let node = NodeMaterial::read(files, &revoked, old.map(|old| &old.node), now);
@@ -101,6 +119,7 @@ impl TlsMaterial {
         let material = Self {
             node,
             revoked,
+            crl_stamps,
             public,
             client_roots,
         };

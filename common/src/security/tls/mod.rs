@@ -20,7 +20,6 @@ mod tests;
 mod trust;
 mod verified_stream;
 
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +27,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 pub use self::files::{CRL_FILE, ClientTlsFiles, Error, TlsFiles, read_chain, read_key};
+use self::files::{FileStamp, stamp};
 pub use self::identity::{CertIdentity, IdentityKind};
 use self::material::TlsMaterial;
 pub use self::revocation::{format_serial, parse_serial, read_crls};
@@ -43,6 +43,10 @@ use crate::types::role::Role;
 
 /// Minimum interval between checks for changed certificate files.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A reload that fails delays the next one by this multiple of its duration, up to a maximum.
+const RETRY_PAUSE_FACTOR: u32 = 20;
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// A process's TLS certificates, reloaded when the files change. Clones share state.
 #[derive(Clone, Debug)]
@@ -62,9 +66,6 @@ struct ReloadState {
     errors: Vec<String>,
     checked_at: Instant,
 }
-
-/// Identifies a version of a file: inode, length, and ctime in seconds and nanoseconds.
-type FileStamp = (u64, u64, i64, i64);
 
 impl Tls {
     /// Loads the certificate files.
@@ -141,7 +142,7 @@ impl Tls {
         if new.count() > 0 {
             tracing::info!(count = new.count(), "received certificate revocations");
             let mut material = TlsMaterial::clone(&state.material);
-            material.revoked.merge(&new);
+            Arc::make_mut(&mut material.revoked).merge(&new);
             state.material = Arc::new(material);
             std::mem::take(&mut state.next_revocation).cancel();
         }
@@ -152,9 +153,14 @@ impl Tls {
         self.0.lock().synced.clone()
     }
 
-    /// Returns the revocations in force that `known` lacks.
-    pub(crate) fn revoked_beyond(&self, known: &RevokedCerts) -> RevokedCerts {
-        self.current().revoked.without(known)
+    /// Returns the revocations in force.
+    pub(crate) fn revoked(&self) -> Arc<RevokedCerts> {
+        self.current().revoked.clone()
+    }
+
+    /// Returns the reasons why files on disk are not in use. They would prevent a restart.
+    pub(crate) fn reload_errors(&self) -> Vec<String> {
+        self.0.lock().errors.clone()
     }
 
     /// Returns the certificates, first reloading the files if a check is due.
@@ -164,6 +170,11 @@ impl Tls {
         if now.saturating_duration_since(state.checked_at) >= RELOAD_CHECK_INTERVAL {
             state.checked_at = now;
             state.reload(wall_seconds());
+
+            // A file that fails is read again at each check, which takes long for a large list.
+            if !state.errors.is_empty() {
+                state.checked_at += (RETRY_PAUSE_FACTOR * now.elapsed()).min(MAX_RETRY_PAUSE);
+            }
         }
         state.material.clone()
     }
@@ -224,14 +235,5 @@ fn stamps(files: &TlsFiles, client: &ClientTlsFiles) -> Vec<Option<FileStamp>> {
     let public = client.cert_and_key.iter().flat_map(|it| [&it.0, &it.1]);
     let paths = [&files.ca, &files.cert, &files.key, &crl].into_iter();
     let paths = paths.chain(&client.ca).chain(&client_crl).chain(public);
-    Vec::from_iter(paths.map(|path| {
-        let metadata = std::fs::metadata(path).ok()?;
-        Some((
-            metadata.ino(),
-            metadata.len(),
-            // Use ctime instead of mtime, so that permission changes are detected too.
-            metadata.ctime(),
-            metadata.ctime_nsec(),
-        ))
-    }))
+    Vec::from_iter(paths.map(|path| stamp(path)))
 }

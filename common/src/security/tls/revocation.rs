@@ -19,7 +19,10 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use super::files::{Error, invalid_file, read_file};
 use crate::proto::revocation::{Issuer, RevokedCerts};
 
-/// Reads the CRLs in a PEM file and passes each to `visit`. A missing file has no CRLs.
+/// Maximum size of a CRL file, in bytes. An entry with a reason code takes about 70 bytes of PEM.
+const MAX_CRL_BYTES: u64 = 64 << 20;
+
+/// Reads the CRLs in a PEM or DER file and passes each to `visit`. A missing file has no CRLs.
 ///
 /// # Errors
 /// Fails if the file is unreadable, invalid or empty. An empty file may be a copy in progress, and
@@ -28,19 +31,25 @@ pub fn read_crls(
     path: &Path,
     mut visit: impl FnMut(&CertificateRevocationList<'_>),
 ) -> Result<(), Error> {
-    let text = match read_file(path) {
+    let text = match read_file(path, MAX_CRL_BYTES) {
         Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => return Ok(()),
         result => result?,
     };
-    let mut crls = CertificateRevocationListDer::pem_slice_iter(&text).peekable();
-    if crls.peek().is_none() {
-        return Err(invalid_file(path, "no PEM revocation list found"));
+    let sections = CertificateRevocationListDer::pem_slice_iter(&text);
+    let sections: Result<Vec<_>, _> = sections.collect();
+    let sections = sections.map_err(|error| invalid_file(path, error))?;
+    let mut encoded = Vec::from_iter(sections.iter().map(|der| &der[..]));
+    if encoded.is_empty() {
+        encoded.push(&text);
     }
-    for der in crls {
-        let der = der.map_err(|error| invalid_file(path, error))?;
-        let (_, crl) =
-            CertificateRevocationList::from_der(&der).map_err(|error| invalid_file(path, error))?;
+
+    // Several lists can follow each other in DER too.
+    while let Some(der) = encoded.pop() {
+        let (rest, crl) = CertificateRevocationList::from_der(der).map_err(|error| {
+            invalid_file(path, format!("not a PEM or DER revocation list: {error}"))
+        })?;
         visit(&crl);
+        encoded.extend((!rest.trim_ascii().is_empty()).then_some(rest));
     }
     Ok(())
 }

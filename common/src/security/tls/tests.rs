@@ -125,23 +125,29 @@ impl Cert {
     }
 
     fn revoke(&self, other: &Self, dir: &Path) {
+        fs::write(dir.join(CRL_FILE), self.list(other, 0).pem().unwrap()).unwrap();
+    }
+
+    /// Returns a list of `other` and of `older` further certificates.
+    fn list(&self, other: &Self, older: u128) -> rcgen::CertificateRevocationList {
         let time = date_time_ymd(2001, 1, 1);
         let serial = chain::parse(&other.der).unwrap().serial.to_bytes_be();
+        let older = (0..older).map(|number| (u128::MAX / 2 - number).to_be_bytes().to_vec());
+        let entry = |serial: Vec<u8>| rcgen::RevokedCertParams {
+            serial_number: serial.into(),
+            revocation_time: time,
+            reason_code: None,
+            invalidity_date: None,
+        };
         let params = rcgen::CertificateRevocationListParams {
             this_update: time,
             next_update: date_time_ymd(2002, 1, 1),
             crl_number: 1.into(),
             issuing_distribution_point: None,
-            revoked_certs: vec![rcgen::RevokedCertParams {
-                serial_number: serial.into(),
-                revocation_time: time,
-                reason_code: None,
-                invalidity_date: None,
-            }],
+            revoked_certs: older.chain([serial]).map(entry).collect(),
             key_identifier_method: rcgen::KeyIdMethod::Sha256,
         };
-        let crl = params.signed_by(&self.issuer()).unwrap();
-        fs::write(dir.join(CRL_FILE), crl.pem().unwrap()).unwrap();
+        params.signed_by(&self.issuer()).unwrap()
     }
 }
 
@@ -382,6 +388,19 @@ fn revocations_keep_their_scope_and_apply_despite_a_failed_renewal() {
     // The certificate also has a chain to the client CA, but must not become a user's.
     nodes.revoke(&admin, &node.dir());
     check(&[&admin, &nodes], "is revoked");
+}
+
+#[test]
+fn long_list_applies_as_pem_and_as_der() {
+    let root = ca("root", None);
+    let admin = root.leaf(ADMIN);
+    let list = root.list(&admin, 100_000);
+    for contents in [list.pem().unwrap().as_bytes(), list.der()] {
+        let node = Secret::new(&[&root], &root.leaf(ROUTER), &[]);
+        fs::write(node.dir().join(CRL_FILE), contents).unwrap();
+        let tls = Tls::load(node.files()).unwrap();
+        assert_contains(identify(&tls, PeerKind::Public, &[&admin]), "is revoked");
+    }
 }
 
 #[test]

@@ -1,0 +1,85 @@
+//! Problems with TLS files and revocations, as reported by the processes. Performs no I/O.
+
+use std::collections::BTreeMap;
+
+use super::view::Millis;
+
+/// Time for which a problem must last. Replacing a certificate and its key takes two steps, and a
+/// new list reaches the processes at different times.
+const MIN_DURATION_MS: Millis = 2_000;
+
+/// Time after its last report at which a problem has ended. Processes report every second.
+const TTL_MS: Millis = 4_000;
+
+/// Maximum number of processes with one kind of problem, and of characters in a description.
+const MAX_PROCESSES: usize = 64;
+const MAX_DETAIL_CHARS: usize = 512;
+
+/// What this leader has learned about the certificates of other processes.
+#[derive(Debug, Default)]
+pub(crate) struct TlsReports {
+    /// The reasons why files fail to reload.
+    pub(crate) reload_errors: LastingProblems,
+    /// The number of revoked certificates that a process has sent and the cluster has not taken.
+    pub(crate) unreplicated: LastingProblems,
+}
+
+/// Problems that are reported for as long as they last, by process name.
+#[derive(Debug, Default)]
+pub(crate) struct LastingProblems(BTreeMap<String, Problem>);
+
+#[derive(Debug)]
+struct Problem {
+    first_reported: Millis,
+    last_reported: Millis,
+    detail: String,
+}
+
+impl Problem {
+    fn is_current(&self, now: Millis) -> bool {
+        now.saturating_sub(self.last_reported) < TTL_MS
+    }
+}
+
+impl LastingProblems {
+    /// Records a report of the process `name`.
+    pub(crate) fn record(&mut self, name: &str, detail: &str, now: Millis) {
+        self.0.retain(|_, problem| problem.is_current(now));
+        let earlier = self.0.remove(name);
+        if self.0.len() < MAX_PROCESSES {
+            let problem = Problem {
+                first_reported: earlier.map_or(now, |it| it.first_reported),
+                last_reported: now,
+                detail: detail.chars().take(MAX_DETAIL_CHARS).collect(),
+            };
+            self.0.insert(name.to_owned(), problem);
+        }
+    }
+
+    /// Returns the process name and the description of each problem that has lasted until `now`.
+    pub(super) fn current(&self, now: Millis) -> impl Iterator<Item = (&str, &str)> {
+        let lasting = self.0.iter().filter(move |(_, it)| {
+            it.is_current(now) && it.last_reported >= it.first_reported + MIN_DURATION_MS
+        });
+        lasting.map(|(name, problem)| (name.as_str(), problem.detail.as_str()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn problem_counts_only_while_it_is_repeated() {
+        let mut problems = LastingProblems::default();
+        problems.record("a", "first", 0);
+        assert_eq!(problems.current(MIN_DURATION_MS).count(), 0);
+        problems.record("a", "second", MIN_DURATION_MS);
+        assert!(problems.current(MIN_DURATION_MS).eq([("a", "second")]));
+
+        let later = MIN_DURATION_MS + TTL_MS;
+        assert_eq!(problems.current(later).count(), 0);
+        problems.record("a", "third", later);
+        assert_eq!(problems.current(later).count(), 0);
+    }
+}
