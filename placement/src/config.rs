@@ -80,6 +80,8 @@ pub struct ServerMember {
     pub founding: Founding,
     /// The cluster of the server's store, unless that store is new.
     pub store_cluster: Option<ClusterId>,
+    /// The data directory of the server's store, which has a copy of the revoked certificates.
+    pub store_dir: Option<PathBuf>,
 }
 
 /// The condition under which a server without data founds a cluster.

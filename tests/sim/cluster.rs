@@ -351,6 +351,7 @@ fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) 
             seeds,
             founding,
             store_cluster: holdfast_store::cluster_of(&store.data_dir),
+            store_dir: Some(store.data_dir.clone()),
         }),
         ..holdfast_placement::Config::default()
     };

@@ -98,6 +98,7 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
         let mut config = placement.clone();
         if let Some(server) = &mut config.server {
             server.store_cluster = holdfast_store::cluster_of(&store_dir);
+            server.store_dir = Some(store_dir.clone());
         }
         Ok(holdfast_placement::run(config, process, stop).await?)
     })?;

@@ -228,6 +228,7 @@ impl Config {
             seeds,
             founding,
             store_cluster: None,
+            store_dir: None,
         })
     }
 

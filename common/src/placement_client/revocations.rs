@@ -39,7 +39,7 @@ pub struct RevocationSync {
 
 /// Applies the copy in the data directory `dir`. Returns the number of its certificates, or `None`
 /// if there is no usable copy.
-fn apply_copy(tls: &Tls, dir: &Path) -> Option<usize> {
+pub fn apply_copy(tls: &Tls, dir: &Path) -> Option<usize> {
     let bytes = std::fs::read(dir.join(FILE)).ok()?;
     let damaged = |_: &_| tracing::warn!("ignoring the damaged file {FILE}");
     let saved: RevokedCerts = proto::ROW.decode(&bytes).inspect_err(damaged).ok()?;
@@ -65,11 +65,25 @@ impl RevocationSync {
     /// Repeats [`Self::exchange`] every second.
     pub async fn run(mut self, placement: &PlacementClient) -> Infallible {
         while self.tls.is_some() {
+            // Only the second request tells a new leader what it lacks, so that one must not wait.
+            let had_version = self.version.is_some();
             self.exchange(placement).await;
-            self.report_reload_error(placement).await;
-            clock::sleep(SYNC_INTERVAL).await;
+            if had_version || self.version.is_none() {
+                self.report_reload_error(placement).await;
+                clock::sleep(SYNC_INTERVAL).await;
+            }
         }
         std::future::pending().await
+    }
+
+    /// Like [`Self::run`], but if no leader responds at first, the saved copy counts as
+    /// [synced](Tls::synced). Operators must be able to inspect a store in that state.
+    pub async fn run_or_use_copy(mut self, placement: &PlacementClient) -> Infallible {
+        self.exchange(placement).await;
+        if let (Some(tls), Some(_)) = (&self.tls, self.saved) {
+            tls.synced().cancel();
+        }
+        self.run(placement).await
     }
 
     /// Exchanges revocations with the leader, if it responds within three seconds.
@@ -107,11 +121,11 @@ impl RevocationSync {
         }
     }
 
-    /// Writes [`FILE`] if it lacks some of `all`.
+    /// Writes [`FILE`] if it lacks some of `all`. An empty set is saved once a leader has sent it.
     async fn save(&mut self, all: Arc<RevokedCerts>) -> io::Result<()> {
         let count = all.count();
         if self.saved != Some(count)
-            && count > 0
+            && (count > 0 || self.version.is_some())
             && let Some(dir) = self.dir.clone()
         {
             let write = move || {

@@ -75,8 +75,8 @@ impl RevokedCerts {
 pub struct SyncRequest {
     /// The version in the last response.
     pub version: Option<u64>,
-    /// What the sender has beyond that response. A store's are ignored, because its key must not be
-    /// able to lock others out.
+    /// Some of what the sender has beyond that response. A store's count only during an adoption,
+    /// because its key must not be able to lock others out.
     pub missing: RevokedCerts,
 }
 

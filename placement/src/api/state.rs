@@ -26,6 +26,7 @@ use super::session_registry::SessionRegistry;
 use crate::cluster::view::ClusterView;
 use crate::config::Config;
 use crate::coordinator::access;
+use crate::coordinator::access::AWAITS_REVOCATIONS;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, PlacementResult};
@@ -137,6 +138,9 @@ impl AdminState {
             return Ok(());
         };
         self.check_rules_are_fresh(None).await?;
+        if self.member()?.awaits_revocations() {
+            return Err(Problem::unavailable(AWAITS_REVOCATIONS));
+        }
         if !self.is_leader()
             && clock::timeout(DEFAULT_DEADLINE, tls.synced().cancelled())
                 .await

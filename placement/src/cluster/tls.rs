@@ -1,6 +1,9 @@
 //! Problems with TLS files and revocations, as reported by the processes. Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::range::Descriptor;
 
 use super::view::Millis;
 
@@ -22,6 +25,30 @@ pub(crate) struct TlsReports {
     pub(crate) reload_errors: LastingProblems,
     /// The number of revoked certificates that a process has sent and the cluster has not taken.
     pub(crate) unreplicated: LastingProblems,
+    /// True once enough stores have [confirmed](Self::confirm) the revoked certificates.
+    pub(crate) has_store_revocations: bool,
+    confirmed_by: BTreeSet<StoreId>,
+}
+
+impl TlsReports {
+    /// Records that the cluster has all revoked certificates of `store`.
+    ///
+    /// A store that was down has an old copy, so one is not enough. A majority of the voters of one
+    /// of the `ranges` includes a store that was up whenever that range was available.
+    pub(crate) fn confirm<'a>(
+        &mut self,
+        store: StoreId,
+        mut ranges: impl Iterator<Item = &'a Descriptor>,
+    ) {
+        self.confirmed_by.insert(store);
+        let has_majority = |range: &Descriptor| {
+            let confirmed = range
+                .voters()
+                .filter(|it| self.confirmed_by.contains(&it.store));
+            2 * confirmed.count() > range.voters().count()
+        };
+        self.has_store_revocations = self.has_store_revocations || ranges.any(has_majority);
+    }
 }
 
 /// Problems that are reported for as long as they last, by process name.

@@ -9,8 +9,10 @@ use holdfast_common::proto::encoded_len;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::revocation::{SyncRequest, SyncResponse};
 use holdfast_common::rpc::PeerInfo;
+use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::role::Role;
 
+use super::leader_state::LeaderState;
 use super::member::Member;
 use crate::cluster::view::ClusterView;
 use crate::fsm::access::validate;
@@ -19,6 +21,10 @@ use crate::fsm::command::{Command, PlacementResult};
 /// Maximum time that a change waits for the routers, and the interval at which it checks them.
 const ROUTER_WAIT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The error while [`Member::awaits_revocations`].
+pub(crate) const AWAITS_REVOCATIONS: &str = "the revoked certificates were lost in an adoption, \
+    and no store has sent its copy yet: start a store, or use only the ADMIN_TOKEN file";
 
 /// Commits a change, and waits until the routers have it, because the client's next request may go
 /// to any of them. Safe to repeat with the same `nonce`.
@@ -56,15 +62,27 @@ pub(crate) async fn sync_revocations(
     sender: Arc<PeerInfo>,
 ) -> Result<SyncResponse, Error> {
     let leader = member.leader_state()?;
-    let new = request
-        .missing
-        .without(&member.state().access.rules.revoked);
+    let (new, is_current, is_adopting) = {
+        let state = member.state();
+        let rules = &state.access.rules;
+        let is_current = request.version == Some(rules.version);
+        let new = request.missing.without(&rules.revoked);
+        (new, is_current, state.awaits_access_rules())
+    };
+
+    // A store's key must not be able to lock others out. But after an adoption, the stores may have
+    // the only copies.
+    let is_store = sender.role == Role::Store;
     let count = new.count();
-    if count > 0 {
+    if count == 0 {
+        if is_store && is_adopting && is_current && request.missing.count() == 0 {
+            confirm_revocations(&member, &leader, StoreId(sender.node_id));
+        }
+    } else {
         // The sender repeats the certificates until the cluster has them. Proposing those that do
         // not fit would add a large entry to the log every second.
         let mut is_replicated = false;
-        let is_allowed = sender.role != Role::Store && member.check_not_rolled_back().is_ok();
+        let is_allowed = is_adopting || (!is_store && member.check_not_rolled_back().is_ok());
         let bytes = encoded_len(&new);
         if is_allowed && member.state().access.has_room_for_revocations(bytes) {
             let change = AccessChange::RevokeCertificates(new);
@@ -79,7 +97,18 @@ pub(crate) async fn sync_revocations(
         }
     }
 
+    // Other processes admit certificates once they have a response.
+    if !is_store && member.awaits_revocations() {
+        return Err(Error::Unavailable(AWAITS_REVOCATIONS.to_owned()));
+    }
     let rules = &member.state().access.rules;
     let is_news = request.version != Some(rules.version);
     Ok(is_news.then(|| (rules.version, rules.revoked.clone())))
+}
+
+/// Records that the cluster has all revoked certificates of `store`, during an adoption.
+fn confirm_revocations(member: &Member, leader: &LeaderState, store: StoreId) {
+    let state = member.state();
+    let ranges = state.map.iter();
+    leader.reports.lock().tls.confirm(store, ranges);
 }

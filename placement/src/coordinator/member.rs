@@ -185,6 +185,16 @@ impl Member {
             && self.group.leader() == Some(self.id)
     }
 
+    /// Returns true if this leader cannot tell which certificates are revoked, because an adoption
+    /// has lost that list and too few stores have sent their copies. Only meaningful with TLS.
+    pub(crate) fn awaits_revocations(&self) -> bool {
+        let has_lost_rules = self.state().awaits_access_rules();
+        has_lost_rules
+            && self
+                .leader_state()
+                .is_ok_and(|leader| !leader.reports.lock().tls.has_store_revocations)
+    }
+
     /// Returns true if routers must require credentials, or `None` if that is unknown after an
     /// adoption. Only an administrator can then decide on "off": the store list is lost, so every
     /// reporting store may have been down when authentication was turned on.

@@ -13,6 +13,7 @@ use holdfast_common::proto::placement::Error;
 use holdfast_common::rpc::StreamReply;
 
 use crate::cluster::view::ClusterView;
+use crate::coordinator::access::AWAITS_REVOCATIONS;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 
@@ -50,6 +51,11 @@ pub(crate) async fn stream_rules(
             && !member.state().awaits_access_rules()
         {
             return Some(error);
+        }
+
+        // A router admits certificates as soon as it has the rules.
+        if member.client.uses_tls() && member.awaits_revocations() {
+            return Some(Error::Unavailable(AWAITS_REVOCATIONS.to_owned()));
         }
 
         let item = member.with_view(leader, |view| {

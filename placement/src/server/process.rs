@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use holdfast_common::env::{blocking, clock, data_dir};
 use holdfast_common::placement_client::PlacementClient;
-use holdfast_common::placement_client::revocations::RevocationSync;
+use holdfast_common::placement_client::revocations::{RevocationSync, apply_copy};
 use holdfast_common::process::Process;
 use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::placement::{CatchUpRequest, Error as Rejection};
@@ -167,6 +167,12 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
     let versions = dir.versions().clone();
 
     let mut revocations = RevocationSync::open(tls.clone(), Some(&config.data_dir));
+    // The member's own copy is lost with its data, as in an adoption.
+    let store_dir = config.server.as_ref().and_then(|it| it.store_dir.as_ref());
+    if let (Some(tls), Some(store_dir)) = (&tls, store_dir) {
+        apply_copy(tls, store_dir);
+    }
+
     let ids = dir.phase().ids();
     let cluster = process.cluster.clone();
     if let Some(known) = ids.map(|(cluster, _)| cluster).or(config.store_cluster()) {

@@ -80,7 +80,7 @@ pub(crate) async fn serve(
         .route(
             "/debug/ranges",
             get(ranges).route_layer(middleware::from_fn_with_state(
-                tls.is_some(),
+                tls.clone(),
                 require_cluster_cert,
             )),
         )
@@ -112,15 +112,24 @@ async fn check_host_header(
 
 /// With TLS, restricts a route to cluster nodes and admins, because range boundaries are user keys.
 async fn require_cluster_cert(
-    State(tls_enabled): State<bool>,
     ConnectInfo(remote): ConnectInfo<RemotePeer>,
+    State(tls): State<Option<Tls>>,
     request: Request,
     next: Next,
 ) -> Response {
-    let authorized = remote
-        .identity
-        .is_some_and(|identity| identity.kind != IdentityKind::Client);
-    if !tls_enabled || authorized {
+    let mut is_allowed = true;
+    if let Some(tls) = tls {
+        let identity = remote.identity.as_ref();
+        is_allowed = identity.is_some_and(|identity| identity.kind != IdentityKind::Client);
+        if is_allowed && !tls.synced().is_cancelled() {
+            let detail = "this store has not received the revoked certificates yet";
+            let body = Json(json!({"detail": detail}));
+            return (StatusCode::SERVICE_UNAVAILABLE, body).into_response();
+        }
+        is_allowed &= !remote.trust.has_ended();
+    }
+
+    if is_allowed {
         return next.run(request).await;
     }
     let detail = json!({"detail": "a node or admin certificate is required: see `holdfast cert`"});

@@ -172,7 +172,7 @@ async fn run_store(
     let exit = tokio::select! {
         reason = store.fatal_error() => return Err(handle_fatal_error(&dir, &store, reason)),
         error = versions.refused() => Err(error.into()),
-        never = revocations.run(&placement) => match never {},
+        never = revocations.run_or_use_copy(&placement) => match never {},
         never = track_catch_up(&store.host, &placement, &http_state.process) => match never {},
         exit = placement::client::run(
             &store.host,

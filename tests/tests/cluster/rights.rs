@@ -234,7 +234,60 @@ async fn withdrawn_access_never_returns() -> Result<()> {
     admin
         .cli(&format!("backup restore {backup} --to-revision {revision}"))
         .await?;
-    check_withdrawn(on(2), &tokens).await.context("restore")
+    check_withdrawn(on(2), &tokens).await.context("restore")?;
+
+    // An adoption loses the tokens and users. Only the stores keep the revoked certificates.
+    let status = admin
+        .send("placement", "GET /v1/cluster", Value::Null)
+        .await?;
+    let status: Value = serde_json::from_str(&status.1)?;
+    let has_copy = |name| fs::metadata(cluster.data_dir(name).join("store/REVOKED"));
+    let have_copies = async || {
+        Ok(founders
+            .iter()
+            .all(|it| has_copy(it).is_ok_and(|file| file.len() > 16)))
+    };
+    let waiter = cluster.admin();
+    waiter
+        .wait_until("the list is saved", TIMEOUT, have_copies)
+        .await?;
+    cluster.kill_all()?;
+    for name in founders {
+        fs::remove_dir_all(cluster.data_dir(name).join("placement"))?;
+    }
+    cluster.spawn_with(
+        "server-1",
+        &["--adopt", status["id"].as_str().context("no ID")?],
+    )?;
+    cluster.spawn("server-2")?;
+    cluster.spawn("server-3")?;
+    let serves = async || -> Result<bool> {
+        for (role, path) in [
+            ("router", "/v1/kv/secret"),
+            ("placement", "/v1/tokens"),
+            ("store", "/debug/ranges"),
+        ] {
+            for server in 1..=3 {
+                let status = on(server).certificate("stolen").get(role, path).await?;
+                ensure!(
+                    status != 200,
+                    "adoption: {role}-{server} admits the certificate"
+                );
+            }
+        }
+        let read = on(3).certificate("admin").get("router", "/v1/kv/secret");
+        Ok(read.await? == 200)
+    };
+    let poll = async {
+        while !serves().await? {}
+        serves().await
+    };
+    tokio::time::timeout(TIMEOUT, poll).await??;
+    let listed = admin
+        .send("placement", "GET /v1/revocations", Value::Null)
+        .await?;
+    ensure!(listed.1.contains("serials"), "{listed:?}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

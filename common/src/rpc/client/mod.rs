@@ -153,6 +153,11 @@ impl Client {
         self.pool.shared.identity.role
     }
 
+    /// Returns true if the connections use TLS.
+    pub fn uses_tls(&self) -> bool {
+        self.pool.shared.config.tls.is_some()
+    }
+
     /// Returns the lease durations that peer stores reported in their handshakes.
     pub fn leases(&self) -> PeerLeases {
         self.pool.shared.leases.clone()

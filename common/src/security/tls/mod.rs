@@ -148,7 +148,7 @@ impl Tls {
         }
     }
 
-    /// Returns a token that is cancelled once a placement leader has sent its revocations.
+    /// Returns a token that is cancelled once the process has the cluster's revocations.
     pub fn synced(&self) -> CancellationToken {
         self.0.lock().synced.clone()
     }
