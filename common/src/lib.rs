@@ -7,7 +7,7 @@
 //! * [`sequencer_client`] requests revisions from the sequencer.
 //! * [`http`] has the listener, query parsing and error responses of the HTTP APIs.
 //! * [`rpc`] is the transport between processes.
-//! * [`security`] provides TLS, access control and cross-site request checks.
+//! * [`security`] provides TLS, access control, rate limits and cross-site request checks.
 //! * [`process`] holds the state that the roles of one process share.
 //! * [`proto`] defines the RPC messages.
 //! * [`telemetry`] sets up logging, and declares and exports Prometheus metrics.

@@ -7,12 +7,12 @@
 //! # Modules
 //! The modules form layers. Each imports only the layers below it.
 //! ```text
-//! server               startup, worker threads, HTTP/1 and HTTP/2 connections, shutdown
+//! server               startup, the choice of API for each request, shutdown
 //! api                  the HTTP API and the etcd API, with their budgets and timeouts
 //! data                 reads, writes, transactions, leases and watches
 //! cluster              routing, retries and readiness: the calls to the other roles
 //! problem              client-facing errors and their codes
-//! auth                 the cached access rules, per-principal quotas and usage by user
+//! auth                 the cached access rules and usage by user
 //! config, metrics      startup configuration and instrumentation
 //! ```
 //!

@@ -309,8 +309,8 @@ impl RouterMetrics {
     }
 
     /// Counts a client connection until the guard is dropped.
-    pub(crate) fn track_connection(&self) -> GaugeGuard<&Gauge> {
-        GaugeGuard::new(&self.connections)
+    pub(crate) fn track_connection(&self) -> GaugeGuard {
+        GaugeGuard::new(self.connections.clone())
     }
 
     /// Counts a watch until the guard is dropped.

@@ -6,6 +6,7 @@ pub mod clock;
 pub mod data_dir;
 pub mod resources;
 pub mod tcp;
+pub mod workers;
 
 /// Returns the limit of a bounded table: `normal`, except in the simulation runs that use `small`
 /// to make the table overflow.

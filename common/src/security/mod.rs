@@ -4,9 +4,11 @@
 pub mod acl;
 pub mod budget;
 pub mod conn_limiter;
+pub mod conn_quota;
 pub mod csrf;
 pub mod fair_share;
 pub mod login;
 pub mod password;
+pub mod quota;
 pub mod redact;
 pub mod tls;

@@ -18,6 +18,7 @@ use holdfast_common::security::acl::Principal;
 use holdfast_common::telemetry::scoped::GaugeGuard;
 use parking_lot::{Mutex, RwLock};
 
+use super::quota::ThrottleMeter;
 use crate::metrics::METRICS;
 
 /// Maximum number of users with their own series.
@@ -90,6 +91,12 @@ impl Meter {
         if let Some(counters) = &self.0 {
             counters.amounts[measure].fetch_add(amount, Ordering::Relaxed);
         }
+    }
+}
+
+impl ThrottleMeter for Meter {
+    fn add_throttled(&self, wait: Duration) {
+        Meter::add_throttled(self, wait);
     }
 }
 

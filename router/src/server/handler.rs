@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_common::env::clock::Instant;
+use holdfast_common::http::server::HttpService;
 use http::Response;
 use http::request::Parts;
 
@@ -15,31 +16,49 @@ use crate::api::transport::incoming_body::IncomingBody;
 use crate::api::transport::timeout_io::ConnState;
 use crate::cluster::diagnostics::timeline;
 use crate::cluster::dispatch::{origin, progress};
+use crate::metrics::RejectionReason;
 use crate::problem::Problem;
 
-/// Serves a request that arrived at `started`. Not an `async fn`, whose future would store the
-/// arguments twice; there is one such future per in-flight request.
-pub(super) fn serve<'a>(
-    service: &'a Arc<Service>,
-    head: Parts,
-    body: Option<IncomingBody>,
-    conn_state: &'a Arc<ConnState>,
-    started: Instant,
-) -> impl Future<Output = Response<Body>> + use<'a> {
-    let body_bytes = if body.is_some() { SMALL_BYTES } else { 0 };
-    let charge = conn_state.slot.begin_request(&head, body_bytes);
-    let response_guard = (conn_state.begin_request(), charge);
-    let mut ctx = RequestContext::new(service, head, body, conn_state, started);
-    let request = async move {
-        let timeline = ctx.recording.as_ref().map(|it| it.timeline.clone());
-        let result = timeline::scope(timeline, dispatch(&mut ctx, conn_state)).await;
-        ctx.drain_small_body().await;
-        // A short response counts as written immediately. With a long one, the request stays in
-        // flight until it is written.
-        ctx.finish(result, conn_state)
-            .map(|body| body.with_guard(response_guard))
-    };
-    progress::scope(started, origin::scope(Default::default(), request))
+impl HttpService for Service {
+    /// A gRPC client uses one connection for all its watches, lock waits and other calls.
+    const MAX_STREAMS: u32 = 2_048;
+
+    /// Not an `async fn`, whose future would store the arguments twice; there is one such future
+    /// per in-flight request.
+    fn serve<'a>(
+        service: &'a Arc<Self>,
+        head: Parts,
+        body: Option<IncomingBody>,
+        conn_state: &'a Arc<ConnState>,
+        started: Instant,
+    ) -> impl Future<Output = Response<Body>> + Send + 'a {
+        let body_bytes = if body.is_some() { SMALL_BYTES } else { 0 };
+        let charge = conn_state.slot.begin_request(&head, body_bytes);
+        let response_guard = (conn_state.begin_request(), charge);
+        let mut ctx = RequestContext::new(service, head, body, conn_state, started);
+        let request = async move {
+            let timeline = ctx.recording.as_ref().map(|it| it.timeline.clone());
+            let result = timeline::scope(timeline, dispatch(&mut ctx, conn_state)).await;
+            ctx.drain_small_body().await;
+            // A short response counts as written immediately. With a long one, the request stays in
+            // flight until it is written.
+            ctx.finish(result, conn_state)
+                .map(|body| body.with_guard(response_guard))
+        };
+        progress::scope(started, origin::scope(Default::default(), request))
+    }
+
+    fn is_open(&self) -> bool {
+        self.authorizer.allows_anonymous() && !self.requires_certificate
+    }
+
+    fn track_connection(&self) -> Option<Box<dyn Send>> {
+        Some(Box::new(self.metrics.track_connection()))
+    }
+
+    fn count_rejected_connection(&self) {
+        self.metrics.rejections[RejectionReason::Connections].increment(1);
+    }
 }
 
 async fn dispatch(

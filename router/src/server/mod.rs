@@ -2,9 +2,6 @@
 //! order.
 
 mod handler;
-mod http2;
-mod listener;
-pub(crate) mod workers;
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +12,9 @@ use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::env::tcp::TcpListener;
+use holdfast_common::env::workers::Workers;
 use holdfast_common::http::listener::Listener;
+use holdfast_common::http::server::{self, PortLimits};
 use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::placement_client::revocations::RevocationSync;
 use holdfast_common::process::Process;
@@ -30,7 +29,6 @@ use holdfast_common::types::version::{VersionCell, VersionError};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::workers::Workers;
 use crate::api::request::Service;
 use crate::auth::authorizer::Authorizer;
 use crate::cluster::diagnostics::Diagnostics;
@@ -252,7 +250,20 @@ impl Router {
             drop(until_shutdown);
             clock::now() + limits.shutdown_grace()
         };
-        let serving = listener::serve(self.listener, &self.workers, service, limits);
+        let port_limits = PortLimits {
+            max_connections: limits.max_connections,
+            idle_timeout: Duration::from_millis(limits.idle_timeout_ms),
+            header_timeout: Duration::from_millis(limits.header_timeout_ms),
+            shutdown_grace: limits.shutdown_grace(),
+        };
+        let service_for = |worker| service.for_worker(worker);
+        let serving = server::serve(
+            self.listener,
+            &self.workers,
+            service_for,
+            port_limits,
+            &service.shutdown,
+        );
         let registered = membership.run(&self.client, sender);
         let ((), (), grace_deadline) = tokio::join!(serving, registered, grace_deadline);
 

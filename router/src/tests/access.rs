@@ -13,6 +13,7 @@ use super::http_client::TestResponse;
 use super::mock_cluster::Fault;
 use super::*;
 use crate::api::transport::body::Body;
+use crate::api::transport::throttle::with_quota;
 use crate::auth::quota::{Quotas, RequestClass};
 
 const TOKENS: [(&str, Access, &[&str]); 7] = [
@@ -543,7 +544,7 @@ async fn stream_is_slowed_down_to_the_byte_limit() {
         .unwrap()
         .unwrap();
     let body = Body::stream(futures::stream::iter([Bytes::from(vec![0; 10_000])]));
-    let body = body.with_quota(quota, &Default::default());
+    let body = with_quota(body, quota, &Default::default());
     let sent = body.collect().await.unwrap().to_bytes();
     assert_eq!((sent.len(), started.elapsed().as_secs()), (10_000, 9));
 }

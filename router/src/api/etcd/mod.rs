@@ -23,7 +23,7 @@ mod wire;
 
 use std::any::Any;
 use std::mem;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -41,7 +41,7 @@ use self::call::{Call, CallState};
 use self::methods::{Handler, Kind, Method, Reply};
 use self::streams::{Frames, ResponseStream, Supervisor};
 use crate::api::request::{RequestBody, RequestContext};
-use crate::api::transport::body::{Body, JSON};
+use crate::api::transport::body::{Body, JSON, Trailers};
 use crate::api::transport::timeout_io::ConnState;
 use crate::api::transport::upload::ReceivedBody;
 use crate::auth::authorizer::AuthError;
@@ -103,23 +103,6 @@ impl Protocol {
             .headers_mut()
             .extend(status.metadata().clone().into_headers());
         response
-    }
-}
-
-/// Response extension with the status that follows the body. It is OK unless an error is set.
-#[derive(Clone, Default)]
-pub(crate) struct Trailers(Arc<OnceLock<Status>>);
-
-impl Trailers {
-    /// Returns the trailers to send once the body has ended.
-    pub(crate) fn to_headers(&self) -> HeaderMap {
-        let mut headers = HeaderMap::new();
-        match self.0.get() {
-            // The message is percent-encoded, so it is always a valid header value.
-            Some(status) => drop(status.add_header(&mut headers)),
-            None => drop(headers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"))),
-        }
-        headers
     }
 }
 

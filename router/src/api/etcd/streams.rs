@@ -11,7 +11,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
-use http::Response;
+use http::{HeaderMap, Response};
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
@@ -220,13 +220,16 @@ impl ResponseStream {
         let chunks = stream::try_unfold(self, |mut this| async move {
             Ok::<_, Status>(this.next_chunk().await?.map(|chunk| (chunk, this)))
         });
-        let error = trailers.0.clone();
+        let error = trailers.clone();
         let chunks = chunks.filter_map(move |result| {
             std::future::ready(match (result, protocol) {
                 (Ok(chunk), _) => Some(chunk),
                 (Err(status), Protocol::Json) => Some(gateway::error(&status, true)),
                 (Err(status), Protocol::Grpc) => {
-                    error.get_or_init(|| status);
+                    // The message is percent-encoded, so it is always a valid header value.
+                    let mut headers = HeaderMap::new();
+                    drop(status.add_header(&mut headers));
+                    error.set(headers);
                     None
                 }
             })

@@ -5,23 +5,22 @@
 //! never depends on a wait for a pool while it holds part of that pool or of a later one, so waits
 //! cannot deadlock.
 
-mod pace;
 mod response;
 
 use std::task::Poll;
 
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::env::resources;
+pub(crate) use holdfast_common::http::pace::{HeldResource, Pace};
 use holdfast_common::security::budget::{Budget, Reservation};
 use metrics::Counter;
 
-pub(crate) use self::pace::{HeldResource, Pace};
-pub(crate) use self::response::{ConnQueue, ResponseMemory};
+pub(crate) use self::response::ResponseMemory;
 use crate::problem::Problem;
 
 /// Bodies up to this many bytes are not charged to the memory budget. The connection limit bounds
 /// their total.
-pub(crate) const SMALL_BYTES: usize = 16 * 1024;
+pub(crate) const SMALL_BYTES: usize = holdfast_common::http::body::SMALL_BYTES;
 
 /// Bounds of the automatic budget, in bytes. The maximum admits etcd's largest response, 2 GiB.
 const MIN_DEFAULT_BYTES: u64 = 64 << 20;

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use holdfast_common::env::clock::Instant;
+use holdfast_common::http::pace::SharedResource;
 use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::principal::PrincipalId;
 use parking_lot::Mutex;
 
-use super::pace::SharedResource;
 use super::{HeldResource, MemoryPools, SMALL_BYTES};
 use crate::problem::Problem;
 
@@ -19,7 +19,7 @@ use crate::problem::Problem;
 const MIN_SMALL_RESPONSES: usize = 16;
 
 /// Lets one request of a connection at a time wait for memory, so that connections take turns.
-pub(crate) type ConnQueue = Arc<tokio::sync::Mutex<()>>;
+type ConnQueue = Arc<tokio::sync::Mutex<()>>;
 
 /// The charge for one request's response. It is released on drop.
 #[derive(Debug)]

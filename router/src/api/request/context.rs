@@ -20,6 +20,7 @@ use super::{Requester, Service};
 use crate::api::memory::ResponseMemory;
 use crate::api::transport::body::{Body, SMALL_BYTES};
 use crate::api::transport::incoming_body::IncomingBody;
+use crate::api::transport::throttle::with_quota;
 use crate::api::transport::timeout_io::ConnState;
 use crate::api::transport::upload::{BodyReadLimits, ReceivedBody, Upload};
 use crate::auth::authorizer::AuthError;
@@ -150,11 +151,10 @@ impl<'a> RequestContext<'a> {
         match admitted {
             Ok((principal, meter, quota_guard)) => {
                 self.requester.meter = meter;
-                if let Err(exceeded) = conn_state.owner.assign(principal.id()) {
+                if let Err(exceeded) = conn_state.assign(principal.id()) {
                     self.close_connection = true;
                     return Err(AuthError::from(exceeded).into());
                 }
-                conn_state.slot.assign(principal.id());
                 self.response_memory.assign(principal.id());
                 (self.requester.principal, self.quota_guard) = (principal, quota_guard);
                 origin::set(self.origin());
@@ -348,7 +348,7 @@ impl<'a> RequestContext<'a> {
             response = response.map(|body| body.with_guard(memory));
         }
         match self.quota_guard.take() {
-            Some(quota_guard) => response.map(|body| body.with_quota(quota_guard, &self.meter)),
+            Some(quota_guard) => response.map(|body| with_quota(body, quota_guard, &self.meter)),
             None => response,
         }
     }

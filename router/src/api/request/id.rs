@@ -5,16 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
+use holdfast_common::http::request_id;
+pub(crate) use holdfast_common::http::request_id::X_REQUEST_ID;
 use http::HeaderMap;
-use http::header::{HeaderName, HeaderValue};
+use http::header::HeaderValue;
 
 use crate::cluster::diagnostics::trace_context::TraceContext;
-
-/// Header that carries the request ID.
-pub(crate) const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-
-/// Maximum length in bytes of an ID accepted from a client.
-const MAX_BYTES: usize = 128;
 
 /// A request ID: 1 to 128 visible ASCII characters.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,9 +53,9 @@ impl RequestIdGenerator {
 
     /// Returns the ID for a request with these headers.
     pub(crate) fn id_for(&self, headers: &HeaderMap) -> RequestId {
-        match headers.get(X_REQUEST_ID) {
-            Some(value) if is_valid_id(value.as_bytes()) => RequestId(value.clone()),
-            _ => TraceContext::from_headers(headers)
+        match request_id::from_client(headers) {
+            Some(value) => RequestId(value.clone()),
+            None => TraceContext::from_headers(headers)
                 .and_then(from_traceparent)
                 .unwrap_or_else(|| self.generate()),
         }
@@ -82,11 +78,6 @@ fn from_traceparent(parent: TraceContext) -> Option<RequestId> {
     HeaderValue::try_from(id).ok().map(RequestId)
 }
 
-/// Returns true if the ID has 1 to 128 bytes and none that could break a log line.
-fn is_valid_id(value: &[u8]) -> bool {
-    (1..=MAX_BYTES).contains(&value.len()) && value.iter().all(u8::is_ascii_graphic)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -104,7 +95,10 @@ mod tests {
     #[test]
     fn valid_client_id_is_kept() {
         assert_eq!(id_for_header(b"abc-123/x:y").as_str(), "abc-123/x:y");
-        assert_eq!(id_for_header(&[b'a'; MAX_BYTES]).as_str().len(), MAX_BYTES);
+        assert_eq!(
+            id_for_header(&[b'a'; request_id::MAX_BYTES]).as_str().len(),
+            request_id::MAX_BYTES
+        );
     }
 
     #[test]
@@ -114,7 +108,7 @@ mod tests {
             b"a b",
             b"tab\there",
             b"\xff\xfe",
-            &[b'a'; MAX_BYTES + 1],
+            &[b'a'; request_id::MAX_BYTES + 1],
         ] {
             assert_ne!(id_for_header(invalid).0.as_bytes(), invalid);
         }
@@ -166,6 +160,7 @@ mod tests {
     fn generated_ids_are_unique() {
         let ids = RequestIdGenerator::new();
         assert_ne!(ids.generate(), ids.generate());
-        assert!(is_valid_id(ids.generate().as_str().as_bytes()));
+        let id = ids.generate();
+        assert_eq!(id_for_header(id.as_str().as_bytes()), id);
     }
 }

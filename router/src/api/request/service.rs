@@ -16,7 +16,6 @@ use super::page_size::ForegroundLoad;
 use crate::api::memory::MemoryPools;
 use crate::api::transport::upload::BodyReadLimits;
 use crate::auth::authorizer::Authorizer;
-use crate::auth::conn_quota::ConnQuota;
 use crate::cluster::dispatch::progress;
 use crate::cluster::membership::Membership;
 use crate::config::Limits;
@@ -51,7 +50,6 @@ pub(crate) struct Service {
     /// True if only probes and metrics work without a client certificate.
     pub requires_certificate: bool,
     pub login_ttl: Duration,
-    pub conn_quota: Arc<ConnQuota>,
     pub request_ids: Arc<RequestIdGenerator>,
     pub read_limits: BodyReadLimits,
     pub memory: Arc<MemoryPools>,
@@ -96,7 +94,6 @@ impl Service {
             authorizer: membership.authorizer.clone(),
             requires_certificate: false,
             login_ttl: Duration::from_secs(limits.login_ttl_seconds.max(1)),
-            conn_quota: ConnQuota::new(limits.max_connections, (limits.max_connections / 2).max(1)),
             request_ids: Arc::new(RequestIdGenerator::new()),
             read_limits: BodyReadLimits {
                 bytes: limits.max_value_bytes,

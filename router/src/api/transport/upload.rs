@@ -177,8 +177,12 @@ impl<'a> Upload<'a> {
             return Ok(());
         }
 
-        // No holder of upload memory waits for these two pools.
-        let _paused = body.pause([&pools.streams, &pools.watches].map(|it| it.share(principal)))?;
+        // No holder of upload memory waits for these two pools. Paused bodies leave half of each
+        // for its other users.
+        let _paused = body.pause(|bytes| {
+            memory::reserve_leaving(&pools.streams.share(principal), bytes, 2)
+                .or_else(|_| memory::reserve_leaving(&pools.watches.share(principal), bytes, 2))
+        })?;
         let reserve = pools.upload_reserve.share(principal);
         let can_fit = capacity <= uploads.limit();
         let whole_rest = memory::reserve_capped(&reserve, max_len.saturating_sub(reserved));

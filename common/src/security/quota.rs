@@ -1,4 +1,4 @@
-//! Per-principal rate limits on this router: requests per second, bytes per second and concurrent
+//! Per-principal rate limits on one port: requests per second, bytes per second and concurrent
 //! requests. Performs no I/O.
 //!
 //! Each rate is a token bucket with a burst of one second. Bytes and operations are known only
@@ -10,12 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::access::{AccessRules, RateLimits};
+use crate::env::clock;
+use crate::env::clock::Instant;
+use crate::proto::access::{AccessRules, RateLimits};
 use parking_lot::{Mutex, RwLock};
-
-use super::usage::Meter;
 
 /// Minimum size into which a limited stream is divided, in bytes.
 const MIN_CHUNK_BYTES: usize = 256;
@@ -23,16 +21,22 @@ const MIN_CHUNK_BYTES: usize = 256;
 /// A principal has exceeded one of its limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the user or credential exceeded its limit of {limit}")]
-pub(crate) struct QuotaExceeded {
+pub struct QuotaExceeded {
     /// Name of the limit.
     pub limit: &'static str,
     /// Time after which the client should retry.
     pub retry_after: Duration,
 }
 
+/// Records the time for which a limit delays a user.
+pub trait ThrottleMeter {
+    /// Records that the user is rejected or delayed for the next `wait`.
+    fn add_throttled(&self, wait: Duration);
+}
+
 /// The limits that apply to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RequestClass {
+pub enum RequestClass {
     /// Counts toward all limits.
     Normal,
     /// Waits for other requests, so it takes no concurrency slot. The waiters for a lock could
@@ -162,14 +166,14 @@ struct QuotaTable {
 
 /// The quota usage of all users.
 #[derive(Debug, Default)]
-pub(crate) struct Quotas(RwLock<QuotaTable>);
+pub struct Quotas(RwLock<QuotaTable>);
 
 impl Quotas {
     /// Charges a new request to `user` or its `credential`. Returns `None` for an unknown user.
     ///
     /// # Errors
     /// A limit is exceeded.
-    pub(crate) fn begin(
+    pub fn begin(
         &self,
         user: u64,
         credential: Option<u64>,
@@ -190,7 +194,7 @@ impl Quotas {
     }
 
     /// Applies the limits in `rules`, also to requests in flight. Calls must not overlap.
-    pub(crate) fn update(&self, rules: &AccessRules, now: Instant) {
+    pub fn update(&self, rules: &AccessRules, now: Instant) {
         let users = rules.users.values();
         let of_users = users
             .clone()
@@ -220,7 +224,7 @@ impl Quotas {
 
 /// An in-flight request of a user. Releases its concurrency slot, if any, on drop.
 #[derive(Debug)]
-pub(crate) struct QuotaGuard {
+pub struct QuotaGuard {
     usage: Arc<Mutex<QuotaUsage>>,
     class: RequestClass,
     has_slot: AtomicBool,
@@ -236,7 +240,7 @@ impl QuotaGuard {
     }
 
     /// Releases the concurrency slot, if any, for the rest of the request.
-    pub(crate) fn release_slot(&self) {
+    pub fn release_slot(&self) {
         if self.has_slot.swap(false, Ordering::Relaxed) {
             let mut usage = self.usage.lock();
             usage.in_flight = usage.in_flight.saturating_sub(1);
@@ -247,12 +251,12 @@ impl QuotaGuard {
     ///
     /// # Errors
     /// The request or byte rate is exceeded.
-    pub(crate) fn charge_request(&self) -> Result<(), QuotaExceeded> {
+    pub fn charge_request(&self) -> Result<(), QuotaExceeded> {
         self.usage.lock().charge(self.class, clock::now())
     }
 
     /// Counts each of the request's `operations` as a request. Admission has counted the first.
-    pub(crate) fn charge_operations(&self, operations: usize) {
+    pub fn charge_operations(&self, operations: usize) {
         // Refill first, or the time that the body took to arrive would cancel the debt.
         let mut usage = self.usage.lock();
         usage.requests.refill(clock::now());
@@ -260,7 +264,7 @@ impl QuotaGuard {
     }
 
     /// Returns the most bytes that a stream should send at once, to keep its pauses short.
-    pub(crate) fn max_chunk_bytes(&self) -> usize {
+    pub fn max_chunk_bytes(&self) -> usize {
         match self.usage.lock().limits.bytes_per_second {
             0 => usize::MAX,
             rate => (rate as usize / 4).max(MIN_CHUNK_BYTES),
@@ -268,7 +272,7 @@ impl QuotaGuard {
     }
 
     /// Waits until a stream may send more. It leaves half of the bucket for other requests.
-    pub(crate) async fn wait_for_bytes(&self, meter: &Meter) {
+    pub async fn wait_for_bytes(&self, meter: &impl ThrottleMeter) {
         loop {
             let Some(delay) = self.usage.lock().bytes.time_until_half_full(clock::now()) else {
                 return;
@@ -283,7 +287,11 @@ impl QuotaGuard {
     /// # Errors
     /// Other requests have used up the byte rate since this one was admitted. Without this check,
     /// any number of concurrent uploads would be written.
-    pub(crate) fn charge_body(&self, bytes: usize, meter: &Meter) -> Result<(), QuotaExceeded> {
+    pub fn charge_body(
+        &self,
+        bytes: usize,
+        meter: &impl ThrottleMeter,
+    ) -> Result<(), QuotaExceeded> {
         let mut usage = self.usage.lock();
         if self.class != RequestClass::KeepAlive {
             let checked = usage.check_bytes(clock::now());
@@ -294,7 +302,7 @@ impl QuotaGuard {
     }
 
     /// Charges bytes received or sent.
-    pub(crate) fn charge_bytes(&self, bytes: usize) {
+    pub fn charge_bytes(&self, bytes: usize) {
         let mut usage = self.usage.lock();
         usage.bytes.refill(clock::now());
         usage.bytes.level -= bytes as f64;
@@ -311,6 +319,7 @@ impl Drop for QuotaGuard {
 mod tests {
     use super::RequestClass::{KeepAlive, Normal, Waiting};
     use super::*;
+    use crate::proto::access::{Authenticator, Credential};
 
     fn usage_with(limits: RateLimits) -> QuotaUsage {
         QuotaUsage::new(limits, clock::now())
@@ -345,7 +354,18 @@ mod tests {
 
     /// Returns rules in which user 1 has these limits, and its token 1 allows one request at once.
     fn rules(limits: Option<RateLimits>) -> AccessRules {
-        let mut rules = crate::tests::access::rules(1);
+        let mut rules = AccessRules::default();
+        rules.users.entry("admin".into()).or_default().id = 1;
+        rules.users.entry("other".into()).or_default().id = 2;
+        rules.credentials.push(Credential {
+            id: 1,
+            name: "admin".into(),
+            user: "admin".into(),
+            authenticator: Authenticator::Token([0; 32]),
+            expires_ms: None,
+            created_ms: 0,
+            limits: RateLimits::default(),
+        });
         rules.credentials[0].limits.concurrent_requests = 1;
         rules.users.get_mut("admin").expect("user 1").limits = limits;
         rules

@@ -2,7 +2,7 @@
 //!
 //! A client connection and all its requests stay on one thread, and each worker has its own
 //! connections to the stores. With a shared multi-threaded runtime, a request would wake other
-//! threads several times, which costs about as much as all the router's other work for it.
+//! threads several times, which costs about as much as all of a router's other work for it.
 
 use std::io;
 use std::thread::{self, JoinHandle};
@@ -11,7 +11,7 @@ use tokio::runtime::{self, Handle};
 use tokio_util::sync::CancellationToken;
 
 /// The worker threads. Dropping this stops them and cancels their remaining tasks.
-pub(crate) struct Workers {
+pub struct Workers {
     runtimes: Vec<Handle>,
     threads: Vec<JoinHandle<()>>,
     shutdown: CancellationToken,
@@ -23,7 +23,7 @@ impl Workers {
     ///
     /// # Errors
     /// The OS is out of threads or file descriptors.
-    pub(crate) fn start(count: usize) -> io::Result<Self> {
+    pub fn start(count: usize) -> io::Result<Self> {
         let mut workers = Self {
             runtimes: vec![Handle::current()],
             threads: Vec::new(),
@@ -44,12 +44,12 @@ impl Workers {
     }
 
     /// Returns the workers' runtimes in index order.
-    pub(crate) fn runtimes(&self) -> impl Iterator<Item = Handle> {
+    pub fn runtimes(&self) -> impl Iterator<Item = Handle> {
         self.runtimes.iter().cloned()
     }
 
     /// Stops and joins the threads. This blocks, so call it only once the workers are idle.
-    pub(crate) fn shutdown_and_join(mut self) {
+    pub fn shutdown_and_join(mut self) {
         self.shutdown.cancel();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {

@@ -1,24 +1,24 @@
 //! The body of a response.
 
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, TryStreamExt};
-use http::Response;
+use futures::{Stream, StreamExt};
 use http::header::{CONTENT_TYPE, HeaderValue};
+use http::{HeaderMap, Response};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-pub(crate) use crate::api::memory::SMALL_BYTES;
-use crate::auth::quota::QuotaGuard;
-use crate::auth::usage::Meter;
+/// Bodies up to this many bytes are short: they are read and written without flow control.
+pub const SMALL_BYTES: usize = 16 * 1024;
 
 /// Content type of JSON bodies.
-pub(crate) const JSON: &str = "application/json";
+pub const JSON: &str = "application/json";
 
 /// A response body.
-pub(crate) enum Body {
+pub enum Body {
     /// No body.
     Empty,
     /// A complete body in memory, taken when it is sent.
@@ -31,11 +31,31 @@ pub(crate) enum Body {
 /// the client cannot mistake the partial body for a complete one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("response body aborted")]
-pub(crate) struct BodyAborted;
+pub struct BodyAborted;
+
+/// Response extension with the gRPC status that follows the body. It is OK unless another is set.
+#[derive(Clone, Default)]
+pub struct Trailers(Arc<OnceLock<HeaderMap>>);
+
+impl Trailers {
+    /// Sets the trailers. Only the first call has an effect.
+    pub fn set(&self, headers: HeaderMap) {
+        let _ = self.0.set(headers);
+    }
+
+    /// Returns the trailers to send once the body has ended.
+    pub fn to_headers(&self) -> HeaderMap {
+        self.0.get().cloned().unwrap_or_else(|| {
+            let mut headers = HeaderMap::new();
+            headers.insert("grpc-status", HeaderValue::from_static("0"));
+            headers
+        })
+    }
+}
 
 impl Body {
     /// Creates a complete body.
-    pub(crate) fn full(bytes: impl Into<Bytes>) -> Self {
+    pub fn full(bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
         if bytes.is_empty() {
             Self::Empty
@@ -46,7 +66,7 @@ impl Body {
 
     /// Keeps `guard` alive until the last byte of the body is written. A small body is written
     /// immediately and does not keep it.
-    pub(crate) fn with_guard(self, guard: impl Send + Sync + 'static) -> Self {
+    pub fn with_guard(self, guard: impl Send + Sync + 'static) -> Self {
         match self {
             Self::Full(Some(bytes)) if bytes.len() > SMALL_BYTES => {
                 Self::full(attach_guard(bytes, guard))
@@ -58,32 +78,20 @@ impl Body {
         }
     }
 
-    /// Charges the body to a quota as it is sent. A streamed response counts as an in-flight
-    /// request until the stream ends.
-    pub(crate) fn with_quota(self, quota_guard: QuotaGuard, meter: &Meter) -> Self {
-        match self {
-            Self::Stream(chunks) => Self::try_stream(throttle(chunks, quota_guard, meter.clone())),
-            complete => {
-                quota_guard.charge_bytes(complete.known_len().unwrap_or(0));
-                complete
-            }
-        }
-    }
-
     /// Creates a streamed body. The chunks must not be empty.
-    pub(crate) fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
+    pub fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
         Self::try_stream(chunks.map(Ok))
     }
 
     /// Creates a streamed body that can fail midway.
-    pub(crate) fn try_stream(
+    pub fn try_stream(
         chunks: impl Stream<Item = Result<Bytes, BodyAborted>> + Send + 'static,
     ) -> Self {
         Self::Stream(chunks.boxed())
     }
 
     /// Returns a 200 response with this body.
-    pub(crate) fn respond(self, content_type: &'static str) -> Response<Self> {
+    pub fn respond(self, content_type: &'static str) -> Response<Self> {
         let mut response = Response::new(self);
         let content_type = HeaderValue::from_static(content_type);
         response.headers_mut().insert(CONTENT_TYPE, content_type);
@@ -91,12 +99,12 @@ impl Body {
     }
 
     /// Returns true if the body is streamed or large, so that writing it may take a while.
-    pub(crate) fn is_long(&self) -> bool {
+    pub fn is_long(&self) -> bool {
         self.known_len().is_none_or(|len| len > SMALL_BYTES)
     }
 
     /// Returns the length, or `None` for a streamed body.
-    pub(crate) fn known_len(&self) -> Option<usize> {
+    pub fn known_len(&self) -> Option<usize> {
         match self {
             Self::Empty => Some(0),
             Self::Full(bytes) => Some(bytes.as_ref().map_or(0, Bytes::len)),
@@ -105,32 +113,8 @@ impl Body {
     }
 }
 
-/// Slows `chunks` down to the byte limit of their principal.
-fn throttle(
-    chunks: BoxStream<'static, Result<Bytes, BodyAborted>>,
-    quota: QuotaGuard,
-    meter: Meter,
-) -> impl Stream<Item = Result<Bytes, BodyAborted>> {
-    let state = (chunks, (quota, meter), None::<Bytes>);
-    futures::stream::try_unfold(state, |(mut chunks, user, mut rest)| async move {
-        let (quota, meter) = &user;
-        if rest.is_none() {
-            rest = chunks.try_next().await?;
-        }
-        let Some(mut chunk) = rest else {
-            return Ok(None);
-        };
-        let limit = quota.max_chunk_bytes();
-        let rest = (chunk.len() > limit).then(|| chunk.split_off(limit));
-
-        quota.wait_for_bytes(meter).await;
-        quota.charge_bytes(chunk.len());
-        Ok(Some((chunk, (chunks, user, rest))))
-    })
-}
-
 /// Wraps `bytes` so that `guard` is dropped together with them.
-pub(crate) fn attach_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+pub fn attach_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(GuardedBytes {
         bytes,
         _guard: guard,

@@ -13,25 +13,19 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use crate::env::clock;
+use crate::env::clock::Instant;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use h2::RecvStream;
 use h2::server::{Builder, SendResponse};
-use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
 use http::Request;
 
-use super::handler;
-use crate::api::request::Service;
-use crate::api::request::id::X_REQUEST_ID;
-use crate::api::transport::incoming_body::{ConnWindow, IncomingBody, STREAM_WINDOW_BYTES};
-use crate::api::transport::timeout_io::{ConnState, TimeoutSocket};
-use crate::api::transport::{ConnError, MAX_HEAD_BYTES};
-
-/// Maximum number of concurrent streams per connection. A gRPC client uses one connection for all
-/// its watches, lock waits and other calls.
-const MAX_STREAMS: u32 = 2_048;
+use super::incoming_body::{ConnWindow, IncomingBody, STREAM_WINDOW_BYTES};
+use super::request_id::X_REQUEST_ID;
+use super::server::{ConnError, HttpService, MAX_HEAD_BYTES};
+use super::timeout_io::{ConnState, TimeoutSocket};
 
 /// Maximum number of header lines, as in HTTP/1. One byte can encode a line that takes a hundred.
 const MAX_HEADER_LINES: usize = 100;
@@ -40,33 +34,31 @@ const MAX_HEADER_LINES: usize = 100;
 /// client can fill a stream's window with lease keep-alives of 15 bytes.
 const DATA_FRAME_BUDGET_BYTES: usize = 8 << 20;
 
-/// Maximum number of request futures per connection, including those that the client has reset.
-/// `h2` no longer counts reset streams, and their futures end only when next polled.
-const MAX_PENDING_REQUESTS: usize = 2 * MAX_STREAMS as usize;
-
 /// State shared by the requests of one connection.
-pub(crate) struct Http2Connection<'a> {
+pub(super) struct Http2Connection<'a, S> {
     /// Service that handles the requests.
-    pub service: &'a Arc<Service>,
+    pub service: &'a Arc<S>,
     /// Client identity and request counters.
     pub conn_state: &'a Arc<ConnState>,
     /// Maximum time to write one chunk of a long response.
     pub write_timeout: Duration,
 }
 
-impl Http2Connection<'_> {
+impl<S: HttpService> Http2Connection<'_, S> {
     /// Serves until the client disconnects or a graceful close has completed. No request outlives
     /// this call.
     ///
     /// # Errors
     /// The socket failed, or the client violated the protocol.
-    pub(crate) async fn serve(&self, socket: TimeoutSocket) -> Result<(), ConnError> {
+    pub(super) async fn serve(&self, socket: TimeoutSocket) -> Result<(), ConnError> {
+        // `h2` no longer counts reset streams, and their futures end only when next polled.
+        let max_pending_requests = 2 * S::MAX_STREAMS as usize;
         let window = ConnWindow::default();
         let mut window_bytes = window.bytes();
         let mut connection = Builder::new()
-            .max_concurrent_streams(MAX_STREAMS)
+            .max_concurrent_streams(S::MAX_STREAMS)
             // A gRPC client cancels many calls at once when their common deadline expires.
-            .max_pending_accept_reset_streams(MAX_STREAMS as usize)
+            .max_pending_accept_reset_streams(S::MAX_STREAMS as usize)
             .data_frame_budget(DATA_FRAME_BUDGET_BYTES)
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(window_bytes)
@@ -86,7 +78,7 @@ impl Http2Connection<'_> {
             let mut received_at = None;
             date::refresh();
             // `poll_accept` also drives socket reads and writes the responses of the previous poll.
-            while requests.len() < MAX_PENDING_REQUESTS {
+            while requests.len() < max_pending_requests {
                 match connection.poll_accept(context)? {
                     Poll::Ready(Some((request, _)))
                         if request.headers().len() > MAX_HEADER_LINES =>
@@ -111,7 +103,7 @@ impl Http2Connection<'_> {
             }
 
             // At the limit, `poll_accept` has not returned `Pending`, so it may not wake this task.
-            if requests.len() == MAX_PENDING_REQUESTS {
+            if requests.len() == max_pending_requests {
                 context.waker().wake_by_ref();
             }
 
@@ -137,7 +129,7 @@ impl Http2Connection<'_> {
     ) -> impl Future<Output = ()> {
         let (head, body) = request.into_parts();
         let body = IncomingBody::from_http2(body, &head.headers, window);
-        let serving = handler::serve(self.service, head, body, self.conn_state, received_at);
+        let serving = S::serve(self.service, head, body, self.conn_state, received_at);
         let mut serving = Box::pin(serving);
         async move {
             let mut response = tokio::select! {

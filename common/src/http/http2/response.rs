@@ -10,21 +10,19 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::time::Duration;
 
+use crate::env::clock;
 use bytes::Bytes;
 use futures::StreamExt;
 use h2::server::SendResponse;
 use h2::{Reason, SendStream};
-use holdfast_common::env::clock;
 use http::Response;
 use http::header::{CONTENT_LENGTH, DATE};
 use http_body_util::BodyExt;
 use tokio::sync::oneshot;
 
 use super::date;
-use crate::api::etcd::Trailers;
-use crate::api::memory::Pace;
-use crate::api::transport::body;
-use crate::api::transport::body::{Body, BodyAborted};
+use crate::http::body::{self, Body, BodyAborted, Trailers};
+use crate::http::pace::Pace;
 
 /// Bytes of a long response handed to the connection at a time. The next chunk follows once this
 /// one is on its way to the socket, whose buffer keeps the link busy in the meantime.

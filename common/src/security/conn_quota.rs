@@ -6,22 +6,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::security::budget::{Budget, Reservation};
-use holdfast_common::types::principal::PrincipalId;
+use crate::security::budget::{Budget, Reservation};
+use crate::types::principal::PrincipalId;
 use parking_lot::Mutex;
 
 use super::quota::QuotaExceeded;
 
-/// The connections of a router, by principal.
+/// The connections of a port, by principal.
 #[derive(Debug)]
-pub(crate) struct ConnQuota {
+pub struct ConnQuota {
     max_per_principal: usize,
     authenticated: Budget,
 }
 
 impl ConnQuota {
     /// Creates a quota of `max` connections, with at most `max_per_principal` for each principal.
-    pub(crate) fn new(max: usize, max_per_principal: usize) -> Arc<Self> {
+    pub fn new(max: usize, max_per_principal: usize) -> Arc<Self> {
         Arc::new(Self {
             max_per_principal,
             authenticated: Budget::new(max),
@@ -29,7 +29,7 @@ impl ConnQuota {
     }
 
     /// Registers a new connection.
-    pub(crate) fn register(self: &Arc<Self>) -> ConnOwner {
+    pub fn register(self: &Arc<Self>) -> ConnOwner {
         ConnOwner {
             quota: self.clone(),
             charged: Mutex::default(),
@@ -39,7 +39,7 @@ impl ConnQuota {
 
 /// The principal to which a connection is charged, if any.
 #[derive(Debug)]
-pub(crate) struct ConnOwner {
+pub struct ConnOwner {
     quota: Arc<ConnQuota>,
     charged: Mutex<Option<(PrincipalId, Reservation)>>,
 }
@@ -49,7 +49,7 @@ impl ConnOwner {
     ///
     /// # Errors
     /// The principal is at its limit. The connection stays charged to its previous owner.
-    pub(crate) fn assign(&self, principal: PrincipalId) -> Result<(), QuotaExceeded> {
+    pub fn assign(&self, principal: PrincipalId) -> Result<(), QuotaExceeded> {
         if principal == PrincipalId::Anonymous {
             return Ok(());
         }

@@ -6,18 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, ready};
 
+use crate::security::budget::Reservation;
 use bytes::Bytes;
 use h2::RecvStream;
-use holdfast_common::security::budget::{Budget, Reservation};
 use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
 use hyper::body::{Body, Incoming};
 
-use crate::api::memory;
-use crate::problem::Problem;
-
 /// HTTP/2 flow-control windows in bytes for request bodies: per stream and per connection.
-pub(crate) const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
+pub const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
 
 /// Number of paused bodies that leave enough of a connection's window for its other streams.
@@ -26,13 +23,13 @@ const FREE_PAUSES: u32 = 3;
 /// The receive window of an HTTP/2 connection. It grows by the unread data of the bodies that wait
 /// for memory. They would otherwise block all streams, including those that they are waiting for.
 #[derive(Clone, Default)]
-pub(crate) struct ConnWindow {
+pub struct ConnWindow {
     paused: Arc<AtomicU32>,
 }
 
 impl ConnWindow {
     /// Returns the size in bytes that the window must have now.
-    pub(crate) fn bytes(&self) -> u32 {
+    pub fn bytes(&self) -> u32 {
         let extra = self
             .paused
             .load(Ordering::Relaxed)
@@ -42,7 +39,7 @@ impl ConnWindow {
 }
 
 /// Extends a [`ConnWindow`] until dropped.
-pub(super) struct PausedBody {
+pub struct PausedBody {
     window: ConnWindow,
     _memory: Option<Reservation>,
 }
@@ -54,10 +51,10 @@ impl Drop for PausedBody {
 }
 
 /// The next chunk of a body, `None` at its end, or the error that interrupted it.
-pub(crate) type ChunkResult = Result<Option<Bytes>, Box<dyn Error + Send + Sync>>;
+pub type ChunkResult = Result<Option<Bytes>, Box<dyn Error + Send + Sync>>;
 
 /// A request body that is still arriving.
-pub(crate) struct IncomingBody {
+pub struct IncomingBody {
     /// Length in bytes according to the request headers.
     pub declared_len: Option<u64>,
     /// True if the body must be one gRPC message, whose prefix declares its length.
@@ -72,7 +69,7 @@ enum BodySource {
 
 impl IncomingBody {
     /// Wraps the body of an HTTP/1 request. Returns `None` if it is empty.
-    pub(crate) fn from_http1(body: Incoming) -> Option<Self> {
+    pub fn from_http1(body: Incoming) -> Option<Self> {
         (!body.is_end_stream()).then(|| Self {
             declared_len: body.size_hint().exact(),
             is_grpc_message: false,
@@ -82,7 +79,7 @@ impl IncomingBody {
 
     /// Wraps the body of an HTTP/2 request. Returns `None` if it is empty. `h2` has already
     /// rejected a non-numeric `Content-Length` and enforces a numeric one.
-    pub(crate) fn from_http2(
+    pub fn from_http2(
         stream: RecvStream,
         headers: &HeaderMap,
         window: &ConnWindow,
@@ -96,25 +93,27 @@ impl IncomingBody {
     }
 
     /// Returns true if the body is known to be fully consumed.
-    pub(crate) fn is_end_stream(&self) -> bool {
+    pub fn is_end_stream(&self) -> bool {
         match &self.source {
             BodySource::Http1(body) => body.is_end_stream(),
             BodySource::Http2(stream, _) => stream.is_end_stream(),
         }
     }
 
-    /// Prepares to leave the body unread, and charges data that may still arrive to a pool.
+    /// Prepares to leave the body unread. May call `reserve` for the bytes that can still arrive.
     ///
     /// # Errors
-    /// Too many bodies are paused. They leave half of each pool for its other users.
-    pub(super) fn pause(&self, pools: [Budget; 2]) -> Result<Option<PausedBody>, Problem> {
+    /// `reserve` failed.
+    pub fn pause<E>(
+        &self,
+        reserve: impl FnOnce(usize) -> Result<Reservation, E>,
+    ) -> Result<Option<PausedBody>, E> {
         let BodySource::Http2(_, window) = &self.source else {
             return Ok(None);
         };
-        let reserve = |pool| memory::reserve_leaving(pool, STREAM_WINDOW_BYTES as usize, 2);
         let _memory = match window.paused.load(Ordering::Relaxed) {
             ..FREE_PAUSES => None,
-            _ => Some(reserve(&pools[0]).or_else(|_| reserve(&pools[1]))?),
+            _ => Some(reserve(STREAM_WINDOW_BYTES as usize)?),
         };
         window.paused.fetch_add(1, Ordering::Relaxed);
         let window = window.clone();
@@ -122,7 +121,7 @@ impl IncomingBody {
     }
 
     /// Polls for the next chunk. Trailers only mark the end of the body.
-    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<ChunkResult> {
+    pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<ChunkResult> {
         let data = match &mut self.source {
             BodySource::Http1(body) => {
                 let frame = ready!(Pin::new(body).poll_frame(context)).transpose()?;

@@ -1,17 +1,14 @@
-//! HTTP listener: accepts connections up to a limit until shutdown. Each connection runs as one
-//! task on the worker with the fewest connections. Clients use HTTP/1.1, or HTTP/2 from the first
-//! byte (prior knowledge).
+//! The server of an HTTP port: accepts connections up to a limit until shutdown. Each connection
+//! runs as one task on the worker with the fewest connections. Clients use HTTP/1.1, or HTTP/2 from
+//! the first byte (prior knowledge).
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use holdfast_common::env::clock;
-use holdfast_common::http::listener::{IncomingConn, Listener};
-use holdfast_common::security::tls::socket::set_tcp_options;
-use holdfast_common::types::principal::PrincipalId;
-use http::Request;
+use http::request::Parts;
+use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -20,15 +17,24 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::workers::Workers;
-use super::{handler, http2};
-use crate::api::memory::HeldResource;
-use crate::api::request::Service;
-use crate::api::transport::incoming_body::IncomingBody;
-use crate::api::transport::timeout_io::{ConnState, ConnTimeouts, TimeoutSocket};
-use crate::api::transport::{ConnError, MAX_HEAD_BYTES};
-use crate::config::Limits;
-use crate::metrics::RejectionReason;
+use super::body::Body;
+use super::http2;
+use super::incoming_body::IncomingBody;
+use super::listener::{IncomingConn, Listener};
+use super::pace::HeldResource;
+use super::timeout_io::{ConnState, ConnTimeouts, TimeoutSocket};
+use crate::env::clock::{self, Instant};
+use crate::env::workers::Workers;
+use crate::security::conn_quota::{ConnOwner, ConnQuota};
+use crate::security::tls::socket::set_tcp_options;
+use crate::types::principal::PrincipalId;
+
+/// Maximum size in bytes of a request line plus headers; larger ones get a 431. A percent-encoded
+/// key can take 3 x 4 KiB, a scan's bounds twice that, and its cursor as much again.
+pub const MAX_HEAD_BYTES: usize = 64 * 1024;
+
+/// Reason why a connection ended early. Used only for logging.
+pub(super) type ConnError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Maximum bytes that an HTTP/1 connection buffers in each direction.
 const MAX_BUFFER_BYTES: usize = 128 * 1024;
@@ -40,27 +46,76 @@ const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnec
 /// Maximum time spent reading and discarding data from a rejected client.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Serves clients until the router shuts down, then drains the in-flight requests and returns.
-pub(crate) async fn serve(
+/// Handles the requests of a port on one worker.
+pub trait HttpService: Send + Sync + 'static {
+    /// Maximum number of concurrent HTTP/2 streams per connection.
+    const MAX_STREAMS: u32;
+
+    /// Serves a request that arrived at `started`. The body is still unread, so that the service
+    /// can authenticate the client first.
+    fn serve<'a>(
+        service: &'a Arc<Self>,
+        head: Parts,
+        body: Option<IncomingBody>,
+        conn_state: &'a Arc<ConnState>,
+        started: Instant,
+    ) -> impl Future<Output = Response<Body>> + Send + 'a;
+
+    /// Returns true if new connections count as authenticated, because none needs a credential.
+    fn is_open(&self) -> bool {
+        false
+    }
+
+    /// Returns a guard that counts a connection until it is dropped.
+    fn track_connection(&self) -> Option<Box<dyn Send>> {
+        None
+    }
+
+    /// Counts a connection that was rejected at the limit.
+    fn count_rejected_connection(&self) {}
+}
+
+/// The limits of a port.
+#[derive(Clone, Copy, Debug)]
+pub struct PortLimits {
+    /// Maximum number of connections. One principal can have half of them.
+    pub max_connections: usize,
+    /// See [`ConnTimeouts::idle`].
+    pub idle_timeout: Duration,
+    /// See [`ConnTimeouts::headers`].
+    pub header_timeout: Duration,
+    /// Time for which in-flight requests can continue after the shutdown has begun.
+    pub shutdown_grace: Duration,
+}
+
+/// Serves clients until `shutdown` is cancelled, then drains the in-flight requests and returns.
+/// `service_for` returns the service of the worker with the given index.
+pub async fn serve<S: HttpService>(
     listener: Listener,
     workers: &Workers,
-    service: &Service,
-    limits: &Limits,
+    service_for: impl Fn(usize) -> S,
+    limits: PortLimits,
+    shutdown: &CancellationToken,
 ) {
-    let shutdown = &service.shutdown;
     let abort = CancellationToken::new();
-    let worker = |(index, runtime)| HttpWorker {
-        runtime,
-        connections: TaskTracker::new(),
-        service: Arc::new(service.for_worker(index)),
-        timeouts: ConnTimeouts {
-            idle: Duration::from_millis(limits.idle_timeout_ms),
-            headers: Duration::from_millis(limits.header_timeout_ms),
-            linger: LINGER,
-        },
-        abort: abort.clone(),
-    };
-    let workers = Vec::from_iter(workers.runtimes().enumerate().map(worker));
+    let conn_quota = ConnQuota::new(limits.max_connections, (limits.max_connections / 2).max(1));
+    let mut http_workers = Vec::new();
+    for (index, runtime) in workers.runtimes().enumerate() {
+        http_workers.push(HttpWorker {
+            runtime,
+            connections: TaskTracker::new(),
+            service: Arc::new(service_for(index)),
+            conn_quota: conn_quota.clone(),
+            timeouts: ConnTimeouts {
+                idle: limits.idle_timeout,
+                headers: limits.header_timeout,
+                linger: LINGER,
+            },
+            shutdown: shutdown.clone(),
+            abort: abort.clone(),
+        });
+    }
+    let workers = http_workers;
 
     loop {
         let incoming = tokio::select! {
@@ -71,50 +126,61 @@ pub(crate) async fn serve(
         dispatch_connection(incoming, &workers, limits.max_connections);
     }
 
-    // Close the port first, so that new clients fail at once and can try another router.
+    // Close the port first, so that new clients fail at once and can try another server.
     drop(listener);
-    let drained = async || {
-        for worker in &workers {
-            worker.connections.close();
-            worker.connections.wait().await;
-        }
-    };
-    let grace = limits.shutdown_grace();
-    if clock::timeout(grace, drained()).await.is_err() {
+    if clock::timeout(limits.shutdown_grace, drain(&workers))
+        .await
+        .is_err()
+    {
         tracing::warn!(
             connections = open_connections(&workers),
             "shutdown grace period expired: closing the remaining connections"
         );
         abort.cancel();
-        drained().await;
+        drain(&workers).await;
+    }
+}
+
+/// Waits until all connections have ended.
+async fn drain<S>(workers: &[HttpWorker<S>]) {
+    for worker in workers {
+        worker.connections.close();
+        worker.connections.wait().await;
     }
 }
 
 /// A runtime and the connections it serves.
-struct HttpWorker {
+struct HttpWorker<S> {
     runtime: Handle,
     connections: TaskTracker,
-    service: Arc<Service>,
+    service: Arc<S>,
+    conn_quota: Arc<ConnQuota>,
     timeouts: ConnTimeouts,
+    /// Closes connections gracefully.
+    shutdown: CancellationToken,
     /// Closes connections immediately.
     abort: CancellationToken,
 }
 
 /// Returns the number of open connections across all workers.
-fn open_connections(workers: &[HttpWorker]) -> usize {
+fn open_connections<S>(workers: &[HttpWorker<S>]) -> usize {
     workers.iter().map(|worker| worker.connections.len()).sum()
 }
 
 /// Assigns a connection to the least loaded worker, or rejects it if `max_connections` are already
 /// open. If credentials are required, it first tries to evict a connection that has presented none.
-fn dispatch_connection(incoming: IncomingConn, workers: &[HttpWorker], max_connections: usize) {
+fn dispatch_connection<S: HttpService>(
+    incoming: IncomingConn,
+    workers: &[HttpWorker<S>],
+    max_connections: usize,
+) {
     let Some(worker) = workers.iter().min_by_key(|worker| worker.connections.len()) else {
         return;
     };
     let service = worker.service.clone();
-    let is_open = service.authorizer.allows_anonymous() && !service.requires_certificate;
+    let is_open = service.is_open();
     if open_connections(workers) >= max_connections && (is_open || !incoming.slot.evict_others()) {
-        service.metrics.rejections[RejectionReason::Connections].increment(1);
+        service.count_rejected_connection();
         return incoming.reject(TOO_MANY_CONNECTIONS);
     }
     if is_open {
@@ -125,14 +191,21 @@ fn dispatch_connection(incoming: IncomingConn, workers: &[HttpWorker], max_conne
     // child tokens avoid contention between workers.
     let abort = worker.abort.child_token();
     let evicted = incoming.slot.evicted().clone();
-    let serving = serve_connection(incoming, service, worker.timeouts);
+    let shutdown = worker.shutdown.child_token();
+    let owner = worker.conn_quota.register();
+    let serving = serve_connection(incoming, service, owner, worker.timeouts, shutdown);
     let serving = abort.run_until_cancelled_owned(evicted.run_until_cancelled_owned(serving));
     worker.connections.spawn_on(serving, &worker.runtime);
 }
 
-async fn serve_connection(incoming: IncomingConn, service: Arc<Service>, timeouts: ConnTimeouts) {
-    let _connection_gauge = service.metrics.track_connection();
-    let shutdown = service.shutdown.child_token();
+async fn serve_connection<S: HttpService>(
+    incoming: IncomingConn,
+    service: Arc<S>,
+    owner: ConnOwner,
+    timeouts: ConnTimeouts,
+    shutdown: CancellationToken,
+) {
+    let _connection_gauge = service.track_connection();
     let incoming = match incoming.adopt() {
         Ok(incoming) => incoming,
         Err(error) => return tracing::warn!(%error, "cannot move connection to its worker"),
@@ -144,11 +217,7 @@ async fn serve_connection(incoming: IncomingConn, service: Arc<Service>, timeout
         return tracing::debug!(%error, "client disconnected before it was served");
     }
 
-    let conn_state = ConnState::new(
-        &accepted,
-        service.conn_quota.register(),
-        shutdown.child_token(),
-    );
+    let conn_state = ConnState::new(&accepted, owner, shutdown.child_token());
     let conn_state = Arc::new(conn_state);
     let mut socket = TimeoutSocket::new(accepted.socket, conn_state.clone(), timeouts);
     // A client that has sent nothing awaits no response, so shutdown does not wait for it.
@@ -176,16 +245,16 @@ async fn serve_connection(incoming: IncomingConn, service: Arc<Service>, timeout
     }
 }
 
-async fn serve_http1(
+async fn serve_http1<S: HttpService>(
     socket: TimeoutSocket,
     conn_state: &Arc<ConnState>,
-    service: &Arc<Service>,
+    service: &Arc<S>,
     shutdown: &CancellationToken,
 ) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| {
         let (head, body) = request.into_parts();
         let body = IncomingBody::from_http1(body);
-        let serving = handler::serve(service, head, body, conn_state, clock::now());
+        let serving = S::serve(service, head, body, conn_state, clock::now());
         serving.map(|mut response| {
             if let Some(held) = response.extensions_mut().remove::<HeldResource>() {
                 response = response.map(|body| body.with_guard(conn_state.enforce_pace(held)));

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::time::{Duration, UNIX_EPOCH};
 
-use holdfast_common::env::clock;
+use crate::env::clock;
 use http::HeaderValue;
 
 /// Last second of the year 9999. The format cannot represent later times, so the clock is clamped.

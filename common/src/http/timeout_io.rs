@@ -15,24 +15,26 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use crate::env::clock;
+use crate::env::clock::Instant;
+use crate::http::listener::AcceptedConn;
+use crate::security::conn_limiter::ConnSlot;
+use crate::security::tls::socket::Socket;
+use crate::security::tls::{CertIdentity, PeerTrust};
 use bytes::Bytes;
-use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
-use holdfast_common::http::listener::AcceptedConn;
-use holdfast_common::security::conn_limiter::ConnSlot;
-use holdfast_common::security::tls::socket::Socket;
-use holdfast_common::security::tls::{CertIdentity, PeerTrust};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::memory::{ConnQueue, HeldResource, Pace};
-use crate::auth::conn_quota::ConnOwner;
+use super::pace::{HeldResource, Pace};
+use crate::security::conn_quota::ConnOwner;
+use crate::security::quota::QuotaExceeded;
+use crate::types::principal::PrincipalId;
 
 /// Timeouts of a client connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ConnTimeouts {
+pub struct ConnTimeouts {
     /// Maximum time without a byte in either direction. Longer than the maximum request deadline.
     pub idle: Duration,
     /// Maximum time from the first byte of a request to the end of its headers. A violation is
@@ -53,13 +55,16 @@ const LINGER_BYTES: usize = 64 << 20;
 
 /// State shared between a connection's socket and its requests.
 #[derive(Debug)]
-pub(crate) struct ConnState {
+pub struct ConnState {
     /// The client's address.
     pub addr: SocketAddr,
     /// Identity from the client certificate, if one was presented.
     pub identity: Option<CertIdentity>,
+    /// The status of that certificate.
     pub trust: PeerTrust,
+    /// The entry in the limiter for unauthenticated connections.
     pub slot: Arc<ConnSlot>,
+    /// The principal to which the connection is charged.
     pub owner: ConnOwner,
     /// Number of requests whose headers have arrived.
     started: AtomicU64,
@@ -73,7 +78,8 @@ pub(crate) struct ConnState {
     /// Cancelled to close the connection gracefully. Each connection has its own token, because
     /// waiting on a token takes its lock, which workers should not share.
     close_token: CancellationToken,
-    pub memory_queue: ConnQueue,
+    /// Lets one request at a time wait for memory, so that connections take turns.
+    pub memory_queue: Arc<tokio::sync::Mutex<()>>,
     /// HTTP/1 only: the pace of the response that is being written.
     pace: Mutex<Weak<Mutex<Pace>>>,
 }
@@ -81,11 +87,7 @@ pub(crate) struct ConnState {
 impl ConnState {
     /// Creates the state of a new connection, which closes gracefully once `close_token` is
     /// cancelled.
-    pub(crate) fn new(
-        conn: &AcceptedConn,
-        owner: ConnOwner,
-        close_token: CancellationToken,
-    ) -> Self {
+    pub fn new(conn: &AcceptedConn, owner: ConnOwner, close_token: CancellationToken) -> Self {
         Self {
             addr: conn.addr,
             identity: conn.identity.clone(),
@@ -97,52 +99,63 @@ impl ConnState {
             exemptions: AtomicU64::new(0),
             has_unread_body: AtomicBool::new(false),
             close_token,
-            memory_queue: ConnQueue::default(),
+            memory_queue: Arc::default(),
             pace: Mutex::default(),
         }
     }
 
+    /// Charges the connection to a principal that was admitted on it, instead of to the limits for
+    /// unauthenticated connections.
+    ///
+    /// # Errors
+    /// The principal has too many connections.
+    pub fn assign(&self, principal: PrincipalId) -> Result<(), QuotaExceeded> {
+        self.owner.assign(principal)?;
+        self.slot.assign(principal);
+        Ok(())
+    }
+
     /// Records that the headers of a request have arrived.
-    pub(crate) fn begin_request(self: &Arc<Self>) -> ResponseGuard {
+    pub fn begin_request(self: &Arc<Self>) -> ResponseGuard {
         self.started.fetch_add(1, Ordering::Relaxed);
         ResponseGuard(self.clone())
     }
 
     /// Keeps the connection open without traffic, for a call whose protocol has no keepalive
     /// message. TCP keepalive still detects a lost client, and blocked writes still time out.
-    pub(crate) fn exempt_from_idle_timeout(self: &Arc<Self>) -> IdleExemption {
+    pub fn exempt_from_idle_timeout(self: &Arc<Self>) -> IdleExemption {
         self.exemptions.fetch_add(1, Ordering::Relaxed);
         IdleExemption(self.clone())
     }
 
     /// Until the result is dropped, closes the connection if its client reads too slowly to keep
     /// `held`. HTTP/1 has no other way to abort a response.
-    pub(crate) fn enforce_pace(&self, held: HeldResource) -> Arc<Mutex<Pace>> {
+    pub fn enforce_pace(&self, held: HeldResource) -> Arc<Mutex<Pace>> {
         let pace = Arc::new(Mutex::new(Pace::new(Some(held))));
         *self.pace.lock() = Arc::downgrade(&pace);
         pace
     }
 
     /// Records that a response is sent although its request was not read completely.
-    pub(crate) fn mark_unread_body(&self) {
+    pub fn mark_unread_body(&self) {
         self.has_unread_body.store(true, Ordering::Relaxed);
     }
 
     /// Closes the connection once its in-flight requests have completed. In HTTP/1, the response's
     /// `Connection: close` header does this.
-    pub(crate) fn request_close(&self) {
+    pub fn request_close(&self) {
         self.close_token.cancel();
     }
 
     /// Resolves when the connection should close.
-    pub(crate) async fn close_requested(&self) {
+    pub async fn close_requested(&self) {
         self.close_token.cancelled().await;
     }
 }
 
 /// Held while a request is served and its response written. Dropping it marks the request as
 /// completed or cancelled.
-pub(crate) struct ResponseGuard(Arc<ConnState>);
+pub struct ResponseGuard(Arc<ConnState>);
 
 impl Drop for ResponseGuard {
     fn drop(&mut self) {
@@ -151,7 +164,7 @@ impl Drop for ResponseGuard {
 }
 
 /// Suspends a connection's idle timeout until dropped.
-pub(crate) struct IdleExemption(Arc<ConnState>);
+pub struct IdleExemption(Arc<ConnState>);
 
 impl Drop for IdleExemption {
     fn drop(&mut self) {
@@ -160,7 +173,7 @@ impl Drop for IdleExemption {
 }
 
 /// A client socket that enforces [`ConnTimeouts`] and lingers on close.
-pub(crate) struct TimeoutSocket {
+pub struct TimeoutSocket {
     socket: Socket,
     conn_state: Arc<ConnState>,
     timeouts: ConnTimeouts,
@@ -185,7 +198,7 @@ struct LingerState {
 
 impl TimeoutSocket {
     /// Wraps a newly accepted socket.
-    pub(crate) fn new(socket: Socket, conn_state: Arc<ConnState>, timeouts: ConnTimeouts) -> Self {
+    pub fn new(socket: Socket, conn_state: Arc<ConnState>, timeouts: ConnTimeouts) -> Self {
         let now = clock::now();
         Self {
             socket,
@@ -207,7 +220,7 @@ impl TimeoutSocket {
     ///
     /// # Errors
     /// The client sent nothing in time, or the socket failed.
-    pub(crate) async fn detect_http2(&mut self) -> io::Result<bool> {
+    pub async fn detect_http2(&mut self) -> io::Result<bool> {
         let mut prefix = [0; PREFACE_START.len()];
         let mut len = 0;
         while len < prefix.len() && prefix[..len] == PREFACE_START[..len] {

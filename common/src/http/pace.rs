@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::security::budget::Budget;
+use crate::env::clock::{self, Instant};
+use crate::security::budget::Budget;
 use tokio::time::Sleep;
 
 /// A client must transfer one of `STEPS` parts per `STEP_TIMEOUT`, and so finish within a minute.
 const STEPS: usize = 20;
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Interval between checks. It also caps how much of a stall of the router counts against a client.
+/// Interval between checks. It also caps how much of a stall of the server counts against a client.
 const TICK: Duration = Duration::from_millis(500);
 
 /// A resource that a slow client can keep from other requests.
-pub(crate) trait SharedResource: Debug + Send + Sync {
+pub trait SharedResource: Debug + Send + Sync {
     /// Returns true if the holder delays another request.
     fn is_contended(&self) -> bool;
 
@@ -37,14 +37,16 @@ impl SharedResource for Budget {
 
 /// A transfer of about `bytes` that holds `resource`. Also used as a response extension.
 #[derive(Clone, Debug)]
-pub(crate) struct HeldResource {
+pub struct HeldResource {
+    /// The resource.
     pub resource: Arc<dyn SharedResource>,
+    /// The expected size of the transfer.
     pub bytes: usize,
 }
 
 /// Measures the time that one transfer waits for its client.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub struct Pace {
     /// Without a resource, the client may be arbitrarily slow.
     pub held: Option<HeldResource>,
     /// Bytes transferred and time waited under contention in the current step.
@@ -55,7 +57,8 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    pub(crate) fn new(held: Option<HeldResource>) -> Self {
+    /// Starts to measure a transfer.
+    pub fn new(held: Option<HeldResource>) -> Self {
         Self {
             held,
             transferred: 0,
@@ -65,7 +68,7 @@ impl Pace {
     }
 
     /// Records that the client has sent or accepted `bytes`.
-    pub(crate) fn record(&mut self, bytes: usize) {
+    pub fn record(&mut self, bytes: usize) {
         let Some(held) = &self.held else { return };
         if let Some((since, _)) = self.waiting.take()
             && held.resource.is_contended()
@@ -79,7 +82,7 @@ impl Pace {
     }
 
     /// Resolves when the transfer must be aborted. Poll it only while waiting for the client.
-    pub(crate) fn poll_too_slow(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    pub fn poll_too_slow(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(HeldResource { resource, .. }) = &self.held else {
             return Poll::Pending;
         };
@@ -97,7 +100,7 @@ impl Pace {
 
     /// Waits for the client to complete `transfer`. Returns `None` if it is too slow, or at
     /// `deadline`.
-    pub(crate) async fn run<T>(
+    pub async fn run<T>(
         &mut self,
         deadline: Instant,
         transfer: impl Future<Output = T>,
