@@ -5,7 +5,7 @@
 //!
 //! * [`placement_client`] finds and follows the leader of the placement driver.
 //! * [`sequencer_client`] requests revisions from the sequencer.
-//! * [`http`] has the listener, query parsing and error responses of the HTTP APIs.
+//! * [`http`] is the server of all HTTP ports, with query parsing and error responses.
 //! * [`rpc`] is the transport between processes.
 //! * [`security`] provides TLS, access control, rate limits and cross-site request checks.
 //! * [`process`] holds the state that the roles of one process share.

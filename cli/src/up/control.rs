@@ -5,17 +5,13 @@
 //! manages processes.
 
 use axum::extract::rejection::JsonRejection;
-use axum::extract::{ConnectInfo, Path, Request as HttpRequest, State};
+use axum::extract::{Path, Request as HttpRequest, State};
 use axum::http::StatusCode;
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
-use holdfast_common::env::tcp::TcpListener;
-use holdfast_common::http::acceptor::{self, RemotePeer};
-use holdfast_common::http::listener::Listener;
-use holdfast_common::security::csrf;
-use holdfast_common::security::csrf::AllowedHosts;
+use holdfast_common::http::routes::{self, Port, RemotePeer};
 use holdfast_common::security::tls::{IdentityKind, Tls};
 use holdfast_common::types::role::Role;
 use serde::Deserialize;
@@ -80,23 +76,34 @@ pub(super) async fn serve(
     probe: ReadinessProbe,
     tls: Option<Tls>,
 ) -> std::io::Result<()> {
-    let listener = TcpListener::bind(format!("127.0.0.1:{port}").as_str()).await?;
-    let allowed_hosts = AllowedHosts::new(listener.local_addr()?, tls.is_some(), "");
-    let mut routes = routes(allowed_hosts, launcher).layer(Extension(probe));
+    let mut routes = Router::new()
+        .route("/api/control/nodes", get(nodes))
+        .route("/api/control/add", post(add))
+        .route("/api/control/stop/{id}", post(stop))
+        .route("/api/control/start/{id}", post(start))
+        .route("/api/control/delete/{id}", post(delete))
+        .with_state(launcher)
+        .layer(Extension(probe));
     if tls.is_some() {
         routes = routes.layer(from_fn(require_admin));
     }
-    acceptor::serve(
-        Listener::new(listener, tls),
+    let address = format!("127.0.0.1:{port}");
+    let port = Port {
+        name: "control-api",
+        address: &address,
+        advertised: "",
+        tls,
         routes,
-        CancellationToken::new(),
-    );
-    Ok(())
+        requires_credentials: Box::new(|| false),
+    };
+    routes::serve(port, CancellationToken::new())
+        .await
+        .map(drop)
 }
 
 /// Admits only admins, and placement members, which forward only the requests of admins.
 async fn require_admin(
-    ConnectInfo(remote): ConnectInfo<RemotePeer>,
+    Extension(remote): Extension<RemotePeer>,
     request: HttpRequest,
     next: Next,
 ) -> Response {
@@ -106,36 +113,6 @@ async fn require_admin(
     }
     let reason = "an admin certificate is required: use pki/admin.pem in the data directory";
     (StatusCode::FORBIDDEN, Json(json!({"error": reason}))).into_response()
-}
-
-fn routes(allowed_hosts: AllowedHosts, launcher: mpsc::Sender<ControlRequest>) -> Router {
-    Router::new()
-        .route("/api/control/nodes", get(nodes))
-        .route("/api/control/add", post(add))
-        .route("/api/control/stop/{id}", post(stop))
-        .route("/api/control/start/{id}", post(start))
-        .route("/api/control/delete/{id}", post(delete))
-        .with_state(launcher)
-        .layer(from_fn_with_state(allowed_hosts, reject_cross_site))
-}
-
-/// Rejects cross-site browser requests (CSRF and DNS rebinding). Without TLS, the control API has
-/// no authentication.
-async fn reject_cross_site(
-    State(allowed_hosts): State<AllowedHosts>,
-    request: HttpRequest,
-    next: Next,
-) -> Response {
-    let headers = request.headers();
-    let uri = request.uri();
-    if !allowed_hosts.allows(headers, uri) {
-        let reason = "Host header not allowed: use the launcher's IP address or localhost";
-        return (StatusCode::FORBIDDEN, Json(json!({"error": reason}))).into_response();
-    }
-    if !request.method().is_safe() && csrf::is_cross_site(headers, uri) {
-        return StatusCode::FORBIDDEN.into_response();
-    }
-    next.run(request).await
 }
 
 async fn nodes(State(launcher): LauncherHandle) -> Reply {
@@ -227,8 +204,6 @@ pub(super) fn check_name(name: &str) -> Result<(), ControlError> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
-
     use super::*;
 
     #[test]
@@ -237,24 +212,5 @@ mod tests {
         for bad in ["", "..", "a/b", "a b", &"x".repeat(41)] {
             assert!(check_name(bad).is_err(), "{bad}");
         }
-    }
-
-    /// With DNS rebinding, the browser considers the request same-origin. Only the Host header
-    /// reveals it.
-    #[tokio::test]
-    async fn dns_rebinding_request_is_rejected() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let (launcher, _) = mpsc::channel(1);
-        let routes = routes(AllowedHosts::new(address, false, ""), launcher);
-        tokio::spawn(async move { axum::serve(listener, routes).await });
-        let client = reqwest::Client::builder().no_proxy().build().unwrap();
-        let stop = async |host: &str| {
-            let stop = client.post(format!("http://{address}/api/control/stop/store-1"));
-            stop.header("host", host).send().await.unwrap().status()
-        };
-        assert_eq!(stop("example.com").await, StatusCode::FORBIDDEN);
-        let no_launcher = StatusCode::INTERNAL_SERVER_ERROR;
-        assert_eq!(stop("localhost:7409").await, no_launcher);
     }
 }

@@ -30,17 +30,37 @@ impl Workers {
             shutdown: CancellationToken::new(),
         };
         for number in 2..=count {
-            let runtime = runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?;
-            workers.runtimes.push(runtime.handle().clone());
-            let shutdown = workers.shutdown.clone();
-            let thread = thread::Builder::new().name(format!("router-{number}"));
-            workers
-                .threads
-                .push(thread.spawn(move || runtime.block_on(shutdown.cancelled()))?);
+            workers.add_thread(format!("router-{number}"))?;
         }
         Ok(workers)
+    }
+
+    /// Starts one worker on a new thread, so that its work cannot delay the caller's runtime. The
+    /// simulation has only one thread, and uses the caller's runtime.
+    ///
+    /// # Errors
+    /// The OS is out of threads or file descriptors.
+    pub fn start_separate(name: &str) -> io::Result<Self> {
+        let mut workers = Self::start(1)?;
+        #[cfg(feature = "simulation")]
+        if crate::testing::simulation::is_active() {
+            return Ok(workers);
+        }
+        workers.runtimes.clear();
+        workers.add_thread(name.to_owned())?;
+        Ok(workers)
+    }
+
+    fn add_thread(&mut self, name: String) -> io::Result<()> {
+        let runtime = runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        self.runtimes.push(runtime.handle().clone());
+        let shutdown = self.shutdown.clone();
+        let thread = thread::Builder::new().name(name);
+        self.threads
+            .push(thread.spawn(move || runtime.block_on(shutdown.cancelled()))?);
+        Ok(())
     }
 
     /// Returns the workers' runtimes in index order.

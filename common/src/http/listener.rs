@@ -20,7 +20,7 @@ use crate::security::tls::{CertIdentity, Tls};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of connections, except on a router, which has a setting for that.
-const MAX_CONNECTIONS: usize = 512;
+pub const MAX_CONNECTIONS: usize = 512;
 
 /// An established client connection.
 #[derive(Debug)]

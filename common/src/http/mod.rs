@@ -1,25 +1,25 @@
-//! HTTP support for the router's data API, the admin API and the stores' endpoints.
+//! The HTTP server of all ports: the client port, the admin API, a store's diagnostics and the
+//! launcher's control API.
 //!
 //! * [`listener`] accepts connections, with or without TLS, and [`server`] serves them within the
 //!   port's limits. [`timeout_io`] and [`pace`] disconnect slow clients.
-//! * With the `axum` feature, `acceptor` serves an axum router on a listener.
+//! * With the `axum` feature, `routes` serves an axum router. The router has its own service.
 //! * [`incoming_body`] and [`body`] are the bodies of requests and responses.
-//! * [`request_id`] identifies a request in logs.
+//! * [`client_addr`] and [`request_id`] identify a request in logs.
 //! * [`query`] and [`percent`] parse query strings and paths.
 //! * [`problem`] renders errors.
 
-#[cfg(feature = "axum")]
-pub mod acceptor;
 pub mod body;
+pub mod client_addr;
 mod http2;
 pub mod incoming_body;
-#[cfg(feature = "axum")]
-mod limited_socket;
 pub mod listener;
 pub mod pace;
 pub mod percent;
 pub mod problem;
 pub mod query;
 pub mod request_id;
+#[cfg(feature = "axum")]
+pub mod routes;
 pub mod server;
 pub mod timeout_io;

@@ -58,6 +58,8 @@ const LINGER_BYTES: usize = 64 << 20;
 pub struct ConnState {
     /// The client's address.
     pub addr: SocketAddr,
+    /// True if the connection uses TLS.
+    pub has_tls: bool,
     /// Identity from the client certificate, if one was presented.
     pub identity: Option<CertIdentity>,
     /// The status of that certificate.
@@ -90,6 +92,7 @@ impl ConnState {
     pub fn new(conn: &AcceptedConn, owner: ConnOwner, close_token: CancellationToken) -> Self {
         Self {
             addr: conn.addr,
+            has_tls: matches!(conn.socket, Socket::Right(_)),
             identity: conn.identity.clone(),
             trust: PeerTrust::of(&conn.socket),
             slot: conn.slot.clone(),

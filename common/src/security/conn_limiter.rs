@@ -19,7 +19,6 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::fair_share;
 use crate::env::clock::{self, Instant};
 use crate::telemetry::LogLimit;
 use crate::types::principal::PrincipalId;
@@ -29,6 +28,9 @@ pub static UNAUTHENTICATED_LOG: LogLimit = LogLimit::new(100);
 
 /// Limits the audit lines of failed logins separately, so that other failures cannot hide them.
 pub static FAILED_LOGIN_LOG: LogLimit = LogLimit::new(100);
+
+/// Limits the audit lines of requests that an authenticated client may not make.
+pub static DENIAL_LOG: LogLimit = LogLimit::new(100);
 
 /// Estimated memory in bytes of a connection that has sent nothing, and of one that has.
 const SILENT_BYTES: usize = 2 << 10;
@@ -59,6 +61,17 @@ pub(super) fn host_of(address: IpAddr) -> IpAddr {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64).into(),
         ip => ip,
     }
+}
+
+/// Returns the estimated memory of a running request without its body and response, in bytes.
+pub fn request_bytes(head: &http::request::Parts) -> usize {
+    let target = head.uri.path_and_query().map_or(0, |it| it.as_str().len());
+    let host = head.uri.authority().map_or(0, |it| it.as_str().len());
+    let mut bytes = REQUEST_BYTES + head.method.as_str().len() + host + target;
+    for (name, value) in &head.headers {
+        bytes += HEADER_LINE_BYTES + name.as_str().len() + value.len();
+    }
+    bytes
 }
 
 /// The connections of one port.
@@ -139,19 +152,6 @@ impl ConnTable {
             || self.unauthenticated.len() * 100 / percent > self.max_unauthenticated
     }
 
-    /// Selects a connection of the principal that has the most. The unauthenticated count as one.
-    fn victim(&self) -> Option<u64> {
-        let known = self.authenticated.iter().map(|(id, it)| (it.0, *id));
-        let unknown = self
-            .unauthenticated
-            .keys()
-            .map(|id| (PrincipalId::Anonymous, *id));
-        let victim = fair_share::eviction_victim(known.chain(unknown));
-        victim
-            .filter(|id| self.authenticated.contains_key(id))
-            .or_else(|| self.unauthenticated_victims().next())
-    }
-
     fn update(&mut self, id: u64, change: impl FnOnce(&mut Usage)) {
         if let Some(usage) = self.unauthenticated.get_mut(&id) {
             self.bytes -= usage.bytes();
@@ -168,7 +168,7 @@ impl ConnTable {
 }
 
 impl ConnLimiter {
-    /// Creates the limiter of a port that keeps at most `max_connections`, which must not be zero.
+    /// Creates a limiter that keeps at most `max_connections` (not 0) unauthenticated connections.
     pub(crate) fn new(max_connections: usize) -> Arc<Self> {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let bytes = max_connections.saturating_mul(ACTIVE_BYTES);
@@ -187,8 +187,9 @@ impl ConnLimiter {
     /// Registers a new connection `from` this address, and evicts others if necessary.
     pub(crate) fn acquire(self: &Arc<Self>, from: IpAddr) -> Arc<ConnSlot> {
         let table = &mut *self.table.lock();
-        if table.authenticated.len() + table.unauthenticated.len() >= table.max_connections {
-            table.evict(table.victim());
+        if table.unauthenticated.len() >= table.max_connections {
+            let victim = table.unauthenticated_victims().next();
+            table.evict(victim);
         }
 
         table.last_id += 1;
@@ -278,12 +279,13 @@ impl ConnSlot {
         if self.is_authenticated.load(Ordering::Relaxed) {
             return None;
         }
+        self.charge(request_bytes(head) + body_bytes)
+    }
 
-        let target = head.uri.path_and_query().map_or(0, |it| it.as_str().len());
-        let host = head.uri.authority().map_or(0, |it| it.as_str().len());
-        let mut bytes = REQUEST_BYTES + head.method.as_str().len() + host + target + body_bytes;
-        for (name, value) in &head.headers {
-            bytes += HEADER_LINE_BYTES + name.as_str().len() + value.len();
+    /// Charges `bytes` that a request holds, unless the connection is authenticated.
+    pub fn charge(self: &Arc<Self>, bytes: usize) -> Option<RequestCharge> {
+        if self.is_authenticated.load(Ordering::Relaxed) {
+            return None;
         }
         self.update(|usage| {
             usage.held += bytes;
@@ -356,7 +358,7 @@ mod tests {
 
     #[test]
     fn flood_evicts_only_its_own_oldest_connections() {
-        let limiter = ConnLimiter::new(5);
+        let limiter = ConnLimiter::new(3);
         let [admin, tenant, elsewhere] = [1, 1, 2].map(|host| connect(&limiter, host));
         admin.assign(PrincipalId::Admin(1));
         tenant.assign(PrincipalId::Tenant(2));

@@ -45,6 +45,12 @@ pub struct ConnOwner {
 }
 
 impl ConnOwner {
+    /// Returns the principal of the latest authenticated request, or else `Anonymous`.
+    pub fn principal(&self) -> PrincipalId {
+        let charged = self.charged.lock();
+        charged.as_ref().map_or(PrincipalId::Anonymous, |it| it.0)
+    }
+
     /// Charges the connection to the principal that has just sent a request on it.
     ///
     /// # Errors

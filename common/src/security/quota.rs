@@ -100,6 +100,8 @@ struct QuotaUsage {
     bytes: TokenBucket,
     /// Separate, so that the debt of a large request does not make leases expire.
     keep_alives: TokenBucket,
+    /// Separate, so that a busy client can still replace an expired login.
+    logins: TokenBucket,
     in_flight: u32,
 }
 
@@ -110,6 +112,7 @@ impl QuotaUsage {
             requests: TokenBucket::full(limits.requests_per_second.into(), now),
             bytes: TokenBucket::full(limits.bytes_per_second as f64, now),
             keep_alives: TokenBucket::full(limits.requests_per_second.into(), now),
+            logins: TokenBucket::full(limits.requests_per_second.into(), now),
             in_flight: 0,
         }
     }
@@ -164,6 +167,14 @@ struct QuotaTable {
     limited_users: HashSet<u64>,
 }
 
+impl QuotaTable {
+    fn find(&self, user: u64, credential: Option<u64>) -> Option<&Arc<Mutex<QuotaUsage>>> {
+        let credential = credential.filter(|_| !self.limited_users.contains(&user));
+        let own = self.usage.get(&(user, credential));
+        own.or_else(|| self.usage.get(&(user, None)))
+    }
+}
+
 /// The quota usage of all users.
 #[derive(Debug, Default)]
 pub struct Quotas(RwLock<QuotaTable>);
@@ -181,9 +192,7 @@ impl Quotas {
         now: Instant,
     ) -> Result<Option<QuotaGuard>, QuotaExceeded> {
         let table = self.0.read();
-        let credential = credential.filter(|_| !table.limited_users.contains(&user));
-        let own = table.usage.get(&(user, credential));
-        let Some(usage) = own.or_else(|| table.usage.get(&(user, None))) else {
+        let Some(usage) = table.find(user, credential) else {
             return Ok(None);
         };
         match class {
@@ -191,6 +200,35 @@ impl Quotas {
             RequestClass::Waiting | RequestClass::KeepAlive => usage.lock().charge(class, now)?,
         }
         Ok(Some(QuotaGuard::new(usage.clone(), class)))
+    }
+
+    /// Runs a `login` of `user`, if that user exists, within its request rate. Only a successful
+    /// login is charged, so that wrong passwords cannot lock a user out.
+    ///
+    /// # Errors
+    /// The rate is exceeded, and `login` has not run.
+    pub async fn limit_login<T, E>(
+        &self,
+        user: Option<u64>,
+        credential: Option<u64>,
+        login: impl Future<Output = Result<T, E>>,
+    ) -> Result<Result<T, E>, QuotaExceeded> {
+        let usage = user.and_then(|user| self.0.read().find(user, credential).cloned());
+        if let Some(usage) = &usage {
+            let logins = &mut usage.lock().logins;
+            if logins.refill(clock::now()).is_some_and(|level| level < 1.0) {
+                return Err(logins.exceeded("requests per second"));
+            }
+        }
+
+        // Concurrent logins can all pass the check. Their debt then delays the next ones.
+        let result = login.await;
+        if let (Some(usage), Ok(_)) = (&usage, &result) {
+            let logins = &mut usage.lock().logins;
+            logins.refill(clock::now());
+            logins.level -= 1.0;
+        }
+        Ok(result)
     }
 
     /// Applies the limits in `rules`, also to requests in flight. Calls must not overlap.
@@ -317,6 +355,8 @@ impl Drop for QuotaGuard {
 
 #[cfg(test)]
 mod tests {
+    use std::future::ready;
+
     use super::RequestClass::{KeepAlive, Normal, Waiting};
     use super::*;
     use crate::proto::access::{Authenticator, Credential};
@@ -415,6 +455,24 @@ mod tests {
         assert!(quotas.begin(1, Some(1), Normal, now).is_ok());
         quotas.update(&rules(None), now);
         assert!(quotas.begin(1, Some(1), Normal, now).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_successful_logins_use_the_rate() {
+        let quotas = Quotas::default();
+        let limits = RateLimits {
+            requests_per_second: 1,
+            ..RateLimits::default()
+        };
+        quotas.update(&rules(Some(limits)), clock::now());
+        let log_in = |result: Result<(), ()>| quotas.limit_login(Some(1), None, ready(result));
+
+        assert_eq!(log_in(Err(())).await, Ok(Err(())));
+        assert_eq!(log_in(Ok(())).await, Ok(Ok(())));
+        assert!(log_in(Ok(())).await.is_err());
+        assert!(quotas.begin(1, None, Normal, clock::now()).is_ok());
+        clock::sleep(Duration::from_secs(1)).await;
+        assert_eq!(log_in(Ok(())).await, Ok(Ok(())));
     }
 
     #[tokio::test(start_paused = true)]

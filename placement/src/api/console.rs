@@ -73,7 +73,7 @@ fn file_response(name: &str, file: EmbeddedFile, request_headers: &HeaderMap) ->
     let mut response = if is_cached {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
-        file.data.into_owned().into_response()
+        file.data.into_response()
     };
 
     let headers = response.headers_mut();

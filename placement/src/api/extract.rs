@@ -7,17 +7,14 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-pub(super) use holdfast_common::http::acceptor::MAX_BODY_BYTES;
 use holdfast_common::http::query::Query;
+pub(super) use holdfast_common::http::routes::MAX_BODY_BYTES;
 use holdfast_common::types::key::Key;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::problem::Problem;
-
-/// Name of the header with the request ID.
-pub(super) const REQUEST_ID: &str = "x-request-id";
 
 /// The `{id}` segment of the path.
 pub(crate) struct Id<T>(pub(super) T);

@@ -20,7 +20,11 @@ pub(super) async fn ready(State(admin): State<AdminState>) -> Response {
     let status = match admin.member.get() {
         _ if admin.shutdown.is_cancelled() => "stopping",
         None => "waiting to join",
-        Some(member) => match member.confirm_membership().await {
+        Some(member) => match admin
+            .membership_check
+            .run(member.confirm_membership())
+            .await
+        {
             Some(true) if admin.process.is_catching_up() => "catching up",
             Some(true) => "ready",
             Some(false) => "removed",

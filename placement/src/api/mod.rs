@@ -22,51 +22,43 @@ mod v1;
 
 use std::io;
 
-use axum::extract::{DefaultBodyLimit, Request, State};
-use axum::http::HeaderValue;
+use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use axum::{Extension, Router};
-use holdfast_common::env::clock;
-use holdfast_common::env::tcp::TcpListener;
-use holdfast_common::http::acceptor;
-use holdfast_common::http::listener::Listener;
+use holdfast_common::http::request_id::X_REQUEST_ID;
+use holdfast_common::http::routes::{self, Port};
 use holdfast_common::security::acl::AccessDenied;
-use holdfast_common::security::csrf::AllowedHosts;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::auth::middleware::{UnverifiedToken, attach_audit_object, authorize};
+use self::auth::middleware::{UnverifiedToken, authorize};
 use self::auth::session::resolve_session;
-use self::extract::{MAX_BODY_BYTES, REQUEST_ID};
 use self::problem::Problem;
 use self::proxy::relay::Proxied;
 pub(crate) use self::proxy::relay::fetch;
-use self::proxy::upstream::reject_cross_site;
 pub use self::state::AdminState;
 use self::state::LeaderContext;
 pub(crate) use self::v1::backup::backup_config_json;
 pub(crate) use self::v1::unsafe_recovery::recover_ranges_of_survivor;
 
-/// Maximum length of a client-supplied request ID, in bytes.
-const MAX_REQUEST_ID_BYTES: usize = 128;
-
 /// Serves the admin API on the configured address until `stop` is cancelled.
 ///
 /// # Errors
 /// Fails if the address cannot be bound.
-pub async fn serve(mut admin: AdminState, stop: CancellationToken) -> io::Result<JoinHandle<()>> {
-    let config = &admin.config;
-    let listener = TcpListener::bind(config.http.as_str()).await?;
-    let tls = admin.tls.clone();
-    admin.allowed_hosts = AllowedHosts::new(
-        listener.local_addr()?,
-        tls.is_some(),
-        &config.http_address(),
-    );
-    let listener = Listener::new(listener, tls);
-    Ok(acceptor::serve(listener, routes(admin), stop))
+pub async fn serve(admin: AdminState, stop: CancellationToken) -> io::Result<JoinHandle<()>> {
+    let config = admin.config.clone();
+    let advertised = config.http_address();
+    let port = Port {
+        name: "admin-api",
+        address: &config.http,
+        advertised: &advertised,
+        tls: admin.tls.clone(),
+        routes: routes(admin.clone()),
+        requires_credentials: Box::new(move || !admin.is_auth_disabled()),
+    };
+    routes::serve(port, stop).await
 }
 
 fn routes(admin: AdminState) -> Router {
@@ -96,12 +88,7 @@ fn routes(admin: AdminState) -> Router {
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .layer(from_fn_with_state(admin.clone(), authorize))
         .layer(from_fn_with_state(admin.clone(), resolve_session))
-        // This layer receives the body, and must run before the two above. Otherwise a client could
-        // hold back the body and use its rights long after losing them.
-        .layer(from_fn_with_state(admin.clone(), attach_audit_object))
-        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .layer(from_fn_with_state(admin.clone(), reject_cross_site))
-        .layer(from_fn(assign_request_id))
+        .layer(from_fn(render_problem))
         .with_state(admin)
 }
 
@@ -135,37 +122,18 @@ async fn route_to_leader(
     }
 }
 
-/// Middleware that assigns a request ID and adds it to the response and to any problem document.
-async fn assign_request_id(mut request: Request, next: Next) -> Response {
-    let client_id = request
-        .headers()
-        .get(REQUEST_ID)
-        .filter(|id| is_valid_request_id(id))
-        .cloned();
-    let generate = || HeaderValue::from_str(&format!("{:016x}", clock::random_id()));
-    let id = client_id
-        .or_else(|| generate().ok())
-        .unwrap_or_else(|| HeaderValue::from_static("none"));
-    request.headers_mut().insert(REQUEST_ID, id.clone());
-
-    let mut response = next.run(request).await;
-    let is_local = response.extensions().get::<Proxied>().is_none();
-    if let Some(problem) = response
-        .extensions()
-        .get::<Problem>()
-        .cloned()
-        .or_else(|| Problem::from_bare_rejection(&response))
-        .filter(|_| is_local)
-    {
-        response = problem.to_response(id.to_str().unwrap_or_default());
+/// Middleware that renders a problem document with the request ID.
+async fn render_problem(request: Request, next: Next) -> Response {
+    let id = request.headers().get(X_REQUEST_ID).cloned();
+    let response = next.run(request).await;
+    if response.extensions().get::<Proxied>().is_some() {
+        return response;
     }
-    response.headers_mut().insert(REQUEST_ID, id);
-    response
-}
 
-fn is_valid_request_id(id: &HeaderValue) -> bool {
-    (1..=MAX_REQUEST_ID_BYTES).contains(&id.len())
-        && id
-            .to_str()
-            .is_ok_and(|id| id.chars().all(|c| c.is_ascii_graphic()))
+    let problem = response.extensions().get::<Problem>().cloned();
+    let id = id.as_ref().and_then(|id| id.to_str().ok());
+    match problem.or_else(|| Problem::from_bare_rejection(&response)) {
+        Some(problem) => problem.to_response(id.unwrap_or_default()),
+        None => response,
+    }
 }

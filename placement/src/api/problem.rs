@@ -9,15 +9,17 @@ use holdfast_common::proto::access::AccessError;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::security::acl::AccessDenied;
 use holdfast_common::security::password::PasswordError;
+use holdfast_common::security::quota::QuotaExceeded;
 
 use crate::operator::PlanError;
 
 /// An error response. It travels in the response extensions until the
-/// [`assign_request_id`](super::assign_request_id) middleware renders it with the request ID.
+/// [`render_problem`](super::render_problem) middleware renders it with the request ID.
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
     code: ProblemCode,
     detail: String,
+    retry_after_seconds: u64,
 }
 
 holdfast_common::problem_codes! {
@@ -31,6 +33,7 @@ holdfast_common::problem_codes! {
     TooLarge: 413, "too_large", "Request too large";
     TooManyOperators: 429, "too_many_operators", "Too many running operators";
     TooManyLogins: 429, "too_many_logins", "Too many failed or pending logins";
+    LimitExceeded: 429, "limit_exceeded", "Rate limit exceeded";
     NotBootstrapped: 503, "not_bootstrapped", "Cluster not bootstrapped";
     Unavailable: 503, "unavailable", "Temporarily unavailable";
     OutcomeUnknown: 504, "outcome_unknown", "The request may or may not take effect";
@@ -61,6 +64,15 @@ impl From<AccessError> for Problem {
     }
 }
 
+impl From<QuotaExceeded> for Problem {
+    fn from(exceeded: QuotaExceeded) -> Self {
+        Self {
+            retry_after_seconds: exceeded.retry_after.as_secs().saturating_add(1),
+            ..Self::new(ProblemCode::LimitExceeded, exceeded.to_string())
+        }
+    }
+}
+
 impl From<PasswordError> for Problem {
     fn from(error: PasswordError) -> Self {
         let code = match error {
@@ -75,7 +87,11 @@ impl From<PasswordError> for Problem {
 impl Problem {
     fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
         let detail = detail.into();
-        Self { code, detail }
+        Self {
+            code,
+            detail,
+            retry_after_seconds: RETRY_AFTER_SECONDS,
+        }
     }
 
     /// Returns the human-readable description.
@@ -86,6 +102,11 @@ impl Problem {
     /// A parameter or the body is invalid.
     pub(super) fn invalid(detail: impl Into<String>) -> Self {
         Self::new(ProblemCode::InvalidArgument, detail)
+    }
+
+    /// The body exceeds the size limit.
+    pub(super) fn too_large() -> Self {
+        Self::new(ProblemCode::TooLarge, "request body is too large")
     }
 
     /// The resource does not exist.
@@ -158,9 +179,7 @@ impl Problem {
             return None;
         }
         Some(match response.status() {
-            StatusCode::PAYLOAD_TOO_LARGE => {
-                Self::new(ProblemCode::TooLarge, "request body is too large")
-            }
+            StatusCode::PAYLOAD_TOO_LARGE => Self::too_large(),
             status => Self::invalid(format!("malformed request: {status}")),
         })
     }
@@ -168,7 +187,7 @@ impl Problem {
     /// Renders the problem document with `request_id`.
     pub(super) fn to_response(&self, request_id: &str) -> Response {
         let kind = self.code.describe();
-        let response = kind.to_response(&self.detail, request_id, RETRY_AFTER_SECONDS);
+        let response = kind.to_response(&self.detail, request_id, self.retry_after_seconds);
         response.map(Body::from)
     }
 }

@@ -7,15 +7,16 @@ use std::sync::{Arc, OnceLock};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use holdfast_common::env::clock;
-use holdfast_common::http::acceptor::RemotePeer;
+use holdfast_common::env::shared_call::SharedCall;
+use holdfast_common::http::routes::RemotePeer;
 use holdfast_common::process::Process;
 use holdfast_common::proto::access::{AccessChange, AccessRules};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::security::acl::AccessDenied;
 use holdfast_common::security::acl::hash_token;
 use holdfast_common::security::acl::{AccessTable, Principal};
-use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::password::PasswordHasher;
+use holdfast_common::security::quota::Quotas;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use parking_lot::Mutex;
@@ -42,13 +43,15 @@ pub struct AdminState {
     pub(super) process: Process,
     pub(super) shutdown: CancellationToken,
     pub(super) sessions: Arc<SessionRegistry>,
-    /// `Host` header values accepted while authentication is disabled.
-    pub(super) allowed_hosts: AllowedHosts,
+    /// The use of each user's rate limits on this port. [`Self::access_table`] updates the limits.
+    pub(super) quotas: Arc<Quotas>,
     /// Round-robin position of the router proxy.
     pub(super) next_router: Arc<AtomicUsize>,
     /// Requires credentials even if the replicated access rules do not.
     require_auth: bool,
     access_table: Arc<Mutex<Option<Arc<AccessTable>>>>,
+    /// The call to the leader that readiness probes share.
+    pub(super) membership_check: Arc<SharedCall<Option<bool>>>,
     pub(super) hasher: Arc<PasswordHasher>,
 }
 
@@ -69,9 +72,10 @@ impl AdminState {
             process,
             shutdown,
             sessions: Arc::default(),
-            allowed_hosts: AllowedHosts::default(),
+            quotas: Arc::default(),
             next_router: Arc::default(),
             access_table: Arc::default(),
+            membership_check: Arc::default(),
             hasher: Arc::default(),
         }
     }
@@ -117,6 +121,7 @@ impl AdminState {
                 if let Some(tls) = &self.tls {
                     tls.revoke(&rules.revoked);
                 }
+                self.quotas.update(rules, clock::now());
                 let fresh = AccessTable::new(rules, require_auth).replacing(previous.as_deref());
                 table.insert(Arc::new(fresh)).clone()
             }

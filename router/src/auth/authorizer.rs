@@ -53,9 +53,9 @@ pub(crate) struct Authorizer {
     table: RwLock<Option<Arc<AccessTable>>>,
     /// Version of the rules in `table`, once there are any.
     version: watch::Sender<Option<u64>>,
-    quotas: Quotas,
     /// The storage quotas that are exceeded. They stay in force without the placement driver.
     exceeded: RwLock<Vec<ExceededQuota>>,
+    pub quotas: Quotas,
     pub usage: Usage,
     pub hasher: PasswordHasher,
     /// The last rules received, if they are older than the cached ones. See

@@ -2,20 +2,17 @@
 
 use std::sync::{Arc, OnceLock};
 
-use axum::Router;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use holdfast_common::env::clock;
-use holdfast_common::env::tcp::TcpListener;
-use holdfast_common::http::acceptor::{self, RemotePeer};
-use holdfast_common::http::listener::Listener;
+use holdfast_common::http::routes::{self, Port, RemotePeer};
 use holdfast_common::process::Process;
-use holdfast_common::security::csrf;
-use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls::{IdentityKind, Tls};
+use holdfast_common::types::principal::PrincipalId;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -69,9 +66,6 @@ pub(crate) async fn serve(
     http_state: HttpState,
     stop: CancellationToken,
 ) -> std::io::Result<()> {
-    let listener = Listener::new(TcpListener::bind(config.http.as_str()).await?, tls.clone());
-    let advertised = config.advertise_http.as_ref().unwrap_or(&config.http);
-    let names = AllowedHosts::new(listener.local_addr()?, tls.is_some(), advertised);
     let routes = Router::new()
         .route("/health", get(health))
         .route("/livez", get(health))
@@ -84,36 +78,22 @@ pub(crate) async fn serve(
                 require_cluster_cert,
             )),
         )
-        .with_state(http_state)
-        .layer(middleware::from_fn_with_state(names, check_host_header));
-    acceptor::serve(listener, routes, stop);
-    Ok(())
-}
-
-/// Rejects requests whose Host header does not name this store. The check is needed because these
-/// endpoints require no credentials.
-async fn check_host_header(
-    State(names): State<AllowedHosts>,
-    request: Request,
-    next: Next,
-) -> Response {
-    if names.allows(request.headers(), request.uri()) {
-        return next.run(request).await;
-    }
-    let problem = json!({
-        "type": "about:blank",
-        "title": "Host header not allowed",
-        "status": 403,
-        "detail": csrf::host_not_allowed_message("advertise_http"),
-    });
-    let content_type = [(header::CONTENT_TYPE, "application/problem+json")];
-    (StatusCode::FORBIDDEN, content_type, Json(problem)).into_response()
+        .with_state(http_state);
+    let port = Port {
+        name: "store-http",
+        address: &config.http,
+        advertised: config.advertise_http.as_ref().unwrap_or(&config.http),
+        tls,
+        routes,
+        requires_credentials: Box::new(|| false),
+    };
+    routes::serve(port, stop).await.map(drop)
 }
 
 /// With TLS, restricts a route to cluster nodes and admins, because range boundaries are user keys.
 async fn require_cluster_cert(
-    ConnectInfo(remote): ConnectInfo<RemotePeer>,
     State(tls): State<Option<Tls>>,
+    Extension(remote): Extension<RemotePeer>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -129,7 +109,8 @@ async fn require_cluster_cert(
         is_allowed &= !remote.trust.has_ended();
     }
 
-    if is_allowed {
+    // The response can exceed the memory that unauthenticated connections have.
+    if is_allowed && remote.assign(PrincipalId::Anonymous).is_ok() {
         return next.run(request).await;
     }
     let detail = json!({"detail": "a node or admin certificate is required: see `holdfast cert`"});

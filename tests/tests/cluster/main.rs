@@ -24,6 +24,7 @@ mod disk_rollback;
 mod du;
 mod edge_cases;
 mod etcd;
+mod every_route;
 mod exactly_once;
 mod format_fixtures;
 mod hibernation;

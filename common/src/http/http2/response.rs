@@ -59,6 +59,7 @@ pub(super) async fn send(
     let (mut head, body) = response.into_parts();
     let length = body.known_len();
     let is_long = body.is_long();
+    let is_rejection = !head.status.is_success();
     head.headers.insert(DATE, date::now());
     let trailers = head.extensions.remove::<Trailers>();
     let held = head.extensions.remove();
@@ -67,9 +68,18 @@ pub(super) async fn send(
     }
 
     let mut stream = reply.send_response(Response::from_parts(head, ()), length == Some(0))?;
+
+    // A rejection can precede the end of its request. If flow control holds it back, the stream
+    // must outlive it: `h2` fails a debug assertion for a dropped stream in that state.
+    let is_blocked = is_rejection && !is_long && {
+        stream.reserve_capacity(length.unwrap_or(0));
+        stream.capacity() < length.unwrap_or(0)
+    };
     match body {
         _ if length == Some(0) => return Ok(()),
-        Body::Full(Some(bytes)) if !is_long => stream.send_data(bytes, trailers.is_none())?,
+        Body::Full(Some(bytes)) if !is_long && !is_blocked => {
+            stream.send_data(bytes, trailers.is_none())?
+        }
         long => {
             let pace = Pace::new(held);
             // Boxed to keep the future of short responses small.

@@ -26,10 +26,6 @@ const MAX_FIELD_CHARS: usize = 1_024;
 /// Maximum length of the query or the body, in characters.
 const MAX_PART_CHARS: usize = 8 * MAX_FIELD_CHARS;
 
-/// The description of a request, without secrets or control characters.
-#[derive(Clone)]
-pub(super) struct AuditObject(pub(super) String);
-
 /// Names the credential or store whose ID is in the path. The ID alone identifies nothing once the
 /// request has removed its object.
 pub(super) fn resolve_id(admin: &AdminState, path: &str) -> Option<Value> {
@@ -58,7 +54,8 @@ pub(crate) fn describe_target(name: &str) -> String {
     describe(Some(json!({"name": name})), "", &[])
 }
 
-/// Returns a JSON object with those of `target`, `query` and `body` that the request has.
+/// Returns a JSON object with those of `target`, `query` and `body` that the request has. It
+/// contains no secrets or control characters.
 pub(super) fn describe(target: Option<Value>, query: &str, body: &[u8]) -> String {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));

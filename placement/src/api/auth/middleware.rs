@@ -1,5 +1,5 @@
 //! Authentication and authorization middleware of the admin API. Each request is checked before
-//! its handler, and its credential must still be valid once its body has arrived.
+//! its body is read, and its credential must still be valid once its body has arrived.
 //!
 //! | Request | Requires |
 //! |---|---|
@@ -13,29 +13,34 @@
 //! certificate cannot be forwarded, so the follower passes the client's identity in a header. The
 //! leader trusts that header only from a peer with a placement member's certificate.
 
+use std::error::Error;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
-use axum::extract::{ConnectInfo, FromRequest, Request, State};
+use axum::body::{Body, Bytes, HttpBody, to_bytes};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use futures::StreamExt;
 use holdfast_common::env::clock;
-use holdfast_common::http::acceptor::RemotePeer;
+use holdfast_common::http::request_id::X_REQUEST_ID;
+use holdfast_common::http::routes::RemotePeer;
 use holdfast_common::proto::access::Proof;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTable, AccessTarget, Principal, count_decision,
 };
-use holdfast_common::security::conn_limiter::{FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
+use holdfast_common::security::conn_limiter::{DENIAL_LOG, FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
 use holdfast_common::security::login::LOGIN_PREFIX;
+use holdfast_common::security::quota::{QuotaGuard, RequestClass};
 use holdfast_common::security::redact::without_secrets;
 use holdfast_common::security::tls::CertIdentity;
+use holdfast_common::telemetry::LogLimit;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::role::Role;
+use http_body_util::LengthLimitError;
 
-use super::audit_object::{AuditObject, describe, resolve_id};
-use crate::api::extract::REQUEST_ID;
+use super::audit_object::{describe, resolve_id};
+use crate::api::extract::MAX_BODY_BYTES;
 use crate::api::problem::Problem;
 use crate::api::session_registry::SessionKey;
 use crate::api::state::AdminState;
@@ -47,6 +52,9 @@ const IDENTITY_HEADER: HeaderName = HeaderName::from_static("x-holdfast-identity
 /// The request may only be forwarded to the leader, which decides.
 #[derive(Clone, Copy)]
 pub(crate) struct UnverifiedToken;
+
+/// Limits the audit lines of successful logins. One with a token needs no password hash.
+static LOGIN_LOG: LogLimit = LogLimit::new(100);
 
 /// Interval at which a proxied watch rechecks its session.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,37 +85,12 @@ fn required_action(method: &Method, path: &str) -> Option<AccessAction> {
     }
 }
 
-/// Middleware that attaches an [`AuditObject`] to each request that changes something or needs the
-/// admin role. It reads the whole body, within the size limit.
-pub(crate) async fn attach_audit_object(
-    State(admin): State<AdminState>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let action = required_action(request.method(), request.uri().path());
-    if action.is_none_or(|action| action != AccessAction::Administer && request.method().is_safe())
-    {
-        return next.run(request).await;
-    }
-
-    let (mut head, body) = request.into_parts();
-    let body = match Bytes::from_request(Request::from_parts(head.clone(), body), &()).await {
-        Ok(body) => body,
-        Err(rejection) => return rejection.into_response(),
-    };
-
-    let target = resolve_id(&admin, head.uri.path());
-    let object = describe(target, head.uri.query().unwrap_or_default(), &body);
-    head.extensions.insert(AuditObject(object));
-    next.run(Request::from_parts(head, Body::from(body))).await
-}
-
-/// Middleware that authenticates and authorizes a request.
+/// Middleware that authenticates and authorizes a request, and only then receives its body.
 pub(crate) async fn authorize(
     State(admin): State<AdminState>,
     mut request: Request,
     next: Next,
-) -> Response {
+) -> Result<Response, Problem> {
     // Remove the identity header, so that the leader never receives one that the client chose.
     let remote = remote(&request);
     let identity = effective_identity(request.headers(), remote.identity.as_ref());
@@ -115,87 +98,142 @@ pub(crate) async fn authorize(
 
     let Some(action) = required_action(request.method(), request.uri().path()) else {
         let session_key = request.extensions().get::<SessionKey>().copied();
-        return while_logged_in(next.run(request).await, admin, session_key);
+        return Ok(while_logged_in(next.run(request).await, admin, session_key));
     };
 
+    // The limits come before the rights, so that they also apply to requests that are denied.
+    let (head, body) = request.into_parts();
+    let mut request = Request::from_parts(head, ());
+    let Some(principal) = identify(&admin, &request, identity.as_ref()).await? else {
+        request.extensions_mut().insert(UnverifiedToken);
+        return Ok(next.run(request.map(|()| body)).await);
+    };
+    let quota_guard = begin_quota(&admin, &principal)?;
+    check_rights(&request, &principal, action)?;
+    remote.assign(principal.id())?;
+
+    // A client could hold back the body, and use its rights long after losing them.
+    let (principal, body) = if body.is_end_stream() {
+        (principal, Bytes::new())
+    } else {
+        let body = receive(body).await?;
+        let principal = identify(&admin, &request, identity.as_ref()).await?;
+        let principal = principal.ok_or_else(|| Problem::denied(AccessDenied::Unknown))?;
+        check_rights(&request, &principal, action)?;
+        (principal, body)
+    };
+
+    // An admin certificate does not depend on the rules, and replaces a lost admin token.
+    let path = request.uri().path();
+    let is_change = !request.method().is_safe();
+    if is_change
+        && ACCESS_PATHS.iter().any(|it| path.starts_with(it))
+        && !matches!(principal.proof(), Proof::AdminCertificate(_))
+        && let Some(member) = admin.member.get()
+        && let Err(error) = member.check_not_rolled_back()
+    {
+        return Err(Problem::unavailable(error.to_string()));
+    }
+
+    if action == AccessAction::Administer || is_change {
+        let query = request.uri().query().unwrap_or_default();
+        let object = describe(resolve_id(&admin, path), query, &body);
+        let decision = count_decision(Ok(()));
+        write_audit_line(&request, &principal.to_string(), decision, Some(&object));
+    }
+    if let Some(value) = identity.and_then(|it| HeaderValue::from_str(&it.to_string()).ok()) {
+        request.headers_mut().insert(IDENTITY_HEADER, value);
+    }
+
+    let received = body.len();
+    request.extensions_mut().insert(principal);
+    let response = next.run(request.map(|()| Body::from(body))).await;
+    if let Some(quota_guard) = quota_guard {
+        quota_guard.charge_bytes(received + response.body().size_hint().lower() as usize);
+        remote.hold(quota_guard);
+    }
+    Ok(response)
+}
+
+/// Returns the principal of a request, or `None` if only the leader can verify its token. A failure
+/// is audited.
+async fn identify(
+    admin: &AdminState,
+    request: &Request<()>,
+    identity: Option<&CertIdentity>,
+) -> Result<Option<Principal>, Problem> {
     if let Some(member) = admin.member.get() {
         member.wait_for_rollback_check().await;
     }
-    if let Err(problem) = admin.check_certificate(&remote).await {
-        return problem.into_response();
-    }
+    admin.check_certificate(&remote(request)).await?;
+
     let table = admin.access_table();
     let header = request.headers().get(header::AUTHORIZATION);
     let header = header.map(|value| value.to_str().unwrap_or_default());
     let authenticated = match header.is_some_and(|it| admin.is_adoption_token(it)) {
         true => table.resolve(Proof::AdminCertificate("adoption".into()), clock::wall_ms()),
-        false => table.authenticate(header, identity.as_ref(), clock::wall_ms()),
+        false => table.authenticate(header, identity, clock::wall_ms()),
     };
-    let result = authenticated.and_then(|principal| {
-        let everything = Span::everything();
-        let target = match action {
-            AccessAction::Administer => AccessTarget::Cluster,
-            _ => AccessTarget::Span(&everything),
-        };
-        let permitted = principal.authorize(action, target);
-        if let Err(denied) = permitted {
-            audit(&request, &principal.to_string(), Err(denied));
-        }
-        permitted.map(|()| principal)
-    });
 
     // While authentication is off, a leader that requires no credential ignores logins.
     let leader_can_verify =
         table.rules().auth_required || !header.is_some_and(|it| it.contains(LOGIN_PREFIX));
-    match result {
-        Ok(principal) => {
-            // An admin certificate does not depend on the rules, and replaces a lost admin token.
-            let path = request.uri().path();
-            if !request.method().is_safe()
-                && ACCESS_PATHS.iter().any(|it| path.starts_with(it))
-                && !matches!(principal.proof(), Proof::AdminCertificate(_))
-                && let Some(member) = admin.member.get()
-                && let Err(error) = member.check_not_rolled_back()
-            {
-                return Problem::unavailable(error.to_string()).into_response();
-            }
-
-            if action == AccessAction::Administer || !request.method().is_safe() {
-                audit(&request, &principal.to_string(), Ok(()));
-            }
-            if let Some(value) =
-                identity.and_then(|identity| HeaderValue::from_str(&identity.to_string()).ok())
-            {
-                request.headers_mut().insert(IDENTITY_HEADER, value);
-            }
-
-            remote.assign(principal.id());
-            request.extensions_mut().insert(principal);
-            next.run(request).await
-        }
+    match authenticated {
+        Ok(principal) => Ok(Some(principal)),
         Err(AccessDenied::Unknown)
             if leader_can_verify
                 && request.uri().path().starts_with("/v1/")
                 && !admin.is_leader() =>
         {
-            // The leader logs the decision, but it sees this member's address, not the client's.
-            write_audit_line(&request, "unknown", "forwarded", None);
-            request.extensions_mut().insert(UnverifiedToken);
-            next.run(request).await
+            Ok(None)
         }
         Err(denied) => {
-            if denied.is_unauthenticated() {
-                audit(&request, "unknown", Err(denied));
-            }
-            Problem::denied(denied).into_response()
+            audit(request, "unknown", Err(denied));
+            Err(Problem::denied(denied))
         }
     }
 }
 
+/// Charges a request to the rate limits of its user, if it has one.
+fn begin_quota(admin: &AdminState, principal: &Principal) -> Result<Option<QuotaGuard>, Problem> {
+    let Some(user) = principal.usage_id() else {
+        return Ok(None);
+    };
+    let credential = principal.credential().map(|it| it.id);
+    let quotas = &admin.quotas;
+    Ok(quotas.begin(user, credential, RequestClass::Normal, clock::now())?)
+}
+
+/// Checks that `principal` may perform `action` on the whole cluster. A denial is audited.
+fn check_rights(
+    request: &Request<()>,
+    principal: &Principal,
+    action: AccessAction,
+) -> Result<(), Problem> {
+    let everything = Span::everything();
+    let target = match action {
+        AccessAction::Administer => AccessTarget::Cluster,
+        _ => AccessTarget::Span(&everything),
+    };
+    principal.authorize(action, target).map_err(|denied| {
+        audit(request, &principal.to_string(), Err(denied));
+        Problem::denied(denied)
+    })
+}
+
+/// Reads a whole body, within the size limit.
+async fn receive(body: Body) -> Result<Bytes, Problem> {
+    to_bytes(body, MAX_BODY_BYTES).await.map_err(|error| {
+        match error.source().is_some_and(|it| it.is::<LengthLimitError>()) {
+            true => Problem::too_large(),
+            false => Problem::invalid(format!("cannot read the request body: {error}")),
+        }
+    })
+}
+
 /// Returns the peer address and certificate identity of the request's connection.
 pub(crate) fn remote<B>(request: &Request<B>) -> RemotePeer {
-    let remote = request.extensions().get::<ConnectInfo<RemotePeer>>();
-    remote.map_or_else(RemotePeer::default, |ConnectInfo(remote)| remote.clone())
+    request.extensions().get().cloned().unwrap_or_default()
 }
 
 /// Authenticates a request by its `Authorization` header or by its connection's certificate.
@@ -247,31 +285,30 @@ fn while_logged_in(response: Response, admin: AdminState, key: Option<SessionKey
     response.map(|body| Body::from_stream(body.into_data_stream().take_until(ended)))
 }
 
-/// Writes the audit log line for a change or a denial. The object is omitted for an
-/// unauthenticated client, which could otherwise fill the log with text of its choice.
+/// Writes the audit log line for a login or a denial, within a rate limit. It has no object, so
+/// that a client cannot fill the log with text of its choice.
 pub(crate) fn audit<B>(request: &Request<B>, principal: &str, result: Result<(), AccessDenied>) {
     let decision = count_decision(result);
-    let object = request.extensions().get::<AuditObject>();
-    let object = object.filter(|_| !result.is_err_and(|denied| denied.is_unauthenticated()));
-    write_audit_line(request, principal, decision, object);
+    let limit = match result {
+        Ok(()) => &LOGIN_LOG,
+        Err(denied) if !denied.is_unauthenticated() => &DENIAL_LOG,
+        Err(_) if principal == "unknown" => &UNAUTHENTICATED_LOG,
+        Err(_) => &FAILED_LOGIN_LOG,
+    };
+    if limit.allows() {
+        write_audit_line(request, principal, decision, None);
+    }
 }
 
 fn write_audit_line<B>(
     request: &Request<B>,
     principal: &str,
     decision: &str,
-    object: Option<&AuditObject>,
+    object: Option<&str>,
 ) {
-    let limit = match principal {
-        "unknown" => &UNAUTHENTICATED_LOG,
-        _ => &FAILED_LOGIN_LOG,
-    };
-    if !["allowed", "forbidden"].contains(&decision) && !limit.allows() {
-        return;
-    }
-
+    let max_path_chars = object.map_or(128, |_| 1_024);
     let from = remote(request).addr.map(|addr| addr.to_string());
-    let request_id = request.headers().get(REQUEST_ID);
+    let request_id = request.headers().get(X_REQUEST_ID);
     let request_id = request_id
         .and_then(|id| id.to_str().ok())
         .unwrap_or_default();
@@ -279,8 +316,8 @@ fn write_audit_line<B>(
         target: "audit",
         principal,
         method = format!("{:.16}", request.method().as_str()),
-        path = format!("{:.1024}", without_secrets(request.uri().path())),
-        object = object.map(|object| tracing::field::display(&object.0)),
+        path = format!("{:.max_path_chars$}", without_secrets(request.uri().path())),
+        object = object.map(tracing::field::display),
         decision,
         from = from.unwrap_or_default(),
         request_id,

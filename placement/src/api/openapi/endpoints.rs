@@ -25,8 +25,8 @@ use serde_json::json;
 use super::builder::Endpoint;
 use super::schemas::{AddNodeRequest, Node, Nodes, SettingsPatch};
 
-const READ_ERRORS: &[u16] = &[400, 401, 403, 503, 504];
-const LOOKUP_ERRORS: &[u16] = &[400, 401, 403, 404, 503, 504];
+const READ_ERRORS: &[u16] = &[400, 401, 403, 429, 503, 504];
+const LOOKUP_ERRORS: &[u16] = &[400, 401, 403, 404, 429, 503, 504];
 const MUTATION_ERRORS: &[u16] = &[400, 401, 403, 404, 409, 413, 429, 503, 504];
 
 /// Returns all operations.
@@ -404,7 +404,7 @@ pub(super) fn all() -> Vec<Endpoint> {
         Endpoint::new("GET /v1/backup/config")
             .summary("Get the settings, placement rules, users and roles for a backup")
             .ok::<BackupConfig>()
-            .problems(&[400, 401, 403, 409, 503, 504]),
+            .problems(&[400, 401, 403, 409, 429, 503, 504]),
         Endpoint::new("GET /v1/restore")
             .summary("Get the unfinished restore, if any")
             .ok::<RestoreStatus>()
@@ -438,32 +438,32 @@ pub(super) fn all() -> Vec<Endpoint> {
         Endpoint::new("GET /api/control/nodes")
             .summary("List the launcher's processes; returns 404 without a launcher")
             .ok::<Nodes>()
-            .problems(&[401, 403, 404, 503, 504]),
+            .problems(&[401, 403, 404, 429, 503, 504]),
         Endpoint::new("POST /api/control/add")
             .summary("Add a store to a launcher's cluster")
             .body::<AddNodeRequest>(json!({"node_id": "node5"}))
             .ok::<Node>()
-            .problems(&[400, 401, 403, 404, 409, 503, 504])
+            .problems(&[400, 401, 403, 404, 409, 429, 503, 504])
             .launcher_errors(),
         Endpoint::new("POST /api/control/start/{name}")
             .summary("Start a process")
             .ok::<Node>()
-            .problems(&[400, 401, 403, 404, 409, 503, 504])
+            .problems(&[400, 401, 403, 404, 409, 429, 503, 504])
             .launcher_errors(),
         Endpoint::new("POST /api/control/stop/{name}")
             .summary("Stop a process gracefully")
             .ok::<Node>()
-            .problems(&[400, 401, 403, 404, 409, 503, 504])
+            .problems(&[400, 401, 403, 404, 409, 429, 503, 504])
             .launcher_errors(),
         Endpoint::new("POST /api/control/delete/{name}")
             .summary("Remove a store from the cluster, stop it and delete its directory")
             .ok::<Node>()
-            .problems(&[400, 401, 403, 404, 409, 503, 504])
+            .problems(&[400, 401, 403, 404, 409, 429, 503, 504])
             .launcher_errors(),
         Endpoint::new("GET /router/{path}")
             .summary("Proxy a request with any method to a router")
             .unstructured("*/*", "The router's response, unchanged")
-            .problems(&[404, 503, 504]),
+            .problems(&[404, 429, 503, 504]),
         Endpoint::new("GET /health")
             .summary("Liveness check")
             .ok::<Probe>(),

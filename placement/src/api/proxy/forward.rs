@@ -11,7 +11,8 @@ use holdfast_common::proto::placement::Error;
 use holdfast_common::types::ids::MemberId;
 use holdfast_common::types::role::Role;
 
-use super::relay::ProxyConnection;
+use super::relay::{self, ProxyConnection};
+use crate::api::auth::middleware::remote;
 use crate::api::extract::MAX_BODY_BYTES;
 use crate::api::problem::Problem;
 use crate::api::state::AdminState;
@@ -56,7 +57,8 @@ pub(crate) async fn to_leader(
         )));
     }
 
-    let (mut head, body) = request.into_parts();
+    let client = remote(&request).addr.map(|it| it.original());
+    let (mut head, body) = relay::prepare(request, client)?.into_parts();
     let body = to_bytes(body, MAX_BODY_BYTES)
         .await
         .map_err(|error| Problem::invalid(error.to_string()))?;

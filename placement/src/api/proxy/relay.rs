@@ -1,6 +1,7 @@
 //! A minimal HTTP reverse proxy: forwards one request to another process and streams the response
 //! back.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -8,6 +9,8 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version, header};
 use axum::response::Response;
 use holdfast_common::env::clock;
+use holdfast_common::http::client_addr::CLIENT_HEADER;
+use holdfast_common::http::routes::MEMORY_EXHAUSTED;
 use holdfast_common::rpc::Resolver;
 use holdfast_common::security::tls::socket;
 use holdfast_common::security::tls::{IdentityKind, Tls};
@@ -15,7 +18,17 @@ use holdfast_common::types::role::Role;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 
+use crate::api::auth::middleware::remote;
+use crate::api::problem::Problem;
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum bytes that a connection buffers in each direction.
+const BUFFER_BYTES: usize = 64 * 1024;
+
+/// Estimated memory of a connection with TLS and full buffers, in bytes. Charging it also bounds
+/// the number of connections, and thus of file descriptors.
+const CONNECTION_BYTES: usize = 4 * BUFFER_BYTES;
 
 /// Hop-by-hop headers, which must not be forwarded.
 const HOP_BY_HOP_HEADERS: [HeaderName; 5] = [
@@ -33,6 +46,24 @@ const BROWSER_ORIGIN_HEADERS: [&str; 3] = ["origin", "referer", "sec-fetch-site"
 /// Marks a response from another process, which is returned unchanged.
 #[derive(Clone, Copy)]
 pub(crate) struct Proxied;
+
+/// Prepares to forward a request of `client`: charges a connection to it, and names the client for
+/// the audit log of the next process.
+pub(crate) fn prepare(
+    mut request: Request,
+    client: Option<SocketAddr>,
+) -> Result<Request, Problem> {
+    if !remote(&request).reserve(CONNECTION_BYTES) {
+        return Err(Problem::unavailable(MEMORY_EXHAUSTED));
+    }
+
+    let headers = request.headers_mut();
+    headers.remove(CLIENT_HEADER);
+    if let Some(client) = client.and_then(|it| HeaderValue::try_from(it.to_string()).ok()) {
+        headers.insert(CLIENT_HEADER, client);
+    }
+    Ok(request)
+}
 
 /// An HTTP/1.1 connection to another process, used for one request.
 pub(crate) struct ProxyConnection {
@@ -68,7 +99,10 @@ impl ProxyConnection {
             return Err(unreachable(&reason));
         }
 
-        let handshake = http1::handshake(TokioIo::new(stream)).await;
+        let handshake = http1::Builder::new()
+            .max_buf_size(BUFFER_BYTES)
+            .handshake(TokioIo::new(stream))
+            .await;
         let (sender, connection) = handshake.map_err(|error| unreachable(&error))?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {

@@ -7,15 +7,13 @@ use std::sync::atomic::Ordering;
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Uri, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use holdfast_common::security::acl::NO_CERTIFICATE_HEADER;
 use holdfast_common::security::acl::{AccessAction, AccessTarget};
-use holdfast_common::security::csrf;
 use holdfast_common::types::role::Role;
 
-use super::relay::ProxyConnection;
-use crate::api::auth::middleware::authenticate;
-use crate::api::auth::middleware::remote;
+use super::relay::{self, ProxyConnection};
+use crate::api::auth::middleware::{audit, authenticate, remote};
 use crate::api::problem::Problem;
 use crate::api::state::AdminState;
 use crate::cluster::routers::RouterState;
@@ -64,10 +62,14 @@ pub(crate) async fn router(
     // While authentication is off, a router on loopback gives all rights to this member's clients.
     let table = admin.access_table();
     if table.is_required() && !table.rules().auth_required {
-        let principal = authenticate(&table, &request).map_err(Problem::denied)?;
+        let deny = |principal: &str, denied| {
+            audit(&request, principal, Err(denied));
+            Problem::denied(denied)
+        };
+        let principal = authenticate(&table, &request).map_err(|it| deny("unknown", it))?;
         principal
             .authorize(AccessAction::Administer, AccessTarget::Cluster)
-            .map_err(Problem::denied)?;
+            .map_err(|it| deny(&principal.to_string(), it))?;
     }
 
     let mut request = strip_path_prefix(request, "/router")?;
@@ -79,9 +81,10 @@ pub(crate) async fn router(
     }
     admin.check_certificate(&remote).await?;
     if let Ok(principal) = authenticate(&table, &request) {
-        remote.assign(principal.id());
+        remote.assign(principal.id())?;
     }
 
+    let request = relay::prepare(request, remote.addr.map(|it| it.peer))?;
     let connection = connect_router(&admin).await?;
     let response = connection.send(request).await.map(sandbox_response);
     response.map_err(Problem::outcome_unknown)
@@ -98,6 +101,9 @@ pub(crate) async fn control(
     let address = admin.config.control.as_deref().ok_or_else(|| {
         Problem::not_found("no launcher: this cluster was not started by `holdfast up`")
     })?;
+    let client = remote(&request).addr.map(|it| it.peer);
+    let request = relay::prepare(request, client)?;
+
     // The launcher presents the certificate of a placement member.
     let tls_role = admin.tls.as_ref().map(|tls| (tls, Role::Placement));
     let connection = ProxyConnection::connect(address, tls_role).await;
@@ -130,23 +136,6 @@ fn strip_path_prefix(mut request: Request, prefix: &str) -> Result<Request, Prob
     let uri = rest.and_then(|rest| rest.parse::<Uri>().ok());
     *request.uri_mut() = uri.ok_or_else(|| Problem::not_found("unknown path"))?;
     Ok(request)
-}
-
-/// Middleware against CSRF and DNS rebinding. A page on another site must not be able to change a
-/// cluster that the user's machine can reach, or to read it when authentication is disabled.
-pub(crate) async fn reject_cross_site(
-    State(admin): State<AdminState>,
-    request: Request,
-    next: axum::middleware::Next,
-) -> Response {
-    if !request.method().is_safe() && csrf::is_cross_site(request.headers(), request.uri()) {
-        return Problem::forbidden("cross-site request rejected").into_response();
-    }
-    if !admin.allowed_hosts.allows(request.headers(), request.uri()) && admin.is_auth_disabled() {
-        return Problem::forbidden(csrf::host_not_allowed_message("advertise_http"))
-            .into_response();
-    }
-    next.run(request).await
 }
 
 #[cfg(test)]

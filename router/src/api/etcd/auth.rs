@@ -1,6 +1,7 @@
 //! etcd's Auth service. The router checks passwords and serves reads from its own copy of the
 //! rules, and sends changes to the placement driver.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use tonic::Status;
 
 use super::methods::CallResult;
 use super::{Call, status};
+use crate::auth::authorizer::AuthError;
 use crate::problem::{Problem, ProblemCode};
 
 /// Time that a response waits for the current revision. Logins must work without the sequencer.
@@ -216,11 +218,16 @@ async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Sta
 
     // Most etcd clients can send a token only as a password.
     let as_token = table.authenticate(Some(&format!("Bearer {password}")), None, clock::wall_ms());
-    if as_token.is_ok() {
-        return Ok(password.trim().to_owned());
+    let service = &call.service;
+    let quotas = &service.authorizer.quotas;
+    let exceeded = |it| call.reject(AuthError::QuotaExceeded(it).into());
+    if let Ok(principal) = as_token {
+        let credential = principal.credential().map(|it| it.id);
+        let token = ready(Ok(password.trim().to_owned()));
+        let limited = quotas.limit_login(principal.usage_id(), credential, token);
+        return limited.await.map_err(exceeded)?;
     }
 
-    let service = &call.service;
     let client = (call.remote_addr.ip(), name);
     let checking = table.log_in(
         &service.authorizer.hasher,
@@ -228,9 +235,12 @@ async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Sta
         password,
         service.login_ttl,
     );
+    let user = table.rules().users.get(name).map(|it| it.id);
+    let checking = quotas.limit_login(user, None, checking);
     let result = clock::timeout_at(call.deadline(), checking)
         .await
-        .unwrap_or(Err(PasswordError::Busy));
+        .unwrap_or(Ok(Err(PasswordError::Busy)))
+        .map_err(exceeded)?;
 
     let principal = table.describe_login(name);
     match result {

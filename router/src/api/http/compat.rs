@@ -197,16 +197,19 @@ async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
 async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let mut json = ctx.service.sender.routing.overview();
     let membership = &ctx.service.membership;
-    let deadline = clock::now() + HEALTH_TIMEOUT;
-    let call = membership
-        .placement
-        .call(method::PLACEMENT_HEALTH, &(), deadline);
+    let call = ctx.service.health_check.run(async {
+        let deadline = clock::now() + HEALTH_TIMEOUT;
+        let call = membership
+            .placement
+            .call(method::PLACEMENT_HEALTH, &(), deadline);
+        call.await.map_err(|error| error.to_string())
+    });
     let HealthResponse {
         mut health,
         mut reasons,
     } = call.await.unwrap_or_else(|error| HealthResponse {
         health: "degraded".to_owned(),
-        reasons: vec![error.to_string()],
+        reasons: vec![error],
     });
     if membership.is_probe_failing() {
         health = "critical".to_owned();

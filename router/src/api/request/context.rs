@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::http::client_addr::ClientAddr;
 use holdfast_common::security::acl::Principal;
 use holdfast_common::security::acl::{AccessDenied, NO_CERTIFICATE_HEADER};
 use holdfast_common::security::csrf;
@@ -104,7 +105,7 @@ impl<'a> RequestContext<'a> {
                 meter: Meter::default(),
                 method: head.method.clone(),
                 grpc_path: None,
-                remote_addr: conn_state.addr,
+                remote_addr: ClientAddr::of(&head.headers, conn_state),
                 id: service.request_ids.id_for(&head.headers),
                 response_memory: Arc::new(ResponseMemory::new(
                     service.memory.clone(),

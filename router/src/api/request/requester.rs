@@ -2,17 +2,16 @@
 //! decision is made here, before anything is sent to a store.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::net::SocketAddr;
 use std::sync::Arc;
 
+use holdfast_common::http::client_addr::ClientAddr;
 use holdfast_common::proto::kv::{Condition, Origin};
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTarget, Principal, count_decision, key_tag,
 };
 use holdfast_common::security::budget::{Budget, Reservation};
-use holdfast_common::security::conn_limiter::{FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
+use holdfast_common::security::conn_limiter::{DENIAL_LOG, FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
 use holdfast_common::security::redact::without_secrets;
-use holdfast_common::telemetry::LogLimit;
 use holdfast_common::text::escape;
 use holdfast_common::types::key::{Key, Span};
 use http::Method;
@@ -23,9 +22,6 @@ use crate::api::memory::ResponseMemory;
 use crate::auth::usage::Meter;
 use crate::metrics::{RejectionReason, RequestOp};
 use crate::problem::{Problem, ProblemCode};
-
-/// Rate limit for denials in the audit log. Further denials in the same second are only counted.
-static DENIAL_LOG: LogLimit = LogLimit::new(100);
 
 /// The client of an HTTP request or a gRPC call, with the details that the audit log records.
 #[derive(Clone)]
@@ -38,7 +34,7 @@ pub(crate) struct Requester {
     pub method: Method,
     /// Replaces `method` in the audit log.
     pub grpc_path: Option<&'static str>,
-    pub remote_addr: SocketAddr,
+    pub remote_addr: ClientAddr,
     pub id: RequestId,
     pub response_memory: Arc<ResponseMemory>,
 }

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
+use holdfast_common::env::shared_call::SharedCall;
 use holdfast_common::process::Process;
+use holdfast_common::proto::router::HealthResponse;
 use holdfast_common::security::budget::Budget;
 use http::StatusCode;
 use tokio::sync::Semaphore;
@@ -60,6 +62,8 @@ pub(crate) struct Service {
     /// a wait for one never depends on a client or on memory.
     pub etcd_scans: Budget,
     pub remaining_counts: Arc<RemainingCountCache>,
+    /// The call for the cluster's health that requests for `/status` share.
+    pub health_check: Arc<SharedCall<Result<HealthResponse, String>>>,
     pub foreground_load: Arc<ForegroundLoad>,
     pub exports: Budget,
     pub snapshots: Arc<Semaphore>,
@@ -106,6 +110,7 @@ impl Service {
             scans: Budget::new(limits.max_scans),
             etcd_scans: Budget::new(limits.max_scans),
             remaining_counts: Arc::default(),
+            health_check: Arc::default(),
             foreground_load: Arc::new(ForegroundLoad::new(clock::now())),
             exports: Budget::new(MAX_EXPORTS),
             snapshots: Arc::new(Semaphore::new(MAX_SNAPSHOTS)),

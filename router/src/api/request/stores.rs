@@ -4,6 +4,7 @@ use holdfast_common::env::clock;
 use holdfast_common::placement_client::Error as CallError;
 use holdfast_common::proto::method;
 use holdfast_common::proto::router::{LeaveRequest, LeaveResponse};
+use holdfast_common::security::redact::without_secrets;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use http::HeaderValue;
@@ -30,6 +31,19 @@ pub(crate) async fn decommission(
             .map(str::to_owned),
         request_id: requester.id.as_str().to_owned(),
     };
+
+    // The placement driver logs its decision with the same request ID, but not with the client.
+    tracing::info!(
+        target: "audit",
+        principal = requester.principal.to_string(),
+        method = requester.grpc_path.unwrap_or(requester.method.as_str()),
+        action = "decommission",
+        object = ?format!("{:.256}", without_secrets(&request.store)),
+        decision = "forwarded",
+        from = %requester.remote_addr,
+        request_id = request.request_id,
+        "admin request"
+    );
 
     let placement = &requester.service.membership.placement;
     let deadline = clock::now() + DEFAULT_DEADLINE;

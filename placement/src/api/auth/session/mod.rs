@@ -13,6 +13,7 @@
 
 pub(crate) mod cookie;
 
+use std::future::ready;
 use std::time::Duration;
 
 use axum::Json;
@@ -33,7 +34,7 @@ use serde::de::DeserializeOwned;
 
 use self::cookie::host;
 use super::middleware::{self, audit, remote};
-use crate::api::extract::{MAX_BODY_BYTES, parse_body};
+use crate::api::extract::parse_body;
 use crate::api::problem::Problem;
 use crate::api::render;
 use crate::api::session_registry::{SESSION_TTL, SessionKey};
@@ -46,6 +47,9 @@ const CONSOLE_HEADER: HeaderName = HeaderName::from_static("x-holdfast-console")
 
 /// Time that a follower waits for an unknown token to be replicated, in case it was just created.
 const UNKNOWN_TOKEN_WAIT: Duration = Duration::from_secs(2);
+
+/// Maximum size of the body of a login, which is parsed before the client is known, in bytes.
+const MAX_LOGIN_BYTES: usize = 8 * 1024;
 
 /// Middleware that replaces the session cookie with the session's token.
 pub(crate) async fn resolve_session(
@@ -116,6 +120,7 @@ pub(crate) async fn log_in(
     }
 
     let (request, LoginRequest { token, login }) = read_body(request).await?;
+    let has_token = token.is_some();
     let token = match (token, login) {
         (Some(token), None) => token,
         (None, Some(login)) => check_password(&admin, &request, login).await?,
@@ -130,6 +135,12 @@ pub(crate) async fn log_in(
             return Err(Problem::denied(denied));
         }
     };
+
+    // A password has already been charged.
+    let user = principal.usage_id().filter(|_| has_token);
+    let credential = principal.credential().map(|it| it.id);
+    let login = ready(Ok::<_, Problem>(()));
+    admin.quotas.limit_login(user, credential, login).await??;
     audit(&request, &principal.to_string(), Ok(()));
 
     let id = admin.sessions.open(principal.id(), token, clock::now());
@@ -157,7 +168,7 @@ pub(crate) async fn issue_token(
 
 async fn read_body<T: DeserializeOwned>(request: Request) -> Result<(Request<()>, T), Problem> {
     let (head, body) = request.into_parts();
-    let body = to_bytes(body, MAX_BODY_BYTES).await;
+    let body = to_bytes(body, MAX_LOGIN_BYTES).await;
     let body = body.map_err(|error| Problem::invalid(error.to_string()))?;
     Ok((Request::from_parts(head, ()), parse_body(&body)?))
 }
@@ -174,9 +185,11 @@ async fn check_password(
     let from = addr.map_or([0_u8; 4].into(), |addr| addr.ip());
 
     let checking = table.log_in(&admin.hasher, (from, &name), password, SESSION_TTL);
+    let user = table.rules().users.get(&name).map(|it| it.id);
+    let checking = admin.quotas.limit_login(user, None, checking);
     let result = clock::timeout(DEFAULT_DEADLINE, checking)
         .await
-        .unwrap_or(Err(PasswordError::Busy));
+        .unwrap_or(Ok(Err(PasswordError::Busy)))?;
     if result == Err(PasswordError::Wrong) {
         let principal = table.describe_login(&name);
         audit(request, &principal, Err(AccessDenied::Unknown));
