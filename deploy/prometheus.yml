@@ -14,6 +14,9 @@ scrape_configs:
     scheme: https
     tls_config:
       ca_file: /etc/prometheus/pki/ca.pem
+      # Without this certificate, the metrics name no users or placement rules.
+      cert_file: /etc/prometheus/pki/holdfast-metrics.pem
+      key_file: /etc/prometheus/pki/holdfast-metrics-key.pem
     static_configs:
       - targets: [server-1:7400, server-2:7400, server-3:7400]
 

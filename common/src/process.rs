@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::rpc::ClusterIdCell;
+use crate::telemetry::Audience;
 use crate::types::role::Role;
 
 /// Limits the reports that a store sends to other servers' members.
@@ -16,7 +17,7 @@ const MAX_OTHER_MEMBERS: usize = 4;
 /// A role's handle to its process. Clones share state.
 #[derive(Clone)]
 pub struct Process {
-    render_metrics: Arc<dyn Fn() -> Bytes + Send + Sync>,
+    render_metrics: Arc<dyn Fn(Audience) -> Bytes + Send + Sync>,
     catching_up: Arc<Mutex<HashSet<Role>>>,
     other_members: Arc<Mutex<Vec<Arc<str>>>>,
     /// Cancelled once the placement member knows its cluster. A server then starts its other roles.
@@ -28,7 +29,7 @@ pub struct Process {
 
 impl Process {
     /// Creates the state of a process whose metrics `render_metrics` returns.
-    pub fn new(render_metrics: impl Fn() -> Bytes + Send + Sync + 'static) -> Self {
+    pub fn new(render_metrics: impl Fn(Audience) -> Bytes + Send + Sync + 'static) -> Self {
         Self {
             render_metrics: Arc::new(render_metrics),
             catching_up: Arc::default(),
@@ -39,8 +40,8 @@ impl Process {
     }
 
     /// Returns the metrics of all roles in the Prometheus text format.
-    pub fn render_metrics(&self) -> Bytes {
-        (self.render_metrics)()
+    pub fn render_metrics(&self, audience: Audience) -> Bytes {
+        (self.render_metrics)(audience)
     }
 
     /// Returns the RPC addresses of a few placement members on other servers. They can reveal a
@@ -72,6 +73,6 @@ impl Process {
 impl Default for Process {
     /// Returns a process without metrics.
     fn default() -> Self {
-        Self::new(Bytes::new)
+        Self::new(|_| Bytes::new())
     }
 }

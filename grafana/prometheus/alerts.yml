@@ -384,6 +384,17 @@ groups:
           summary: "Rule {{ $labels.rule }} uses {{ $value | humanizePercentage }} of its quota"
           description: "At 100%, puts under the rule's prefix are rejected."
           runbook_url: docs/operations/runbook.md#holdfastquotanearlyfull
+      # A scrape without a credential has no series for each rule.
+      - alert: HoldfastUnnamedQuotaNearlyFull
+        expr: |
+          max by (job) (holdfast_placement_quotas_nearly_full) > 0
+            unless on (job) holdfast_placement_quota_bytes
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Rules that use 80% of their quota: {{ $value }}"
+          description: "At 100%, puts under a rule's prefix are rejected."
+          runbook_url: docs/operations/runbook.md#holdfastunnamedquotanearlyfull
       - alert: HoldfastFileDescriptorsLow
         expr: |
           (process_open_fds{job=~"holdfast.*"} / process_max_fds{job=~"holdfast.*"} > 0.8)

@@ -6,6 +6,12 @@ global:
 rule_files: [rules.yml, alerts.yml]
 scrape_configs:
   - job_name: holdfast
+    # With TLS. Without the certificate, the metrics name no users or placement rules.
+    # scheme: https
+    # tls_config:
+    #   ca_file: pki/ca.pem
+    #   cert_file: pki/holdfast-metrics.pem
+    #   key_file: pki/holdfast-metrics-key.pem
     static_configs:
       - targets: ["127.0.0.1:7400"] # servers (only this port) and routers
       - targets: ["127.0.0.1:7410"] # placement members

@@ -787,6 +787,27 @@ tests:
               runbook_url: docs/operations/runbook.md#holdfastquotanearlyfull
       - {alertname: HoldfastQuotaNearlyFull, eval_time: 14m}
 
+  - name: without the series of the rules, another quota alert fires
+    interval: 1m
+    input_series:
+      - series: 'holdfast_placement_quotas_nearly_full{job="anonymous"}'
+        values: '0x5 2x5 0x5'
+      - series: 'holdfast_placement_quotas_nearly_full{job="named"}'
+        values: '1x17'
+      - series: 'holdfast_placement_quota_bytes{job="named",rule="a",kind="max"}'
+        values: '100x17'
+    alert_rule_test:
+      - {alertname: HoldfastUnnamedQuotaNearlyFull, eval_time: 5m}
+      - alertname: HoldfastUnnamedQuotaNearlyFull
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: anonymous}
+            exp_annotations:
+              summary: "Rules that use 80% of their quota: 2"
+              description: "At 100%, puts under a rule's prefix are rejected."
+              runbook_url: docs/operations/runbook.md#holdfastunnamedquotanearlyfull
+      - {alertname: HoldfastUnnamedQuotaNearlyFull, eval_time: 14m}
+
   - name: backup alerts depend on the kind of backup, and clear
     interval: 1m
     input_series:

@@ -58,8 +58,12 @@ declare_metrics! {
         /// 1 for the store that leads the sequencer. Reported by the leader.
         sequencer_leader: ScopedGauge[store: "store name"] = "holdfast_placement_sequencer_leader",
 
-        /// The storage quota of a placement rule, and its use. Reported by the leader.
+        /// The storage quota of a placement rule, and its use. Reported by the leader, and only to
+        /// a scrape that may see the names of rules.
         quota: ScopedGauge[rule: "rule name", kind: QuotaKind] = "holdfast_placement_quota_bytes",
+
+        /// Number of storage quotas of which at least 80% is used. Reported by the leader.
+        quotas_nearly_full: Gauge = "holdfast_placement_quotas_nearly_full",
 
         /// Age of the newest data in the last backup; 0 if there is none. Reported by the leader.
         backup_age: Gauge = "holdfast_placement_backup_age_seconds",

@@ -98,7 +98,7 @@ where
         tokio::spawn(cancel_on_signal(shutdown.clone()));
         let process = ProcessContext {
             threads: count,
-            process: Process::new(move || metrics.render()),
+            process: Process::new(move |audience| metrics.render(audience)),
             shutdown,
         };
 

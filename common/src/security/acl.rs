@@ -39,6 +39,9 @@ pub const TOKEN_BYTES: usize = 32;
 /// Marks a request that the console's proxy forwards for a client without a certificate.
 pub const NO_CERTIFICATE_HEADER: &str = "x-holdfast-no-certificate";
 
+/// Name of the client certificate with which Prometheus sees the names of users and rules.
+pub const METRICS_CERTIFICATE: &str = "holdfast-metrics";
+
 /// Maximum length of a bearer token, in bytes.
 const MAX_TOKEN_LEN: usize = 256;
 
@@ -303,6 +306,15 @@ impl fmt::Display for Principal {
     }
 }
 
+/// A client that may see more than the public metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MetricsReader {
+    /// No credential is required, so the client can list the rules anyway.
+    Anonymous,
+    /// The client also gets the names of users.
+    Authenticated,
+}
+
 /// Access rules, indexed for authentication.
 #[derive(Default)]
 pub struct AccessTable {
@@ -424,6 +436,28 @@ impl AccessTable {
             (_, None) => Proof::None,
         };
         self.resolve(proof, now_ms)
+    }
+
+    /// Returns the client of a scrape if it may see the names of users and rules. It must have the
+    /// right to read all keys, or the cluster CA's [`METRICS_CERTIFICATE`], which needs no user.
+    pub fn metrics_reader(
+        &self,
+        authorization: Option<&str>,
+        identity: Option<&CertIdentity>,
+        now_ms: u64,
+    ) -> Option<MetricsReader> {
+        if identity
+            .is_some_and(|it| it.kind == IdentityKind::Client && it.name == METRICS_CERTIFICATE)
+        {
+            return Some(MetricsReader::Authenticated);
+        }
+        let principal = self.authenticate(authorization, identity, now_ms).ok()?;
+        let reader = match principal {
+            Principal::Anonymous => MetricsReader::Anonymous,
+            Principal::Authenticated(_) => MetricsReader::Authenticated,
+        };
+        let may_read_all = principal.rights().read.covers(&Span::everything());
+        may_read_all.then_some(reader)
     }
 
     fn verify_login(&self, token: &str, now_ms: u64) -> Result<Proof, AccessDenied> {

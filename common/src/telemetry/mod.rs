@@ -171,7 +171,8 @@ pub struct Metrics {
     recorder: PrometheusHandle,
     process: Arc<metrics_process::Collector>,
     clock: metrics::Gauge,
-    render_cache: Arc<Mutex<RenderCache>>,
+    /// By [`Audience`].
+    render_cache: Arc<[Mutex<RenderCache>; 2]>,
 }
 
 impl Metrics {
@@ -206,20 +207,39 @@ impl Metrics {
         })
     }
 
-    /// Renders all metrics in the Prometheus text format. The result is cached for 250 ms, or
-    /// longer while slow clients are still reading earlier results. Concurrent scrapes share one
-    /// buffer, so a client that sends many requests cannot exhaust CPU or memory.
-    pub fn render(&self) -> Bytes {
-        self.render_cache.lock().get_or_render(clock::now(), || {
-            self.clock.set(clock::wall_ms() as f64 / 1_000.0);
-            self.process.collect();
-            // The `metrics` crate has only integer counters, and whole seconds are too coarse for
-            // short-term CPU usage. CPU time is therefore recorded as a gauge.
-            self.recorder.render().replace(
-                "# TYPE process_cpu_seconds_total gauge",
-                "# TYPE process_cpu_seconds_total counter",
-            ) + &scoped::render()
-        })
+    /// Renders the metrics for `audience` in the Prometheus text format. The result is cached for
+    /// 250 ms, or longer while slow clients are still reading earlier results. Concurrent scrapes
+    /// share one buffer, so a client that sends many requests cannot exhaust CPU or memory.
+    pub fn render(&self, audience: Audience) -> Bytes {
+        self.render_cache[audience as usize]
+            .lock()
+            .get_or_render(clock::now(), || {
+                self.clock.set(clock::wall_ms() as f64 / 1_000.0);
+                self.process.collect();
+                // The `metrics` crate has only integer counters, and whole seconds are too coarse
+                // for short-term CPU usage. CPU time is therefore recorded as a gauge.
+                let text = self.recorder.render().replace(
+                    "# TYPE process_cpu_seconds_total gauge",
+                    "# TYPE process_cpu_seconds_total counter",
+                ) + &scoped::render();
+                let lines = text.split_inclusive('\n');
+                lines.filter(|line| audience.may_see(line)).collect()
+            })
+    }
+}
+
+/// The readers of a scrape.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Audience {
+    /// Anyone. Placement rules are often named after tenants, so their series are omitted.
+    Public,
+    /// A client that may see the names of users and rules.
+    Trusted,
+}
+
+impl Audience {
+    fn may_see(self, line: &str) -> bool {
+        self == Self::Trusted || !(line.contains("{rule=\"") || line.contains(",rule=\""))
     }
 }
 
@@ -266,7 +286,7 @@ mod tests {
     fn render_includes_histograms_and_process_metrics() {
         let metrics = Metrics::install("test", "a").unwrap();
         metrics::histogram!("holdfast_example_seconds").record(0.003);
-        let text = String::from_utf8(metrics.render().into()).expect("valid UTF-8");
+        let text = String::from_utf8(metrics.render(Audience::Public).into()).expect("valid UTF-8");
         assert!(
             text.contains("holdfast_example_seconds_bucket{le=\"0.004\"} 1"),
             "{text}"

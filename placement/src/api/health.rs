@@ -1,11 +1,14 @@
 //! Handlers that describe the local process: liveness, readiness, metrics and the OpenAPI document.
 //! They are never forwarded.
 
-use axum::Json;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use holdfast_api::cluster::Probe;
+use holdfast_common::env::clock;
+use holdfast_common::http::routes::RemotePeer;
+use holdfast_common::telemetry::Audience;
 
 use crate::api::state::AdminState;
 
@@ -40,10 +43,25 @@ pub(super) async fn ready(State(admin): State<AdminState>) -> Response {
     (code, Json(Probe { status })).into_response()
 }
 
-/// `GET /metrics`, in the Prometheus text format.
-pub(super) async fn metrics(State(admin): State<AdminState>) -> impl IntoResponse {
+/// `GET /metrics`, in the Prometheus text format. The series of placement rules need a credential.
+pub(super) async fn metrics(
+    State(admin): State<AdminState>,
+    remote: Option<Extension<RemotePeer>>,
+    request_headers: HeaderMap,
+) -> impl IntoResponse {
+    let remote = remote.unwrap_or_default();
+    let authorization = request_headers.get(header::AUTHORIZATION);
+    let authorization = authorization.map(|value| value.to_str().unwrap_or_default());
+    let table = admin.access_table();
+    let reader = table.metrics_reader(authorization, remote.identity.as_ref(), clock::wall_ms());
+
+    // Only the leader reports these series, and its rules and revocations are current.
+    let audience = match reader.is_some() && admin.is_leader() && !remote.trust.has_ended() {
+        true => Audience::Trusted,
+        false => Audience::Public,
+    };
     let headers = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
-    (headers, admin.process.render_metrics())
+    (headers, admin.process.render_metrics(audience))
 }
 
 /// `GET /openapi.json`

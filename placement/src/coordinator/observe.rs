@@ -43,6 +43,7 @@ pub(crate) fn reset_leader_gauges() {
         &METRICS.replication_factor,
         &METRICS.backup_age,
         &METRICS.backup_continuous,
+        &METRICS.quotas_nearly_full,
         &METRICS.spreading,
         &METRICS.upgrade_unfinished,
     ];
@@ -131,15 +132,19 @@ pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
 }
 
 fn quotas(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
+    let mut nearly_full = 0_u32;
     let gauges = view.state.rules.iter().filter_map(|rule| {
         let max = rule.quota?.max_bytes;
         let used = quota::used_bytes(&rule.span, view);
+        nearly_full += u32::from(max > 0 && used.is_some_and(|used| used >= max - max / 5));
         let series = METRICS.quota.with(rule.name.clone());
         let used = used.map(|used| series[QuotaKind::Used].export(used as f64));
         let max = series[QuotaKind::Max].export(max as f64);
         Some(used.into_iter().chain([max]))
     });
-    gauges.flatten().collect()
+    let gauges = gauges.flatten().collect();
+    METRICS.quotas_nearly_full.set(nearly_full);
+    gauges
 }
 
 fn set_backup(backup: Option<BackupStatus>) {

@@ -111,7 +111,7 @@ impl TestPlacement {
             .build()
             .unwrap();
         let shutdown = CancellationToken::new();
-        let process = holdfast_common::process::Process::new(|| Bytes::from_static(b"metrics"));
+        let process = holdfast_common::process::Process::new(|_| Bytes::from_static(b"metrics"));
         let task = runtime.spawn(run(self.configs[i].clone(), process, shutdown.clone()));
         self.running[i] = Some(RunningMember {
             runtime,

@@ -116,7 +116,8 @@ impl TestRouter {
             .send(AccessUpdate::Rules(AccessRules::default()))
             .expect("receiver is open");
         let access = futures::stream::poll_fn(move |context| rules_rx.poll_recv(context)).boxed();
-        let process = holdfast_common::process::Process::new(|| Bytes::from_static(b"# metrics\n"));
+        let process =
+            holdfast_common::process::Process::new(|_| Bytes::from_static(b"# metrics\n"));
         let placement = PlacementClient::new(config.placement.clone(), client.clone());
         let mut router = Router::bind_with(
             config,

@@ -12,6 +12,7 @@ use holdfast_common::env::clock;
 use holdfast_common::http::routes::{self, Port, RemotePeer};
 use holdfast_common::process::Process;
 use holdfast_common::security::tls::{IdentityKind, Tls};
+use holdfast_common::telemetry::Audience;
 use holdfast_common::types::principal::PrincipalId;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -151,7 +152,7 @@ async fn metrics(State(http_state): State<HttpState>) -> Response {
             header::CONTENT_TYPE,
             "text/plain; version=0.0.4; charset=utf-8",
         )],
-        http_state.process.render_metrics(),
+        http_state.process.render_metrics(Audience::Public),
     )
         .into_response()
 }

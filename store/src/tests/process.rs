@@ -205,7 +205,7 @@ impl RunningStore {
 
     fn start_with(config: Config) -> Self {
         let shutdown = CancellationToken::new();
-        let process = holdfast_common::process::Process::new(|| Bytes::from_static(b"metrics"));
+        let process = holdfast_common::process::Process::new(|_| Bytes::from_static(b"metrics"));
         let task = tokio::spawn(run(config.clone(), process, shutdown.clone()));
         Self {
             config,

@@ -45,6 +45,7 @@ fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
         (kubernetes, "pki/backup-key.pem"),
         (kubernetes, "pki/operator.pem"),
         (compose, "nodes/s1/s1.pem"),
+        (compose, "nodes/public/holdfast-metrics.pem"),
         (compose, "operators/operator.pem"),
     ] {
         fs::remove_file(dir.join(file))?;

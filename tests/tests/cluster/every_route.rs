@@ -1,11 +1,12 @@
 //! Checks protections that the client port and the admin port have in common.
 
+use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
 use holdfast_tests::{ClusterOptions, TlsCluster};
-use reqwest::{Certificate, Client, Method};
+use reqwest::{Certificate, Client, Method, RequestBuilder};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
@@ -122,6 +123,75 @@ async fn limits_and_audit_lines_follow_the_client_through_any_member() -> Result
         admin
             .wait_until(&format!("{path} is limited"), TIMEOUT, is_limited)
             .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_trusted_clients_see_the_names_of_rules() -> Result<()> {
+    let target = Target::start(1).await?;
+    let cluster = &target.cluster;
+    let (_, root) = cluster.create_token("operator", "admin").await?;
+    let (_, tenant) = cluster
+        .create_token_for("tenant", "read-only", &["own/"])
+        .await?;
+    let client = target.client(1 << 20)?;
+
+    // No store has this label, so the rule also becomes a reason of the cluster's health.
+    let rule = json!({"prefix": "acme/", "max_bytes": 1 << 30, "require": ["disk=none"]});
+    let url = cluster.url("placement-1")? + "/v1/rules/acme?force=true";
+    let response = client
+        .put(url)
+        .bearer_auth(&root)
+        .json(&rule)
+        .send()
+        .await?;
+    ensure!(response.status().is_success(), "{}", response.text().await?);
+
+    cluster.cert_command(&["create-client", "--name=holdfast-metrics"])?;
+    let read = |name| fs::read(cluster.pki().join(name));
+    let pem = [
+        read("holdfast-metrics.pem")?,
+        read("holdfast-metrics-key.pem")?,
+    ]
+    .concat();
+    let prometheus = Client::builder()
+        .no_proxy()
+        .add_root_certificate(Certificate::from_pem(&cluster.ca()?)?)
+        .identity(reqwest::Identity::from_pem(&pem)?)
+        .build()?;
+
+    let names_rule = async |request: RequestBuilder| {
+        Ok(request
+            .send()
+            .await?
+            .error_for_status()?
+            .text()
+            .await?
+            .contains("acme"))
+    };
+    let admin = cluster.admin();
+    for member in ["router-1", "placement-1"] {
+        let url = cluster.url(member)? + "/metrics";
+        let is_named = async || names_rule(prometheus.get(&url)).await;
+        admin
+            .wait_until("the metrics name the rule", TIMEOUT, is_named)
+            .await?;
+    }
+    let status = cluster.url("router-1")? + "/status";
+    let is_named = async || names_rule(client.get(&status).bearer_auth(&root)).await;
+    admin
+        .wait_until("the status names the rule", TIMEOUT, is_named)
+        .await?;
+
+    ensure!(!names_rule(client.get(&status).bearer_auth(&tenant)).await?);
+    for member in ["router-1", "placement-1", "store-1"] {
+        let url = cluster.url(member)? + "/metrics";
+        ensure!(!names_rule(client.get(&url)).await?, "{member}");
+        ensure!(
+            !names_rule(client.get(&url).bearer_auth(&tenant)).await?,
+            "{member}"
+        );
     }
     Ok(())
 }

@@ -204,10 +204,19 @@ async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
             .call(method::PLACEMENT_HEALTH, &(), deadline);
         call.await.map_err(|error| error.to_string())
     });
+
+    // The reasons can name placement rules, which need the same rights as in the admin API.
+    let may_read_all = ctx.principal.rights().read.covers(&Span::everything());
+    let result = call.await.map(|mut response| {
+        if !may_read_all && !response.reasons.is_empty() {
+            response.reasons = vec!["the reasons need read access to all keys".to_owned()];
+        }
+        response
+    });
     let HealthResponse {
         mut health,
         mut reasons,
-    } = call.await.unwrap_or_else(|error| HealthResponse {
+    } = result.unwrap_or_else(|error| HealthResponse {
         health: "degraded".to_owned(),
         reasons: vec![error],
     });

@@ -1,5 +1,7 @@
 //! Operational endpoints: liveness, readiness, `/version`, `/metrics` and `/openapi.json`.
 
+use holdfast_common::security::acl::MetricsReader;
+use holdfast_common::telemetry::Audience;
 use http::{Response, StatusCode};
 use serde_json::json;
 
@@ -109,11 +111,13 @@ pub(super) fn ready(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem>
     }
 }
 
-/// Returns all metrics of the process in the Prometheus text format. They include the names of
-/// users if the client may read all keys, as the slow-request log does.
+/// Returns all metrics of the process in the Prometheus text format. Only a
+/// [`MetricsReader`] gets the names of users and rules.
 pub(super) fn metrics(ctx: &RequestContext<'_>, conn_state: &ConnState) -> Response<Body> {
-    let mut text = ctx.service.process.render_metrics();
-    if ctx.may_read_all(conn_state)
+    let reader = ctx.metrics_reader(conn_state);
+    let audience = reader.map_or(Audience::Public, |_| Audience::Trusted);
+    let mut text = ctx.service.process.render_metrics(audience);
+    if reader == Some(MetricsReader::Authenticated)
         && let Ok(public) = str::from_utf8(&text)
         && ctx.response_memory.cover(text.len()).is_ok()
     {

@@ -8,9 +8,8 @@ use std::time::Duration;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::http::client_addr::ClientAddr;
 use holdfast_common::security::acl::Principal;
-use holdfast_common::security::acl::{AccessDenied, NO_CERTIFICATE_HEADER};
+use holdfast_common::security::acl::{AccessDenied, MetricsReader, NO_CERTIFICATE_HEADER};
 use holdfast_common::security::csrf;
-use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue};
 use http::request::Parts;
@@ -170,20 +169,13 @@ impl<'a> RequestContext<'a> {
         }
     }
 
-    /// Returns true if a request that needs no credential has one that may read all keys.
-    pub(crate) fn may_read_all(&self, conn_state: &ConnState) -> bool {
+    /// Returns the client of a request for the metrics, unless it may see only the public ones.
+    pub(crate) fn metrics_reader(&self, conn_state: &ConnState) -> Option<MetricsReader> {
         let header = self.head.headers.get(AUTHORIZATION);
         let header = header.map(|value| value.to_str().unwrap_or_default());
-        let identity = conn_state.identity.as_ref();
-        let principal = self
-            .service
-            .authorizer
-            .fresh_table()
-            .ok()
-            .and_then(|table| table.authenticate(header, identity, clock::wall_ms()).ok());
-        let principal = principal.filter(|it| it.name().is_some());
-        principal.is_some_and(|it| it.rights().read.covers(&Span::everything()))
-            && self.certificate_denial(conn_state).is_none()
+        let table = self.service.authorizer.fresh_table().ok()?;
+        let reader = table.metrics_reader(header, conn_state.identity.as_ref(), clock::wall_ms());
+        reader.filter(|_| self.certificate_denial(conn_state).is_none())
     }
 
     /// Rejects a client that lacks a required certificate, or whose certificate has been revoked.
