@@ -18,6 +18,9 @@ use parking_lot::{Mutex, RwLock};
 /// Minimum size into which a limited stream is divided, in bytes.
 const MIN_CHUNK_BYTES: usize = 256;
 
+/// Time for which an admitted request keeps its token. It equals the burst.
+const TOKEN_LIFETIME: Duration = Duration::from_secs(1);
+
 /// A principal has exceeded one of its limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the user or credential exceeded its limit of {limit}")]
@@ -260,12 +263,47 @@ impl Quotas {
     }
 }
 
+/// The rates of a user, for work that neither a request nor its response shows.
+#[derive(Clone, Debug)]
+pub struct Account(Arc<Mutex<QuotaUsage>>);
+
+impl Account {
+    /// Checks that the byte rate allows more work.
+    pub fn check_bytes(&self) -> Result<(), QuotaExceeded> {
+        self.0.lock().check_bytes(clock::now())
+    }
+
+    /// Charges work that counts as this many requests and bytes.
+    pub fn charge(&self, requests: usize, bytes: usize) {
+        let (mut usage, now) = (self.0.lock(), clock::now());
+        usage.requests.refill(now);
+        usage.requests.level -= requests as f64;
+        usage.bytes.refill(now);
+        usage.bytes.level -= bytes as f64;
+    }
+
+    /// Charges the further operations of a batch or transaction before they start.
+    ///
+    /// # Errors
+    /// Another batch has used up the request rate since this one was admitted.
+    pub fn begin_operations(&self, count: usize) -> Result<(), QuotaExceeded> {
+        // Refill first, or the time that the body took to arrive would cancel the debt.
+        let requests = &mut self.0.lock().requests;
+        if requests.refill(clock::now()).is_some_and(|it| it < 0.0) {
+            return Err(requests.exceeded("requests per second"));
+        }
+        requests.level -= count as f64;
+        Ok(())
+    }
+}
+
 /// An in-flight request of a user. Releases its concurrency slot, if any, on drop.
 #[derive(Debug)]
 pub struct QuotaGuard {
     usage: Arc<Mutex<QuotaUsage>>,
     class: RequestClass,
     has_slot: AtomicBool,
+    admitted_at: Instant,
 }
 
 impl QuotaGuard {
@@ -274,6 +312,7 @@ impl QuotaGuard {
             usage,
             class,
             has_slot: AtomicBool::new(class == RequestClass::Normal),
+            admitted_at: clock::now(),
         }
     }
 
@@ -293,12 +332,9 @@ impl QuotaGuard {
         self.usage.lock().charge(self.class, clock::now())
     }
 
-    /// Counts each of the request's `operations` as a request. Admission has counted the first.
-    pub fn charge_operations(&self, operations: usize) {
-        // Refill first, or the time that the body took to arrive would cancel the debt.
-        let mut usage = self.usage.lock();
-        usage.requests.refill(clock::now());
-        usage.requests.level -= operations.saturating_sub(1) as f64;
+    /// Returns the rates that the request is charged to.
+    pub fn account(&self) -> Account {
+        Account(self.usage.clone())
     }
 
     /// Returns the most bytes that a stream should send at once, to keep its pauses short.
@@ -323,8 +359,8 @@ impl QuotaGuard {
     /// Charges a request body that has arrived.
     ///
     /// # Errors
-    /// Other requests have used up the byte rate since this one was admitted. Without this check,
-    /// any number of concurrent uploads would be written.
+    /// Other requests have used up a rate since this one was admitted. Without this check, a client
+    /// could save up any number of admitted requests, and complete them all at once.
     pub fn charge_body(
         &self,
         bytes: usize,
@@ -332,7 +368,11 @@ impl QuotaGuard {
     ) -> Result<(), QuotaExceeded> {
         let mut usage = self.usage.lock();
         if self.class != RequestClass::KeepAlive {
-            let checked = usage.check_bytes(clock::now());
+            let now = clock::now();
+            let checked = match now - self.admitted_at > TOKEN_LIFETIME {
+                true => usage.charge(self.class, now),
+                false => usage.check_bytes(now),
+            };
             checked.inspect_err(|exceeded| meter.add_throttled(exceeded.retry_after))?;
         }
         usage.bytes.level -= bytes as f64;
@@ -388,8 +428,27 @@ mod tests {
         });
         let guard = QuotaGuard::new(Arc::new(Mutex::new(usage)), Normal);
         clock::sleep(Duration::from_secs(100)).await;
-        guard.charge_operations(100);
+        guard.account().begin_operations(100).unwrap();
         assert!(guard.charge_request().is_err());
+        assert!(guard.account().begin_operations(100).is_err());
+    }
+
+    struct Unmetered;
+
+    impl ThrottleMeter for Unmetered {
+        fn add_throttled(&self, _: Duration) {}
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_were_saved_up_cannot_start_at_once() {
+        let usage = Arc::new(Mutex::new(usage_with(RateLimits {
+            requests_per_second: 2,
+            ..RateLimits::default()
+        })));
+        let guards = [(); 9].map(|()| QuotaGuard::new(usage.clone(), Waiting));
+        clock::sleep(Duration::from_secs(100)).await;
+        let starts = |guard: &&QuotaGuard| guard.charge_body(1, &Unmetered).is_ok();
+        assert_eq!(guards.iter().filter(starts).count(), 2);
     }
 
     /// Returns rules in which user 1 has these limits, and its token 1 allows one request at once.

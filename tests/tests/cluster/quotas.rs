@@ -176,3 +176,37 @@ async fn limits_of_a_user_apply_to_tokens_and_logins() -> Result<()> {
     admin.wait_until("a login works", TIMEOUT, logs_in).await?;
     await_status(response["token"].as_str().context("no token")?, 429).await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_requests_are_charged_for_their_work() -> Result<()> {
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
+    let client = cluster.client();
+    ensure!(client.put("t/k", vec![0; 1 << 20]).await?.status == 201);
+    let put = |number| json!({"put": {"key": format!("u/{number}"), "value": ""}});
+    let batch = json!({"ops": Vec::from_iter((0..1_000).map(put))});
+    ensure!(post(&client, "/v1/batch", batch).await?.0 == 200);
+    cli(&cluster, "user add root --no-password").await?;
+    cli(&cluster, "user grant-role root root").await?;
+    let token = cli(&cluster, "token create --name t --user root").await?;
+    let send = async |path: &str, body: &Value| {
+        let request = client.request(Method::POST, path).bearer_auth(&token);
+        anyhow::Ok(client.send(request.json(body)).await?.status)
+    };
+
+    // Each exceeds the limit for minutes. In base64, `dS8=` is `u/` and `dTA=` is `u0`.
+    let copy = json!({"key": "dC9r", "ignore_value": true});
+    let compare = json!({"compare": [{"key": "dC9r", "target": "VALUE", "value": ""}]});
+    let delete = json!({"key": "dS8=", "range_end": "dTA="});
+    for (limits, path, body) in [
+        ("--bytes-per-second 2000", "/v3/kv/put", copy),
+        ("--bytes-per-second 2001", "/v3/kv/txn", compare),
+        ("--requests-per-second 2", "/v3/kv/deleterange", delete),
+    ] {
+        cli(&cluster, &format!("user limit root {limits}")).await?;
+        let runs = async || Ok(send(path, &body).await? == 200);
+        cluster.admin().wait_until(path, TIMEOUT, runs).await?;
+        let next = send("/v3/kv/range", &json!({"key": "eA=="})).await?;
+        ensure!(next == 429, "after {path}: {next}");
+    }
+    Ok(())
+}

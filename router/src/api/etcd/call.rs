@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -63,6 +63,16 @@ pub(super) struct CallState {
     waits_for_clients: Option<Arc<AtomicBool>>,
     /// See [`Self::keep_stream_memory`].
     memory: Mutex<Vec<Reservation>>,
+    /// The bytes read from the stores, less those sent to the client.
+    unsent_bytes: AtomicIsize,
+}
+
+impl Drop for CallState {
+    /// Charges what the call has only compared, counted or filtered out, even if it has failed.
+    fn drop(&mut self) {
+        let unsent = *self.unsent_bytes.get_mut();
+        self.requester.charge_read(unsent.max(0).cast_unsigned());
+    }
 }
 
 impl Deref for CallState {
@@ -105,6 +115,7 @@ impl CallState {
             requires_leader: has_leader.is_some_and(|value| value == "true"),
             waits_for_clients: ctx.waits_for_clients.clone(),
             memory: Mutex::default(),
+            unsent_bytes: AtomicIsize::new(0),
         })
     }
 
@@ -217,6 +228,19 @@ impl CallState {
         if let Some(quota_guard) = &self.quota_guard {
             quota_guard.charge_bytes(bytes);
         }
+    }
+
+    /// Records bytes read from the stores. They are charged once, whether or not they are sent.
+    pub(super) fn record_read(&self, bytes: usize) {
+        self.unsent_bytes
+            .fetch_add(bytes.cast_signed(), Ordering::Relaxed);
+    }
+
+    /// Charges bytes of a response.
+    pub(super) fn charge_sent(&self, bytes: usize) {
+        self.unsent_bytes
+            .fetch_sub(bytes.cast_signed(), Ordering::Relaxed);
+        self.charge_bytes(bytes);
     }
 
     /// Charges and counts the bytes of a request.

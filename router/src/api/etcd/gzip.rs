@@ -70,7 +70,7 @@ pub(super) async fn read_request(
     limit: usize,
 ) -> Result<(Bytes, Option<Reservation>), Status> {
     let len = declared_len(&compressed, limit)?;
-    call.charge_bytes(len.saturating_sub(compressed.len()));
+    call.begin_writing(len.saturating_sub(compressed.len()))?;
     let decompress_within = async |bytes: usize| {
         // Empty blocks take much CPU time without output, and the work outlives a canceled call.
         let bytes = bytes.max(compressed.len());

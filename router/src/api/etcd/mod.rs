@@ -358,7 +358,7 @@ async fn unary_response(call: &Call, mut reply: Box<dyn Reply>) -> Result<Respon
         && let Some(range) = (&mut *reply as &mut dyn Any).downcast_mut::<RangeResponse>()
     {
         let sent = wire::PREFIX_BYTES + size;
-        call.charge_bytes(sent);
+        call.charge_sent(sent);
         call.count_sent(method.op, sent);
         memory.shrink_to(call.response_bytes(range.kvs.len(), size));
 
@@ -374,7 +374,7 @@ async fn unary_response(call: &Call, mut reply: Box<dyn Reply>) -> Result<Respon
         cover(gateway::response_memory(method, &bytes))?;
         bytes = gateway::write_response(method, bytes).await?;
     }
-    call.charge_bytes(bytes.len());
+    call.charge_sent(bytes.len());
     let body = Body::full(bytes).with_guard(call.clone());
     Ok(protocol.response(body, Trailers::default()))
 }

@@ -263,7 +263,7 @@ impl ResponseStream {
         if may_batch && chunk.len() < SMALL_BYTES {
             chunk = self.append_ready(chunk.into()).await.freeze();
         }
-        self.call.charge_bytes(chunk.len());
+        self.call.charge_sent(chunk.len());
         self.call.count_sent(self.call.method.op, chunk.len());
         Ok(Some(chunk))
     }

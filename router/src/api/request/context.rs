@@ -102,6 +102,7 @@ impl<'a> RequestContext<'a> {
                 service: service.clone(),
                 principal: Principal::Anonymous,
                 meter: Meter::default(),
+                account: None,
                 method: head.method.clone(),
                 grpc_path: None,
                 remote_addr: ClientAddr::of(&head.headers, conn_state),
@@ -151,6 +152,7 @@ impl<'a> RequestContext<'a> {
         match admitted {
             Ok((principal, meter, quota_guard)) => {
                 self.requester.meter = meter;
+                self.requester.account = quota_guard.as_ref().map(QuotaGuard::account);
                 if let Err(exceeded) = conn_state.assign(principal.id()) {
                     self.close_connection = true;
                     return Err(AuthError::from(exceeded).into());
@@ -196,14 +198,6 @@ impl<'a> RequestContext<'a> {
         }
         let has_ended = conn_state.trust.has_ended();
         has_ended.then_some(AccessDenied::RevokedCertificate)
-    }
-
-    /// Counts each of the request's `operations` toward the principal's request rate.
-    pub(crate) fn charge_operations(&self, operations: usize) {
-        self.meter.add_requests(operations.saturating_sub(1));
-        if let Some(quota_guard) = &self.quota_guard {
-            quota_guard.charge_operations(operations);
-        }
     }
 
     /// Rejects a modifying request from a page of another site.

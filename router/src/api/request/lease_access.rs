@@ -121,7 +121,8 @@ impl Requester {
             let response = leases.call(id).send(op).await?;
             let lease = only_lease(&response)?;
             authorize().await?;
-            if leases.revoke(lease, response.fence).await? {
+            if let Some(keys) = leases.revoke(lease, response.fence).await? {
+                self.charge_deletes(keys);
                 return Ok(());
             }
         }
@@ -162,6 +163,7 @@ impl Requester {
         if !self.is_restricted(AccessAction::Read) {
             return Ok(leases);
         }
+        self.charge_lease_checks(leases.len());
         let if_readable = |lease: Lease| async move {
             let (spans, denied) = self
                 .find_denied_key(AccessAction::Read, lease.id, deadline)

@@ -14,6 +14,7 @@ mod requester;
 pub(crate) mod service;
 mod storage_quota;
 pub(crate) mod stores;
+mod work;
 
 pub(crate) use self::context::{RequestBody, RequestContext};
 pub(crate) use self::requester::Requester;

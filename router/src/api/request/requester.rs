@@ -19,6 +19,7 @@ use http::Method;
 use super::Service;
 use super::id::RequestId;
 use crate::api::memory::ResponseMemory;
+use crate::auth::quota::Account;
 use crate::auth::usage::Meter;
 use crate::metrics::{RejectionReason, RequestOp};
 use crate::problem::{Problem, ProblemCode};
@@ -31,6 +32,8 @@ pub(crate) struct Requester {
     pub principal: Principal,
     /// Records the principal's usage.
     pub meter: Meter,
+    /// The principal's rate limits, if it is a user.
+    pub account: Option<Account>,
     pub method: Method,
     /// Replaces `method` in the audit log.
     pub grpc_path: Option<&'static str>,

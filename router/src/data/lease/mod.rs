@@ -77,7 +77,9 @@ impl<'a> Leases<'a> {
                 Ok(lease) if lease.state == LeaseState::Open => {
                     return Err(AttemptFailure::LeaseExists(new_id).into());
                 }
-                Ok(_) => clean_up_if_ended(self.sender, new_id, self.deadline).await?,
+                Ok(_) => {
+                    clean_up_if_ended(self.sender, new_id, self.deadline).await?;
+                }
                 Err(error) => match error.failure {
                     // A grant under a new random ID cannot bring back a lease that has ended.
                     AttemptFailure::StaleGrant(version)
@@ -162,24 +164,24 @@ impl<'a> Leases<'a> {
         }
     }
 
-    /// Ends `lease` and deletes its keys at one revision. Returns false, and changes nothing, if
-    /// the lease has lost `fence`.
+    /// Ends `lease` and deletes its keys at one revision. Returns their number. Returns `None`, and
+    /// changes nothing, if the lease has lost `fence`.
     pub(crate) async fn revoke(
         self,
         lease: Lease,
         fence: Option<u64>,
-    ) -> Result<bool, RequestError> {
+    ) -> Result<Option<usize>, RequestError> {
         // The nonce keeps a delayed request from revoking a later lease with the same ID.
         let Lease { id, nonce, .. } = self.require_open(lease).await?;
         let revoked = found(self.call(id).lease(Op::Revoke(nonce, fence)).await);
         let revoked = revoked.map_err(outcome_unknown_if_unavailable)?;
         if revoked.is_some_and(|lease| lease.state == LeaseState::Open) {
-            return Ok(false);
+            return Ok(None);
         }
 
         let cleanup = clean_up_if_ended(self.sender, id, self.deadline).await;
         // The lease has ended, so the error must not mean "not applied".
-        cleanup.map(|()| true).map_err(|error| RequestError {
+        cleanup.map(Some).map_err(|error| RequestError {
             code: ProblemCode::OutcomeUnknown,
             ..error
         })

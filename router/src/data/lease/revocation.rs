@@ -83,7 +83,8 @@ pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
     }
 }
 
-/// If the lease has ended, deletes its keys at one revision and then removes it.
+/// If the lease has ended, deletes its keys at one revision and then removes it. Returns the
+/// number of keys.
 ///
 /// # Errors
 /// Always [`ProblemCode::Unavailable`], since the caller's own request was not applied.
@@ -91,13 +92,15 @@ pub(super) async fn clean_up_if_ended(
     sender: &TxnSender,
     id: LeaseId,
     deadline: Instant,
-) -> Result<(), RequestError> {
+) -> Result<usize, RequestError> {
     // Boxed to keep the future of a keep-alive small.
     let result = Box::pin(try_clean_up(sender, id, DEFAULT_DEADLINE, deadline)).await;
-    found(result).map(drop).map_err(|error| RequestError {
-        code: ProblemCode::Unavailable,
-        ..error
-    })
+    found(result)
+        .map(Option::unwrap_or_default)
+        .map_err(|error| RequestError {
+            code: ProblemCode::Unavailable,
+            ..error
+        })
 }
 
 async fn try_clean_up(
@@ -105,18 +108,20 @@ async fn try_clean_up(
     id: LeaseId,
     range_wait: Duration,
     deadline: Instant,
-) -> Result<(), RequestError> {
+) -> Result<usize, RequestError> {
     let call = LeaseCall::new(sender, None, id, deadline);
     let response = call.send(Op::Spans).await?;
     let lease = only_lease(&response)?;
     if lease.state == LeaseState::Open {
-        return Ok(());
+        return Ok(0);
     }
 
+    let mut key_count = 0;
     for attempt in 1.. {
         // The listing needs every range and waits for the locks on the keys, so an unavailable
         // range stops the cleanup here, while it holds no lock.
         let keys = LeaseKeys::list(call, lease, &response.spans, range_wait).await?;
+        key_count = key_count.max(keys.count);
         let deleted = match keys.only_page {
             _ if keys.parts.is_empty() => break,
             Some(page) if attempt == 1 => {
@@ -141,7 +146,8 @@ async fn try_clean_up(
             Ok(false) | Err(_) => clock::sleep_until(retry_at).await,
         }
     }
-    call.send(Op::Remove(lease.nonce)).await.map(drop)
+    found(call.send(Op::Remove(lease.nonce)).await)?;
+    Ok(key_count)
 }
 
 /// Runs the `deletion` of this many `keys` when earlier ones leave room for it.
@@ -173,6 +179,7 @@ async fn paced<T>(
 /// The keys of an ended lease. It can lose keys, but gains none.
 #[derive(Default)]
 struct LeaseKeys {
+    count: usize,
     /// The keys themselves, if they are in one range and fit in one page.
     only_page: Option<KeysResponse>,
     /// Up to [`MAX_PARTS`] groups of keys in order, normally one per range.
@@ -226,6 +233,7 @@ impl LeaseKeys {
             return;
         };
 
+        self.count += page.keys.len();
         let is_first = self.parts.is_empty();
         if !self.is_part_open && self.parts.len() < MAX_PARTS {
             self.parts.push(Part {

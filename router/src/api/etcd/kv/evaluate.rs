@@ -63,6 +63,10 @@ pub(super) struct Evaluation {
     pub succeeded: Vec<bool>,
     /// The writes, in the order in which watchers receive their events.
     pub writes: Vec<Action>,
+    /// The bytes of values that the writes take from previous records, not from the request.
+    pub copied_bytes: usize,
+    /// The number of keys that range deletes remove.
+    pub range_deleted_keys: usize,
     /// The spans of the deletes so far.
     deleted: SpanSet,
     /// Size of the keys that range deletes have added to the writes. Once they fill an entry, a
@@ -81,6 +85,8 @@ impl Evaluation {
             initial,
             succeeded: Vec::new(),
             writes: Vec::new(),
+            copied_bytes: 0,
+            range_deleted_keys: 0,
             deleted: SpanSet::default(),
             listed_bytes: 0,
             responses: Vec::new(),
@@ -228,6 +234,9 @@ impl Evaluation {
     fn put(&mut self, put: &Put, previous: Option<Record>) -> Result<Response, Status> {
         let write = put_action(put, previous.as_ref()).ok_or_else(status::key_not_found)?;
         self.writes.push(write);
+        if let (None, Some(previous)) = (&put.value, &previous) {
+            self.copied_bytes += previous.value.len();
+        }
         let previous = previous.filter(|_| put.prev_kv);
         Ok(Response::ResponsePut(PutResponse {
             header: None,
@@ -264,6 +273,9 @@ impl Evaluation {
                         .extend(previous.map(|row| key_value(row.key, row.record)));
                 }
             }
+        }
+        if single_key(span).is_none() {
+            self.range_deleted_keys += response.deleted as usize;
         }
         self.deleted.insert(span.clone());
         Ok(Response::ResponseDeleteRange(response))

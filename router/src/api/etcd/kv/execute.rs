@@ -381,10 +381,15 @@ async fn commit_locked(
             let admitted = call.check_quotas(&evaluation.writes);
             admitted.map_err(|exceeded| Failure::of_plan(exceeded.into(), &[]))?;
 
+            let refused = |problem: Problem| Failure::of_plan(call.reject(problem), &[]);
+            call.begin_writing(evaluation.copied_bytes)
+                .map_err(refused)?;
+
             let written = evaluation.ops(txn).into_iter().filter_map(Op::written_span);
             for span in written.filter(|span| single_key(span).is_none()) {
                 call.audit_range_delete(&span);
             }
+            call.charge_deletes(evaluation.range_deleted_keys);
             *held.1.lock() = reserve_writes(call, proto::encoded_len(&evaluation.writes));
             Ok((mem::take(&mut evaluation.writes), evaluation))
         }

@@ -178,10 +178,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     let txn = Transaction::new(request, call.service.max_txn_ops)?;
     execute::admit(call, &txn)?;
     let operations = txn.all_ops().count().max(txn.compared_spans().count());
-    call.meter.add_requests(operations.saturating_sub(1));
-    if let Some(quota_guard) = &call.quota_guard {
-        quota_guard.charge_operations(operations);
-    }
+    call.begin_operations(operations)?;
 
     let puts = txn.all_ops().filter_map(|op| match op {
         Op::Put(put) => put.lease.zip(Some(&put.key)),

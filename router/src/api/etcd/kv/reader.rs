@@ -220,6 +220,7 @@ impl Reader {
         scan: &SpanScan,
         selection: &Selection,
     ) -> Result<u64, Status> {
+        self.call.record_read(scan.scanner.counted() as usize);
         let counted = scan.scanned_rows + scan.scanner.counted();
         let total = match (scan.known_total, scan.scanner.cursor()) {
             (Some(total), _) => total,
@@ -305,6 +306,7 @@ impl Reader {
             self.call.check_credential()?;
             let counted = count::count_next(self.call.sender(), &span, revision, self.deadline());
             let (count, rest) = counted.await.map_err(|error| self.read_error(error))?;
+            self.call.record_read(count as usize);
             (total, remaining) = (total + count, rest);
         }
         Ok(total)
@@ -357,7 +359,9 @@ impl Reader {
         if keys_only && let Some(record) = &mut record {
             record.value = Bytes::new();
         }
-        Ok(record.map(|record| Row { key, record }))
+        let row = record.map(|record| Row { key, record });
+        self.call.record_read(row.as_ref().map_or(0, row_bytes));
+        Ok(row)
     }
 
     async fn scan_page(&self, scanner: &mut Scanner) -> Result<Vec<Row>, Status> {
@@ -372,7 +376,9 @@ impl Reader {
         self.call.check_credential()?;
         let page = scanner.next_page(self.call.sender(), max_bytes, self.deadline());
         let rows = page.await.map_err(|error| self.read_error(error))?;
-        self.usage.lock().scanned_bytes += rows.iter().map(row_bytes).sum::<usize>();
+        let bytes: usize = rows.iter().map(row_bytes).sum();
+        self.usage.lock().scanned_bytes += bytes;
+        self.call.record_read(bytes);
         Ok(rows)
     }
 

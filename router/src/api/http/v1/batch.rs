@@ -75,7 +75,6 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let idempotency_key = idempotency::key(ctx)?;
     let (request, _reservation): (BatchRequest, _) = operations::read_json_body(ctx).await?;
     let validated = request.validate()?;
-    ctx.charge_operations(validated.len());
     operations::validate_each("ops", &validated, |(action, _)| match &action.kind {
         ActionKind::Put { value, .. } => check_value_limit(value, ctx.service.read_limits.bytes),
         _ => Ok(()),

@@ -184,7 +184,9 @@ impl BulkOp {
         self.requester.revalidate()?;
         let service = self.requester.service.clone();
         if self.op_kind == BulkOpKind::Count {
-            self.processed += self.scanner.count_next(&service.sender, deadline).await?;
+            let count = self.scanner.count_next(&service.sender, deadline).await?;
+            self.requester.charge_read(count as usize);
+            self.processed += count;
             return Ok(());
         }
         let scanner_before = self.scanner.clone();
@@ -192,6 +194,7 @@ impl BulkOp {
             .scanner
             .next_page(&service.sender, MAX_SCAN_PAGE_BYTES, deadline)
             .await?;
+        self.requester.charge_deletes(rows.len());
         let result = self.delete_rows(rows, deadline).await;
         Ok(result.inspect_err(|_| self.scanner = scanner_before)?)
     }

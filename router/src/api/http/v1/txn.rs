@@ -65,7 +65,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         )));
     }
     let mut txn = validate(request)?;
-    ctx.charge_operations(longest);
+    ctx.begin_operations(longest)?;
 
     // Check both branches, because the branch is chosen only during the commit.
     for (key, _) in &txn.conditions {
