@@ -38,6 +38,8 @@ pub enum AccessUpdate {
     RulesWithLimits(AccessRules, UserLimits),
     /// All exceeded storage quotas. Sent before the first rules and after each change. Since 0.4.
     ExceededQuotas(Vec<ExceededQuota>),
+    /// All prefixes whose puts must be slowed. Sent like `ExceededQuotas`. Since 0.5.
+    HistoryLimits(Vec<HistoryLimit>),
 }
 
 impl AccessUpdate {
@@ -60,7 +62,18 @@ impl AccessUpdate {
     }
 }
 
-/// A key prefix under which routers reject puts.
+/// A key prefix that has too much history for its storage quota.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryLimit {
+    /// The name of the placement rule.
+    pub rule: String,
+    /// Its prefix.
+    pub prefix: Bytes,
+    /// The rate at which each router may put keys and values under it.
+    pub bytes_per_second: u64,
+}
+
+/// A key prefix under which routers reject puts that increase the usage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExceededQuota {
     /// The name of the placement rule.

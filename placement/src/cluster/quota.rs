@@ -4,20 +4,32 @@
 //! sizes. While a size is missing, the sum is a lower bound. Puts then resume only if the missing
 //! ranges could not fill the quota. Waiting for all sizes could take as long as the merges that
 //! follow a large delete.
+//!
+//! Overwrites add no live bytes, but their history could fill the disks. A prefix may therefore
+//! have [`HISTORY_FACTOR`] times its quota in recent history, and routers slow its puts above that.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+use holdfast_common::proto::access::HistoryLimit;
 use holdfast_common::proto::placement::LeaderStats;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
-use super::view::ClusterView;
+use super::view::{ClusterView, Millis};
 use crate::fsm::rules::Quota;
 
-/// The size of the live records in a span.
+/// The history that a prefix may add per retention time, as a multiple of its quota.
+const HISTORY_FACTOR: u64 = 4;
+
+/// The minimum of that allowance, so that small quotas do not slow locks and counters.
+const MIN_HISTORY_BYTES: u64 = 16 << 20;
+
+/// The size of the live records in a span, and of their history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Usage {
     bytes: u64,
+    history_bytes: u64,
     /// The number of ranges whose size `bytes` may omit.
     unknown_ranges: u64,
     /// True if the ranges are split at both bounds of the span.
@@ -51,7 +63,7 @@ pub(crate) fn is_lower_bound(span: &Span, view: &ClusterView<'_>) -> bool {
 fn usage(span: &Span, view: &ClusterView<'_>) -> Usage {
     let ranges = view.state.map.iter_from(span.start());
     let (mut bytes, mut unknown_ranges, mut end) = (0_u64, 0, None);
-    let mut has_start = false;
+    let (mut has_start, mut history_bytes) = (false, 0_u64);
     for range in ranges.take_while(|range| span.covers(&range.span)) {
         // A gap is a range that crosses a bound, or whose split the map has only in part.
         unknown_ranges += u64::from(range.span.start() != end.unwrap_or(span.start()));
@@ -62,10 +74,12 @@ fn usage(span: &Span, view: &ClusterView<'_>) -> Usage {
         let stats = leader_stats(range, view);
         unknown_ranges += u64::from(stats.is_none_or(|stats| !stats.is_measured));
         bytes = bytes.saturating_add(stats.map_or(0, |stats| stats.size_bytes));
+        history_bytes = history_bytes.saturating_add(stats.map_or(0, |stats| stats.history_bytes));
     }
     let has_end = end == Some(span.end());
     Usage {
         bytes,
+        history_bytes,
         unknown_ranges: unknown_ranges + u64::from(!has_end),
         is_split: has_start && has_end,
     }
@@ -97,9 +111,92 @@ pub(crate) fn next_exceeded(view: &ClusterView<'_>) -> Option<BTreeSet<String>> 
     has_changed.then_some(names)
 }
 
+/// The part of a prefix's history that counts toward its allowance.
+///
+/// The reported size includes history past the retention time, which stores keep only while they
+/// have room. So this is a leaky bucket: it rises with the reported size, and falls by one
+/// allowance per retention time.
+#[derive(Clone, Copy, Debug, Default)]
+struct RecentHistory {
+    bytes: f64,
+    reported_bytes: u64,
+    updated_at: Millis,
+}
+
+impl RecentHistory {
+    fn update(self, reported_bytes: u64, allowance: u64, retention_ms: u64, now: Millis) -> Self {
+        let elapsed = now.saturating_sub(self.updated_at) as f64;
+        let expired = allowance as f64 * elapsed / retention_ms.max(1) as f64;
+        let added = reported_bytes.saturating_sub(self.reported_bytes) as f64;
+
+        // A new leader or a split makes all history look new. With the cap, a prefix that adds none
+        // is free again after one retention time.
+        let cap = reported_bytes.min(allowance.saturating_mul(2)) as f64;
+        Self {
+            bytes: ((self.bytes - expired).max(0.0) + added).min(cap),
+            reported_bytes,
+            updated_at: now,
+        }
+    }
+}
+
+/// The leader's record of the history under each quota.
+#[derive(Debug, Default)]
+pub(crate) struct HistoryTracker {
+    recent: BTreeMap<Bytes, RecentHistory>,
+    /// The prefixes whose puts must be slowed.
+    pub(crate) limits: Vec<HistoryLimit>,
+}
+
+impl HistoryTracker {
+    /// Returns the record after the reports in `view`.
+    pub(crate) fn next(&self, view: &ClusterView<'_>) -> Self {
+        let retention_seconds = view.state.settings.history_retention_seconds.max(1);
+        let routers = view.state.routers.len().max(1) as u64;
+        let mut next = Self::default();
+        for rule in view.state.rules.iter() {
+            let Some(quota) = rule.quota else { continue };
+            let (usage, prefix) = (usage(&rule.span, view), rule.span.start());
+            let allowance = quota.max_bytes.saturating_mul(HISTORY_FACTOR);
+            let allowance = allowance.max(MIN_HISTORY_BYTES);
+            let recent = self.recent.get(prefix).copied().unwrap_or_default();
+            let retention_ms = retention_seconds.saturating_mul(1_000);
+            let recent = recent.update(usage.history_bytes, allowance, retention_ms, view.now);
+            next.recent.insert(prefix.clone(), recent);
+
+            // Live records beyond the quota use up the allowance too.
+            let excess = usage.bytes.saturating_sub(quota.max_bytes);
+            if excess.max(recent.bytes as u64) > allowance {
+                next.limits.push(HistoryLimit {
+                    rule: rule.name.clone(),
+                    prefix: prefix.clone(),
+                    bytes_per_second: allowance / retention_seconds / routers,
+                });
+            }
+        }
+        next
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn history_stops_counting_after_the_retention_time() {
+        let mut recent = RecentHistory::default();
+        for (now, reported, expected) in [
+            (0, 90, 90.0),
+            (500, 150, 100.0),
+            (500, 9_000, 200.0),
+            (1_500, 9_000, 100.0),
+            (1_500, 30, 30.0),
+            (9_000, 30, 0.0),
+        ] {
+            recent = recent.update(reported, 100, 1_000, now);
+            assert_eq!(recent.bytes, expected, "{reported} at {now}");
+        }
+    }
 
     #[test]
     fn unknown_ranges_keep_a_quota_exceeded_only_if_they_could_fill_it() {
@@ -113,6 +210,7 @@ mod tests {
         ] {
             let usage = Usage {
                 bytes,
+                history_bytes: 0,
                 unknown_ranges,
                 is_split: true,
             };

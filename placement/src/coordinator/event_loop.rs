@@ -321,8 +321,16 @@ async fn advance_upgrade(member: &Member, leader: &LeaderState) -> Result<(), Er
     Ok(())
 }
 
-/// Records which storage quotas are exceeded, if that has changed.
+/// Updates the history limits, and records which storage quotas are exceeded if that has changed.
 async fn update_quotas(member: &Member, leader: &LeaderState) -> Result<(), Error> {
+    let previous = leader.quota_history.lock().clone();
+    let history = member.with_view(leader, |view| previous.next(view));
+    if history.limits != previous.limits {
+        let rules = Vec::from_iter(history.limits.iter().map(|it| &it.rule));
+        tracing::info!(?rules, "the set of rules with too much history changed");
+    }
+    *leader.quota_history.lock() = history.into();
+
     if let Some(rules) = member.with_view(leader, quota::next_exceeded) {
         let command = Command::SetExceededQuotas(rules.clone());
         member.group.propose(&command).await?;

@@ -2,6 +2,7 @@
 //! replicated, and is discarded when leadership ends.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use super::replica_checker;
 use super::replica_checker::ReplicaChecker;
 use crate::cluster::heartbeat_chunks::HeartbeatChunks;
 use crate::cluster::links::Process;
+use crate::cluster::quota::HistoryTracker;
 use crate::cluster::reports::StoreReports;
 use crate::cluster::view::{ClusterView, Millis};
 use crate::execution::step::next_command;
@@ -65,6 +67,8 @@ pub struct LeaderState {
     pub(crate) stats_history: Mutex<StatsHistory>,
     /// The slow-request log. No other lock is taken with this one.
     pub(crate) slow_requests: Mutex<SlowRequests>,
+    /// The history under the storage quotas. No other lock is taken with this one.
+    pub(crate) quota_history: Mutex<Arc<HistoryTracker>>,
     /// Cancelled when this leadership ends.
     pub(crate) ended: CancellationToken,
 }
@@ -91,6 +95,7 @@ impl LeaderState {
     pub fn new(now: Millis) -> Self {
         Self {
             since: now,
+            quota_history: Mutex::default(),
             sample_above: AtomicU64::new(u64::MAX),
             ..Self::default()
         }

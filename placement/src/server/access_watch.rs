@@ -11,6 +11,7 @@ use holdfast_common::proto;
 use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::rpc::StreamReply;
+use holdfast_common::types::version::ClusterVersion;
 
 use crate::cluster::view::ClusterView;
 use crate::coordinator::access::AWAITS_REVOCATIONS;
@@ -33,6 +34,7 @@ pub(crate) async fn stream_rules(
     let mut changed = shared.hub().access.subscribe();
     let mut sent = None;
     let mut sent_quotas = None;
+    let mut sent_limits = None;
     let mut keepalives = clock::every(KEEPALIVE_INTERVAL);
 
     loop {
@@ -83,7 +85,11 @@ pub(crate) async fn stream_rules(
             let is_new = sent_quotas.replace(exceeded.clone()).as_ref() != Some(&exceeded);
             is_new.then_some(AccessUpdate::ExceededQuotas(exceeded))
         });
-        for item in quotas.into_iter().chain([item]) {
+        let limits = leader.quota_history.lock().limits.clone();
+        let is_new = member.state().version.active >= ClusterVersion::V0_5
+            && sent_limits.replace(limits.clone()).as_ref() != Some(&limits);
+        let limits = is_new.then_some(AccessUpdate::HistoryLimits(limits));
+        for item in quotas.into_iter().chain(limits).chain([item]) {
             let message = proto::encode(&Ok::<AccessUpdate, Error>(item));
             stream.send(message).await.ok()?;
         }

@@ -184,7 +184,7 @@ async fn first_access_update(placement: &TestPlacement) -> Option<AccessUpdate> 
     loop {
         let item = items.next().await.unwrap().unwrap();
         match proto::decode::<Result<AccessUpdate, PlacementError>>(&item).unwrap() {
-            Ok(AccessUpdate::ExceededQuotas(_)) => {}
+            Ok(AccessUpdate::ExceededQuotas(_) | AccessUpdate::HistoryLimits(_)) => {}
             update => return update.ok(),
         }
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::access::{AccessRules, AccessUpdate, ExceededQuota};
+use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::security::acl::{AccessDenied, AccessTable, Principal};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::password::PasswordHasher;
@@ -24,6 +24,7 @@ use tokio::sync::watch;
 
 use super::quota::{QuotaExceeded, QuotaGuard, Quotas, RequestClass};
 use super::revocations::Revocations;
+use super::storage::StorageQuotas;
 use super::usage::{Meter, Usage};
 use crate::metrics::METRICS;
 
@@ -53,9 +54,8 @@ pub(crate) struct Authorizer {
     table: RwLock<Option<Arc<AccessTable>>>,
     /// Version of the rules in `table`, once there are any.
     version: watch::Sender<Option<u64>>,
-    /// The storage quotas that are exceeded. They stay in force without the placement driver.
-    exceeded: RwLock<Vec<ExceededQuota>>,
     pub quotas: Quotas,
+    pub storage: StorageQuotas,
     pub usage: Usage,
     pub hasher: PasswordHasher,
     /// The last rules received, if they are older than the cached ones. See
@@ -81,7 +81,7 @@ impl Authorizer {
             table: RwLock::default(),
             hasher: PasswordHasher::default(),
             quotas: Quotas::default(),
-            exceeded: RwLock::default(),
+            storage: StorageQuotas::default(),
             usage: Usage::default(),
             version: watch::Sender::new(None),
             unconfirmed: Mutex::default(),
@@ -114,10 +114,11 @@ impl Authorizer {
 
     /// Applies one update from the placement driver.
     pub(crate) fn apply_update(&self, update: AccessUpdate) {
-        if let AccessUpdate::ExceededQuotas(exceeded) = update {
-            *self.exceeded.write() = exceeded;
-            return;
-        }
+        let update = match update {
+            AccessUpdate::ExceededQuotas(exceeded) => return self.storage.set_exceeded(exceeded),
+            AccessUpdate::HistoryLimits(limits) => return self.storage.set_history_limits(limits),
+            update => update,
+        };
         let Some(update) = self.screen(update) else {
             return;
         };
@@ -177,8 +178,10 @@ impl Authorizer {
                 Some(received)
             }
             AccessUpdate::Unchanged => unconfirmed.is_none().then_some(received),
-            // The placement client unpacks the first, and the caller handles the second.
-            AccessUpdate::RulesWithLimits(..) | AccessUpdate::ExceededQuotas(_) => None,
+            // The placement client unpacks the first, and the caller handles the others.
+            AccessUpdate::RulesWithLimits(..)
+            | AccessUpdate::ExceededQuotas(_)
+            | AccessUpdate::HistoryLimits(_) => None,
             AccessUpdate::Confirmed => {
                 Some(unconfirmed.take().map_or(received, AccessUpdate::Rules))
             }
@@ -225,13 +228,6 @@ impl Authorizer {
         };
         let quota_guard = quota_guard.inspect_err(|it| meter.add_throttled(it.retry_after))?;
         Ok((principal, meter, quota_guard))
-    }
-
-    /// Returns an exceeded storage quota whose prefix matches `key`.
-    pub(crate) fn exceeded_quota(&self, key: &[u8]) -> Option<ExceededQuota> {
-        let exceeded = self.exceeded.read();
-        let mut matching = exceeded.iter().filter(|it| key.starts_with(&it.prefix));
-        matching.next_back().cloned()
     }
 
     /// Returns the version of the access rules in force.

@@ -2,6 +2,7 @@
 
 pub(crate) mod authorizer;
 mod revocations;
+pub(crate) mod storage;
 pub(crate) mod usage;
 
 pub(crate) use holdfast_common::security::quota;

@@ -44,10 +44,7 @@ async fn start_prefix_watches(
             keys_only: false,
             previous,
         };
-        let filter = WatchFilter {
-            span: Span::prefix(prefix),
-            projection,
-        };
+        let filter = WatchFilter::unchecked(Span::prefix(prefix), projection);
         let started = watch::start(
             &feeds,
             filter,

@@ -159,6 +159,17 @@ impl Sequencer {
         leader: &Leader<'_>,
         request: &Request,
     ) -> Result<RevisionBounds, Rejection> {
+        // A store that is short of space asks for this. A tenant's export must not keep it full.
+        if let Request::Compact(target) = *request {
+            let holds = leader.with_counter(|counter, state| {
+                state.tenant_holds_below(target, counter.clock_ms)
+            })?;
+            for id in holds {
+                let _permit = self.proposals.acquire().await;
+                leader.commit(SequencerOp::Release(id)).await?;
+            }
+        }
+
         let op = match *request {
             Request::Current => return leader.bounds(),
             Request::Allocate(count, _) => loop {

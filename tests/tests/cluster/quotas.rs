@@ -35,7 +35,10 @@ async fn post(client: &Client, path: &str, body: Value) -> Result<(u16, String)>
 /// Waits until a put under the quota's prefix has one of these statuses.
 async fn await_put(cluster: &Cluster, statuses: &[u16]) -> Result<()> {
     let client = cluster.client();
-    let has_status = async || Ok(statuses.contains(&client.put("t/probe", "v").await?.status));
+    let has_status = async || {
+        client.delete("t/probe").await?;
+        Ok(statuses.contains(&client.put("t/probe", "v").await?.status))
+    };
     let description = format!("a put returns {statuses:?}");
     let admin = cluster.admin();
     admin.wait_until(&description, TIMEOUT, has_status).await
@@ -58,6 +61,7 @@ async fn quota_rejects_only_puts_under_its_prefix() -> Result<()> {
     ensure!(warnings.contains("rule tenant"), "{warnings}");
 
     // A retry gets its outcome. A new write is rejected every time, so nothing was recorded.
+    ensure!(client.put("t/large", vec![1; 15_000]).await?.status == 204);
     let retry = fill("first").await?;
     ensure!((retry.status, retry.revision) == (201, first.revision));
     for _ in 0..2 {
@@ -98,6 +102,31 @@ async fn quota_rejects_only_puts_under_its_prefix() -> Result<()> {
             .await?
             .contains("quota is exceeded")
     );
+
+    // Writes that do not increase the usage continue. Only one rename can use a key's space.
+    ensure!(client.put("t/large", vec![2; 15_000]).await?.status == 204);
+    ensure!(client.put("t/large", vec![2; 15_001]).await?.status == 507);
+    let rename = |from: &str, to: &str| {
+        let put = json!({"put": {"key": to, "value": "v".repeat(15_000)}});
+        post(
+            &client,
+            "/v1/txn",
+            json!({"then": [{"delete": {"key": from}}, put]}),
+        )
+    };
+    let targets = ["t/copy1", "t/copy2", "t/copy3", "t/copy4"];
+    let renamed = futures::future::try_join_all(targets.map(|to| rename("t/large", to))).await?;
+    let winners = Vec::from_iter(targets.iter().zip(&renamed).filter(|it| it.1.0 == 200));
+    ensure!(winners.len() == 1, "{renamed:?}");
+    ensure!(rename(winners[0].0, "t/large").await?.0 == 200);
+
+    // In base64, `dC9sYXJnZQ==` is `t/large`.
+    for (from, to) in [("dC9sYXJnZQ==", "dC9r"), ("dC9r", "dC9sYXJnZQ==")] {
+        let value = "A".repeat(if to == "dC9r" { 20_000 } else { 16_000 });
+        let put = json!({"requestPut": {"key": to, "value": value}});
+        let txn = json!({"success": [{"requestDeleteRange": {"key": from}}, put]});
+        ensure!(post(&client, "/v3/kv/txn", txn).await?.0 == 200);
+    }
 
     // No put is admitted after a restart, although no store has reported a size yet.
     cluster.kill("server-1")?;
@@ -208,5 +237,28 @@ async fn small_requests_are_charged_for_their_work() -> Result<()> {
         let next = send("/v3/kv/range", &json!({"key": "eA=="})).await?;
         ensure!(next == 429, "after {path}: {next}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn overwrites_within_a_quota_are_slowed_by_their_history() -> Result<()> {
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
+    let client = cluster.client();
+    cli(&cluster, "rule set tenant --prefix t/ --max-bytes 4MiB").await?;
+    let put = async |key: &str| {
+        let request = client.request(Method::PUT, &format!("/v1/kv/{key}"));
+        anyhow::Ok(client.send(request.body(vec![7; 1 << 20])).await?.status)
+    };
+    let is_slowed = async || Ok(put("t/k").await? == 429);
+    let admin = cluster.admin();
+    admin
+        .wait_until("a put is slowed", TIMEOUT, is_slowed)
+        .await?;
+
+    ensure!(put("u/k").await? == 201);
+    ensure!(client.put("t/lock", "v").await?.status == 201);
+    ensure!(client.delete("t/k").await?.status == 204);
+    let warnings = admin.get("/v1/cluster").await?["warnings"].to_string();
+    ensure!(warnings.contains("too much history"), "{warnings}");
     Ok(())
 }

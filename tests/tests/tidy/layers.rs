@@ -60,7 +60,7 @@ const ROUTER_LAYERS: &[(&str, &str)] = &[
         "cluster",
         "routing < diagnostics < dispatch < probe < membership",
     ),
-    ("data", "kv < txn < lease watch"),
+    ("data", "kv < txn < lease watch < admission"),
 ];
 
 fn lookup<'a>(table: &[(&str, &'a str)], name: &str) -> Option<&'a str> {

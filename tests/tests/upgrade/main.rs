@@ -234,7 +234,10 @@ impl UpgradeTest<'_> {
         for url in urls(self.cluster, MemberRole::Router) {
             let client = holdfast_tests::Client::new(url);
             let is_rejected = async || {
-                let response = client.put("quota/k", vec![0; 2_048]).await?;
+                // An overwrite of the same size is admitted, so the second put adds a key.
+                client.put("quota/k", vec![0; 2_048]).await?;
+                client.delete("quota/new").await?;
+                let response = client.put("quota/new", "v").await?;
                 Ok(response.code().as_deref() == Some("quota_exceeded"))
             };
             admin

@@ -45,6 +45,7 @@ pub(crate) async fn show(
         .config
         .missing_peers_warning(ctx.state().members.len());
     let exceeded = ctx.state().rules.exceeded();
+    let limited = ctx.leader_state.quota_history.lock().clone();
     let history = ctx.leader_state.stats_history.lock();
     let expiring = history.certificates.warnings(clock::wall_ms());
     cluster.warnings.splice(..0, expiring);
@@ -52,6 +53,10 @@ pub(crate) async fn show(
     cluster.warnings.extend(exceeded.iter().map(|quota| {
         let rule = &quota.rule;
         format!("rule {rule} has reached its quota and rejects puts: delete keys or raise it")
+    }));
+    cluster.warnings.extend(limited.limits.iter().map(|limit| {
+        let rule = &limit.rule;
+        format!("rule {rule} has too much history for its quota, so its puts are slowed")
     }));
     Json(cluster)
 }

@@ -119,6 +119,10 @@ impl CallState {
         })
     }
 
+    pub(super) fn requester(&self) -> &Requester {
+        &self.requester
+    }
+
     pub(super) fn sender(&self) -> &TxnSender {
         &self.service.sender
     }

@@ -36,7 +36,7 @@ use super::call::Call;
 use super::methods::CallResult;
 use super::{kv, lease, status};
 use crate::cluster::dispatch::origin;
-use crate::data::watch::{self, WatchEvent, WatchFilter};
+use crate::data::watch::{self, WatchEvent};
 use crate::problem::ProblemCode;
 
 /// TTL in seconds of the lease that the router grants if a request has none. The router does not
@@ -305,7 +305,10 @@ fn changes_after(
     let call = call.clone();
     let projection = Projection::default();
     let from = Some(Revision(read.unwrap_or_default().revision.cast_unsigned()).next());
-    let filter = WatchFilter { span, projection };
+    let filter = match call.reads().watch(span, projection) {
+        Ok(filter) => filter,
+        Err(denied) => return stream::iter([Err(denied.into())]).boxed(),
+    };
     let start = async move {
         watch::start(
             &call.service.feeds,

@@ -137,6 +137,9 @@ impl Snapshot {
         };
         let writer = SnapshotWriter::new(&cluster, position, config).await;
         let consistency = ReadConsistency::snapshot(revision);
+        let scanner = call
+            .reads()
+            .scan(ScanOptions::all(Some(Span::everything()), consistency))?;
 
         Ok(Self {
             call,
@@ -144,7 +147,7 @@ impl Snapshot {
             time_ms,
             mark: bounds.mark,
             lease_cursor: Some(LeaseId::NONE),
-            scanner: Scanner::new(ScanOptions::all(Some(Span::everything()), consistency)),
+            scanner,
             writer: writer.map_err(unwritable)?,
             _hold,
             _slot,

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
-use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
+use holdfast_common::proto::kv::{Mutation, WriteOutcome};
 use holdfast_common::proto::method;
 use holdfast_common::proto::router::HealthResponse;
-use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
@@ -27,7 +26,8 @@ use super::v1::{kv, operations};
 use crate::api::request::{RequestContext, stores};
 use crate::api::transport::body::{Body, JSON};
 use crate::cluster::dispatch::revisions::ReadPoint;
-use crate::data::kv::point::{ReadConsistency, WriteOp};
+use crate::data::admission::Write;
+use crate::data::kv::point::ReadConsistency;
 use crate::data::kv::scan::ScanOptions;
 use crate::metrics::RequestOp;
 use crate::problem::Problem;
@@ -189,7 +189,7 @@ async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let options = ScanOptions::all(Some(Span::everything()), ReadConsistency::LINEARIZABLE);
     let options = scan::authorize_at(ctx, options, ReadPoint::Latest, DEFAULT_DEADLINE).await?;
     let permit = ctx.reserve_scan()?;
-    let scan = ScanResponder::new(ctx, options, ListingFormat::Json, DEFAULT_DEADLINE, permit);
+    let scan = ScanResponder::new(ctx, options, ListingFormat::Json, DEFAULT_DEADLINE, permit)?;
     scan.respond_streamed().await
 }
 
@@ -291,17 +291,13 @@ async fn write(
     key: Key,
     mutation: Mutation,
 ) -> Result<WriteOutcome, Problem> {
-    let mut idempotency_key = idempotency::key(ctx)?;
-    ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
-    let sender = &ctx.service.sender;
+    let write = Write {
+        idempotency_key: idempotency::key(ctx)?,
+        ..Write::new(key, mutation)
+    };
     let deadline = clock::now() + DEFAULT_DEADLINE;
-    if matches!(mutation, Mutation::Put { .. }) {
-        ctx.admit_put(&key, idempotency_key.as_mut(), deadline)
-            .await?;
-    }
-    let mut write =
-        WriteOp::new(sender, key, Condition::None, mutation).with_idempotency_key(idempotency_key);
-    Ok(sender.send(&mut write, deadline).await?)
+    let write = write.admit(&ctx.requester, deadline).await?;
+    Ok(write.send(deadline).await?)
 }
 
 /// Reads the body as JSON regardless of its content type.

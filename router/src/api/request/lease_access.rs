@@ -130,7 +130,7 @@ impl Requester {
 
     /// Checks that the principal may attach each key, which it may write, to its lease. Skips
     /// [`LeaseId::NONE`].
-    pub(crate) fn authorize_attachments<'k>(
+    pub(super) fn authorize_attachments<'k>(
         &self,
         puts: impl IntoIterator<Item = (LeaseId, &'k Key)>,
         deadline: Instant,

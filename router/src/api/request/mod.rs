@@ -12,7 +12,6 @@ mod lease_access;
 pub(crate) mod page_size;
 mod requester;
 pub(crate) mod service;
-mod storage_quota;
 pub(crate) mod stores;
 mod work;
 

@@ -4,6 +4,7 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
+use holdfast_common::env::clock::Instant;
 use holdfast_common::http::client_addr::ClientAddr;
 use holdfast_common::proto::kv::{Condition, Origin};
 use holdfast_common::security::acl::{
@@ -13,14 +14,18 @@ use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::security::conn_limiter::{DENIAL_LOG, FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
 use holdfast_common::security::redact::without_secrets;
 use holdfast_common::text::escape;
+use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
 use http::Method;
 
 use super::Service;
 use super::id::RequestId;
 use crate::api::memory::ResponseMemory;
+use crate::auth::authorizer::Authorizer;
 use crate::auth::quota::Account;
 use crate::auth::usage::Meter;
+use crate::data::admission::{Client, Reads};
+use crate::data::txn::TxnSender;
 use crate::metrics::{RejectionReason, RequestOp};
 use crate::problem::{Problem, ProblemCode};
 
@@ -50,6 +55,11 @@ impl Requester {
             user: self.principal.id(),
             connection: hasher.hash_one(self.remote_addr) as u32,
         }
+    }
+
+    /// Returns the source of the reads that the principal may make.
+    pub(crate) fn reads(&self) -> Reads<'_, Self> {
+        Reads::new(self)
     }
 
     /// Counts bytes of a request body in the metrics.
@@ -277,6 +287,36 @@ impl Requester {
             request_id,
             "request denied"
         );
+    }
+}
+
+impl Client for Requester {
+    fn txn_sender(&self) -> &TxnSender {
+        &self.service.sender
+    }
+
+    fn authorizer(&self) -> &Authorizer {
+        &self.service.authorizer
+    }
+
+    fn check_rights(&self, action: AccessAction, target: AccessTarget<'_>) -> Result<(), Problem> {
+        self.authorize(action, target)
+    }
+
+    fn has_rights(&self, action: AccessAction, target: AccessTarget<'_>) -> bool {
+        self.principal.authorize(action, target).is_ok()
+    }
+
+    fn check_attachments<'k>(
+        &self,
+        puts: impl IntoIterator<Item = (LeaseId, &'k Key)>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<(), Problem>> + Send {
+        self.authorize_attachments(puts, deadline)
+    }
+
+    fn charge_check(&self, bytes: usize) {
+        self.charge_read(bytes);
     }
 }
 

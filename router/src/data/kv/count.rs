@@ -29,7 +29,7 @@ const MAX_REMAINING_COUNTS: usize = 256;
 ///
 /// # Errors
 /// The revision is compacted, or a range failed before any progress was made.
-pub(crate) async fn count_next(
+pub(in crate::data) async fn count_next(
     sender: &RequestSender,
     span: &Span,
     revision: Revision,

@@ -25,7 +25,7 @@ const MAX_CONCURRENT_RANGES: usize = 16;
 /// A request for the largest children of a prefix.
 pub(crate) struct Du<'a> {
     pub sender: &'a RequestSender,
-    pub prefix: Bytes,
+    pub(in crate::data) prefix: Bytes,
     pub limit: u64,
     /// The result includes the writes up to this revision, and perhaps later ones.
     pub revision: Revision,

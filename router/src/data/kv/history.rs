@@ -15,7 +15,7 @@ use crate::cluster::routing::range_cache::CachedRoute;
 
 /// A request for one page. See [`HistoryRequest`] for the fields.
 pub(crate) struct HistoryOp {
-    pub key: Key,
+    pub(in crate::data) key: Key,
     pub through: Revision,
     pub compact: Revision,
     pub limit: u32,

@@ -71,7 +71,7 @@ pub(crate) struct GetOp {
 
 impl GetOp {
     /// Creates a read of `key` to be sent through `sender`.
-    pub(crate) fn new(sender: &RequestSender, key: Key, consistency: Consistency) -> Self {
+    pub(in crate::data) fn new(sender: &RequestSender, key: Key, consistency: Consistency) -> Self {
         let target = TargetRange {
             range: RangeId(0),
             bounds: 0,
@@ -137,7 +137,7 @@ pub(crate) struct WriteOp<'a> {
 
 impl<'a> WriteOp<'a> {
     /// Creates a write to be sent through `sender`. The client must be allowed to use its leases.
-    pub(crate) fn new(
+    pub(in crate::data) fn new(
         sender: &'a RequestSender,
         key: Key,
         condition: Condition,

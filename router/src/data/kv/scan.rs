@@ -74,7 +74,7 @@ pub(crate) struct Scanner {
 
 impl Scanner {
     /// Creates a scanner positioned at the start of the scan.
-    pub(crate) fn new(options: ScanOptions) -> Self {
+    pub(in crate::data) fn new(options: ScanOptions) -> Self {
         Self {
             remaining: options.span.clone(),
             rows_left: options.limit,

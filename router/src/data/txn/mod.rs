@@ -43,7 +43,8 @@ use self::context::TxnContext;
 pub(crate) use self::context::{ActionResult, TxnResult};
 pub(crate) use self::lock_resolver::conflict_handler;
 pub(crate) use self::sender::{MAX_IN_FLIGHT_TXNS, MAX_REVOKING_KEYS, TxnSender};
-pub(crate) use self::span_locks::{LockedSpans, SpanTxn, execute_locked};
+pub(super) use self::span_locks::execute_locked;
+pub(crate) use self::span_locks::{LockedSpans, SpanTxn};
 use crate::cluster::dispatch::retry::AttemptFailure;
 use crate::cluster::dispatch::sender::RequestError;
 
@@ -55,7 +56,7 @@ use crate::cluster::dispatch::sender::RequestError;
 ///
 /// # Errors
 /// As for any write, nothing was applied unless the code is `OutcomeUnknown`.
-pub(crate) async fn execute(
+pub(super) async fn execute(
     sender: &TxnSender,
     txn: Txn,
     idempotency_key: Option<IdempotencyKey>,

@@ -83,7 +83,7 @@ impl SpanTxn {
 ///
 /// # Errors
 /// As for any write, nothing was applied unless the code is `OutcomeUnknown`.
-pub(crate) async fn execute_locked<T, E, F>(
+pub(in crate::data) async fn execute_locked<T, E, F>(
     sender: &TxnSender,
     mut txn: SpanTxn,
     deadline: Instant,

@@ -47,9 +47,17 @@ use crate::cluster::dispatch::sender::RequestError;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct WatchFilter {
     /// The watched keys.
-    pub span: Span,
+    pub(in crate::data) span: Span,
     /// The parts of each change to deliver.
     pub projection: Projection,
+}
+
+#[cfg(test)]
+impl WatchFilter {
+    /// Creates a filter without a check of rights.
+    pub(crate) fn unchecked(span: Span, projection: Projection) -> Self {
+        Self { span, projection }
+    }
 }
 
 /// One item of a watch.

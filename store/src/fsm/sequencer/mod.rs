@@ -287,6 +287,14 @@ impl SequencerState {
         Ok(())
     }
 
+    /// Returns the IDs of the tenants' holds that limit a request to compact up to `target`.
+    pub(crate) fn tenant_holds_below(&self, target: Revision, now_ms: u64) -> Vec<u64> {
+        let limit = target.min(self.index.revision_before(now_ms, MIN_RETENTION_MS));
+        let holds = self.holds.iter();
+        let below = holds.filter(|(_, hold)| hold.owner.is_tenant() && hold.revision < limit);
+        below.map(|(id, _)| *id).collect()
+    }
+
     /// Returns the oldest revision that a tenant may hold.
     fn tenant_limit(&self) -> Revision {
         let age_ms = self.retention_ms.saturating_add(MAX_TENANT_EXTENSION_MS);

@@ -153,6 +153,10 @@ fn only_admins_hold_history_indefinitely() {
         apply(&mut state, second, hold(2, ADMIN, 9)).unwrap();
     }
 
+    // Only the tenant's hold ends when a store needs space.
+    assert_eq!(state.tenant_holds_below(Revision(99), 3_000_000), [1]);
+    assert_eq!(state.tenant_holds_below(Revision(5), 3_000_000), [0; 0]);
+
     // The tenant can export the revision for as long as it is readable, but no longer holds it.
     assert_eq!(apply(&mut state, 5_000, hold(1, tenant, 5)), Ok(1));
     assert_eq!(state.holds(), 1);

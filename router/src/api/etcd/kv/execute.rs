@@ -27,7 +27,8 @@ use super::request::{Comparison, Op, Put, Transaction, single_key};
 use crate::api::etcd::call::Call;
 use crate::api::memory::SMALL_BYTES;
 use crate::cluster::dispatch::sender::RequestError;
-use crate::data::txn::{self, ActionResult, SpanTxn};
+use crate::data::admission::{self, AuthorizedLeases};
+use crate::data::txn::{ActionResult, LockedSpans, SpanTxn};
 use crate::metrics::{OperationKind, RequestOp};
 use crate::problem::{Problem, check_value_limit};
 
@@ -72,10 +73,15 @@ pub(super) fn admit_put(call: &Call, put: &Put) -> Result<(), Problem> {
 pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, Status> {
     let txn = Arc::new(txn);
     let deadline = call.deadline();
+    let puts = txn.all_ops().filter_map(|op| match op {
+        Op::Put(put) => put.lease.zip(Some(&put.key)),
+        _ => None,
+    });
+    let authorized = admission::authorize_attachments(call.requester(), puts, deadline).await?;
 
     // An attempt whose reads do not fit in memory applies nothing, and releases its locks.
     let (revision, mut evaluation) = loop {
-        match commit(call, &txn, deadline).await {
+        match commit(call, &txn, authorized, deadline).await {
             Ok(committed) => break committed,
             Err(error) => call.wait_for_memory(error, deadline).await?,
         }
@@ -114,6 +120,7 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
 async fn commit(
     call: &Call,
     txn: &Arc<Transaction>,
+    authorized: AuthorizedLeases,
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     if !has_writes(txn.all_ops()) {
@@ -122,12 +129,12 @@ async fn commit(
         Ok((bounds.current, evaluation))
     } else if let Some(native) = native_txn(txn)
         // Only the branch that is taken can exceed a quota, and it is known only under locks.
-        && call.check_quotas(native.actions()).is_ok()
+        && !admission::is_at_quota(call.requester(), native.actions())
     {
-        commit_native(call, native, deadline).await
+        commit_native(call, native, authorized, deadline).await
     } else {
         // Boxed to keep the future of a native transaction small.
-        Box::pin(lock_if_needed(call, txn.clone(), deadline)).await
+        Box::pin(lock_if_needed(call, txn.clone(), authorized, deadline)).await
     }
 }
 
@@ -152,6 +159,7 @@ async fn select_on_snapshot(
 async fn lock_if_needed(
     call: &Call,
     txn: Arc<Transaction>,
+    authorized: AuthorizedLeases,
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     let _latches;
@@ -174,7 +182,7 @@ async fn lock_if_needed(
             return Ok((bounds.current, evaluation));
         }
     }
-    commit_locked(call, txn, deadline).await
+    commit_locked(call, txn, authorized, deadline).await
 }
 
 /// Evaluates the writes of the selected branches. Then checks the revisions that their range reads
@@ -259,19 +267,20 @@ fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Acti
 async fn commit_native(
     call: &Call,
     native: Txn,
+    authorized: AuthorizedLeases,
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     let read_memory = call.response_memory.clone();
     let write_memory = reserve_writes(call, proto::encoded_len(&native));
-    let result = txn::execute(
-        call.sender(),
-        native.clone(),
-        None,
-        deadline,
-        (call.reserve_txn()?, write_memory),
-        move |bytes| read_memory.cover(bytes).is_ok(),
-    )
-    .await?;
+    let admitted = admission::admit_txn(call.requester(), &native, authorized, None, deadline);
+    let result = admitted
+        .await?
+        .execute::<Status>(
+            deadline,
+            (call.reserve_txn()?, write_memory),
+            move |bytes| read_memory.cover(bytes).is_ok(),
+        )
+        .await?;
 
     // The commit reads only keys that the branch does not write, so these records are valid both
     // before and after it.
@@ -311,6 +320,7 @@ impl From<RequestError> for Failure {
 async fn commit_locked(
     call: &Call,
     txn: Arc<Transaction>,
+    authorized: AuthorizedLeases,
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     let sender = call.sender();
@@ -357,7 +367,7 @@ async fn commit_locked(
     let held = Arc::new((call.reserve_txn()?, Mutex::new(None)));
     let request = Arc::new((call.clone(), txn));
     let weak_request = Arc::downgrade(&request);
-    let attempt = move |locked| {
+    let attempt = move |locked: LockedSpans| {
         let request = weak_request.upgrade();
         let held = held.clone();
         async move {
@@ -371,31 +381,34 @@ async fn commit_locked(
             // Each attempt evaluates again, because the data can change while the locks are
             // released.
             let reader = Reader::new(call);
-            let mut evaluation = Evaluation::new(reader, InitialState::Locked(locked));
+            let mut evaluation = Evaluation::new(reader, InitialState::Locked(locked.clone()));
             evaluation.reader.locked_until = Some(deadline);
             let selected = evaluation.select_branches(txn).await;
             selected.map_err(|status| Failure::of_plan(status, &[]))?;
             let planned = plan(&mut evaluation, txn, bounds).await;
             planned.map_err(|status| Failure::of_plan(status, &evaluation.writes))?;
             evaluation.reader.locked_until = None;
-            let admitted = call.check_quotas(&evaluation.writes);
-            admitted.map_err(|exceeded| Failure::of_plan(exceeded.into(), &[]))?;
 
             let refused = |problem: Problem| Failure::of_plan(call.reject(problem), &[]);
             call.begin_writing(evaluation.copied_bytes)
                 .map_err(refused)?;
+            let writes = mem::take(&mut evaluation.writes);
+            let bytes = proto::encoded_len(&writes);
+            let admitted =
+                admission::admit_locked(call.requester(), &locked, writes, authorized, deadline);
+            let admitted = admitted.await.map_err(refused)?;
 
             let written = evaluation.ops(txn).into_iter().filter_map(Op::written_span);
             for span in written.filter(|span| single_key(span).is_none()) {
                 call.audit_range_delete(&span);
             }
             call.charge_deletes(evaluation.range_deleted_keys);
-            *held.1.lock() = reserve_writes(call, proto::encoded_len(&evaluation.writes));
-            Ok((mem::take(&mut evaluation.writes), evaluation))
+            *held.1.lock() = reserve_writes(call, bytes);
+            Ok((admitted, evaluation))
         }
     };
 
-    match txn::execute_locked(sender, locking, deadline, attempt).await {
+    match admission::execute_locked(sender, locking, deadline, attempt).await {
         Ok(committed) => Ok(committed),
         // etcd reports a missing lease before other errors. The router checks this only after the
         // transaction has ended, because deleting the keys of an ended lease needs locks.

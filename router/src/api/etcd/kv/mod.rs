@@ -15,7 +15,7 @@ mod selection;
 mod serializable;
 pub(super) mod stream;
 
-use holdfast_common::proto::kv::{Condition, Mutation, Operand, Record, Relation, WriteOutcome};
+use holdfast_common::proto::kv::{Mutation, Operand, Record, Relation, WriteOutcome};
 use holdfast_common::proto::sequencer::{self, RevisionBounds};
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::key::Key;
@@ -37,7 +37,7 @@ use super::methods::CallResult;
 use super::status;
 use crate::cluster::dispatch::retry::AttemptFailure;
 use crate::cluster::dispatch::sender::RequestError;
-use crate::data::kv::point::WriteOp;
+use crate::data::admission::Write;
 
 /// Authorizes and serves a Compact request.
 pub(super) async fn compact(
@@ -106,9 +106,6 @@ async fn snapshot(
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
     let put = Put::new(request)?;
     execute::admit_put(call, &put)?;
-    call.check_quota(&put.key)?;
-    call.authorize_attachments(put.lease.zip(Some(&put.key)), call.deadline())
-        .await?;
 
     // An option that depends on the previous record requires a transaction.
     let (Some(value), Some(lease), false) = (&put.value, put.lease, put.prev_kv) else {
@@ -121,8 +118,9 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
         ttl_ms: 0,
         lease,
     };
-    let mut write = WriteOp::new(call.sender(), put.key, Condition::None, mutation);
-    match call.sender().send(&mut write, call.deadline()).await? {
+    let write = Write::new(put.key, mutation);
+    let write = write.admit(call.requester(), call.deadline()).await?;
+    match write.send(call.deadline()).await? {
         WriteOutcome::Created(revision) | WriteOutcome::Replaced(revision) => Ok(PutResponse {
             header: call.header(revision),
             prev_kv: None,
@@ -155,8 +153,10 @@ pub(super) async fn delete_range(
     let span = delete.span.clone();
     let mut txn = Transaction::of(Op::Delete(delete));
     execute::admit(call, &txn)?;
-    if span.as_ref().and_then(single_key).is_some() {
-        // The result of this comparison gives the number of deleted keys without a read.
+    let key = span.as_ref().and_then(single_key);
+    if key.is_some_and(|key| call.may_read(key.as_bytes())) {
+        // The result of this comparison gives the number of deleted keys without a read. Like any
+        // comparison, it needs read access.
         txn.comparisons.push(Comparison {
             start,
             span,
@@ -179,12 +179,6 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     execute::admit(call, &txn)?;
     let operations = txn.all_ops().count().max(txn.compared_spans().count());
     call.begin_operations(operations)?;
-
-    let puts = txn.all_ops().filter_map(|op| match op {
-        Op::Put(put) => put.lease.zip(Some(&put.key)),
-        _ => None,
-    });
-    call.authorize_attachments(puts, call.deadline()).await?;
     execute::run(call, txn).await
 }
 

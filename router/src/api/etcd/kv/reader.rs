@@ -21,9 +21,11 @@ use super::key_value;
 use super::request::{Range, single_key};
 use super::selection::Selection;
 use crate::api::etcd::call::Call;
+use crate::api::request::Requester;
 use crate::cluster::dispatch::sender::RequestError;
-use crate::data::kv::count::{self, RemainingCount};
-use crate::data::kv::point::{GetOp, ReadConsistency};
+use crate::data::admission::Reads;
+use crate::data::kv::count::RemainingCount;
+use crate::data::kv::point::ReadConsistency;
 use crate::data::kv::scan::{ScanOptions, Scanner};
 use crate::problem::ProblemCode;
 
@@ -167,7 +169,7 @@ impl Reader {
         span: Span,
         revision: Revision,
     ) -> Result<u64, Status> {
-        let mut scan = self.start_scan(selection, span, revision).await;
+        let mut scan = self.start_scan(selection, span, revision).await?;
         while !scan.is_finished(selection) {
             self.select_page(&mut scan, selection).await?;
         }
@@ -180,7 +182,7 @@ impl Reader {
         selection: &Selection,
         span: Span,
         revision: Revision,
-    ) -> SpanScan {
+    ) -> Result<SpanScan, Status> {
         let owner = self.call.principal.id();
         let counts = &self.call.service.remaining_counts;
         let known_total = match counts.take(owner, &span, revision) {
@@ -200,17 +202,18 @@ impl Reader {
             limit: selection.rows_wanted(),
             ..scan_options((span.clone(), revision), !selection.needs_values())
         };
-        SpanScan {
+        let scanner = self.reads().scan(options)?;
+        Ok(SpanScan {
             scanner: match known_total {
-                Some(_) => Scanner::new(options),
-                None => Scanner::new(options).with_count(),
+                Some(_) => scanner,
+                None => scanner.with_count(),
             },
             span,
             revision,
             scanned_rows: 0,
             last_key: None,
             known_total,
-        }
+        })
     }
 
     /// Returns the number of keys in the whole span, which etcd reports whatever the limit. Stores
@@ -261,7 +264,7 @@ impl Reader {
                 scan_options((span, revision), wanted == 0 || !selection.needs_values());
             options.reverse = selection.is_reverse();
             options.read_consistency.consistency = Consistency::Local(revision);
-            let mut scanner = Scanner::new(options);
+            let mut scanner = self.reads().scan(options)?;
             let rows = self.scan_page(&mut scanner).await?;
             remaining = scanner.cursor().map(|cursor| cursor.remaining);
 
@@ -304,7 +307,7 @@ impl Reader {
         let mut remaining = Some(span);
         while let Some(span) = remaining {
             self.call.check_credential()?;
-            let counted = count::count_next(self.call.sender(), &span, revision, self.deadline());
+            let counted = self.reads().count_next(&span, revision, self.deadline())?;
             let (count, rest) = counted.await.map_err(|error| self.read_error(error))?;
             self.call.record_read(count as usize);
             (total, remaining) = (total + count, rest);
@@ -328,7 +331,9 @@ impl Reader {
                 }
                 continue;
             }
-            let mut scanner = Scanner::new(scan_options((span, revision), keys_only));
+            let mut scanner = self
+                .reads()
+                .scan(scan_options((span, revision), keys_only))?;
             while !scanner.is_finished() {
                 for row in self.scan_page(&mut scanner).await? {
                     if !visit(self, row)? {
@@ -350,7 +355,9 @@ impl Reader {
             Some(record) => record.clone(),
             None => {
                 let sender = self.call.sender();
-                let mut get = GetOp::new(sender, key.clone(), Consistency::Snapshot(revision))
+                let mut get = self
+                    .reads()
+                    .get(key.clone(), Consistency::Snapshot(revision))?
                     .with_keys_only(keys_only);
                 let response = sender.send(&mut get, self.deadline()).await;
                 response.map_err(|error| self.read_error(error))?.record
@@ -387,6 +394,12 @@ impl Reader {
             Some(_) => Ok(None),
             None => self.call.scan_slot().await.map(Some),
         }
+    }
+
+    /// A transaction also reads what it overwrites or deletes. `execute::admit` has checked the
+    /// rights to the records that it returns.
+    fn reads(&self) -> Reads<'_, Requester> {
+        self.call.reads().including_writable()
     }
 
     fn deadline(&self) -> Instant {

@@ -20,7 +20,6 @@ use crate::api::etcd::call::Call;
 use crate::cluster::dispatch::sender::Operation;
 use crate::cluster::routing::directory::{ReplicaSelector, RouteKey};
 use crate::cluster::routing::range_cache::CachedRoute;
-use crate::data::kv::point::GetOp;
 
 /// Time after which a read stops waiting for the sequencer or a leader.
 const QUORUM_WAIT: Duration = Duration::from_secs(1);
@@ -61,7 +60,10 @@ async fn quorum_lost(call: &Call, span: &Span) {
     let sender = call.sender();
     let probe = async |deadline| {
         let current = sender.revision_bounds(deadline).await.ok()?.current;
-        let get = GetOp::new(sender, span.first_key()?, Consistency::Snapshot(current));
+        let get = call
+            .reads()
+            .get(span.first_key()?, Consistency::Snapshot(current))
+            .ok()?;
         sender
             .send(&mut get.with_keys_only(true), deadline)
             .await

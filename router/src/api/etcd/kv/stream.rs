@@ -45,7 +45,9 @@ pub(in crate::api::etcd) async fn start(
             let selection = Selection::new(&range.options);
             // The client has received part of this snapshot, so it must learn of a compaction.
             reader.is_historical = true;
-            let scan = reader.start_scan(&selection, span.clone(), revision).await;
+            let scan = reader
+                .start_scan(&selection, span.clone(), revision)
+                .await?;
             Pages {
                 call: call.clone(),
                 reader,

@@ -370,7 +370,8 @@ impl Multiplexer {
             keys_only: false,
             previous: request.prev_kv,
         };
-        Ok((id, WatchFilter { span, projection }, permit))
+        let filter = self.call.reads().watch(span, projection).map_err(reason)?;
+        Ok((id, filter, permit))
     }
 
     fn cancel(&mut self, id: i64, current: Revision) {

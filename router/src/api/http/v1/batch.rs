@@ -29,7 +29,7 @@ use crate::api::http::codec::json;
 use crate::api::http::codec::query::Query;
 use crate::api::request::RequestContext;
 use crate::api::transport::body::{Body, JSON, SMALL_BYTES};
-use crate::data::kv::point::{GetOp, WriteOp};
+use crate::data::admission::Write;
 use crate::metrics::OperationKind;
 use crate::problem::{Problem, ProblemCode, check_value_limit};
 
@@ -75,6 +75,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let idempotency_key = idempotency::key(ctx)?;
     let (request, _reservation): (BatchRequest, _) = operations::read_json_body(ctx).await?;
     let validated = request.validate()?;
+    ctx.begin_operations(validated.len())?;
     operations::validate_each("ops", &validated, |(action, _)| match &action.kind {
         ActionKind::Put { value, .. } => check_value_limit(value, ctx.service.read_limits.bytes),
         _ => Ok(()),
@@ -130,7 +131,7 @@ impl BatchExecutor<'_> {
         let mut outcomes = Vec::with_capacity(operations.len());
         let mut permitted = Vec::with_capacity(operations.len());
         for (index, operation) in operations.into_iter().enumerate() {
-            match self.authorize(&operation).await {
+            match self.authorize(&operation) {
                 Ok(()) => permitted.push((index, operation)),
                 Err(problem) => outcomes.push((index, BatchOpResult::Failed(problem))),
             }
@@ -142,16 +143,12 @@ impl BatchExecutor<'_> {
         outcomes
     }
 
-    async fn authorize(&self, (action, condition): &ValidatedOp) -> Result<(), Problem> {
+    fn authorize(&self, (action, condition): &ValidatedOp) -> Result<(), Problem> {
         let Action { key, kind } = action;
         if !kind.is_write() {
             return self.ctx.authorize_key(AccessAction::Read, key.as_bytes());
         }
-        self.ctx.authorize_write(key, condition)?;
-        let attached = [(kind.lease(), key)];
-        self.ctx
-            .authorize_attachments(attached, self.deadline)
-            .await
+        self.ctx.authorize_write(key, condition)
     }
 
     /// Executes the operations on one key.
@@ -200,16 +197,16 @@ impl BatchExecutor<'_> {
 
         // Each operation has its own idempotency key, so that a retry of the batch gets the
         // recorded result of each.
-        let sender = &self.ctx.service.sender;
         let batch_key = self.idempotency_key.as_ref();
-        let mut own_key = batch_key.map(|it| idempotency::for_operation(it, index));
-        if matches!(mutation, Mutation::Put { .. }) {
-            let admitted = self.ctx.admit_put(&key, own_key.as_mut(), self.deadline);
-            admitted.await?;
-        }
-        let mut write =
-            WriteOp::new(sender, key, condition, mutation).with_idempotency_key(own_key);
-        let (status, revision) = kv::write_status(sender.send(&mut write, self.deadline).await?)?;
+        let idempotency_key = batch_key.map(|it| idempotency::for_operation(it, index));
+        let write = Write {
+            key,
+            condition,
+            mutation,
+            idempotency_key,
+        };
+        let write = write.admit(&self.ctx.requester, self.deadline).await?;
+        let (status, revision) = kv::write_status(write.send(self.deadline).await?)?;
         Ok(BatchOpResult::Written(status.as_u16(), revision))
     }
 
@@ -218,7 +215,7 @@ impl BatchExecutor<'_> {
         let response = &self.ctx.response_memory;
         let memory = &self.memory;
         let deadline = self.deadline;
-        let mut get = GetOp::new(sender, key, Consistency::Linearizable);
+        let mut get = self.ctx.reads().get(key, Consistency::Linearizable)?;
         loop {
             let record = sender.send(&mut get, deadline).await?.record;
             let record =

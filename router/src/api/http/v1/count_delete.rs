@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Condition, Mutation, Row, WriteOutcome};
+use holdfast_common::proto::kv::{Mutation, Row, WriteOutcome};
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
@@ -25,9 +25,8 @@ use super::revision;
 use crate::api::http::codec::json;
 use crate::api::request::{RequestContext, Requester};
 use crate::api::transport::body::Body;
-use crate::cluster::dispatch::sender::RequestError;
 use crate::cluster::dispatch::{origin, progress};
-use crate::data::kv::point::WriteOp;
+use crate::data::admission::Write;
 use crate::data::kv::scan::{ScanOptions, Scanner};
 use crate::metrics::{OperationKind, RequestOp};
 use crate::problem::{Problem, ProblemCode};
@@ -92,10 +91,10 @@ impl BulkOp {
         Ok(Self {
             requester: ctx.requester.clone(),
             op_kind,
-            scanner: Scanner::new(ScanOptions {
+            scanner: ctx.reads().scan(ScanOptions {
                 keys_only: true,
                 ..options
-            }),
+            })?,
             processed: 0,
             reported: 0,
             timeout,
@@ -196,20 +195,19 @@ impl BulkOp {
             .await?;
         self.requester.charge_deletes(rows.len());
         let result = self.delete_rows(rows, deadline).await;
-        Ok(result.inspect_err(|_| self.scanner = scanner_before)?)
+        result.inspect_err(|_| self.scanner = scanner_before)
     }
 
-    async fn delete_rows(&mut self, rows: Vec<Row>, deadline: Instant) -> Result<(), RequestError> {
+    async fn delete_rows(&mut self, rows: Vec<Row>, deadline: Instant) -> Result<(), Problem> {
         let service = self.requester.service.clone();
-        let deletes = rows.into_iter().map(|row| {
-            let sender = &service.sender;
-            async move {
-                let mut write = WriteOp::new(sender, row.key, Condition::None, Mutation::Delete);
-                sender.send(&mut write, deadline).await
-            }
+        let requester = &self.requester;
+        let deletes = rows.into_iter().map(|row| async move {
+            let write = Write::new(row.key, Mutation::Delete);
+            let write = write.admit(requester, deadline).await?;
+            Ok::<_, Problem>(write.send(deadline).await?)
         });
         let mut deletes = stream::iter(deletes).buffer_unordered(CONCURRENCY);
-        let mut failure: Option<RequestError> = None;
+        let mut failure: Option<Problem> = None;
         while let Some(result) = deletes.next().await {
             match result {
                 Ok(outcome) => {

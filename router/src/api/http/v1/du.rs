@@ -10,7 +10,6 @@ use crate::api::http::codec::query::Query;
 use crate::api::request::RequestContext;
 use crate::api::transport::body::{Body, JSON};
 use crate::cluster::dispatch::revisions::ReadPoint;
-use crate::data::kv::du::Du;
 use crate::problem::Problem;
 
 const DEFAULT_LIMIT: u64 = 100;
@@ -25,13 +24,9 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
 
     let sender = &ctx.service.sender;
     let snapshot = sender.resolve_snapshot(ReadPoint::Latest, deadline).await?;
-    let du = Du {
-        sender,
-        prefix: query.owned("prefix").unwrap_or_default(),
-        limit: limit.unwrap_or(DEFAULT_LIMIT),
-        revision: snapshot.revision,
-        deadline,
-    };
+    let prefix = query.owned("prefix").unwrap_or_default();
+    let limit = limit.unwrap_or(DEFAULT_LIMIT);
+    let du = ctx.reads().du(prefix, limit, snapshot.revision, deadline)?;
     let json = to_json(&du.run().await?);
     Ok(kv::value_body(ctx, json.into())?.respond(JSON))
 }

@@ -17,7 +17,6 @@ use crate::api::request::RequestContext;
 use crate::api::transport::body::{Body, JSON};
 use crate::cluster::diagnostics::timeline::{self, Attempts};
 use crate::cluster::routing::range_cache::CachedRoute;
-use crate::data::kv::point::GetOp;
 use crate::problem::Problem;
 
 /// Response header that carries the explanation.
@@ -36,7 +35,7 @@ pub(crate) async fn handle(
     let timeout = query.timeout()?;
 
     let sender = &ctx.service.sender;
-    let mut get = GetOp::new(sender, key.clone(), read_consistency.consistency);
+    let mut get = ctx.reads().get(key.clone(), read_consistency.consistency)?;
     let (read, attempts) = timeline::explain(sender.send(&mut get, ctx.started + timeout)).await;
     let read = read?;
 

@@ -44,7 +44,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let hold = HistoryHold::acquire(sender, ctx.principal.id(), revision, deadline).await?;
 
     let options = ScanOptions::all(span, ReadConsistency::snapshot(revision));
-    let mut scan = ScanResponder::new(ctx, options, ListingFormat::Export, timeout, permit);
+    let mut scan = ScanResponder::new(ctx, options, ListingFormat::Export, timeout, permit)?;
     scan.hold = Some(hold);
     scan.respond_streamed().await
 }

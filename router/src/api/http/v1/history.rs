@@ -14,7 +14,7 @@ use crate::api::request::RequestContext;
 use crate::api::transport::body::{Body, JSON};
 use crate::cluster::dispatch::retry::AttemptFailure;
 use crate::cluster::dispatch::revisions::{ReadPoint, Snapshot};
-use crate::data::kv::history::{HistoryCursor, HistoryOp};
+use crate::data::kv::history::HistoryCursor;
 use crate::problem::Problem;
 
 const PARAMETERS: [&str; 6] = ["key", "limit", "cursor", "revision", "at", "timeout_ms"];
@@ -59,14 +59,12 @@ pub(crate) async fn handle(
     let sender = &ctx.service.sender;
     let deadline = ctx.started + query.timeout;
     let mut snapshot = sender.resolve_snapshot(query.point, deadline).await?;
-    let mut op = HistoryOp {
-        key,
-        through: query
-            .cursor
-            .map_or(snapshot.revision, |cursor| cursor.through),
-        compact: snapshot.compact,
-        limit: query.limit,
-    };
+    let through = query
+        .cursor
+        .map_or(snapshot.revision, |cursor| cursor.through);
+    let mut op = ctx
+        .reads()
+        .history(key.clone(), through, snapshot.compact, query.limit)?;
 
     let json = loop {
         if op.through < op.compact {
@@ -76,7 +74,7 @@ pub(crate) async fn handle(
         match sender.send(&mut op, deadline).await {
             Ok(page) => {
                 let cursor = HistoryCursor::after(&page, snapshot.revision);
-                let cursor = cursor.map(|cursor| cursor.encode(op.key.as_bytes()));
+                let cursor = cursor.map(|cursor| cursor.encode(key.as_bytes()));
                 break page_json(&page.changes, cursor.as_deref(), snapshot);
             }
             Err(error) => match error.failure {

@@ -19,12 +19,10 @@ use serde::Deserialize;
 use super::kv;
 use super::operations::{self, at_most, decode_lease, invalid, validate_each};
 use crate::api::http::codec::query::Query;
-use crate::api::request::RequestContext;
+use crate::api::request::{RequestContext, Requester};
 use crate::api::transport::body::Body;
-use crate::cluster::dispatch::sender::{RequestError, RequestSender};
-use crate::data::kv::point::WriteOp;
+use crate::data::admission::Write;
 use crate::data::lease::Leases;
-use crate::data::txn::TxnSender;
 use crate::metrics::OperationKind;
 use crate::problem::{Problem, ProblemCode};
 
@@ -135,7 +133,8 @@ impl Ingest {
 
     /// Restores the leases and writes the records. Returns the number of keys that already exist
     /// with another revision.
-    async fn execute(self, sender: &TxnSender, deadline: Instant) -> Result<usize, RequestError> {
+    async fn execute(self, requester: &Requester, deadline: Instant) -> Result<usize, Problem> {
+        let sender = &requester.service.sender;
         // Leases go first, because replacing an ended lease deletes its keys.
         let restore = move |(id, (caller, ttl))| {
             Leases {
@@ -146,23 +145,27 @@ impl Ingest {
             .restore(id, ttl)
         };
         run_all(self.leases.into_iter().map(restore)).await?;
-        let write = move |row| write_row(sender, row, deadline);
+        let write = move |row| write_row(requester, row, deadline);
         let stored = run_all(self.rows.into_iter().map(write)).await?;
         Ok(stored.into_iter().filter(|is_stored| !is_stored).count())
     }
 }
 
 /// Writes a record if its key is absent. Returns false if the key exists with another revision.
-async fn write_row(
-    sender: &RequestSender,
-    row: Row,
-    deadline: Instant,
-) -> Result<bool, RequestError> {
+async fn write_row(requester: &Requester, row: Row, deadline: Instant) -> Result<bool, Problem> {
     let revision = row.record.revision;
     let mutation = Mutation::Ingest(Box::new(row.record));
-    let mut write = WriteOp::new(sender, row.key, Condition::Absent, mutation);
-    let outcome = sender.send(&mut write, deadline).await?;
-    sender
+    let write = Write {
+        condition: Condition::Absent,
+        ..Write::new(row.key, mutation)
+    };
+    let outcome = write
+        .admit(requester, deadline)
+        .await?
+        .send(deadline)
+        .await?;
+    requester
+        .service
         .metrics
         .record_operations(OperationKind::Write, 200, 1);
     Ok(match outcome {
@@ -171,9 +174,9 @@ async fn write_row(
     })
 }
 
-async fn run_all<T>(
-    calls: impl Iterator<Item = impl Future<Output = Result<T, RequestError>>>,
-) -> Result<Vec<T>, RequestError> {
+async fn run_all<T, E>(
+    calls: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
+) -> Result<Vec<T>, E> {
     stream::iter(calls)
         .buffer_unordered(CONCURRENCY)
         .try_collect()
@@ -194,7 +197,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
 
     let result = request
         .validate(bounds.compact)?
-        .execute(sender, deadline)
+        .execute(&ctx.requester, deadline)
         .await;
     // The stores reject the remaining writes if the restore ends during the request.
     if result.is_err()

@@ -24,7 +24,8 @@ use crate::api::request::RequestContext;
 use crate::api::transport::body::Body;
 use crate::cluster::diagnostics::timeline;
 use crate::cluster::dispatch::revisions::ReadPoint;
-use crate::data::kv::point::{GetOp, ReadConsistency, WriteOp};
+use crate::data::admission::Write;
+use crate::data::kv::point::ReadConsistency;
 use crate::problem::{Problem, ProblemCode};
 
 /// Header with the record's expiry time in milliseconds since the Unix epoch. Absent if the record
@@ -149,7 +150,7 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     let query = Query::parse(head.uri.query(), &PUT_PARAMETERS)?;
     let ttl_ms = query.number_in("ttl", 1..=MAX_TTL_SECONDS)?.unwrap_or(0) * 1_000;
     let timeout = query.timeout()?;
-    let mut idempotency_key = idempotency::key(ctx)?;
+    let idempotency_key = idempotency::key(ctx)?;
     let explain_requested = query.flag("explain")?;
     let lease = LeaseId(query.number_in("lease", 1..=u64::MAX)?.unwrap_or(0));
     if lease.is_some() && ttl_ms != 0 {
@@ -164,21 +165,18 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
 
     // The body is read last, so that an invalid request takes none of the memory budget.
     let body = ctx.read_body().await?;
-    if lease.is_some() {
-        ctx.authorize_attachments([(lease, &key)], clock::now() + timeout)
-            .await?;
-    }
-    ctx.admit_put(&key, idempotency_key.as_mut(), clock::now() + timeout)
-        .await?;
-
     let mutation = Mutation::Put {
         value: body.bytes,
         ttl_ms,
         lease,
     };
-    let mut write = WriteOp::new(&ctx.service.sender, key, condition, mutation)
-        .with_idempotency_key(idempotency_key);
-    handle_write(ctx, &mut write, explain_requested, timeout).await
+    let write = Write {
+        key,
+        condition,
+        mutation,
+        idempotency_key,
+    };
+    handle_write(ctx, write, explain_requested, timeout).await
 }
 
 async fn delete(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Body>, Problem> {
@@ -189,27 +187,30 @@ async fn delete(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<
     let explain_requested = query.flag("explain")?;
     let idempotency_key = idempotency::key(ctx)?;
     let condition = etag::delete_condition(&head.headers)?;
-    ctx.authorize_write(&key, &condition)?;
-    let mut write = WriteOp::new(&ctx.service.sender, key, condition, Mutation::Delete)
-        .with_idempotency_key(idempotency_key);
-    handle_write(ctx, &mut write, explain_requested, timeout).await
+    let write = Write {
+        key,
+        condition,
+        mutation: Mutation::Delete,
+        idempotency_key,
+    };
+    handle_write(ctx, write, explain_requested, timeout).await
 }
 
 /// Executes a write and responds with its outcome. The timeout starts now, after the whole body has
 /// arrived.
 async fn handle_write(
     ctx: &RequestContext<'_>,
-    write: &mut WriteOp<'_>,
+    write: Write,
     explain_requested: bool,
     timeout: Duration,
 ) -> Result<Response<Body>, Problem> {
-    let sender = &ctx.service.sender;
     let deadline = clock::now() + timeout;
+    let write = write.admit(&ctx.requester, deadline).await?;
     if !explain_requested {
-        return write_response(sender.send(write, deadline).await?);
+        return write_response(write.send(deadline).await?);
     }
 
-    let (outcome, attempts) = Box::pin(timeline::explain(sender.send(write, deadline))).await;
+    let (outcome, attempts) = Box::pin(timeline::explain(write.send(deadline))).await;
     let mut response = write_response(outcome?)?;
     explain::add_header(&mut response, explain::describe(ctx, &attempts, 0));
     Ok(response)
@@ -223,10 +224,9 @@ pub(crate) async fn read(
     read_consistency: ReadConsistency,
     timeout: Duration,
 ) -> Result<(Record, u64), Problem> {
-    ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
     let sender = &ctx.service.sender;
     let deadline = ctx.started + timeout;
-    let mut read = GetOp::new(sender, key, read_consistency.consistency);
+    let mut read = ctx.reads().get(key, read_consistency.consistency)?;
     let mut response = sender.send(&mut read, deadline).await?;
     if read_consistency.is_exceeded_by(response.staleness_ms) {
         read.make_linearizable();

@@ -90,7 +90,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
         return run_bulk_op(ctx, BulkOpKind::Count, options, timeout, ndjson).await;
     }
 
-    let scan = ScanResponder::new(ctx, options, format, timeout, ctx.reserve_scan()?);
+    let scan = ScanResponder::new(ctx, options, format, timeout, ctx.reserve_scan()?)?;
     match ndjson {
         true => scan.respond_streamed().await,
         false => scan.respond_buffered(ctx.started + timeout).await,
@@ -268,18 +268,19 @@ pub(crate) struct ScanResponder {
 }
 
 impl ScanResponder {
-    /// Starts a scan that the caller has authorized. `permit` is its slot for a scan or an export.
+    /// Starts a scan, if the principal may read its span.
+    /// `permit` is its slot for a scan or an export.
     pub(crate) fn new(
         ctx: &RequestContext<'_>,
         options: ScanOptions,
         format: ListingFormat,
         timeout: Duration,
         permit: Reservation,
-    ) -> Self {
-        Self {
+    ) -> Result<Self, Problem> {
+        Ok(Self {
             requester: ctx.requester.clone(),
             listing: ListingWriter::new(format, options.keys_only),
-            scanner: Scanner::new(options),
+            scanner: ctx.reads().scan(options)?,
             page_sizer: PageSizer::default(),
             buffered_rows: Vec::new().into_iter(),
             timeout,
@@ -287,7 +288,7 @@ impl ScanResponder {
             hold: None,
             is_ended: false,
             _permit: permit,
-        }
+        })
     }
 
     /// Responds with the rows that fit the size limit and arrive before the deadline. The time must

@@ -8,8 +8,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::kv::{Action, ActionKind, Condition, Consistency, IdempotencyKey, Txn};
-use holdfast_common::security::acl::AccessAction::{Read, Write};
+use holdfast_common::proto::kv::{Action, ActionKind, Condition, Consistency, Txn};
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_OPS};
 use holdfast_common::types::revision::Revision;
@@ -21,8 +20,8 @@ use crate::api::http::codec::query::Query;
 use crate::api::http::codec::{idempotency, json};
 use crate::api::request::RequestContext;
 use crate::api::transport::body::{Body, JSON};
-use crate::data::kv::point::GetOp;
-use crate::data::txn::{ActionResult, TxnResult, execute};
+use crate::data::admission::{self, AdmittedTxn};
+use crate::data::txn::{ActionResult, TxnResult};
 use crate::metrics::OperationKind;
 use crate::problem::{Problem, ProblemCode, check_value_limit};
 
@@ -50,7 +49,7 @@ pub(crate) struct TxnRequest {
 /// Handles a transaction request.
 pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let timeout = Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
-    let mut idempotency_key = idempotency::key(ctx)?;
+    let idempotency_key = idempotency::key(ctx)?;
     let (request, reservation): (TxnRequest, _) = operations::read_json_body(ctx).await?;
     let longest = request
         .conditions
@@ -64,20 +63,12 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
             ctx.service.max_txn_ops
         )));
     }
-    let mut txn = validate(request)?;
+    let txn = validate(request)?;
     ctx.begin_operations(longest)?;
 
-    // Check both branches, because the branch is chosen only during the commit.
-    for (key, _) in &txn.conditions {
-        ctx.authorize_key(Read, key.as_bytes())?;
-    }
+    let requester = &ctx.requester;
+    admission::authorize_txn(requester, &txn)?;
     for action in txn.actions() {
-        let access = if action.kind == ActionKind::Get {
-            Read
-        } else {
-            Write
-        };
-        ctx.authorize_key(access, action.key.as_bytes())?;
         if let ActionKind::Put { value, .. } = &action.kind {
             check_value_limit(value, ctx.service.read_limits.bytes)?;
         }
@@ -88,14 +79,11 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
 
     let deadline = clock::now() + timeout;
     let puts = txn.actions().map(|it| (it.kind.lease(), &it.key));
-    ctx.authorize_attachments(puts, deadline).await?;
-    let conditions = txn.conditions.len();
-    let blocked = apply_quotas(ctx, &mut txn, idempotency_key.as_mut(), deadline).await?;
-    let txn_result = run(ctx, &txn, idempotency_key, deadline, reservation).await?;
-    if let Some((_, exceeded)) = blocked.filter(|(branch, _)| *branch == txn_result.succeeded) {
-        return Err(exceeded);
-    }
+    let leases = admission::authorize_attachments(requester, puts, deadline).await?;
+    let admitted = admission::admit_txn(requester, &txn, leases, idempotency_key, deadline).await?;
+    let txn_result = run(ctx, &admitted, deadline, reservation).await?;
 
+    let conditions = txn.conditions.len();
     let is_get = |result: &&ActionResult| matches!(result, ActionResult::Read(_));
     let gets = txn_result.results.iter().filter(is_get).count();
     let writes = txn_result.results.len() - gets;
@@ -113,64 +101,25 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     Ok(response)
 }
 
-/// Rejects a transaction that puts keys under an exceeded storage quota. If only one branch does,
-/// empties that branch instead. Returns it (true for `then`), and the error if it is taken.
-async fn apply_quotas(
-    ctx: &RequestContext<'_>,
-    txn: &mut Txn,
-    idempotency_key: Option<&mut IdempotencyKey>,
-    deadline: Instant,
-) -> Result<Option<(bool, Problem)>, Problem> {
-    let has_conditions = !txn.conditions.is_empty();
-    let then = ctx.check_quotas(&txn.then).err();
-    let otherwise = ctx.check_quotas(&txn.otherwise).err();
-    let otherwise = otherwise.filter(|_| has_conditions);
-    match (
-        then,
-        otherwise,
-        idempotency_key.zip(txn.keys().min().cloned()),
-    ) {
-        (None, None, _) => Ok(None),
-        // The range would record a changed transaction, and then reject a retry of the original.
-        (Some(exceeded), _, Some((key, anchor))) | (_, Some(exceeded), Some((key, anchor))) => {
-            ctx.admit_retry(&anchor, key, exceeded, deadline).await?;
-            Ok(None)
-        }
-        (Some(exceeded), None, None) if has_conditions => {
-            txn.then.clear();
-            Ok(Some((true, exceeded)))
-        }
-        (None, Some(exceeded), None) => {
-            txn.otherwise.clear();
-            Ok(Some((false, exceeded)))
-        }
-        (Some(exceeded), _, None) => Err(exceeded),
-    }
-}
-
-/// Executes an authorized transaction, and charges it to the principal's shares of transaction
+/// Executes an admitted transaction, and charges it to the principal's shares of transaction
 /// slots and memory. `reservation` is the memory for the values that it writes.
 async fn run(
     ctx: &RequestContext<'_>,
-    txn: &Txn,
-    idempotency_key: Option<IdempotencyKey>,
+    txn: &AdmittedTxn<'_>,
     deadline: Instant,
     reservation: Vec<Reservation>,
 ) -> Result<TxnResult, Problem> {
     let reservation = Arc::new(reservation);
     loop {
         let memory = ctx.response_memory.clone();
-        let result = execute(
-            &ctx.service.sender,
-            txn.clone(),
-            idempotency_key.clone(),
+        let result = txn.execute::<Problem>(
             deadline,
             (reservation.clone(), ctx.reserve_txn()?),
             move |bytes| memory.cover(bytes).is_ok(),
         );
 
         // With this error, nothing was applied and the locks are being released.
-        let problem = match result.await.map_err(Problem::from) {
+        let problem = match result.await {
             Err(problem) if problem.code == ProblemCode::Overloaded => problem,
             result => return result,
         };
@@ -206,7 +155,9 @@ async fn encode_within_memory(
 
     let sender = &ctx.service.sender;
     for (key, record) in dropped {
-        let mut get = GetOp::new(sender, key, Consistency::Snapshot(result.revision));
+        let mut get = ctx
+            .reads()
+            .get(key, Consistency::Snapshot(result.revision))?;
         *record = sender.send(&mut get, deadline).await?.record;
     }
     Ok(encode(&result))

@@ -25,7 +25,7 @@ use crate::api::http::codec::query::{Query, invalid};
 use crate::api::request::{RequestContext, Requester};
 use crate::api::transport::body::Body;
 use crate::cluster::dispatch::sender::RequestError;
-use crate::data::watch::{self, Output, PIECE_BYTES, Watch, WatchEvent, WatchFilter};
+use crate::data::watch::{self, Output, PIECE_BYTES, Watch, WatchEvent};
 use crate::metrics::{GaugeGuard, RequestOp};
 use crate::problem::{Problem, ProblemCode};
 
@@ -67,7 +67,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
 
     ctx.authorize_span(AccessAction::Read, Some(&span))?;
     let permit = ctx.reserve_watch(&span)?;
-    let filter = WatchFilter { span, projection };
+    let filter = ctx.reads().watch(span, projection)?;
 
     let responder = WatchResponder {
         watch: watch::start(&service.feeds, filter, from, ctx.watch_memory(), deadline).await?,

@@ -1,0 +1,155 @@
+//! The placement driver's decisions on storage quotas, and the pacing of prefixes that have too
+//! much history. They stay in force without the placement driver. Performs no I/O.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::access::{ExceededQuota, HistoryLimit};
+use parking_lot::{Mutex, RwLock};
+
+/// How far writes may run ahead of a history limit without a delay.
+const BURST: Duration = Duration::from_secs(30);
+
+/// Requests that put at most this many bytes have their own allowance, so that large values do not
+/// block the locks and elections under the same prefix.
+const SMALL_WRITE_BYTES: usize = 4096;
+
+/// A write would have to wait too long for a history limit.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the keys of rule {rule} have too much history for its quota: overwrite them less often, or \
+     raise the quota with `holdfast rule set`"
+)]
+pub(crate) struct Throttled {
+    rule: String,
+    /// Time after which the client should retry.
+    pub retry_after: Duration,
+}
+
+#[derive(Debug)]
+struct PacedPrefix {
+    limit: HistoryLimit,
+    /// When the rate will have covered the small writes so far, and the large ones.
+    covered_at: Mutex<[Option<Instant>; 2]>,
+}
+
+/// The prefixes whose puts are restricted.
+#[derive(Debug, Default)]
+pub(crate) struct StorageQuotas {
+    exceeded: RwLock<Vec<ExceededQuota>>,
+    paced: RwLock<Vec<PacedPrefix>>,
+}
+
+impl StorageQuotas {
+    /// Replaces the quotas that have been reached.
+    pub(super) fn set_exceeded(&self, exceeded: Vec<ExceededQuota>) {
+        *self.exceeded.write() = exceeded;
+    }
+
+    /// Replaces the history limits. A prefix whose rate is unchanged keeps its debt.
+    pub(super) fn set_history_limits(&self, limits: Vec<HistoryLimit>) {
+        let mut paced = self.paced.write();
+        let with_debt = |limit: HistoryLimit| {
+            let previous = paced.iter().find(|it| it.limit == limit);
+            let covered_at = previous.map(|it| *it.covered_at.lock()).unwrap_or_default();
+            let covered_at = Mutex::new(covered_at);
+            PacedPrefix { limit, covered_at }
+        };
+        *paced = limits.into_iter().map(with_debt).collect();
+    }
+
+    /// Returns the quotas that match `key` and have been reached, shortest prefix first.
+    pub(crate) fn exceeded(&self, key: &[u8]) -> Vec<ExceededQuota> {
+        let exceeded = self.exceeded.read();
+        let matching = exceeded.iter().filter(|it| key.starts_with(&it.prefix));
+        matching.cloned().collect()
+    }
+
+    /// Returns true if the quota of exactly `prefix` has a history limit.
+    ///
+    /// Its keys can then not take space from each other. That ends the growth from a put which
+    /// recreates a record while a concurrent transaction is using the record's space.
+    pub(crate) fn is_limited(&self, prefix: &[u8]) -> bool {
+        self.paced.read().iter().any(|it| it.limit.prefix == prefix)
+    }
+
+    /// Charges the `puts` of one request, each a key and a size. Returns the request's delay.
+    ///
+    /// # Errors
+    /// The delay would exceed `max_delay`. Nothing was charged.
+    pub(crate) fn pace<'a>(
+        &self,
+        puts: impl Iterator<Item = (&'a [u8], usize)>,
+        now: Instant,
+        max_delay: Duration,
+    ) -> Result<Duration, Throttled> {
+        let paced = self.paced.read();
+        if paced.is_empty() {
+            return Ok(Duration::ZERO);
+        }
+        let mut totals = BTreeMap::<_, usize>::new();
+        for (key, bytes) in puts {
+            for (index, prefix) in paced.iter().enumerate() {
+                if key.starts_with(&prefix.limit.prefix) {
+                    *totals.entry(index).or_default() += bytes;
+                }
+            }
+        }
+
+        // All requests take the locks in the same order.
+        let mut delay = Duration::ZERO;
+        let mut charges = Vec::new();
+        for (index, bytes) in totals {
+            let PacedPrefix { limit, covered_at } = &paced[index];
+            let (covered_at, class) = (covered_at.lock(), usize::from(bytes > SMALL_WRITE_BYTES));
+            let start = covered_at[class].map_or(now, |it| it.max(now));
+            delay = delay.max((start - now).saturating_sub(BURST));
+            if delay > max_delay {
+                let (rule, retry_after) = (limit.rule.clone(), delay);
+                return Err(Throttled { rule, retry_after });
+            }
+            let seconds = bytes as f64 / limit.bytes_per_second.max(1) as f64;
+            charges.push((covered_at, class, start + Duration::from_secs_f64(seconds)));
+        }
+        for (mut covered_at, class, end) in charges {
+            covered_at[class] = Some(end);
+        }
+        Ok(delay)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::env::clock;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn large_writes_slow_neither_small_ones_nor_other_prefixes() {
+        let (quotas, start) = (StorageQuotas::default(), clock::now());
+        let limits = vec![HistoryLimit {
+            rule: "t".into(),
+            prefix: "t/".into(),
+            bytes_per_second: 1_000,
+        }];
+        quotas.set_history_limits(limits.clone());
+        let put = |key: &str, bytes, second| {
+            let now = start + Duration::from_secs(second);
+            let puts = [(key.as_bytes(), bytes)].into_iter();
+            let paced = quotas.pace(puts, now, Duration::from_secs(2));
+            paced
+                .map(|it| it.as_secs())
+                .map_err(|it| it.retry_after.as_secs())
+        };
+
+        assert_eq!(put("t/a", 100_000, 0), Ok(0));
+        quotas.set_history_limits(limits);
+        assert_eq!(put("t/a", 100_000, 0), Err(70));
+        assert_eq!(put("t/lock", 100, 0), Ok(0));
+        assert_eq!(put("u/a", 100_000, 0), Ok(0));
+        assert_eq!(put("t/a", 100_000, 69), Ok(1));
+        quotas.set_history_limits(Vec::new());
+        assert_eq!(put("t/a", 100_000, 69), Ok(0));
+    }
+}

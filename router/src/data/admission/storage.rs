@@ -1,0 +1,213 @@
+//! Checks writes against the storage quotas.
+//!
+//! Under a quota that has been reached, a write is admitted only if it does not increase the usage.
+//! The router reads the records that it replaces. A put that does not grow its own record is always
+//! admitted. Other puts need space that the same transaction frees: for example, a rename deletes
+//! one key and puts another. The freed records must not change before the commit, or many
+//! concurrent transactions could use the same space.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::kv::{
+    Action, ActionKind, Condition, Consistency, IdempotencyKey, Mutation, Txn,
+};
+use holdfast_common::proto::txn::{PreparedTxn, TxnId, TxnTimestamp};
+use holdfast_common::types::key::Key;
+
+use super::Client;
+use crate::cluster::dispatch::retry::AttemptFailure;
+use crate::cluster::dispatch::sender::{RequestError, RequestSender};
+use crate::data::kv::point::{GetOp, WriteOp};
+use crate::problem::{Problem, ProblemCode};
+
+/// Approximate size of a record beyond its key and value.
+const RECORD_OVERHEAD_BYTES: usize = 32;
+
+/// Maximum number of records that one check reads at once.
+const CONCURRENCY: usize = 8;
+
+/// Maximum delay of a write under a history limit. One that would need more is rejected.
+const MAX_DELAY: Duration = Duration::from_secs(2);
+
+/// A written key, and the length of its new value unless it is deleted.
+pub(super) type Change<'a> = (&'a Key, Option<usize>);
+
+/// The result of [`check`].
+pub(super) enum Verdict {
+    /// No put grows its record under a quota that has been reached.
+    Fits,
+    /// Some put does. If other changes free enough space, they do so under these conditions.
+    Exceeds(Problem, Option<Vec<(Key, Condition)>>),
+}
+
+/// Returns the change of a put, or of the delete of one key.
+pub(super) fn change(action: &Action) -> Option<Change<'_>> {
+    match &action.kind {
+        ActionKind::Put { value, .. } => Some((&action.key, Some(value.len()))),
+        ActionKind::Delete => Some((&action.key, None)),
+        _ => None,
+    }
+}
+
+fn record_bytes((key, value): Change<'_>) -> usize {
+    value.map_or(0, |len| key.as_bytes().len() + len + RECORD_OVERHEAD_BYTES)
+}
+
+/// Returns true if one of `changes` is a put under a quota that has been reached.
+pub(super) fn is_at_quota<'a>(
+    client: &impl Client,
+    changes: impl IntoIterator<Item = Change<'a>>,
+) -> bool {
+    let quotas = &client.authorizer().storage;
+    let mut puts = changes.into_iter().filter(|(_, value)| value.is_some());
+    puts.any(|(key, _)| !quotas.exceeded(key.as_bytes()).is_empty())
+}
+
+/// Compares `changes` with the records that they replace, which it reads with `consistency`.
+pub(super) async fn check(
+    client: &impl Client,
+    changes: &[Change<'_>],
+    consistency: impl Fn(&Key) -> Consistency,
+    deadline: Instant,
+) -> Result<Verdict, Problem> {
+    if !is_at_quota(client, changes.iter().copied()) {
+        return Ok(Verdict::Fits);
+    }
+
+    // Puts come first, because they determine how many of the deleted records must be read.
+    let quotas = &client.authorizer().storage;
+    let mut reads = Vec::new();
+    for &(key, value) in changes {
+        let exceeded = quotas.exceeded(key.as_bytes());
+        if !exceeded.is_empty() {
+            reads.push((key.clone(), value, consistency(key), exceeded));
+        }
+    }
+    reads.sort_by_key(|(_, value, ..)| value.is_none());
+    let mut unread_puts = reads.iter().filter(|it| it.1.is_some()).count();
+    let sender = client.txn_sender();
+    let reads = stream::iter(reads).map(|(key, value, consistency, exceeded)| async move {
+        let mut get = GetOp::new(sender, key.clone(), consistency);
+        let record = sender.send(&mut get, deadline).await?.record;
+        let old = record.map(|it| (it.revision, it.value.len()));
+        Ok::<_, RequestError>((key, value, old, exceeded))
+    });
+    let mut reads = reads.buffered(CONCURRENCY).boxed();
+
+    // A key counts toward every quota that matches it.
+    let mut growth = BTreeMap::<_, isize>::new();
+    let mut first_grown = None;
+    let mut guards = Vec::new();
+    while (unread_puts > 0 || growth.values().any(|bytes| *bytes > 0))
+        && let Some(read) = reads.next().await
+    {
+        let (key, value, old, exceeded) = read?;
+        unread_puts = unread_puts.saturating_sub(1);
+        let old_bytes = record_bytes((&key, old.map(|(_, len)| len)));
+        let bytes = record_bytes((&key, value)).cast_signed() - old_bytes.cast_signed();
+        if bytes > 0 {
+            first_grown = first_grown.or(exceeded.last().cloned());
+        }
+        if let Some((revision, _)) = old.filter(|_| bytes < 0) {
+            client.charge_check(bytes.unsigned_abs());
+            guards.push((key, Condition::Revision(revision)));
+        }
+        for quota in exceeded {
+            let total = growth.entry(quota.prefix.clone()).or_default();
+            // See `StorageQuotas::is_limited`.
+            if bytes > 0 || !quotas.is_limited(&quota.prefix) {
+                *total += bytes;
+            }
+        }
+    }
+
+    let Some(quota) = first_grown else {
+        return Ok(Verdict::Fits);
+    };
+    let detail = format!(
+        "the keys of rule {} have reached its quota of {} bytes: delete some, or raise the quota \
+         with `holdfast rule set`",
+        quota.rule, quota.max_bytes
+    );
+    let has_space = growth.values().all(|bytes| *bytes <= 0);
+    let problem = Problem::new(ProblemCode::QuotaExceeded, detail);
+    Ok(Verdict::Exceeds(problem, has_space.then_some(guards)))
+}
+
+/// Like [`check`] for a single put, but admits the retry of one that was applied.
+pub(super) async fn check_put(
+    client: &impl Client,
+    put: Change<'_>,
+    idempotency_key: Option<&mut IdempotencyKey>,
+    deadline: Instant,
+) -> Result<(), Problem> {
+    let verdict = check(client, &[put], |_| Consistency::Linearizable, deadline).await?;
+    match (verdict, idempotency_key) {
+        (Verdict::Fits, _) => Ok(()),
+        (Verdict::Exceeds(exceeded, _), Some(key)) => {
+            admit_retry(client.txn_sender(), put.0, key, exceeded, deadline).await
+        }
+        (Verdict::Exceeds(exceeded, _), None) => Err(exceeded),
+    }
+}
+
+/// Charges the puts among `changes` to the history limits. Returns the delay for their response.
+pub(super) fn pace<'a>(
+    client: &impl Client,
+    changes: impl IntoIterator<Item = Change<'a>>,
+    deadline: Instant,
+) -> Result<Duration, Problem> {
+    let puts = changes.into_iter().filter(|(_, value)| value.is_some());
+    let puts = puts.map(|put| (&put.0.as_bytes()[..], record_bytes(put)));
+    let now = clock::now();
+    let max_delay = MAX_DELAY.min(deadline.saturating_duration_since(now) / 2);
+    let paced = client.authorizer().storage.pace(puts, now, max_delay);
+    paced.map_err(|throttled| Problem {
+        retry_after_seconds: throttled.retry_after.as_secs().saturating_add(1),
+        ..Problem::new(ProblemCode::LimitExceeded, throttled.to_string())
+    })
+}
+
+/// Fails with `exceeded`, unless the range has seen `idempotency_key` for `key`. Then changes it so
+/// that the write, which the caller sends, can only get a recorded outcome.
+pub(super) async fn admit_retry(
+    sender: &RequestSender,
+    key: &Key,
+    idempotency_key: &mut IdempotencyKey,
+    exceeded: Problem,
+    deadline: Instant,
+) -> Result<(), Problem> {
+    // This commit is never above the abort floor, so the range rejects it and records nothing.
+    // But the range first checks whether another write has used the idempotency key.
+    let aborted = Condition::Prepared(Box::new(PreparedTxn {
+        txn: TxnId {
+            started_at: TxnTimestamp(0),
+            router: 0,
+        },
+        first_locked_key: key.clone(),
+        conditions_met: false,
+    }));
+    let read_only = Mutation::Txn(Box::new(Txn {
+        conditions: vec![(key.clone(), Condition::Exists)],
+        then: Vec::new(),
+        otherwise: Vec::new(),
+    }));
+
+    let mut probe = WriteOp::new(sender, key.clone(), aborted, read_only)
+        .with_idempotency_key(Some(idempotency_key.clone()));
+    let Err(error) = sender.send(&mut probe, deadline).await else {
+        return Err(exceeded);
+    };
+    match error.failure {
+        AttemptFailure::IdempotencyKeyReused => {
+            // The record may expire before the write arrives, and a client can arrange that.
+            idempotency_key.window_ms = 0;
+            Ok(())
+        }
+        AttemptFailure::TxnAborted { .. } | AttemptFailure::IdempotencyTableFull => Err(exceeded),
+        _ => Err(error.into()),
+    }
+}
