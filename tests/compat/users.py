@@ -26,6 +26,8 @@ ROLES = ["r1", "r2", "r3"]
 PASSWORDS = ["first-secret", "second\nsecret"]
 BOUNDS = [b"\0", b"a", b"b", b"c", b"c\0", b"c/1", b"d", b"f", b"h"]
 MAX_KEY_BYTES = 4096
+# The generator does not use this ID.
+LOCK_LEASE = 99
 
 
 def add_arguments(parser):
@@ -60,6 +62,19 @@ def encode(key):
 def abbreviate(request):
     """Formats a request so that a long key does not hide the fields after it."""
     return re.sub(r"(.)\1{31,}", lambda run: f"<{len(run[0])} times {run[1]}>", str(request))[:2000]
+
+
+def used_leases(request):
+    """Returns the leases that a request renews or attaches keys to."""
+    if isinstance(request, rpc.LeaseKeepAliveRequest):
+        return {request.ID}
+    if isinstance(request, rpc.PutRequest):
+        return {request.lease} - {0}
+    if isinstance(request, rpc.TxnRequest):
+        ops = [*request.success, *request.failure]
+        inner = [getattr(op, kind) for op in ops if (kind := op.WhichOneof("request"))]
+        return set().union(*map(used_leases, inner))
+    return set()
 
 
 class Cluster:
@@ -217,16 +232,25 @@ class Comparison:
         elif choice < 0.25:
             path = self.rng.choice(["lock/lock", "election/campaign", "election/leader"])
             name = encode(self.rng.choice(BOUNDS) + b"lock")
-            self.send("root", "LeaseGrant", rpc.LeaseGrantRequest(ID=1, TTL=100_000))
-            self.send(user, path, {"name": name, "lease": 1})
+            self.send(user, "LeaseGrant", rpc.LeaseGrantRequest(ID=LOCK_LEASE, TTL=100_000))
+            self.send(user, path, {"name": name, "lease": LOCK_LEASE})
+            self.send("root", "LeaseRevoke", rpc.LeaseRevokeRequest(ID=LOCK_LEASE))
         else:
             method, request = self.generator.request()
             # Unlike etcd, Holdfast keeps a lease without keys from other users, and lets the user
             # who granted a lease renew it despite foreign keys.
             if method in ("LeaseGrant", "LeaseRevoke", "LeaseLeases"):
                 user = "root"
+            if any(self.lacks_keys(lease) for lease in used_leases(request)):
+                user = "root"
             if not exclusions.is_documented_difference(request):
                 self.send(user, method, request)
+
+    def lacks_keys(self, lease):
+        """Returns true if the lease exists in etcd, and has no keys."""
+        body = {"ID": str(lease), "keys": True}
+        found = self.clusters[0].post("root", "lease/timetolive", body)
+        return "grantedTTL" in found and "keys" not in found
 
     def change_password(self, user):
         for path in self.rng.choice([["user/changepw"], ["user/delete", "user/get", "user/add"]]):

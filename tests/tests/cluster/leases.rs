@@ -237,7 +237,21 @@ async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
         (other, "PUT /v1/holds/1?revision=1&ttl=1", 403, "forbidden"),
         (other, "DELETE /v1/holds/1", 403, "forbidden"),
         (owner, "POST /v1/leases", 201, ""),
+        // Another user cannot learn the ID of a lease without keys, or do anything with it.
+        (
+            other,
+            "GET /v1/leases?limit=1",
+            200,
+            r#"[],"next_cursor":null"#,
+        ),
+        (owner, "GET /v1/leases?limit=1", 200, r#""next_cursor":"7""#),
+        (other, "GET /v1/leases/7", 404, "lease_not_found"),
+        (other, "PUT /v1/kv/c/1?lease=7", 403, "another user"),
+        (other, "POST /v1/txn", 403, "another user"),
+        (other, "POST /v1/leases/7/keepalive", 403, "another user"),
         (owner, "PUT /v1/kv/a/1?lease=7", 201, ""),
+        (other, "PUT /v1/kv/a/2?lease=7", 201, ""),
+        (other, "DELETE /v1/kv/a/2", 204, ""),
         (owner, "PUT /v1/kv/b/1?lease=7", 403, "forbidden"),
         (other, "POST /v1/leases/7/keepalive", 200, ""),
         (reader, "POST /v1/leases/7/keepalive", 403, "forbidden"),
@@ -257,10 +271,11 @@ async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
         (owner, "POST /v1/leases/7/keepalive", 403, "forbidden"),
         (admin, "GET /v1/leases", 200, r#""id":"7""#),
         (admin, "DELETE /v1/kv/b/1", 204, ""),
+        (other, "PUT /v1/kv/a/1?lease=7", 403, "another user"),
         (other, "DELETE /v1/leases/7", 204, ""),
         // An owner without write access cannot keep keys alive.
         (reader, "POST /v1/leases", 201, ""),
-        (owner, "PUT /v1/kv/a/1?lease=7", 201, ""),
+        (admin, "PUT /v1/kv/a/1?lease=7", 201, ""),
         (reader, "POST /v1/leases/7/keepalive", 403, "forbidden"),
     ] {
         let (actual, body) = send(token, request).await?;

@@ -1,6 +1,9 @@
 //! Authorizes the use of a lease. As in etcd, that needs rights to all of its keys. The one
 //! exception is a renewal by the lease's owner.
 //!
+//! A lease without keys would pass that check for every user who knows its ID. So only its owner
+//! may attach the first key, and its other uses need a [part in it](Requester::takes_part_in).
+//!
 //! A client with rights to all keys needs no check. For others, the router reads the spans in which
 //! the lease may have keys, and looks for one key in the parts that are outside the client's
 //! rights. Such a client registers only spans that it may write, so normally no part remains.
@@ -14,10 +17,12 @@ use holdfast_common::security::acl::{AccessAction, AccessTarget};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_LOCK_SPANS;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::span_set::SpanSet;
 
 use super::Requester;
 use crate::cluster::dispatch::lease_call::only_lease;
+use crate::cluster::dispatch::retry::AttemptFailure;
 use crate::cluster::dispatch::sender::RequestError;
 use crate::data::kv::key_list::KeyLister;
 use crate::data::lease::{Leases, found};
@@ -25,6 +30,15 @@ use crate::problem::{Problem, ProblemCode};
 
 /// Maximum number of leases that one request checks at once.
 const CONCURRENCY: usize = 32;
+
+/// Minimum number of leases that a listing fetches at once, because most may be hidden.
+const MIN_FETCHED: u32 = 256;
+
+/// A lease and the spans in which it may have keys.
+struct LeaseSpans {
+    lease: Lease,
+    spans: SpanSet,
+}
 
 impl Requester {
     /// Checks that the principal may perform `action` on all keys of a lease, if it exists.
@@ -58,16 +72,26 @@ impl Requester {
     /// owner's keys expire, by attaching a key concurrently with the owner's first put.
     async fn check_renewal(&self, id: LeaseId, deadline: Instant) -> Result<(), Problem> {
         let action = AccessAction::Write;
-        let (spans, denied) = self.find_denied_key(action, id, deadline).await?;
-        if denied.is_none() {
+        let Some(found) = self.lease_spans(id, deadline).await? else {
+            return Ok(());
+        };
+        if found.lease.owner != PrincipalId::Anonymous
+            && !self.takes_part_in(&found, action, deadline).await?
+        {
+            return self.deny_foreign_lease();
+        }
+        if self
+            .find_denied_key(action, &found, deadline)
+            .await?
+            .is_none()
+        {
             return Ok(());
         }
 
-        let call = self.leases(deadline).call(id);
-        let leases = found(call.send(Op::Get).await)?.unwrap_or_default().leases;
-        if leases.iter().any(|it| it.owner == self.principal.id()) {
+        if self.owns(&found.lease) {
             let rights = self.principal.rights();
-            let writable = Vec::from_iter(spans.iter().flat_map(|it| rights.write.within(it)));
+            let spans = found.spans.iter();
+            let writable = Vec::from_iter(spans.flat_map(|it| rights.write.within(it)));
             if self.find_key(id, &writable, deadline).await?.is_some() {
                 return Ok(());
             }
@@ -87,14 +111,58 @@ impl Requester {
             .map_err(|problem| Problem::new(problem.code, detail))
     }
 
-    /// Returns true if the principal has granted `lease`, or has rights in one of its `spans`.
-    /// Without this, a lease that has no keys yet would be open to every user.
-    fn takes_part_in(&self, lease: &Lease, spans: &SpanSet, action: AccessAction) -> bool {
-        let rights = self.principal.rights();
+    fn owns(&self, lease: &Lease) -> bool {
         lease.owner == self.principal.id()
-            || spans
-                .iter()
-                .any(|span| rights.keys(action).within(span).next().is_some())
+    }
+
+    /// Returns true if the principal has granted the lease, or has rights to one of its keys.
+    ///
+    /// Rights in one of its spans are not enough, because a client with rights to all keys
+    /// registers whole ranges. They count only for a lease without an owner.
+    async fn takes_part_in(
+        &self,
+        found: &LeaseSpans,
+        action: AccessAction,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        if self.owns(&found.lease) {
+            return Ok(true);
+        }
+        let rights = self.principal.rights();
+        let spans = found.spans.iter();
+        let allowed = Vec::from_iter(spans.flat_map(|it| rights.keys(action).within(it)));
+        if found.lease.owner == PrincipalId::Anonymous {
+            return Ok(!allowed.is_empty());
+        }
+        let key = self.find_key(found.lease.id, &allowed, deadline).await?;
+        Ok(key.is_some())
+    }
+
+    /// Fails and writes to the audit log, unless the principal is an admin.
+    fn deny_foreign_lease(&self) -> Result<(), Problem> {
+        let detail = "the lease belongs to another user: grant a lease of your own";
+        self.authorize_admin()
+            .map_err(|problem| Problem::new(problem.code, detail))
+    }
+
+    /// Reports a lease in which the principal takes no part as not found.
+    pub(crate) async fn hide_foreign_lease(
+        &self,
+        id: LeaseId,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        if self.is_restricted(AccessAction::Read)
+            && let Some(found) = self.lease_spans(id, deadline).await?
+            && !self
+                .takes_part_in(&found, AccessAction::Read, deadline)
+                .await?
+            && !self
+                .takes_part_in(&found, AccessAction::Write, deadline)
+                .await?
+        {
+            return Err(AttemptFailure::LeaseNotFound(id).into());
+        }
+        Ok(())
     }
 
     /// Revokes a lease, if the principal may write all keys that it has at that moment.
@@ -106,10 +174,13 @@ impl Requester {
 
         let leases = self.leases(deadline);
         if self.is_restricted(AccessAction::Write) {
-            let lease = only_lease(&leases.call(id).send(Op::Get).await?)?;
-            let spans = leases.call(id).send(Op::Spans).await?.spans;
-            if !self.takes_part_in(&lease, &spans, AccessAction::Write) {
-                self.authorize_admin()?;
+            let found = self.lease_spans(id, deadline).await?;
+            let found = found.ok_or(RequestError::from(AttemptFailure::LeaseNotFound(id)))?;
+            if !self
+                .takes_part_in(&found, AccessAction::Write, deadline)
+                .await?
+            {
+                self.deny_foreign_lease()?;
             }
         }
 
@@ -154,6 +225,34 @@ impl Requester {
         }
     }
 
+    /// Returns up to `limit` readable leases in ID order after `after`. If there may be more, also
+    /// returns the last one's ID. Neither that cursor nor a short page may reveal a hidden lease.
+    pub(crate) async fn list_leases(
+        &self,
+        mut after: LeaseId,
+        limit: u32,
+        deadline: Instant,
+    ) -> Result<(Vec<Lease>, Option<LeaseId>), RequestError> {
+        let fetched = match self.is_restricted(AccessAction::Read) {
+            true => limit.max(MIN_FETCHED),
+            false => limit,
+        };
+        let mut visible = Vec::new();
+        loop {
+            let (page, next) = self.leases(deadline).list(after, fetched).await?;
+            visible.extend(self.readable_leases(page, deadline).await?);
+            if visible.len() >= limit as usize {
+                visible.truncate(limit as usize);
+                let cursor = visible.last().map(|lease| lease.id);
+                return Ok((visible, cursor));
+            }
+            match next {
+                Some(next) => after = next,
+                None => return Ok((visible, None)),
+            }
+        }
+    }
+
     /// Returns those of `leases` whose keys the principal may read.
     pub(crate) async fn readable_leases(
         &self,
@@ -165,11 +264,14 @@ impl Requester {
         }
         self.charge_lease_checks(leases.len());
         let if_readable = |lease: Lease| async move {
-            let (spans, denied) = self
-                .find_denied_key(AccessAction::Read, lease.id, deadline)
-                .await?;
-            let is_visible =
-                denied.is_none() && self.takes_part_in(&lease, &spans, AccessAction::Read);
+            let action = AccessAction::Read;
+            let is_visible = match self.lease_spans(lease.id, deadline).await? {
+                Some(found) if self.takes_part_in(&found, action, deadline).await? => self
+                    .find_denied_key(action, &found, deadline)
+                    .await?
+                    .is_none(),
+                _ => false,
+            };
             Ok::<_, RequestError>(is_visible.then_some(lease))
         };
         let checked: Vec<_> = stream::iter(leases)
@@ -194,13 +296,25 @@ impl Requester {
         new_keys: BTreeSet<Key>,
         deadline: Instant,
     ) -> Result<(), Problem> {
-        // A stream can gain the right to the key meanwhile, and the search must then continue.
-        let mut spans = loop {
-            match self.find_denied_key(action, id, deadline).await? {
-                (_, Some(key)) => self.authorize_leased_key(action, &key)?,
-                (spans, None) => break spans,
-            }
+        let Some(existing) = self.lease_spans(id, deadline).await? else {
+            return Ok(());
         };
+
+        // A stream can gain the right to the key meanwhile, and the search must then continue.
+        while let Some(key) = self.find_denied_key(action, &existing, deadline).await? {
+            self.authorize_leased_key(action, &key)?;
+        }
+
+        // A lease from before authentication was turned on has no owner, and its client must be
+        // able to go on using it.
+        let LeaseSpans { lease, mut spans } = existing;
+        let is_foreign = !self.owns(&lease) && lease.owner != PrincipalId::Anonymous;
+        if is_foreign
+            && !new_keys.is_empty()
+            && self.find_key(id, &spans, deadline).await?.is_none()
+        {
+            self.deny_foreign_lease()?;
+        }
 
         let call = self.leases(deadline).call(id);
         let rights = self.principal.rights();
@@ -229,23 +343,32 @@ impl Requester {
         Ok(())
     }
 
-    /// Returns the spans of a lease, and its first key on which the principal may not act.
+    /// Returns `None` if the lease does not exist.
+    async fn lease_spans(
+        &self,
+        id: LeaseId,
+        deadline: Instant,
+    ) -> Result<Option<LeaseSpans>, RequestError> {
+        let call = self.leases(deadline).call(id);
+        let Some(response) = found(call.send(Op::Spans).await)? else {
+            return Ok(None);
+        };
+        let lease = only_lease(&response)?;
+        let spans = response.spans;
+        Ok(Some(LeaseSpans { lease, spans }))
+    }
+
+    /// Returns the first key of a lease on which the principal may not act.
     async fn find_denied_key(
         &self,
         action: AccessAction,
-        id: LeaseId,
+        found: &LeaseSpans,
         deadline: Instant,
-    ) -> Result<(SpanSet, Option<Key>), RequestError> {
-        let call = self.leases(deadline).call(id);
+    ) -> Result<Option<Key>, RequestError> {
         let rights = self.principal.rights();
-        let spans = found(call.send(Op::Spans).await)?.unwrap_or_default().spans;
-        let denied = Vec::from_iter(
-            spans
-                .iter()
-                .flat_map(|it| rights.keys(action).missing_from(it)),
-        );
-        let key = self.find_key(id, &denied, deadline).await?;
-        Ok((spans, key))
+        let spans = found.spans.iter();
+        let denied = Vec::from_iter(spans.flat_map(|it| rights.keys(action).missing_from(it)));
+        self.find_key(found.lease.id, &denied, deadline).await
     }
 
     /// Returns the first key of a lease in the sorted `spans`.

@@ -127,6 +127,7 @@ async fn grant(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> 
 async fn get(ctx: &RequestContext<'_>, id: LeaseId) -> Result<Response<Body>, Problem> {
     let query = Query::parse(ctx.head.uri.query(), &["keys", "timeout_ms"])?;
     let leases = ctx.leases(ctx.started + query.timeout()?);
+    ctx.hide_foreign_lease(id, leases.deadline).await?;
     if query.bytes("keys").is_some() && !query.flag("keys")? {
         let lease = leases.get(id).await?;
         return json_response(ctx, encode(&lease, None));
@@ -146,8 +147,7 @@ async fn list(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let after = LeaseId(query.number_in("cursor", 1..=u64::MAX)?.unwrap_or(0));
     let deadline = ctx.started + query.timeout()?;
     let _scan = ctx.reserve_scan()?;
-    let (leases, next) = ctx.leases(deadline).list(after, limit).await?;
-    let leases = ctx.readable_leases(leases, deadline).await?;
+    let (leases, next) = ctx.list_leases(after, limit, deadline).await?;
     let items: Vec<_> = leases.iter().map(|lease| encode(lease, None)).collect();
     let mut out = [&b"{\"items\":["[..], &items.join(&b','), b"],"].concat();
     let cursor = next.map(|id| id.to_string());
