@@ -6,6 +6,7 @@
 
 mod authority;
 mod files;
+mod in_use;
 mod revoke;
 mod show;
 

@@ -1,18 +1,19 @@
 //! `holdfast cert revoke`: adds certificates to the CA's certificate revocation list (CRL), and
 //! sends the list to the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use holdfast_client::admin::AdminClient;
 use holdfast_client::admin::auth::Revocation;
 use holdfast_common::security::tls::{self, parse_serial};
 use x509_parser::num_bigint::BigUint;
 use x509_parser::parse_x509_certificate;
 
 use super::authority::{self, CertAuthority};
-use super::files;
+use super::{files, in_use};
 use crate::auth::AuthArgs;
 use crate::exit::{CliError, CliResult};
 use crate::output;
@@ -36,7 +37,13 @@ pub(crate) struct RevokeArgs {
     /// HOLDFAST_CERT and HOLDFAST_CERT_KEY
     #[arg(long, value_name = "URL", env = "HOLDFAST_PLACEMENT")]
     placement: Option<String>,
+    /// Do not ask before revoking the certificate of a running process
+    #[arg(long)]
+    yes: bool,
 }
+
+/// Serial numbers by the name of their issuer.
+pub(super) type Serials = BTreeMap<String, BTreeSet<BigUint>>;
 
 /// Revokes certificates in the CA's list and in the cluster.
 pub(super) async fn run(args: RevokeArgs) -> CliResult {
@@ -47,51 +54,94 @@ pub(super) async fn run(args: RevokeArgs) -> CliResult {
         .as_ref()
         .map(|url| auth.admin_client(url))
         .transpose()?;
-    let path = match args.crl.clone() {
-        Some(path) => path,
-        None => update_list(args)?,
-    };
+
+    // Ask before the list changes, because servers on this host may read that file.
+    let path = args.crl.clone().unwrap_or(args.ca.join(tls::CRL_FILE));
+    let mut new = read_list(&path)?;
+    let mut added = None;
+    if args.crl.is_none() {
+        let authority = CertAuthority::read(&args.ca)?;
+        let serials = requested_serials(&args, &authority)?;
+        let listed = new.entry(authority.subject.clone()).or_default();
+        listed.extend(serials.iter().cloned());
+        added = Some((authority, serials));
+    } else if new.is_empty() {
+        return Err(CliError::usage(format!(
+            "{} does not exist",
+            path.display()
+        )));
+    }
+    if let Some(admin) = &admin {
+        remove_known(admin, &mut new).await?;
+        if !args.yes {
+            in_use::confirm(admin, &new).await?;
+        }
+    }
+
+    if let Some((authority, serials)) = added {
+        update_list(&args.ca, &authority, serials)?;
+    }
     let file = path.display();
     let Some(admin) = admin else {
         return output::line(format_args!(
             "updated {file}, but no cluster knows of it yet: repeat with --placement"
         ));
     };
-
-    let mut lists = Vec::new();
-    let read = tls::read_crls(&path, |crl| {
-        let entries = crl.iter_revoked_certificates();
-        lists.push(Revocation {
-            issuer: crl.issuer().to_string(),
-            serials: entries.map(|it| it.serial().to_str_radix(16)).collect(),
+    for (issuer, serials) in new {
+        let list = Revocation {
+            issuer,
+            serials: serials.iter().map(|it| it.to_str_radix(16)).collect(),
             clients_only: false,
-        });
-    });
-    read.map_err(CliError::usage)?;
-    if lists.is_empty() {
-        return Err(CliError::usage(format!("{file} does not exist")));
-    }
-    for list in &lists {
-        admin.revoke_certificates(list).await?;
+        };
+        admin.revoke_certificates(&list).await?;
     }
     output::line(format_args!(
         "the cluster now rejects all certificates in {file}"
     ))
 }
 
-/// Rewrites the CRL with its current entries and the given certificates. Returns its path.
-fn update_list(args: RevokeArgs) -> CliResult<PathBuf> {
-    let authority = CertAuthority::read(&args.ca)?;
-    let mut serials = args.serials;
-    for file in &args.files {
-        serials.push(serial_of(file, &authority)?);
-    }
+/// Returns the entries of a CRL file. A missing file has no issuer.
+fn read_list(path: &Path) -> CliResult<Serials> {
+    let mut all = Serials::new();
+    let read = tls::read_crls(path, |crl| {
+        let serials = crl
+            .iter_revoked_certificates()
+            .map(|it| it.serial().clone());
+        let listed = all.entry(crl.issuer().to_string()).or_default();
+        listed.extend(serials);
+    });
+    read.map_err(CliError::usage)?;
+    Ok(all)
+}
 
+/// Removes the certificates that the cluster has already revoked. Most of a long list is old.
+async fn remove_known(admin: &AdminClient, serials: &mut Serials) -> CliResult {
+    let known: Vec<Revocation> = admin.list("/v1/revocations").await?;
+    for list in known.iter().filter(|list| !list.clients_only) {
+        if let Some(new) = serials.get_mut(&list.issuer) {
+            for serial in list.serials.iter().flat_map(|it| parse_serial(it)) {
+                new.remove(&serial);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the serial numbers of the certificates that the arguments name.
+fn requested_serials(args: &RevokeArgs, authority: &CertAuthority) -> CliResult<Vec<BigUint>> {
+    let of_files = args.files.iter().map(|file| serial_of(file, authority));
+    of_files
+        .chain(args.serials.iter().cloned().map(Ok))
+        .collect()
+}
+
+/// Rewrites the CRL in the directory `ca` with its current entries and `serials`.
+fn update_list(ca: &Path, authority: &CertAuthority, serials: Vec<BigUint>) -> CliResult {
     // Concurrent commands must not lose each other's entries.
-    let directory = File::open(&args.ca)?;
+    let directory = File::open(ca)?;
     directory.lock()?;
 
-    let path = args.ca.join(tls::CRL_FILE);
+    let path = ca.join(tls::CRL_FILE);
     let mut revoked = BTreeMap::new();
     let mut has_other_issuer = false;
     tls::read_crls(&path, |crl| {
@@ -113,7 +163,7 @@ fn update_list(args: RevokeArgs) -> CliResult<PathBuf> {
         revoked.entry(serial).or_insert(now);
     }
     files::write_atomic(&path, &authority.sign_crl(&revoked)?, 0o644)?;
-    Ok(path)
+    Ok(())
 }
 
 /// Returns the serial number of the first certificate in `file`. Fails if listing it in this CA's
@@ -144,20 +194,26 @@ mod tests {
 
     use super::*;
 
+    fn revoke_in(ca: &Path, files: Vec<PathBuf>, serials: Vec<BigUint>) -> CliResult {
+        let args = RevokeArgs {
+            files,
+            serials,
+            ca: ca.to_owned(),
+            crl: None,
+            placement: None,
+            yes: false,
+        };
+        let authority = CertAuthority::read(ca)?;
+        update_list(ca, &authority, requested_serials(&args, &authority)?)
+    }
+
     #[test]
     fn revocations_accumulate_and_a_ca_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let pair = CertAuthority::create(ClusterId(7), 1).unwrap();
         files::write(dir.path(), "ca", &pair, false).unwrap();
-        let revoke = |serial, files| {
-            update_list(RevokeArgs {
-                crl: None,
-                placement: None,
-                files,
-                serials: vec![parse_serial(serial).unwrap()],
-                ca: dir.path().to_owned(),
-            })
-        };
+        let revoke =
+            |serial, files| revoke_in(dir.path(), files, vec![parse_serial(serial).unwrap()]);
         for serial in ["ff01", "07", "00:FF:01"] {
             revoke(serial, Vec::new()).unwrap();
         }
@@ -180,15 +236,7 @@ mod tests {
             .sign(&identity, &[], 1)
             .unwrap();
         files::write(&other, "s", &pair, false).unwrap();
-        let revoke_with = |ca: &Path| {
-            update_list(RevokeArgs {
-                crl: None,
-                placement: None,
-                files: vec![other.join("s.pem")],
-                serials: Vec::new(),
-                ca: ca.to_owned(),
-            })
-        };
+        let revoke_with = |ca: &Path| revoke_in(ca, vec![other.join("s.pem")], Vec::new());
         assert!(format!("{:?}", revoke_with(dir.path())).contains("to --ca"));
 
         let list = other.join(tls::CRL_FILE);

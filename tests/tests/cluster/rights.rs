@@ -291,10 +291,13 @@ async fn withdrawn_access_never_returns() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn operator_learns_of_an_unusable_list() -> Result<()> {
+async fn operator_learns_of_a_harmful_revocation_and_of_an_unusable_list() -> Result<()> {
     let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::servers(1)).await?;
     let admin = Caller::anonymous(&cluster, 1).certificate("admin");
     let list = cluster.pki().join("crl.pem");
+    let refused = admin.cli("cert revoke --ca pki pki/server-1.pem").await;
+    ensure!(format!("{refused:?}").contains("--yes"), "{refused:?}");
+    ensure!(!list.exists());
 
     let is_reported = async || {
         let (_, status) = admin
