@@ -64,8 +64,10 @@ impl SpaceTracker {
                 data.history_bytes = data.history_bytes.saturating_add(stats.history_bytes);
             }
 
-            // A peer that does not respond is down or partitioned, which is a different fault.
-            let behind = stats.peers.iter();
+            // A peer that does not respond is down or partitioned, which is a different fault. A
+            // learner that waits for its snapshot must not count as stalled once it is a voter.
+            let is_voter = |id| range.voters().any(|voter| voter.id == id);
+            let behind = stats.peers.iter().filter(|peer| is_voter(peer.replica));
             for peer in behind.filter(|peer| peer.live && peer.lag_entries != Some(0)) {
                 let since = match view.reports.space.stalls.get(&peer.replica) {
                     Some((index, since)) if *index >= peer.match_index => *since,
