@@ -236,17 +236,19 @@ async fn start_with_auth_and_limits(
 #[tokio::test]
 async fn du_needs_the_right_to_read_the_whole_prefix() {
     let (_cluster, _router, mut client) = start_with_auth().await;
-    // The mock has no cluster version, so a request that is allowed gets 503.
-    for (prefix, status) in [
-        ("a/", 503),
-        ("a/b/", 503),
-        ("a", 403),
-        ("b/", 403),
-        ("", 403),
+    // The mock stores cannot count, so a request that is allowed fails or times out.
+    let (allowed, denied): (&[u16], &[u16]) = (&[503, 504], &[403]);
+    for (prefix, statuses) in [
+        ("a/", allowed),
+        ("a/b/", allowed),
+        ("a", denied),
+        ("b/", denied),
+        ("", denied),
     ] {
         let path = format!("/v1/du?prefix={prefix}&timeout_ms=1");
         let response = send_as(&mut client, "writer-a", "GET", &path, b"").await;
-        assert_eq!(response.status, status, "{prefix}");
+        let status = response.status;
+        assert!(statuses.contains(&status), "{prefix}: {status}");
     }
 }
 
