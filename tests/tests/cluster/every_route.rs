@@ -1,17 +1,132 @@
-//! Checks protections that the client port and the admin port have in common.
+//! Sends anonymous, denied and stalled requests to every route of the client port and the admin
+//! port. The routes come from the OpenAPI documents and the gRPC descriptors, so a new route is
+//! covered without a change here, and counts as protected unless it is listed below.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
+use futures::stream;
 use holdfast_tests::{ClusterOptions, TlsCluster};
-use reqwest::{Certificate, Client, Method, RequestBuilder};
+use prost_reflect::{DescriptorPool, Kind};
+use reqwest::{Body, Certificate, Client, Method, RequestBuilder, Response};
 use serde_json::{Value, json};
 
 use crate::PROGRAM;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Prefixes of the paths that need no credential. The router checks those under `/router/`.
+const PUBLIC: &[&str] = &[
+    "/health",
+    "/livez",
+    "/ready",
+    "/metrics",
+    "/openapi.json",
+    "/assets/",
+    "/router/",
+    "/v1/session",
+    "/v1/login",
+    "/etcdserverpb.Auth/AuthStatus",
+    "/etcdserverpb.Auth/Authenticate",
+    "/grpc.health.v1.Health/Check",
+];
+
+/// Prefixes of the client port's paths on which a user without rights to a key can succeed. A
+/// batch reports denials in its body, and the transaction here is empty.
+const ANY_USER: &[&str] = &[
+    "/join",
+    "/status",
+    "/v1/batch",
+    "/v1/leases",
+    "/v1/revision",
+    "/etcdserverpb.Cluster/MemberList",
+    "/etcdserverpb.KV/Txn",
+    "/etcdserverpb.Lease/",
+    "/etcdserverpb.Maintenance/Alarm",
+    "/etcdserverpb.Maintenance/Status",
+    "/etcdserverpb.Watch/",
+    "/grpc.",
+    "/holdfast.v1.Cluster/JoinCluster",
+];
+
+/// One operation, with a request for it.
+struct Route {
+    is_admin: bool,
+    is_grpc: bool,
+    method: Method,
+    path: String,
+    body: Vec<u8>,
+}
+
+impl Route {
+    fn is_in(&self, prefixes: &[&str]) -> bool {
+        prefixes.iter().any(|it| self.path.starts_with(it))
+    }
+
+    /// Returns the ID that finds the audit line of a request.
+    fn request_id(&self, token: Option<&str>) -> String {
+        let port = if self.is_admin { "admin" } else { "client" };
+        format!("{port}:{}:{}:{};", self.method, self.path, token.is_some())
+    }
+}
+
+fn openapi_routes(document: &str, is_admin: bool) -> Result<Vec<Route>> {
+    let document: Value = serde_json::from_str(document)?;
+    let mut routes = Vec::new();
+    for (path, operations) in document["paths"].as_object().context("no paths")? {
+        let path = path.replace("{path}", "metrics").replace("{id}", "1");
+        for (method, operation) in operations.as_object().context("no operations")? {
+            let example = &operation["requestBody"]["content"]["application/json"]["example"];
+            routes.push(Route {
+                is_admin,
+                is_grpc: false,
+                method: method.to_uppercase().parse()?,
+                path: path.replace(['{', '}'], ""),
+                body: example.to_string().into(),
+            });
+        }
+    }
+    Ok(routes)
+}
+
+/// Returns all gRPC methods. The first field of a request is its key or name, if it has one.
+fn grpc_routes() -> Result<Vec<Route>> {
+    let mut routes = Vec::new();
+    for service in DescriptorPool::decode(holdfast_grpc::DESCRIPTORS)?.services() {
+        for method in service.methods() {
+            let body: &[u8] = match method.input().get_field(1).map(|it| it.kind()) {
+                Some(Kind::Bytes | Kind::String) => b"\0\0\0\0\x03\x0a\x01k",
+                _ => b"\0\0\0\0\0",
+            };
+            routes.push(Route {
+                is_admin: false,
+                is_grpc: true,
+                method: Method::POST,
+                path: format!("/{}/{}", service.full_name(), method.name()),
+                body: body.into(),
+            });
+        }
+    }
+    Ok(routes)
+}
+
+/// Returns the HTTP status of a response, or the equivalent of its gRPC status.
+fn status(response: &Response) -> u16 {
+    match response
+        .headers()
+        .get("grpc-status")
+        .map(|it| it.as_bytes())
+    {
+        None | Some(b"0") => response.status().as_u16(),
+        Some(b"7") => 403,
+        Some(b"12") => 501,
+        Some(b"16") => 401,
+        // As in etcd, a missing credential is an invalid argument.
+        Some(_) => 400,
+    }
+}
 
 /// A server under test, and the address from which its clients connect.
 struct Target {
@@ -42,6 +157,28 @@ impl Target {
         Ok(builder.build()?)
     }
 
+    fn request(
+        &self,
+        client: &Client,
+        route: &Route,
+        token: Option<&str>,
+    ) -> Result<RequestBuilder> {
+        let member = if route.is_admin {
+            "placement-1"
+        } else {
+            "router-1"
+        };
+        let url = self.cluster.url(member)? + &route.path;
+        let mut request = client.request(route.method.clone(), url);
+        if route.is_grpc {
+            request = request.header("content-type", "application/grpc");
+        }
+        if let Some(token) = token {
+            request = request.bearer_auth(token);
+        }
+        Ok(request.header("x-request-id", route.request_id(token)))
+    }
+
     /// Returns true if `log` has an audit line with the client's address and all of `parts`.
     fn has_audit_line(&self, log: &str, parts: &[&str]) -> bool {
         let from = format!("{}:", self.client_host);
@@ -50,6 +187,175 @@ impl Target {
             .filter(|it| it.contains("audit") && it.contains(&from));
         lines.any(|line| parts.iter().all(|part| line.contains(part)))
     }
+
+    /// Repeats the requests until each has an audit line, because those have a rate limit.
+    async fn await_audit_lines(&self, routes: &[&Route], token: Option<&str>) -> Result<()> {
+        let client = self.client(1 << 20)?;
+        let principal = token.map_or("unknown", |_| "token:tenant");
+        let missing = || {
+            let log = self.cluster.log("server-1")?;
+            let is_logged =
+                |it: &Route| self.has_audit_line(&log, &[&it.request_id(token), principal]);
+            anyhow::Ok(Vec::from_iter(routes.iter().filter(|it| !is_logged(it))))
+        };
+        let are_logged = async || {
+            let missing = missing()?;
+            for route in &missing {
+                let request = self.request(&client, route, token)?;
+                request.body(route.body.clone()).send().await?;
+            }
+            Ok(missing.is_empty())
+        };
+        let admin = self.cluster.admin();
+        let result = admin
+            .wait_until("denials are audited", TIMEOUT, are_logged)
+            .await;
+        let missing = Vec::from_iter(missing()?.iter().map(|it| it.request_id(token)));
+        result.with_context(|| format!("{missing:?}"))
+    }
+
+    /// Returns the server's peak memory in bytes, its file descriptors and the bytes of its log.
+    fn usage(&self) -> Result<[usize; 3]> {
+        let pid = self
+            .cluster
+            .member("server-1")?
+            .pid
+            .context("not running")?;
+        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+        let peak = status.lines().find_map(|it| it.strip_prefix("VmHWM:"));
+        let peak_kib: usize = peak
+            .context("no VmHWM")?
+            .trim_end_matches("kB")
+            .trim()
+            .parse()?;
+        let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.count();
+        Ok([
+            peak_kib << 10,
+            descriptors,
+            self.cluster.log("server-1")?.len(),
+        ])
+    }
+}
+
+/// Adds a body that never arrives to a request that can have one.
+fn stalled(request: RequestBuilder, route: &Route) -> RequestBuilder {
+    match route.method.is_safe() {
+        true => request,
+        false => request.body(Body::wrap_stream(stream::pending::<Result<Vec<u8>>>())),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_route_withstands_anonymous_denied_and_stalled_requests() -> Result<()> {
+    let target = Target::start(1).await?;
+    let cluster = &target.cluster;
+    let (_, tenant) = cluster
+        .create_token_for("tenant", "read-only", &["own/"])
+        .await?;
+    let tenant = Some(tenant.as_str());
+    let client = target.client(1 << 20)?;
+
+    let mut routes = grpc_routes()?;
+    routes.extend(openapi_routes(
+        include_str!("../../../docs/reference/api/router.json"),
+        false,
+    )?);
+    routes.extend(openapi_routes(
+        include_str!("../../../docs/reference/api/placement.json"),
+        true,
+    )?);
+    let page = client
+        .get(cluster.url("placement-1")?)
+        .send()
+        .await?
+        .text()
+        .await?;
+    let script = page
+        .split('"')
+        .find(|it| it.starts_with("/assets/") && it.ends_with(".js"));
+    routes.push(Route {
+        is_admin: true,
+        is_grpc: false,
+        method: Method::GET,
+        path: script.context("the console has no script")?.to_owned(),
+        body: Vec::new(),
+    });
+
+    // An anonymous request is rejected without its body. A user without rights gets nothing done.
+    let mut protected = Vec::new();
+    let mut denied = Vec::new();
+    let mut failures = Vec::new();
+    for route in routes.iter().filter(|it| !it.is_in(PUBLIC)) {
+        let anonymous = stalled(target.request(&client, route, None)?, route);
+        let anonymous = anonymous.timeout(TIMEOUT).send().await;
+        match status(&anonymous.with_context(|| route.request_id(None))?) {
+            501 => continue,
+            401 => protected.push(route),
+            400 if route.is_grpc => protected.push(route),
+            status => failures.push((route.request_id(None), status)),
+        }
+
+        let request = target.request(&client, route, tenant)?;
+        let request = match route.is_admin {
+            true => stalled(request, route),
+            false => request.body(route.body.clone()),
+        };
+        let response = request.timeout(TIMEOUT).send().await;
+        match status(&response.with_context(|| route.request_id(tenant))?) {
+            403 => denied.push(route),
+            400..500 if !route.is_admin => {}
+            _ if !route.is_admin && route.is_in(ANY_USER) => {}
+            status => failures.push((route.request_id(tenant), status)),
+        }
+    }
+    ensure!(failures.is_empty(), "{failures:?}");
+    target.await_audit_lines(&protected, None).await?;
+    target.await_audit_lines(&denied, tenant).await?;
+
+    // Send no bodies and read no responses. The server may reject these requests or disconnect.
+    let before = target.usage()?;
+    let started = Instant::now();
+    let mut held = Vec::new();
+    let mut connections = 0;
+    for token in [None, tenant] {
+        for is_admin in [true, false] {
+            let copies = |route: &Route| match route.is_in(&["/assets/", "/router/"]) {
+                true => 400,
+                false => 4,
+            };
+            let of_port = routes.iter().filter(|it| it.is_admin == is_admin);
+            let all = Vec::from_iter(of_port.flat_map(|it| vec![it; copies(it)]));
+
+            let mut sending = Vec::new();
+            for batch in all.chunks(100) {
+                let client = target.client(1)?;
+                connections += 1;
+                for route in batch {
+                    let request = stalled(target.request(&client, route, token)?, route);
+                    sending.push(tokio::spawn(request.send()));
+                }
+            }
+            // A request that waits for its body gets no response, so this wait must end by itself.
+            let responses = sending
+                .iter_mut()
+                .map(|it| tokio::time::timeout(Duration::from_secs(3), it));
+            held.push((join_all(responses).await, sending));
+        }
+    }
+
+    // The admin port has 16 MiB for anonymous requests and 32 MiB for one tenant's. That is 192
+    // proxied connections, and this process has both of their ends.
+    let after = target.usage()?;
+    let [memory, descriptors, log] = [0, 1, 2].map(|i| after[i].saturating_sub(before[i]));
+    ensure!(memory < 128 << 20, "{memory} bytes of memory");
+    ensure!(
+        descriptors < connections + 2 * 192 + 64,
+        "{descriptors} descriptors"
+    );
+    let lines = 300 * (started.elapsed().as_secs() as usize + 2);
+    ensure!(log < lines * 512, "{log} bytes of log");
+    cluster.admin().cluster().await?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
