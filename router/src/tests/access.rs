@@ -236,19 +236,17 @@ async fn start_with_auth_and_limits(
 #[tokio::test]
 async fn du_needs_the_right_to_read_the_whole_prefix() {
     let (_cluster, _router, mut client) = start_with_auth().await;
-    // The mock stores cannot count, so a request that is allowed fails or times out.
-    let (allowed, denied): (&[u16], &[u16]) = (&[503, 504], &[403]);
-    for (prefix, statuses) in [
-        ("a/", allowed),
-        ("a/b/", allowed),
-        ("a", denied),
-        ("b/", denied),
-        ("", denied),
+    // The mock stores do not know the request, so one that is allowed gets 501.
+    for (prefix, status) in [
+        ("a/", 501),
+        ("a/b/", 501),
+        ("a", 403),
+        ("b/", 403),
+        ("", 403),
     ] {
-        let path = format!("/v1/du?prefix={prefix}&timeout_ms=1");
+        let path = format!("/v1/du?prefix={prefix}");
         let response = send_as(&mut client, "writer-a", "GET", &path, b"").await;
-        let status = response.status;
-        assert!(statuses.contains(&status), "{prefix}: {status}");
+        assert_eq!(response.status, status, "{prefix}");
     }
 }
 

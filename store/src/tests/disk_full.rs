@@ -272,7 +272,10 @@ async fn follower_without_space_refuses_entries_until_it_has_some() {
     cluster.set_free_bytes(2, Some(1 << 20));
     let free_space = async {
         cluster.await_delayed_write(2).await;
-        assert!(cluster.last_log_index(1) > before);
+        eventually("the leader to append the entry", || async {
+            (cluster.last_log_index(1) > before).then_some(())
+        })
+        .await;
         assert_eq!(cluster.last_log_index(2), before);
         cluster.set_free_bytes(2, None);
     };
