@@ -272,7 +272,8 @@ async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
         (admin, "GET /v1/leases", 200, r#""id":"7""#),
         (admin, "DELETE /v1/kv/b/1", 204, ""),
         (other, "PUT /v1/kv/a/1?lease=7", 403, "another user"),
-        (other, "DELETE /v1/leases/7", 204, ""),
+        (other, "DELETE /v1/leases/7", 403, "another user"),
+        (owner, "DELETE /v1/leases/7", 204, ""),
         // An owner without write access cannot keep keys alive.
         (reader, "POST /v1/leases", 201, ""),
         (admin, "PUT /v1/kv/a/1?lease=7", 201, ""),
