@@ -26,6 +26,7 @@ mod edge_cases;
 mod etcd;
 mod every_route;
 mod exactly_once;
+mod foreign_leases;
 mod format_fixtures;
 mod hibernation;
 mod history;

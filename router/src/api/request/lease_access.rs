@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::{Lease, Op};
-use holdfast_common::security::acl::{AccessAction, AccessTarget};
+use holdfast_common::security::acl::{AccessAction, AccessTarget, Rights};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_LOCK_SPANS;
@@ -32,7 +32,7 @@ use crate::problem::{Problem, ProblemCode};
 const CONCURRENCY: usize = 32;
 
 /// Minimum number of leases that a listing fetches at once, because most may be hidden.
-const MIN_FETCHED: u32 = 256;
+const MIN_FETCHED: u32 = 4_096;
 
 /// A lease and the spans in which it may have keys.
 struct LeaseSpans {
@@ -239,18 +239,48 @@ impl Requester {
         };
         let mut visible = Vec::new();
         loop {
-            let (page, next) = self.leases(deadline).list(after, fetched).await?;
-            visible.extend(self.readable_leases(page, deadline).await?);
-            if visible.len() >= limit as usize {
-                visible.truncate(limit as usize);
-                let cursor = visible.last().map(|lease| lease.id);
-                return Ok((visible, cursor));
+            let (mut page, next) = self.leases(deadline).list(after, fetched).await?;
+            self.remove_unrelated(&mut page);
+            for leases in page.chunks(CONCURRENCY.max(limit as usize)) {
+                visible.extend(self.readable_leases(leases.to_vec(), deadline).await?);
+                if visible.len() >= limit as usize {
+                    visible.truncate(limit as usize);
+                    let cursor = visible.last().map(|lease| lease.id);
+                    return Ok((visible, cursor));
+                }
             }
             match next {
                 Some(next) => after = next,
                 None => return Ok((visible, None)),
             }
         }
+    }
+
+    /// Removes the leases of other tenants that may write no key that the principal may read.
+    ///
+    /// Each remaining lease takes a request to check. A tenant with many leases could otherwise
+    /// make the listings of all others time out, and use up their rate limits.
+    fn remove_unrelated(&self, leases: &mut Vec<Lease>) {
+        let table = self.service.authorizer.fresh_table();
+        let Some(table) = table
+            .ok()
+            .filter(|_| self.is_restricted(AccessAction::Read))
+        else {
+            return;
+        };
+
+        let (rules, rights) = (table.rules(), self.principal.rights());
+        let others = leases.iter().filter(|lease| !self.owns(lease));
+        let owners = BTreeSet::from_iter(others.map(|lease| lease.owner));
+        let mut unrelated = BTreeSet::new();
+        for user in rules.users.values() {
+            let owner = PrincipalId::Tenant(user.id);
+            let is_readable = |span: &Span| rights.read.within(span).next().is_some();
+            if owners.contains(&owner) && !Rights::of(user, rules).write.iter().any(is_readable) {
+                unrelated.insert(owner);
+            }
+        }
+        leases.retain(|lease| !unrelated.contains(&lease.owner));
     }
 
     /// Returns those of `leases` whose keys the principal may read.
@@ -305,17 +335,17 @@ impl Requester {
             self.authorize_leased_key(action, &key)?;
         }
 
-        // A lease from before authentication was turned on has no owner, and its client must be
-        // able to go on using it.
-        let LeaseSpans { lease, mut spans } = existing;
-        let is_foreign = !self.owns(&lease) && lease.owner != PrincipalId::Anonymous;
-        if is_foreign
-            && !new_keys.is_empty()
-            && self.find_key(id, &spans, deadline).await?.is_none()
+        // The owner may have attached a key since the search above, so only a key that the
+        // principal may write shows that it shares the lease. A lease from before authentication
+        // was turned on has no owner, and its client must be able to go on using it.
+        if !new_keys.is_empty()
+            && existing.lease.owner != PrincipalId::Anonymous
+            && !self.takes_part_in(&existing, action, deadline).await?
         {
             self.deny_foreign_lease()?;
         }
 
+        let mut spans = existing.spans;
         let call = self.leases(deadline).call(id);
         let rights = self.principal.rights();
         for key in new_keys {
