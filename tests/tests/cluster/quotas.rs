@@ -6,6 +6,8 @@ use anyhow::{Context, Result, ensure};
 use holdfast_tests::{Client, Cluster, ClusterOptions};
 use reqwest::Method;
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
 use tokio::process::Command;
 
 use crate::start_cluster;
@@ -237,6 +239,107 @@ async fn small_requests_are_charged_for_their_work() -> Result<()> {
         let next = send("/v3/kv/range", &json!({"key": "eA=="})).await?;
         ensure!(next == 429, "after {path}: {next}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_with_small_responses_are_charged_for_what_they_read() -> Result<()> {
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
+    let (admin, client) = (cluster.admin(), cluster.client());
+    let written = client.put("t/k", vec![b'a'; 1 << 20]).await?.revision;
+    let written = written.context("no revision")?.to_string();
+    for batch in 0..30 {
+        let put = |number| json!({"put": {"key": format!("u/{batch}/{number}"), "value": ""}});
+        let batch = json!({"ops": Vec::from_iter((0..1_000).map(put))});
+        ensure!(post(&client, "/v1/batch", batch).await?.0 == 200);
+    }
+    cli(&cluster, "user add root --no-password").await?;
+    cli(&cluster, "user grant-role root root").await?;
+    let token = cli(&cluster, "token create --name t --user root").await?;
+    let http = reqwest::Client::builder().no_proxy();
+    let http = http.http2_prior_knowledge().build()?;
+    let send = async |request: &str, body: &Value| {
+        let (method, path) = request.split_once(' ').context("no method")?;
+        let mut request = http.request(method.parse()?, format!("{}{path}", client.url()));
+        if !body.is_null() {
+            request = request.json(body);
+        }
+        let request = request.header("accept-encoding", "gzip");
+        anyhow::Ok(request.bearer_auth(&token).send().await?)
+    };
+
+    // In base64, `dC9r` is `t/k`.
+    let delete = json!({"delete": {"key": "t/k", "if": {"value_equals": ""}}});
+    let compare = json!({
+        "compare": [{"key": "dC9r", "target": "VALUE", "value": ""}],
+        "success": [{"requestDeleteRange": {"key": "dC9r"}}],
+    });
+    let watch = json!({"key": "dC9r", "start_revision": written, "filters": ["NOPUT"]});
+    let cases = [
+        ("GET /v1/kv?prefix=t/", Value::Null),
+        ("GET /v1/explain/t/k", Value::Null),
+        ("HEAD /v1/kv/t/k", Value::Null),
+        ("HEAD /v1/history/t/k", Value::Null),
+        ("GET /v1/du?prefix=u/&limit=1", Value::Null),
+        (
+            "POST /v1/txn",
+            json!({"if": [{"key": "t/k", "value_equals": ""}]}),
+        ),
+        ("POST /v1/batch", json!({"ops": [delete]})),
+        ("POST /v3/kv/txn", compare),
+        ("POST /v3/watch", json!({"create_request": watch})),
+    ];
+    for (rate, (request, body)) in (100..).zip(cases) {
+        // Each new rate starts with a full allowance.
+        cli(
+            &cluster,
+            &format!("user limit root --bytes-per-second {rate}"),
+        )
+        .await?;
+
+        // The request and its response take less than two minutes of the rate, and the reads more.
+        let mut open_responses = Vec::new();
+        let is_charged = async || {
+            open_responses.push(send(request, &body).await?);
+            let probe = send("GET /v1/revision", &Value::Null).await?;
+            let seconds = probe.headers().get("retry-after");
+            let seconds = seconds.and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+            Ok(seconds.is_some_and(|seconds| seconds > 120))
+        };
+        let description = format!("{request} is charged");
+        admin.wait_until(&description, TIMEOUT, is_charged).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn admin_port_checks_the_limits_again_when_a_body_arrives() -> Result<()> {
+    let cluster = start_cluster(ClusterOptions::servers(1)).await?;
+    cli(&cluster, "user add root --no-password").await?;
+    cli(&cluster, "user grant-role root root").await?;
+    let token = cli(&cluster, "token create --name t --user root").await?;
+    cli(&cluster, "user limit root --bytes-per-second 1").await?;
+
+    // The server asks for the body once it has admitted the request.
+    let url = cluster.member("placement-1")?.http;
+    let address = url.trim_start_matches("http://");
+    let mut held = BufReader::new(TcpStream::connect(address).await?);
+    let head = format!(
+        "GET /v1/config HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\
+         expect: 100-continue\r\ncontent-length: 1\r\n\r\n"
+    );
+    held.write_all(head.as_bytes()).await?;
+    let mut received = String::new();
+    held.read_line(&mut received).await?;
+    held.read_line(&mut received).await?;
+    ensure!(received.starts_with("HTTP/1.1 100"), "{received}");
+
+    let http = reqwest::Client::builder().no_proxy().build()?;
+    let other = http.get(format!("http://{address}/v1/config"));
+    other.bearer_auth(&token).send().await?.error_for_status()?;
+    held.write_all(b" ").await?;
+    held.read_line(&mut received).await?;
+    ensure!(received.contains("HTTP/1.1 429"), "{received}");
     Ok(())
 }
 

@@ -31,7 +31,7 @@ use holdfast_common::security::acl::{
 };
 use holdfast_common::security::conn_limiter::{DENIAL_LOG, FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
 use holdfast_common::security::login::LOGIN_PREFIX;
-use holdfast_common::security::quota::{QuotaGuard, RequestClass};
+use holdfast_common::security::quota::{QuotaGuard, RequestClass, ThrottleMeter};
 use holdfast_common::security::redact::without_secrets;
 use holdfast_common::security::tls::CertIdentity;
 use holdfast_common::telemetry::LogLimit;
@@ -71,6 +71,13 @@ const ACCESS_PATHS: [&str; 6] = [
     "/v1/revocations",
     "/v1/restore/users",
 ];
+
+/// The admin port has no usage metrics.
+struct Unmetered;
+
+impl ThrottleMeter for Unmetered {
+    fn add_throttled(&self, _: Duration) {}
+}
 
 /// Returns the permission that a request requires, or `None` if it is public.
 fn required_action(method: &Method, path: &str) -> Option<AccessAction> {
@@ -112,11 +119,14 @@ pub(crate) async fn authorize(
     check_rights(&request, &principal, action)?;
     remote.assign(principal.id())?;
 
-    // A client could hold back the body, and use its rights long after losing them.
+    // A client could hold back the body, and use its rights and its allowance long afterwards.
     let (principal, body) = if body.is_end_stream() {
         (principal, Bytes::new())
     } else {
         let body = receive(body).await?;
+        if let Some(quota_guard) = &quota_guard {
+            quota_guard.charge_body(body.len(), &Unmetered)?;
+        }
         let principal = identify(&admin, &request, identity.as_ref()).await?;
         let principal = principal.ok_or_else(|| Problem::denied(AccessDenied::Unknown))?;
         check_rights(&request, &principal, action)?;
@@ -145,11 +155,10 @@ pub(crate) async fn authorize(
         request.headers_mut().insert(IDENTITY_HEADER, value);
     }
 
-    let received = body.len();
     request.extensions_mut().insert(principal);
     let response = next.run(request.map(|()| Body::from(body))).await;
     if let Some(quota_guard) = quota_guard {
-        quota_guard.charge_bytes(received + response.body().size_hint().lower() as usize);
+        quota_guard.charge_bytes(response.body().size_hint().lower() as usize);
         remote.hold(quota_guard);
     }
     Ok(response)

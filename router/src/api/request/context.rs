@@ -103,6 +103,7 @@ impl<'a> RequestContext<'a> {
                 principal: Principal::Anonymous,
                 meter: Meter::default(),
                 account: None,
+                has_byte_limit: false,
                 method: head.method.clone(),
                 grpc_path: None,
                 remote_addr: ClientAddr::of(&head.headers, conn_state),
@@ -153,6 +154,9 @@ impl<'a> RequestContext<'a> {
             Ok((principal, meter, quota_guard)) => {
                 self.requester.meter = meter;
                 self.requester.account = quota_guard.as_ref().map(QuotaGuard::account);
+                self.requester.has_byte_limit = quota_guard
+                    .as_ref()
+                    .is_some_and(|it| it.max_chunk_bytes() < usize::MAX);
                 if let Err(exceeded) = conn_state.assign(principal.id()) {
                     self.close_connection = true;
                     return Err(AuthError::from(exceeded).into());
@@ -320,6 +324,7 @@ impl<'a> RequestContext<'a> {
         headers.insert(X_REQUEST_ID, id.into_header());
 
         if self.head.method == Method::HEAD && !is_http1 {
+            self.charge_read(response.body().known_len().unwrap_or(0));
             strip_body(&mut response);
         }
         let bytes = response.body().known_len().unwrap_or(0);

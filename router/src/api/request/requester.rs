@@ -39,6 +39,8 @@ pub(crate) struct Requester {
     pub meter: Meter,
     /// The principal's rate limits, if it is a user.
     pub account: Option<Account>,
+    /// True if those included a byte rate when the request was admitted.
+    pub has_byte_limit: bool,
     pub method: Method,
     /// Replaces `method` in the audit log.
     pub grpc_path: Option<&'static str>,
@@ -313,6 +315,10 @@ impl Client for Requester {
         deadline: Instant,
     ) -> impl Future<Output = Result<(), Problem>> + Send {
         self.authorize_attachments(puts, deadline)
+    }
+
+    fn has_byte_limit(&self) -> bool {
+        self.has_byte_limit
     }
 
     fn charge_check(&self, bytes: usize) {

@@ -6,8 +6,9 @@
 //! which only the checks in this module return.
 //!
 //! Handlers may check rights earlier too, for example before they read a body. `storage` checks
-//! the quotas.
+//! the quotas, and `comparisons` charges the values that conditions read.
 
+mod comparisons;
 mod reads;
 mod storage;
 
@@ -52,6 +53,9 @@ pub(crate) trait Client: Sync {
         deadline: Instant,
     ) -> impl Future<Output = Result<(), Problem>> + Send;
 
+    /// Returns true if the client's bytes per second are limited.
+    fn has_byte_limit(&self) -> bool;
+
     /// Charges bytes that a check has read.
     fn charge_check(&self, bytes: usize);
 }
@@ -94,6 +98,7 @@ impl Write {
             client.check_rights(AccessAction::Read, key)?;
         }
         client.check_rights(AccessAction::Write, key)?;
+        comparisons::charge(client, [(&self.key, &self.condition)], deadline).await?;
 
         let mut delay = Duration::ZERO;
         match &self.mutation {
@@ -206,6 +211,8 @@ pub(crate) async fn admit_txn<'a>(
     deadline: Instant,
 ) -> Result<AdmittedTxn<'a>, Problem> {
     authorize_txn(client, txn)?;
+    let conditions = txn.conditions.iter().map(|(key, it)| (key, it));
+    comparisons::charge(client, conditions, deadline).await?;
     let mut admitted = AdmittedTxn {
         sender: client.txn_sender(),
         txn,

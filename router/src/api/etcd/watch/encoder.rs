@@ -54,14 +54,19 @@ pub(super) struct EventTotals {
     pub count: usize,
     /// The size as protobuf.
     pub bytes: usize,
+    /// The size of the events that the filter omits.
+    pub filtered_bytes: usize,
 }
 
 impl EventTotals {
-    /// Counts a change unless the filter omits it.
+    /// Counts a change.
     pub(super) fn add(&mut self, item: &FeedChange) {
+        let bytes = field_len(Fields::new(&item.change, item.omitted_bytes).len());
         if self.filter.accepts(&item.change) {
             self.count += 1;
-            self.bytes += field_len(Fields::new(&item.change, item.omitted_bytes).len());
+            self.bytes += bytes;
+        } else {
+            self.filtered_bytes += bytes;
         }
     }
 }

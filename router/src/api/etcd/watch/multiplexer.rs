@@ -475,6 +475,15 @@ impl Multiplexer {
             true => self.fragmenting = Some((id, watcher)),
             false => self.wait(id, watcher),
         }
+
+        // The stream waits for the byte limit only when it sends a message.
+        self.call.charge_read(totals.filtered_bytes);
+        if let Some(quota) = &self.call.quota_guard
+            && totals.filtered_bytes > 0
+            && !is_sent
+        {
+            quota.wait_for_bytes(&self.call.meter).await;
+        }
         Ok(())
     }
 

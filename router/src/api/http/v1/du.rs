@@ -14,6 +14,9 @@ use crate::problem::Problem;
 
 const DEFAULT_LIMIT: u64 = 100;
 
+/// Maximum number of keys that a request is charged for. The stores read only a sample of more.
+const MAX_CHARGED_KEYS: u64 = 1_000_000;
+
 /// Responds with the largest children of a prefix.
 pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let query = Query::parse(ctx.head.uri.query(), &["prefix", "limit", "timeout_ms"])?;
@@ -27,8 +30,9 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let prefix = query.owned("prefix").unwrap_or_default();
     let limit = limit.unwrap_or(DEFAULT_LIMIT);
     let du = ctx.reads().du(prefix, limit, snapshot.revision, deadline)?;
-    let json = to_json(&du.run().await?);
-    Ok(kv::value_body(ctx, json.into())?.respond(JSON))
+    let breakdown = du.run().await?;
+    ctx.charge_read(breakdown.total().keys.min(MAX_CHARGED_KEYS) as usize);
+    Ok(kv::value_body(ctx, to_json(&breakdown).into())?.respond(JSON))
 }
 
 fn to_json(breakdown: &Breakdown) -> Vec<u8> {

@@ -43,6 +43,7 @@ pub(crate) async fn handle(
     insert_bytes(&mut json, "key", key.as_bytes());
     json["found"] = read.record.is_some().into();
     if let Some(record) = read.record {
+        ctx.charge_read(record.value.len());
         json["revision"] = record.revision.to_string().into();
         json["value_bytes"] = record.value.len().into();
     }

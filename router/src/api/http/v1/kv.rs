@@ -14,7 +14,7 @@ use holdfast_common::types::revision::Revision;
 use http::header::{
     CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderName, HeaderValue, IF_MATCH, X_CONTENT_TYPE_OPTIONS,
 };
-use http::{HeaderMap, Method, Response, StatusCode, Uri, Version};
+use http::{HeaderMap, Method, Response, StatusCode, Uri};
 
 use super::{explain, revision};
 use crate::api::http::codec::idempotency::{self, IDEMPOTENCY_KEY};
@@ -113,11 +113,8 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     };
 
     let not_modified = etag::is_not_modified(&head.headers, record.revision)?;
-    // HTTP/1 omits the body of a `HEAD` response only after it has been charged.
-    if not_modified || (head.method == Method::HEAD && head.version >= Version::HTTP_2) {
-        ctx.charge_read(record.value.len());
-    }
     let mut response = if not_modified {
+        ctx.charge_read(record.value.len());
         empty_response(StatusCode::NOT_MODIFIED)
     } else {
         value_response(ctx, record.value, "application/octet-stream")?

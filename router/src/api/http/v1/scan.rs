@@ -277,6 +277,8 @@ impl ScanResponder {
         timeout: Duration,
         permit: Reservation,
     ) -> Result<Self, Problem> {
+        // A byte limit slows a stream by what it sends, so compression would let it read far more.
+        let is_compressed = gzip::is_accepted(&ctx.head.headers) && !ctx.has_byte_limit;
         Ok(Self {
             requester: ctx.requester.clone(),
             listing: ListingWriter::new(format, options.keys_only),
@@ -284,7 +286,7 @@ impl ScanResponder {
             page_sizer: PageSizer::default(),
             buffered_rows: Vec::new().into_iter(),
             timeout,
-            gzip: gzip::is_accepted(&ctx.head.headers).then(GzipStream::new),
+            gzip: is_compressed.then(GzipStream::new),
             hold: None,
             is_ended: false,
             _permit: permit,
@@ -319,7 +321,7 @@ impl ScanResponder {
 
         self.write_end(&mut out);
         let is_compressed = self.gzip.is_some();
-        let (_, out) = gzip::compress(self.gzip.take(), out.into(), true).await;
+        let out = self.compress(out.into(), true).await;
         Ok(self.response(Body::full(out), is_compressed))
     }
 
@@ -347,13 +349,21 @@ impl ScanResponder {
                 None => scan.next_chunk().await.or_else(|error| scan.fail(error))?,
             };
 
-            let (gzip, bytes) = gzip::compress(scan.gzip.take(), chunk, scan.is_ended).await;
-            scan.gzip = gzip;
+            let bytes = scan.compress(chunk, scan.is_ended).await;
             scan.requester.count_sent(RequestOp::Scan, bytes.len());
             Ok(Some((bytes, (scan, None))))
         });
         let chunks = chunks.try_filter(|bytes| future::ready(!bytes.is_empty()));
         Ok(response.map(|_| Body::try_stream(chunks)))
+    }
+
+    /// Compresses a chunk if the response is compressed, and charges the bytes that this saves.
+    async fn compress(&mut self, chunk: Bytes, is_last: bool) -> Bytes {
+        let read = chunk.len();
+        let (gzip, sent) = gzip::compress(self.gzip.take(), chunk, is_last).await;
+        self.gzip = gzip;
+        self.requester.charge_read(read.saturating_sub(sent.len()));
+        sent
     }
 
     async fn next_page(
