@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::{AccessChange, AccessError};
-use holdfast_common::proto::encoded_len;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::revocation::{SyncRequest, SyncResponse};
+use holdfast_common::proto::{encode, encoded_len};
 use holdfast_common::rpc::PeerInfo;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::role::Role;
@@ -55,12 +56,13 @@ pub(crate) async fn commit(
     Ok(result)
 }
 
-/// Adds the revoked certificates that a process has, and returns those of the cluster.
+/// Adds the revoked certificates that a process has, and returns those of the cluster as an
+/// encoded `Ok` with a [`SyncResponse`].
 pub(crate) async fn sync_revocations(
     member: Arc<Member>,
     request: SyncRequest,
     sender: Arc<PeerInfo>,
-) -> Result<SyncResponse, Error> {
+) -> Result<Bytes, Error> {
     let leader = member.leader_state()?;
     let (new, is_current, is_adopting) = {
         let state = member.state();
@@ -102,8 +104,12 @@ pub(crate) async fn sync_revocations(
         return Err(Error::Unavailable(AWAITS_REVOCATIONS.to_owned()));
     }
     let rules = &member.state().access.rules;
-    let is_news = request.version != Some(rules.version);
-    Ok(is_news.then(|| (rules.version, rules.revoked.clone())))
+    if request.version == Some(rules.version) {
+        return Ok(encode(&Ok::<SyncResponse, Error>(None)));
+    }
+    let response = Ok::<_, Error>(Some((rules.version, &rules.revoked)));
+    let cache = &leader.encoded_revocations;
+    Ok(cache.get_or_encode(rules.version, || encode(&response)))
 }
 
 /// Records that the cluster has all revoked certificates of `store`, during an adoption.

@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::member::Member;
+use super::message_cache::MessageCache;
 use super::pacing::WorkQueue;
 use super::replica_checker;
 use super::replica_checker::ReplicaChecker;
@@ -69,6 +70,10 @@ pub struct LeaderState {
     pub(crate) slow_requests: Mutex<SlowRequests>,
     /// The history under the storage quotas. No other lock is taken with this one.
     pub(crate) quota_history: Mutex<Arc<HistoryTracker>>,
+    /// The access rules for routers, by their version and by whether credentials are required.
+    pub(crate) encoded_rules: MessageCache<(u64, bool)>,
+    /// The revoked certificates for all processes, by the version of the access rules.
+    pub(crate) encoded_revocations: MessageCache<u64>,
     /// Cancelled when this leadership ends.
     pub(crate) ended: CancellationToken,
 }

@@ -5,6 +5,7 @@ pub(crate) mod access;
 pub mod event_loop;
 pub mod leader_state;
 pub mod member;
+mod message_cache;
 pub(crate) mod observe;
 mod pacing;
 pub mod reconcile;

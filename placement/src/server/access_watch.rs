@@ -35,6 +35,7 @@ pub(crate) async fn stream_rules(
     let mut sent = None;
     let mut sent_quotas = None;
     let mut sent_limits = None;
+    let encode = |update| proto::encode(&Ok::<AccessUpdate, Error>(update));
     let mut keepalives = clock::every(KEEPALIVE_INTERVAL);
 
     loop {
@@ -65,11 +66,13 @@ pub(crate) async fn stream_rules(
             let auth_required = member.is_auth_required(view)?;
             let current = (rules.version, auth_required);
             Some(match sent.replace(current) == Some(current) {
-                true if are_rules_confirmed(view) => AccessUpdate::Confirmed,
-                true => AccessUpdate::Unchanged,
-                false => AccessUpdate::pack(AccessRules {
-                    auth_required,
-                    ..rules.clone()
+                true if are_rules_confirmed(view) => encode(AccessUpdate::Confirmed),
+                true => encode(AccessUpdate::Unchanged),
+                false => leader.encoded_rules.get_or_encode(current, || {
+                    encode(AccessUpdate::pack(AccessRules {
+                        auth_required,
+                        ..rules.clone()
+                    }))
                 }),
             })
         });
@@ -89,8 +92,7 @@ pub(crate) async fn stream_rules(
         let is_new = member.state().version.active >= ClusterVersion::V0_5
             && sent_limits.replace(limits.clone()).as_ref() != Some(&limits);
         let limits = is_new.then_some(AccessUpdate::HistoryLimits(limits));
-        for item in quotas.into_iter().chain(limits).chain([item]) {
-            let message = proto::encode(&Ok::<AccessUpdate, Error>(item));
+        for message in quotas.into_iter().chain(limits).map(encode).chain([item]) {
             stream.send(message).await.ok()?;
         }
 

@@ -7,6 +7,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::WatchAccessRequest;
 use holdfast_common::proto::consistency_check::DivergenceReport;
@@ -178,7 +179,10 @@ impl PlacementService {
 
             // All roles.
             method::PLACEMENT_SYNC_REVOCATIONS => {
-                call.handle(|member, request| sync_revocations(member, request, sender))
+                let (request, call) = call.decode()?;
+                let response = sync_revocations(call.member.clone(), request, sender);
+                let failure = |error| proto::encode(&Err::<(), Error>(error));
+                call.spawn_encoded(async move { response.await.unwrap_or_else(failure) });
             }
             method::PLACEMENT_REPORT_TLS_ERROR => {
                 let (reason, call) = call.decode::<String>()?;
@@ -326,13 +330,18 @@ impl Call {
 
     /// Handles a request that waits for Raft in a new task, or rejects it as overloaded.
     fn spawn<T: Serialize>(self, work: impl Future<Output = Result<T, Error>> + Send + 'static) {
+        self.spawn_encoded(async move { proto::encode(&work.await) });
+    }
+
+    /// Like [`Self::spawn`], for `work` that encodes its response.
+    fn spawn_encoded(self, work: impl Future<Output = Bytes> + Send + 'static) {
         let Ok(permit) = self.limits.waiting_for_raft.clone().try_acquire_owned() else {
             return self.overloaded("too many requests waiting for the placement group");
         };
         let reply = self.reply;
         tokio::spawn(async move {
             let _permit = permit;
-            reply.send(proto::encode(&work.await));
+            reply.send(work.await);
         });
     }
 

@@ -1,6 +1,7 @@
 //! Handlers for revoked certificates (`/v1/revocations`).
 
 use axum::Json;
+use axum::extract::State;
 use holdfast_api::Page;
 use holdfast_api::auth::Revocation;
 use holdfast_common::proto::access::AccessChange;
@@ -10,12 +11,13 @@ use holdfast_common::security::tls::{format_serial, parse_serial};
 use crate::api::extract::{JsonBody, NoQuery};
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
-use crate::api::state::LeaderContext;
+use crate::api::state::{AdminState, LeaderContext};
 
 /// `GET /v1/revocations`
-pub(crate) async fn list(ctx: LeaderContext, _: NoQuery) -> Json<Page<Revocation>> {
+pub(crate) async fn list(State(admin): State<AdminState>, _: NoQuery) -> Json<Page<Revocation>> {
+    // A long list is slow to render, and the Raft thread would wait for a lock on the state.
     Json(Page {
-        items: render(&ctx.state().access.rules.revoked),
+        items: render(&admin.access_table().rules().revoked),
         next_cursor: None,
     })
 }
