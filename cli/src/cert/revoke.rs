@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
-use holdfast_client::admin::AdminClient;
 use holdfast_client::admin::auth::Revocation;
 use holdfast_common::security::tls::{self, parse_serial};
 use x509_parser::num_bigint::BigUint;
@@ -42,6 +42,13 @@ pub(crate) struct RevokeArgs {
     yes: bool,
 }
 
+/// Maximum size of a cluster's serial numbers after `--crl`, in bytes. They share 8 MiB with the
+/// users and tokens, and can never be removed.
+const MAX_LISTED_BYTES: usize = 7 << 20;
+
+/// Time for which a request is repeated while the cluster has no placement leader.
+const RETRY_TIME: Duration = Duration::from_secs(30);
+
 /// Serial numbers by the name of their issuer.
 pub(super) type Serials = BTreeMap<String, BTreeSet<BigUint>>;
 
@@ -72,7 +79,11 @@ pub(super) async fn run(args: RevokeArgs) -> CliResult {
         )));
     }
     if let Some(admin) = &admin {
-        remove_known(admin, &mut new).await?;
+        let known: Vec<Revocation> = admin.list("/v1/revocations").await?;
+        remove_known(&known, &mut new);
+        if args.crl.is_some() {
+            check_room(&known, &new)?;
+        }
         if !args.yes {
             in_use::confirm(admin, &new).await?;
         }
@@ -87,6 +98,9 @@ pub(super) async fn run(args: RevokeArgs) -> CliResult {
             "updated {file}, but no cluster knows of it yet: repeat with --placement"
         ));
     };
+
+    // A long list takes many requests, and each is safe to repeat.
+    let admin = admin.with_retries(RETRY_TIME);
     for (issuer, serials) in new {
         let list = Revocation {
             issuer,
@@ -115,14 +129,28 @@ fn read_list(path: &Path) -> CliResult<Serials> {
 }
 
 /// Removes the certificates that the cluster has already revoked. Most of a long list is old.
-async fn remove_known(admin: &AdminClient, serials: &mut Serials) -> CliResult {
-    let known: Vec<Revocation> = admin.list("/v1/revocations").await?;
+fn remove_known(known: &[Revocation], serials: &mut Serials) {
     for list in known.iter().filter(|list| !list.clients_only) {
         if let Some(new) = serials.get_mut(&list.issuer) {
             for serial in list.serials.iter().flat_map(|it| parse_serial(it)) {
                 new.remove(&serial);
             }
         }
+    }
+}
+
+/// Fails if the `new` certificates would leave the cluster too little room for users and tokens.
+fn check_room(known: &[Revocation], new: &Serials) -> CliResult {
+    // Each serial number is stored with one byte for its length.
+    let known = known.iter().flat_map(|list| &list.serials);
+    let known: usize = known.map(|hex| hex.len().div_ceil(2) + 1).sum();
+    let new = new.values().flatten();
+    let new: usize = new.map(|it| it.bits().div_ceil(8) as usize + 1).sum();
+    if new > 0 && known + new > MAX_LISTED_BYTES {
+        return Err(CliError::usage(
+            "the list would leave the cluster no room for users and tokens, so nothing was \
+             revoked: send a list without the expired certificates",
+        ));
     }
     Ok(())
 }
@@ -205,6 +233,19 @@ mod tests {
         };
         let authority = CertAuthority::read(ca)?;
         update_list(ca, &authority, requested_serials(&args, &authority)?)
+    }
+
+    #[test]
+    fn list_must_leave_room_for_users() {
+        let serial = |number: u32| (BigUint::from(1_u8) << 158) + number;
+        let known = [Revocation {
+            issuer: "old".to_owned(),
+            serials: vec!["ab".repeat(20); 340_000],
+            clients_only: true,
+        }];
+        let list = |count| Serials::from([("new".to_owned(), (0..count).map(serial).collect())]);
+        assert!(check_room(&known, &list(1_000)).is_ok());
+        assert!(check_room(&known, &list(10_000)).is_err());
     }
 
     #[test]
