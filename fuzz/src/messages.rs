@@ -120,6 +120,10 @@ methods! {
     RELAY_OPEN "relay-open": relay::Endpoint => relay::Ticket,
     KV_DU "du": kv::DuRequest => Kv<Breakdown>,
     PLACEMENT_REPORT_TLS_ERROR "tls-error": String => Pd<()>,
+    KV_GET_LATEST "get-latest": kv::GetRequest => Kv<(Revision, kv::GetResponse)>,
+    KV_SCAN_LATEST "scan-latest": kv::ScanRequest => Kv<(Revision, kv::ScanResponse)>,
+    KV_DELETE_SPAN "delete-span": kv::DeleteSpanRequest => Kv<kv::DeleteSpanResponse>,
+    STORE_RESOLVE "resolve": (kv::TargetRange, Revision, u64) => Option<u64>,
 }
 
 const fn message<T: Serialize + DeserializeOwned>(method: u16, name: &'static str) -> Message {

@@ -290,7 +290,7 @@ impl StoreMetrics {
             lease::Op::List(_) => LeaseOp::List,
             lease::Op::Register(_) | lease::Op::Reattach(..) => LeaseOp::Register,
             lease::Op::Revoke(..) => LeaseOp::Revoke,
-            lease::Op::Remove(_) => LeaseOp::Remove,
+            lease::Op::Remove(_) | lease::Op::RemoveLater(_) => LeaseOp::Remove,
             lease::Op::ClaimEnded(_) => LeaseOp::ClaimEnded,
         };
         self.lease_requests[op].increment(1);
@@ -339,6 +339,7 @@ impl OpResult {
             | Error::Invalid(_)
             | Error::IdempotencyKeyReused
             | Error::CrossRange
+            | Error::NeedsSpanLocks
             | Error::ResponseTooLarge
             | Error::Compacted(_)
             | Error::Deferred(_)

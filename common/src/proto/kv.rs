@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::lease::LeaseRefusal;
+use super::lease::{Lease, LeaseRefusal};
 use super::txn::{
     LockInfo, LockKeysResponse, PreparedTxn, SecondaryActions, TxnStep, TxnTimestamp,
 };
@@ -38,8 +38,34 @@ pub enum Consistency {
     /// The read observes whatever the replica has applied. Any replica can serve it.
     Stale,
     /// Like `Snapshot`, but needs no quorum: any replica serves the read if it has applied all
-    /// changes to the keys up to this revision. Only for scans.
+    /// changes to the keys up to this revision. Before cluster version 0.5, only for scans.
     Local(Revision),
+    /// Like `Snapshot`, but the leader gets the current revision from the sequencer and returns it.
+    /// Only for the `_LATEST` methods.
+    Current,
+    /// Like `Local`, but the replica chooses a revision that it has reached and returns it. Only
+    /// for the `_LATEST` methods.
+    Recent {
+        /// The lowest revision that the replica may choose.
+        at_least: Revision,
+        /// An allocated revision, through which a replica catches up if it is below `at_least`.
+        allocated: Revision,
+    },
+}
+
+impl Consistency {
+    /// Returns true if the store chooses the revision of the read.
+    pub fn is_chosen_by_store(self) -> bool {
+        matches!(self, Self::Current | Self::Recent { .. })
+    }
+
+    /// Returns the level of the further reads of a snapshot, once the store has chosen `revision`.
+    pub fn at(self, revision: Revision) -> Self {
+        match self {
+            Self::Recent { .. } => Self::Local(revision),
+            _ => Self::Snapshot(revision),
+        }
+    }
 }
 
 /// Reads one key.
@@ -427,6 +453,28 @@ pub struct WriteRequest {
     pub mutation: Mutation,
 }
 
+/// Has a range's leader list some keys and delete them in one log entry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeleteSpanRequest {
+    /// A delete of the first possible key of `span`, which identifies the request. The leader
+    /// replaces its mutation with a transaction.
+    pub write: WriteRequest,
+    /// The keys to delete. With `None`, the leader proposes a transaction whose condition fails.
+    /// That returns the outcome of an earlier attempt, or keeps it from being applied later.
+    pub span: Option<Span>,
+    /// If set, only the keys of this lease are deleted. It must have ended.
+    pub lease: Option<Lease>,
+}
+
+/// The response to a [`DeleteSpanRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeleteSpanResponse {
+    /// The outcome of the transaction, or `WasAbsent` if a lease has no keys.
+    pub outcome: WriteOutcome,
+    /// The number of keys that this attempt has listed. An earlier one may have deleted others.
+    pub keys: u32,
+}
+
 /// The result of a write that the range has evaluated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteOutcome {
@@ -682,4 +730,8 @@ pub enum Error {
     /// The write would attach a key to a lease that does not accept it.
     #[error("cannot attach a key to lease {0}: {1}")]
     LeaseRefused(LeaseId, LeaseRefusal),
+    /// One entry cannot serve a [`DeleteSpanRequest`], because the span has too many keys, extends
+    /// beyond the range, or is being written.
+    #[error("the keys must be locked before they are deleted")]
+    NeedsSpanLocks,
 }

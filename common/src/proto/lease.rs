@@ -78,7 +78,8 @@ pub enum Op {
     /// Lets the lease accept keys in this span, if it is open. Returns the lease.
     Register(Span),
     /// Moves the lease with this nonce from `Open` to `Revoked`. Returns the lease, which stays
-    /// open if the request has a [`Response::fence`] that the lease has lost.
+    /// open if the request has a [`Response::fence`] that the lease has lost. Since release 0.5,
+    /// also returns [`Response::spans`].
     Revoke(u64, Option<u64>),
     /// Removes the ended lease with this nonce, whose keys have been deleted.
     Remove(u64),
@@ -99,6 +100,9 @@ pub enum Op {
     /// Reports a stored key of the lease after an unsafe recovery. An open lease gets a span that
     /// contains the key. A lost lease returns as expired, with this nonce.
     Reattach(u64, Key),
+    /// Like `Remove`, but waits briefly to share the log entry of another request. Needs cluster
+    /// version 0.5.
+    RemoveLater(u64),
 }
 
 /// The result of a [`Request`].

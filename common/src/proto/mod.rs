@@ -69,6 +69,14 @@ pub mod method {
     pub const KV_LOCAL_REVISION: u16 = 0x0113;
     /// [`super::kv::DuRequest`] → `Result<Breakdown, kv::Error>`. Since cluster version 0.4.
     pub const KV_DU: u16 = 0x0114;
+    /// Like [`KV_GET`], but the store chooses the revision and returns it before the response.
+    /// Since cluster version 0.5.
+    pub const KV_GET_LATEST: u16 = 0x0115;
+    /// Like [`KV_GET_LATEST`], for [`KV_SCAN`].
+    pub const KV_SCAN_LATEST: u16 = 0x0116;
+    /// [`super::kv::DeleteSpanRequest`] → `Result<DeleteSpanResponse, kv::Error>`. Since cluster
+    /// version 0.5.
+    pub const KV_DELETE_SPAN: u16 = 0x0117;
 
     /// Raft AppendEntries. See [`super::raft`] for the messages between replicas.
     pub const RAFT_APPEND: u16 = 0x0201;
@@ -189,6 +197,10 @@ pub mod method {
     /// `StoreId` and [`super::compaction::CompactionRequest`] →
     /// [`super::compaction::CompactionStatus`], from the placement driver to a store.
     pub const STORE_COMPACT: u16 = 0x0440;
+    /// A `TargetRange`, an allocated `Revision` and a follower's applied index (`u64`) →
+    /// `Option<u64>`. The leader returns an index after which no entry has a revision up to that
+    /// one. Since cluster version 0.5.
+    pub const STORE_RESOLVE: u16 = 0x0441;
 
     /// [`super::sequencer::Request`] → [`super::sequencer::Response`].
     pub const SEQUENCER: u16 = 0x0501;
@@ -229,6 +241,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::STORE_CHECK_REPORT
             | method::STORE_STATUS
             | method::STORE_READ_INDEX
+            | method::STORE_RESOLVE
     );
     let from_routers = matches!(
         method,

@@ -111,7 +111,7 @@ impl MockState {
     ) -> Result<BTreeMap<Bytes, Record>, kv::Error> {
         let revision = match consistency {
             Consistency::Snapshot(revision) | Consistency::Local(revision) => revision,
-            Consistency::Linearizable | Consistency::Stale => Revision(self.last_revision),
+            _ => Revision(self.last_revision),
         };
         assert!(revision.0 <= self.last_revision, "unvalidated revision");
         if revision < self.sequencer.compact {

@@ -49,6 +49,7 @@ use self::leadership::hibernate_state::ReplicaHibernation;
 use self::leadership::timers::{CampaignGate, TimerState};
 use self::load::LoadMeter;
 use self::log_retention::LogRetention;
+use self::read::latest::ResolvedRevision;
 use self::read::lease;
 use self::read::lease::{LeaderStatus, LeaseState, VoterStatus};
 use self::read::read_index::ReadIndexQueue;
@@ -114,6 +115,7 @@ pub(crate) struct Replica {
     /// Request counters and key sample.
     pub load: LoadMeter,
     freshness: StalenessCache,
+    resolved: Mutex<ResolvedRevision>,
     follower_reads: FollowerReads,
     retention: Mutex<LogRetention>,
     hibernation: ReplicaHibernation,
@@ -160,6 +162,7 @@ impl Replica {
             write_progress: Notify::new(),
             revoked_term: AtomicU64::new(0),
             load: LoadMeter::default(),
+            resolved: Mutex::default(),
             freshness: StalenessCache::default(),
             follower_reads: group.follower_reads,
             retention: Mutex::default(),

@@ -222,9 +222,9 @@ pub(crate) struct CallRecord {
 impl CallRecord {
     pub(super) fn name(&self) -> &'static str {
         match self.method {
-            method::KV_GET => "get",
-            method::KV_WRITE | method::KV_WRITE_IDEMPOTENT => "write",
-            method::KV_SCAN => "scan",
+            method::KV_GET | method::KV_GET_LATEST => "get",
+            method::KV_WRITE | method::KV_WRITE_IDEMPOTENT | method::KV_DELETE_SPAN => "write",
+            method::KV_SCAN | method::KV_SCAN_LATEST => "scan",
             method::KV_COUNT => "count",
             method::KV_DU => "du",
             method::KV_KEYS => "keys",

@@ -126,7 +126,7 @@ pub(crate) enum AttemptFailure {
     /// The idempotency key belongs to a different write. Not applied.
     #[error("the Idempotency-Key was already used for a different write to this key")]
     IdempotencyKeyReused,
-    /// The transaction's keys span several ranges. Not applied.
+    /// The write needs locks, usually because its keys span several ranges. Not applied.
     #[error("the transaction's keys span several ranges")]
     CrossRange,
     /// The transaction's reads are too large. Not applied.
@@ -254,7 +254,7 @@ impl From<&kv::Error> for AttemptFailure {
             kv::Error::SequenceRetired | kv::Error::SessionEvicted(_) => Self::SequenceRetired,
             kv::Error::Invalid(_) => Self::InvalidRequest,
             kv::Error::IdempotencyKeyReused => Self::IdempotencyKeyReused,
-            kv::Error::CrossRange => Self::CrossRange,
+            kv::Error::CrossRange | kv::Error::NeedsSpanLocks => Self::CrossRange,
             kv::Error::ResponseTooLarge => Self::ResponseTooLarge,
             kv::Error::Compacted(compact) => Self::Compacted(*compact),
             kv::Error::Locked(_) => Self::Locked,

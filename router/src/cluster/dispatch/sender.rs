@@ -228,8 +228,10 @@ impl RequestSender {
     /// Returns the replica selector for a read with the given consistency.
     pub(crate) fn selector_for(&self, consistency: kv::Consistency) -> ReplicaSelector {
         match consistency {
-            kv::Consistency::Linearizable | kv::Consistency::Snapshot(_) => ReplicaSelector::Leader,
-            kv::Consistency::Stale | kv::Consistency::Local(_) => {
+            kv::Consistency::Linearizable
+            | kv::Consistency::Snapshot(_)
+            | kv::Consistency::Current => ReplicaSelector::Leader,
+            kv::Consistency::Stale | kv::Consistency::Local(_) | kv::Consistency::Recent { .. } => {
                 ReplicaSelector::Any(self.next_replica.fetch_add(1, Ordering::Relaxed))
             }
         }

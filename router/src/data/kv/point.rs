@@ -50,8 +50,8 @@ impl ReadConsistency {
     /// Returns the revision of a snapshot read.
     pub(crate) fn revision(self) -> Option<Revision> {
         match self.consistency {
-            Consistency::Snapshot(revision) => Some(revision),
-            Consistency::Linearizable | Consistency::Stale | Consistency::Local(_) => None,
+            Consistency::Snapshot(revision) | Consistency::Local(revision) => Some(revision),
+            _ => None,
         }
     }
 

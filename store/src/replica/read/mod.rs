@@ -17,6 +17,7 @@ pub(crate) mod count;
 pub(crate) mod du;
 pub(crate) mod history;
 pub(crate) mod key_list;
+pub(crate) mod latest;
 pub(crate) mod lease;
 pub(crate) mod page;
 pub(crate) mod point;
@@ -28,7 +29,12 @@ mod wait;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use holdfast_common::env::clock;
+use holdfast_common::proto::kv::Error;
+use holdfast_common::proto::timing::StoreTiming;
+use holdfast_common::types::revision::Revision;
+use serde::Serialize;
 
 use super::Replica;
 use crate::metrics::{METRICS, ReadPath};
@@ -39,4 +45,18 @@ pub(crate) async fn staleness_ms(replica: &Arc<Replica>) -> u64 {
     let staleness_ms = replica.staleness_ms().await;
     METRICS.read_duration[ReadPath::Stale].record(arrived.elapsed());
     staleness_ms
+}
+
+/// Encodes the result of a read. If the store has `chosen` the revision, that comes first.
+fn encode_result<T: Serialize>(
+    chosen: Option<Revision>,
+    result: &Result<T, Error>,
+    timing: StoreTiming,
+) -> Bytes {
+    match (chosen, result) {
+        (Some(revision), Ok(response)) => {
+            timing.encode_after(&Ok::<_, Error>((revision, response)))
+        }
+        _ => timing.encode_after(result),
+    }
 }

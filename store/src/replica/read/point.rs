@@ -9,6 +9,7 @@ use holdfast_common::proto::kv::{
 use holdfast_common::proto::timing::{StoreTiming, micros};
 use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::Reply;
+use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
 use super::history;
@@ -34,7 +35,7 @@ pub(crate) fn serve_with_lease(
     match result.and_then(Result::transpose) {
         Some(result) => {
             let timing = read_timing(replica, ReadPath::Lease, &reply, started);
-            respond(replica, &request, &result, timing, reply);
+            respond(replica, &request, None, &result, timing, reply);
         }
         None => spawn(replica.clone(), request, reply),
     }
@@ -43,10 +44,15 @@ pub(crate) fn serve_with_lease(
 /// Serves any read on a task of its own. Not inlined, because the task's future is built on the
 /// stack, and lease reads should not pay for that.
 #[inline(never)]
-pub(crate) fn spawn(replica: Arc<Replica>, request: GetRequest, reply: Reply) {
+pub(crate) fn spawn(replica: Arc<Replica>, mut request: GetRequest, reply: Reply) {
     let arrived = clock::now();
     tokio::spawn(async move {
-        let read = get(&replica, &request, &reply).await;
+        let span = Span::single(&request.key);
+        let chosen = replica.choose_revision(request.target, &span, &mut request.consistency);
+        let (chosen, read) = match chosen.await {
+            Ok(chosen) => (chosen, get(&replica, &request, &reply).await),
+            Err(error) => (None, Err(error)),
+        };
         let timing = match &read {
             Ok(read) => read_timing(&replica, read.path, &reply, read.started),
             Err(_) => StoreTiming::failed(reply.arrived()),
@@ -55,7 +61,7 @@ pub(crate) fn spawn(replica: Arc<Replica>, request: GetRequest, reply: Reply) {
         if result.is_ok() {
             METRICS.op_duration[Op::Get].record(arrived.elapsed());
         }
-        respond(&replica, &request, &result, timing, reply);
+        respond(&replica, &request, chosen, &result, timing, reply);
     });
 }
 
@@ -76,12 +82,13 @@ fn read_timing(replica: &Replica, path: ReadPath, reply: &Reply, started: Instan
 fn respond(
     replica: &Replica,
     request: &GetRequest,
+    chosen: Option<Revision>,
     result: &Result<GetResponse, Error>,
     timing: StoreTiming,
     reply: Reply,
 ) {
     record_result(replica, request, result.as_ref());
-    failpoint::send_response(reply, timing.encode_after(result));
+    failpoint::send_response(reply, super::encode_result(chosen, result, timing));
 }
 
 fn record_result(replica: &Replica, request: &GetRequest, result: Result<&GetResponse, &Error>) {
@@ -131,7 +138,10 @@ async fn get(
         Consistency::Linearizable => get_unexpired(replica, request, reply).await,
         Consistency::Snapshot(revision) => get_on_leader(replica, request, revision, reply).await,
         Consistency::Stale => get_stale(replica, request, reply).await,
-        Consistency::Local(_) => Err(Error::Invalid("a local read must be a scan".to_owned())),
+        Consistency::Local(revision) => get_local(replica, request, revision, reply).await,
+        Consistency::Current | Consistency::Recent { .. } => {
+            Err(Error::Invalid("the read has no revision".to_owned()))
+        }
     }
 }
 
@@ -209,6 +219,35 @@ async fn get_on_leader(
     Ok(CompletedRead {
         response,
         path,
+        started,
+    })
+}
+
+/// Reads the record at `revision` on any replica that has reached it.
+async fn get_local(
+    replica: &Arc<Replica>,
+    request: &GetRequest,
+    revision: Revision,
+    reply: &Reply,
+) -> Result<CompletedRead, Error> {
+    // The router then tries another replica.
+    let key = &request.key;
+    if replica.local_revision(request.target, &Span::single(key))? < revision {
+        return Err(replica.not_leader());
+    }
+
+    let started = clock::now();
+    reply.wait_for_capacity().await;
+    let record = history::get_at(replica, key, revision, request.keys_only).await?;
+    reply.wait_for_capacity().await;
+    replica.admit_key(request.target, key.as_ref())?;
+    let response = GetResponse {
+        record,
+        staleness_ms: 0,
+    };
+    Ok(CompletedRead {
+        response,
+        path: ReadPath::Stale,
         started,
     })
 }

@@ -52,7 +52,7 @@ const CURSOR_TIMEOUT: Duration = Duration::from_secs(1);
 const COUNT_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Starts serving a scan.
-pub(crate) fn start(replica: Arc<Replica>, request: ScanRequest, reply: Reply) {
+pub(crate) fn start(replica: Arc<Replica>, mut request: ScanRequest, reply: Reply) {
     tokio::spawn(async move {
         let staleness_ms = match request.consistency {
             Consistency::Stale => super::staleness_ms(&replica).await,
@@ -60,7 +60,12 @@ pub(crate) fn start(replica: Arc<Replica>, request: ScanRequest, reply: Reply) {
         };
         reply.wait_for_capacity().await;
         let started = clock::now();
-        let mut result = scan(&replica, &request, staleness_ms).await;
+        let chosen =
+            replica.choose_revision(request.target, &request.span, &mut request.consistency);
+        let (chosen, mut result) = match chosen.await {
+            Ok(chosen) => (chosen, scan(&replica, &request, staleness_ms).await),
+            Err(error) => (None, Err(error)),
+        };
         match &mut result {
             Ok(response) => {
                 response.rest = count_rest(&replica, &request, response).await;
@@ -74,7 +79,7 @@ pub(crate) fn start(replica: Arc<Replica>, request: ScanRequest, reply: Reply) {
         // value.
         reply.wait_for_capacity().await;
         let timing = StoreTiming::scan(reply.arrived());
-        reply.send(timing.encode_after(&result));
+        reply.send(super::encode_result(chosen, &result, timing));
     });
 }
 
@@ -144,7 +149,7 @@ pub(crate) async fn scan(
             }
             read_page(replica, request, span, revision).await?
         }
-        Consistency::Linearizable => {
+        Consistency::Linearizable | Consistency::Current | Consistency::Recent { .. } => {
             return Err(Error::Invalid(
                 "a scan must be stale or name a revision".to_owned(),
             ));

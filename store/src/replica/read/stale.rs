@@ -8,12 +8,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Error, TargetRange};
 use holdfast_common::proto::{self, method};
-use holdfast_common::types::key::Span;
-use holdfast_common::types::revision::Revision;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -26,6 +24,9 @@ const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 /// Maximum time that a refresh waits for the leader's index to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time for which a replica serves recent reads while its refreshes fail. It outlasts an election.
+const MAX_FAILING_TIME: Duration = Duration::from_secs(3);
 
 /// Staleness of a replica that was never known to be up to date, and of a key that a transaction
 /// may have changed long ago.
@@ -54,6 +55,8 @@ struct CachedStaleness {
     up_to_date_at: Option<Instant>,
     /// Time at which the last refresh ended, even if it failed.
     refreshed_at: Option<Instant>,
+    /// Start of the first refresh that has failed since the last success.
+    failing_since: Option<Instant>,
     is_refreshing: bool,
 }
 
@@ -78,32 +81,15 @@ impl Replica {
         age.map_or(UNKNOWN_STALENESS_MS, millis)
     }
 
-    /// Returns the highest revision up to which this replica has every change to `span`.
-    ///
-    /// Later entries have higher revisions than the applied ones. The exception is the write of a
-    /// transaction that holds a lock, and its revision exceeds that of the lock.
-    pub(crate) fn local_revision(
-        &self,
-        target: TargetRange,
-        span: &Span,
-    ) -> Result<Revision, Error> {
-        let state = self.shared.get();
-        self.admit_span(target, span)?;
-        if state
-            .descriptor
-            .is_none_or(|range| range.epoch.bounds != target.bounds)
-        {
-            return Err(Error::NotReady(
-                "the range's bounds changed during the read".to_owned(),
-            ));
+    /// Returns false if this replica has been unable to catch up with a leader for a while. Never
+    /// waits, but makes the leader send its commit index without delay.
+    pub(super) fn follows_leader(self: &Arc<Self>) -> bool {
+        if self.lease() == LeaseState::Valid {
+            return true;
         }
-
-        let locks = state
-            .locks
-            .blocking_reads(span)
-            .map(|(_, lock)| lock.revision);
-        // The history of a cluster begins with the empty revision 1.
-        Ok(locks.fold(state.last_revision, Ord::min).max(Revision(1)))
+        self.start_refresh();
+        let failing_since = self.freshness.0.lock().failing_since;
+        failing_since.is_none_or(|since| clock::now() < since + MAX_FAILING_TIME)
     }
 
     /// Starts a refresh if one is due. Returns its task if the read should wait for it.
@@ -121,6 +107,10 @@ impl Replica {
             let confirmed = replica.catch_up_with_leader().await.map(|()| now);
             let mut cached = replica.freshness.0.lock();
             cached.up_to_date_at = confirmed.or(cached.up_to_date_at);
+            cached.failing_since = match confirmed {
+                Some(_) => None,
+                None => cached.failing_since.or(Some(now)),
+            };
             cached.refreshed_at = Some(clock::now());
             cached.is_refreshing = false;
         });
@@ -132,11 +122,16 @@ impl Replica {
         if self.is_leader() {
             return self.confirm_leadership().await.ok().map(drop);
         }
-        let peer = self.ctx.peer(self.store_of(self.leader()?)?)?;
         let applied = self.shared.read().applied?.index;
-        let body = proto::encode(&(self.range, applied));
+        let request = proto::encode(&(self.range, applied));
+        self.apply_through(method::STORE_READ_INDEX, request).await
+    }
+
+    /// Sends a request that returns a log index to the leader, and waits until that is applied.
+    pub(super) async fn apply_through(&self, method: u16, request: Bytes) -> Option<()> {
+        let peer = self.ctx.peer(self.store_of(self.leader()?)?)?;
         let deadline = clock::now() + self.ctx.lease_config.duration;
-        let response = peer.call(method::STORE_READ_INDEX, body, deadline).await;
+        let response = peer.call(method, request, deadline).await;
         let index = proto::decode::<Option<u64>>(&response.ok()?).ok()??;
 
         let wait = self.raft.wait(Some(APPLY_TIMEOUT));
@@ -149,19 +144,25 @@ impl Replica {
     pub(crate) async fn read_index_for_follower(self: &Arc<Self>, applied: u64) -> Option<u64> {
         self.confirm_leadership().await.ok()?;
 
-        // A router that only confirms the leadership sends the highest index.
-        if applied != u64::MAX {
-            *self.follower_reads.0.lock() = Some(clock::now());
-        }
-
         // The log end covers a split that only other replicas have applied, but metrics can lag.
         let log_end = self.metrics.borrow_watched().last_log_index?;
         let index = log_end.max(self.shared.read().applied?.index);
+
+        // A router that only confirms the leadership sends the highest index.
+        if applied != u64::MAX {
+            self.send_commit_index(applied, index).await?;
+        }
+        Some(index)
+    }
+
+    /// Helps a follower that serves reads to get from `applied` to `index`, and to stay current.
+    pub(super) async fn send_commit_index(&self, applied: u64, index: u64) -> Option<()> {
+        *self.follower_reads.0.lock() = Some(clock::now());
         if applied < index && !self.rejects_writes_for_log_stall() {
             // The follower may lack only the commit index.
             self.raft.trigger().heartbeat().await.ok()?;
         }
-        Some(index)
+        Some(())
     }
 }
 

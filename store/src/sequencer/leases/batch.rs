@@ -119,7 +119,9 @@ impl Batch<'_> {
         };
         let is_open = row.state == LeaseState::Open;
         match &request.op {
-            Op::Revoke(nonce, _) | Op::Remove(nonce) if *nonce != row.nonce => {
+            Op::Revoke(nonce, _) | Op::Remove(nonce) | Op::RemoveLater(nonce)
+                if *nonce != row.nonce =>
+            {
                 return Err(Error::NotFound);
             }
             Op::KeepAlive if is_open && !row.is_paused() => {
@@ -157,7 +159,7 @@ impl Batch<'_> {
             {
                 self.end(id, &mut row, LeaseState::Revoked);
             }
-            Op::Remove(_) if !is_open => self.write(id, None),
+            Op::Remove(_) | Op::RemoveLater(_) if !is_open => self.write(id, None),
             _ => {}
         }
         Ok(self.table.describe(id, &row))

@@ -24,6 +24,7 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ConnId, ErrorCode, Reply, Request, Service};
 use holdfast_common::types::ids::{IdHash, RangeId, StoreId};
 use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
 use holdfast_raft::network::{Inbound, is_raft};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -283,7 +284,7 @@ impl StoreService {
                 self.host.ctx.subscriptions.lock().update(&update)
             }),
             method::KV_FEED_POLL => self.delegate(request, reply, feed::poll),
-            method::KV_SCAN => self.scan(request, reply),
+            method::KV_SCAN | method::KV_SCAN_LATEST => self.scan(request, reply),
             method::KV_COUNT => self.count(request, reply),
             method::KV_DU => self.du(request, reply),
             method::KV_KEYS => self.keys(request, reply),
@@ -317,6 +318,7 @@ impl StoreService {
             ),
             method::STORE_WAKE => respond(request, reply, |wake| self.host.handle_wake(wake)),
             method::STORE_READ_INDEX => self.spawn(decode(request, reply), read_index),
+            method::STORE_RESOLVE => self.spawn(decode(request, reply), resolve),
             method::STORE_PING => self.ping(request, reply),
             method::STORE_SUPPORT => self.support(request, reply),
             method::STORE_CONSISTENCY_CHECK => self.spawn(
@@ -361,6 +363,16 @@ async fn read_index(host: Arc<Host>, (range, applied): (RangeId, u64)) -> Option
     host.replica(range)?.read_index_for_follower(applied).await
 }
 
+async fn resolve(
+    host: Arc<Host>,
+    (target, revision, applied): (TargetRange, Revision, u64),
+) -> Option<u64> {
+    let replica = host.replica(target.range)?;
+    replica
+        .resolve_for_follower(target, revision, applied)
+        .await
+}
+
 /// Decodes a request and responds with the result of `handler`.
 fn respond<T: DeserializeOwned, R: Serialize>(
     request: &Request,
@@ -375,7 +387,7 @@ fn respond<T: DeserializeOwned, R: Serialize>(
 impl Service for StoreService {
     fn call(&self, request: Request, reply: Reply) {
         match request.method {
-            method::KV_GET => self.get(&request, reply),
+            method::KV_GET | method::KV_GET_LATEST => self.get(&request, reply),
             method::KV_WRITE => self.write(&request, reply),
             method::KV_WRITE_IDEMPOTENT => self.idempotent_write(&request, reply),
             method::SEQUENCER | method::SEQUENCER_ADVANCE => self.sequence(&request, reply),
