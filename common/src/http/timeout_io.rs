@@ -82,6 +82,8 @@ pub struct ConnState {
     close_token: CancellationToken,
     /// Lets one request at a time wait for memory, so that connections take turns.
     pub memory_queue: Arc<tokio::sync::Mutex<()>>,
+    /// The highest revision that the client may have seen, or 0 before its first etcd call.
+    pub seen_revision: Arc<AtomicU64>,
     /// HTTP/1 only: the pace of the response that is being written.
     pace: Mutex<Weak<Mutex<Pace>>>,
 }
@@ -103,6 +105,7 @@ impl ConnState {
             has_unread_body: AtomicBool::new(false),
             close_token,
             memory_queue: Arc::default(),
+            seen_revision: Arc::default(),
             pace: Mutex::default(),
         }
     }

@@ -247,7 +247,7 @@ impl Membership {
     }
 
     /// Probes the stores periodically. Failed requests cannot serve this purpose, because a store
-    /// that leads no range receives none.
+    /// that leads no range receives none. The probes also show which stores are near.
     ///
     /// A store's response also lists the locks on expired keys. The router resolves them here,
     /// because there may never be a client request that conflicts with them.
@@ -262,10 +262,14 @@ impl Membership {
                 let address = connections.address();
                 self.failed_probes.lock().entry(store).or_default();
                 let body = proto::encode(&store);
-                let deadline = clock::now() + CALL_TIMEOUT;
+                let started = clock::now();
+                let deadline = started + CALL_TIMEOUT;
                 let result = client
                     .call(address, Lane::Fast, method::STORE_PROBE, body, deadline)
                     .await;
+                if result.is_ok() {
+                    connections.record_round_trip(started.elapsed());
+                }
                 let locks = result
                     .as_ref()
                     .ok()

@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -65,6 +65,8 @@ pub(super) struct CallState {
     memory: Mutex<Vec<Reservation>>,
     /// The bytes read from the stores, less those sent to the client.
     unsent_bytes: AtomicIsize,
+    /// See [`ConnState::seen_revision`].
+    seen_revision: Arc<AtomicU64>,
 }
 
 impl Drop for CallState {
@@ -99,6 +101,13 @@ impl CallState {
         let host = || ctx.head.headers.get("host")?.as_bytes().try_into().ok();
         let authorization = ctx.head.headers.get(AUTHORIZATION);
         let identity = conn_state.identity.as_ref();
+
+        // The client may have had any response of this router on an earlier connection.
+        let seen_revision = conn_state.seen_revision.clone();
+        if seen_revision.load(Ordering::Relaxed) == 0 {
+            seen_revision.fetch_max(ctx.service.sender.known_revision().0, Ordering::Relaxed);
+        }
+
         Arc::new(Self {
             requester: Requester {
                 grpc_path: Some(method.path),
@@ -116,6 +125,7 @@ impl CallState {
             waits_for_clients: ctx.waits_for_clients.clone(),
             memory: Mutex::default(),
             unsent_bytes: AtomicIsize::new(0),
+            seen_revision,
         })
     }
 
@@ -151,8 +161,14 @@ impl CallState {
             .unwrap_or_else(|| clock::now() + MAX_MEMORY_WAIT)
     }
 
+    /// Returns the highest revision in the headers on this call's connection.
+    pub(super) fn seen_revision(&self) -> Revision {
+        Revision(self.seen_revision.load(Ordering::Relaxed))
+    }
+
     /// Returns the header of a response at `revision`.
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        self.seen_revision.fetch_max(revision.0, Ordering::Relaxed);
         let membership = &self.service.membership;
         Some(ResponseHeader {
             cluster_id: membership.placement.cluster_id().0,

@@ -4,16 +4,20 @@
 //! A store trusts that a snapshot revision has been allocated. Otherwise a later write could appear
 //! below it, so every revision that comes from a client is checked here.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::kv::{Consistency, TargetRange};
 use holdfast_common::proto::method;
 use holdfast_common::proto::sequencer::{
     self, Mark, Request, RevisionBounds, generation_of, skip_revisions,
 };
+use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -21,12 +25,16 @@ use tokio::sync::Notify;
 use super::retry::AttemptFailure;
 use super::sender::{RequestError, RequestSender};
 use crate::cluster::diagnostics::timeline::CallTimer;
+use crate::cluster::routing::range_cache::CachedRoute;
 
 /// Maximum wait for the sequencer by a request that can proceed without its response.
 const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Interval and timeout of the checks for a rollback of the whole cluster.
 const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of slots in [`RangeRevisions`].
+const RANGE_SLOTS: usize = 4_096;
 
 /// The point in the history that a client wants to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,11 +65,56 @@ pub(super) struct KnownRevisions {
     /// A mark whose log includes all marks that were verified before it.
     mark: Mutex<Mark>,
     lease_version: AtomicU64,
+    by_range: RangeRevisions,
     /// Starts the next check for a rollback at once.
     pub(super) suspect_rollback: Notify,
 }
 
+/// For each range, the revision that a replica needs in order to include this router's writes.
+/// Ranges can share a slot, which only makes a replica catch up needlessly.
+#[derive(Debug)]
+struct RangeRevisions(Box<[RangeSlot]>);
+
+#[derive(Debug, Default)]
+struct RangeSlot {
+    revision: AtomicU64,
+    /// Identifies the range and the bounds of the last read.
+    reader: AtomicU64,
+}
+
+impl Default for RangeRevisions {
+    fn default() -> Self {
+        Self((0..RANGE_SLOTS).map(|_| RangeSlot::default()).collect())
+    }
+}
+
+impl RangeRevisions {
+    fn slot(&self, range: RangeId) -> &RangeSlot {
+        &self.0[range.0 as usize % RANGE_SLOTS]
+    }
+
+    /// Returns the revision for a read of `target`. After a split or a merge, some writes to its
+    /// keys were recorded for another range, so the first read needs the highest `known` revision.
+    fn for_read(&self, target: TargetRange, known: Revision) -> Revision {
+        let slot = self.slot(target.range);
+        let reader = target.range.0.rotate_left(32) ^ target.bounds;
+        if slot.reader.load(Acquire) != reader {
+            slot.revision.fetch_max(known.0, Relaxed);
+            slot.reader.store(reader, Release);
+        }
+        Revision(slot.revision.load(Relaxed))
+    }
+}
+
 impl KnownRevisions {
+    /// Records that recent reads of `range` must be at `revision` or later.
+    pub(super) fn observe_in_range(&self, range: RangeId, revision: Revision) {
+        let slot = &self.by_range.slot(range).revision;
+        if revision.0 > slot.load(Relaxed) {
+            slot.fetch_max(revision.0, Relaxed);
+        }
+    }
+
     /// Records that the sequencer has allocated `revision`.
     pub(super) fn observe_allocated(&self, revision: Revision) {
         // Most reads return an older revision, and then need not write to the shared cache line.
@@ -89,6 +142,50 @@ impl RequestSender {
     /// Returns the highest revision that this router knows to be allocated.
     pub(crate) fn known_revision(&self) -> Revision {
         Revision(self.known_revisions.allocated.load(Relaxed))
+    }
+
+    /// Returns the consistency for a read of `key`'s range on the nearest replica, by a client that
+    /// has `seen` a revision. The read includes the writes that this router has acknowledged.
+    ///
+    /// The last write of an idle range can be older than the history. The client may watch from the
+    /// revision of the read, so that must lie in the newer half of the history.
+    pub(crate) fn recent(&self, key: &[u8], seen: Revision) -> Consistency {
+        let RevisionBounds {
+            current, compact, ..
+        } = self.known_revisions.bounds();
+        let written = match self.routing.route_at(key) {
+            Some(route) => self
+                .known_revisions
+                .by_range
+                .for_read(route.target(), current),
+            None => current,
+        };
+        let retained = Revision(compact.0.midpoint(current.0));
+        Consistency::Recent {
+            at_least: seen.max(written).max(retained),
+            allocated: current,
+        }
+    }
+
+    /// Records that a transaction with locks on `spans` has committed at `revision`.
+    pub(crate) fn observe_commit(&self, spans: &[Span], revision: Revision) {
+        let mut route: Option<Arc<CachedRoute>> = None;
+        for span in spans {
+            let mut remaining = Some(span.clone());
+            while let Some(part) = remaining {
+                route.take_if(|route| !route.span.contains(part.start()));
+                route = route.or_else(|| self.routing.route_at(part.start()));
+                let Some(route) = &route else { break };
+                let range = route.descriptor.id;
+                self.known_revisions.observe_in_range(range, revision);
+                remaining = part.after(&route.span);
+            }
+        }
+    }
+
+    /// Records the response to a request that has changed the bounds.
+    pub(crate) fn observe_bounds(&self, bounds: &RevisionBounds) {
+        self.known_revisions.observe(bounds);
     }
 
     /// Returns the highest retained revision that this router has seen.

@@ -104,6 +104,12 @@ pub(crate) trait Operation {
     fn allocated_revision(_response: &Self::Response) -> Option<Revision> {
         None
     }
+
+    /// Returns the revision that a replica of the range must reach, so that its reads are not older
+    /// than `response`.
+    fn range_revision(response: &Self::Response) -> Option<Revision> {
+        Self::allocated_revision(response)
+    }
 }
 
 /// Final error of an operation, after all retries.
@@ -231,7 +237,8 @@ impl RequestSender {
             kv::Consistency::Linearizable
             | kv::Consistency::Snapshot(_)
             | kv::Consistency::Current => ReplicaSelector::Leader,
-            kv::Consistency::Stale | kv::Consistency::Local(_) | kv::Consistency::Recent { .. } => {
+            kv::Consistency::Local(_) | kv::Consistency::Recent { .. } => ReplicaSelector::Nearest,
+            kv::Consistency::Stale => {
                 ReplicaSelector::Any(self.next_replica.fetch_add(1, Ordering::Relaxed))
             }
         }
@@ -275,6 +282,12 @@ impl RequestSender {
                     }
                     if let Some(revision) = O::allocated_revision(&response) {
                         self.known_revisions.observe_allocated(revision);
+                    }
+                    if let Ok(destination) = &destination
+                        && let Some(revision) = O::range_revision(&response)
+                    {
+                        let range = destination.route.descriptor.id;
+                        self.known_revisions.observe_in_range(range, revision);
                     }
                     progress::record();
                     return Ok(response);

@@ -5,7 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
@@ -24,6 +27,12 @@ use tokio::sync::watch;
 use super::range_cache::{CachedRoute, RangeCache};
 use crate::metrics::RouterMetrics;
 
+/// The round-trip time of a store that has not been probed yet, in microseconds.
+const UNKNOWN_ROUND_TRIP_US: u32 = 10_000_000;
+
+/// Round-trip times within one zone differ by up to a factor of two and this many microseconds.
+const ROUND_TRIP_NOISE_US: u32 = 200;
+
 /// Key by which a request is routed to a range.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RouteKey<'a> {
@@ -39,8 +48,11 @@ pub(crate) enum RouteKey<'a> {
 pub(crate) enum ReplicaSelector {
     /// The leader or, failing that, another replica that may know the leader.
     Leader,
-    /// Any replica. The number rotates the choice among the replicas.
+    /// Any replica. The number rotates the choice among those that are about as near as the
+    /// nearest.
     Any(usize),
+    /// Any replica, the nearest first. Successive reads then find the same one.
+    Nearest,
 }
 
 /// Range and store to which an attempt is sent.
@@ -78,6 +90,8 @@ pub(crate) struct StoreConnections {
     /// Unset if the store is known only from a hint of another store.
     name: OnceLock<Arc<str>>,
     per_worker: Vec<WorkerConnections>,
+    /// The shortest recent round trip, in microseconds.
+    round_trip_us: AtomicU32,
 }
 
 /// One worker's connections to one store.
@@ -92,6 +106,24 @@ impl StoreConnections {
     /// Returns the store's RPC address.
     pub(crate) fn address(&self) -> &str {
         &self.address
+    }
+
+    /// Records the duration of a probe. Queues make single probes slow, so the estimate falls at
+    /// once, but rises by at most an eighth.
+    pub(crate) fn record_round_trip(&self, duration: Duration) {
+        let sample = duration.as_micros().min(UNKNOWN_ROUND_TRIP_US.into()) as u32;
+        let estimate = self.round_trip_us();
+        self.round_trip_us
+            .store(sample.min(estimate + estimate / 8 + 1), Relaxed);
+    }
+
+    fn round_trip_us(&self) -> u32 {
+        self.round_trip_us.load(Relaxed)
+    }
+
+    /// Returns true if this store seems to be in another zone than the router, and `other` not.
+    fn is_farther_than(&self, other: &Self) -> bool {
+        self.round_trip_us() > 2 * other.round_trip_us() + ROUND_TRIP_NOISE_US
     }
 
     /// Returns the given worker's connection for `lane`.
@@ -271,6 +303,23 @@ impl RoutingTable {
         })
     }
 
+    /// Returns the cached route of the range that contains `key`.
+    pub(crate) fn route_at(&self, key: &[u8]) -> Option<Arc<CachedRoute>> {
+        self.state.read().route(RouteKey::At(key)).cloned()
+    }
+
+    /// Returns true if the sequencer is known to be much nearer to this router than the leader of
+    /// the range for `route_key` is.
+    pub(crate) fn is_sequencer_nearer(&self, route_key: RouteKey<'_>) -> bool {
+        let state = self.state.read();
+        let connections = |store: Option<StoreId>| state.stores.get(&store?);
+        let sequencer = connections(state.sequencer.as_ref().and_then(|it| it.leader));
+        let leader = connections(state.route(route_key).and_then(|it| it.leader));
+        leader
+            .zip(sequencer)
+            .is_some_and(|(leader, sequencer)| leader.is_farther_than(sequencer))
+    }
+
     /// Finds the range for `route_key` and selects one of its stores that is not in `tried`.
     pub(crate) fn select(
         &self,
@@ -282,15 +331,19 @@ impl RoutingTable {
         let route = state.route(route_key).ok_or(RouteError::NoRoute)?;
         let connections_to =
             |store: StoreId| state.stores.get(&store).filter(|_| !tried.contains(&store));
-        let mut stores =
-            candidates(route, selector).filter_map(|store| Some((store, connections_to(store)?)));
+        let stores = || {
+            candidates(route, selector).filter_map(|store| Some((store, connections_to(store)?)))
+        };
 
         // If any replica will do, skip those that would first have to time out.
+        let has_failed = |store: &StoreConnections| store.peer(0, Lane::Fast).has_failed();
+        let nearest = || stores().min_by_key(|(_, it)| (has_failed(it), it.round_trip_us()));
         let chosen = match selector {
-            ReplicaSelector::Leader => stores.next(),
-            ReplicaSelector::Any(_) => {
-                stores.min_by_key(|(_, it)| it.peer(0, Lane::Fast).has_failed())
-            }
+            ReplicaSelector::Leader => stores().next(),
+            ReplicaSelector::Nearest => nearest(),
+            ReplicaSelector::Any(_) => nearest().and_then(|(_, nearest)| {
+                stores().min_by_key(|(_, it)| (has_failed(it), it.is_farther_than(nearest)))
+            }),
         };
         chosen
             .map(|(store, connections)| Destination {
@@ -426,6 +479,7 @@ impl RoutingTable {
             address: address.to_owned(),
             name: OnceLock::new(),
             per_worker: self.clients.iter().map(lanes).collect(),
+            round_trip_us: AtomicU32::new(UNKNOWN_ROUND_TRIP_US),
         };
         if let Some(old) = state.stores.insert(store, Arc::new(connections)) {
             self.disconnect_if_unused(state, &old.address);
@@ -489,7 +543,7 @@ fn candidates(
     let rotated = iter::once_with(move || {
         let replicas = &route.descriptor.replicas;
         let offset = match selector {
-            ReplicaSelector::Leader => 0,
+            ReplicaSelector::Leader | ReplicaSelector::Nearest => 0,
             ReplicaSelector::Any(number) => number % replicas.len().max(1),
         };
         replicas[offset..].iter().chain(&replicas[..offset])

@@ -4,6 +4,7 @@ pub(crate) mod count;
 pub(crate) mod du;
 pub(crate) mod history;
 pub(crate) mod key_list;
+pub(crate) mod latest;
 pub(crate) mod point;
 pub(crate) mod scan;
 pub(crate) mod scan_cursor;

@@ -12,6 +12,7 @@ use holdfast_common::types::ids::{LeaseId, RangeId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
+use super::latest::LatestRead;
 use crate::cluster::dispatch::origin;
 use crate::cluster::dispatch::sender::{Operation, RequestSender};
 use crate::cluster::dispatch::sessions::SequenceGuard;
@@ -34,17 +35,19 @@ pub(crate) struct ReadConsistency {
 
 impl ReadConsistency {
     /// Observes every acknowledged write.
-    pub(crate) const LINEARIZABLE: Self = Self {
-        consistency: Consistency::Linearizable,
-        max_staleness_ms: None,
-    };
+    pub(crate) const LINEARIZABLE: Self = Self::of(Consistency::Linearizable);
+
+    /// Returns the requirements of a read without a bound on its staleness.
+    pub(crate) const fn of(consistency: Consistency) -> Self {
+        Self {
+            consistency,
+            max_staleness_ms: None,
+        }
+    }
 
     /// Observes exactly the writes up to a validated revision.
     pub(crate) const fn snapshot(revision: Revision) -> Self {
-        Self {
-            consistency: Consistency::Snapshot(revision),
-            max_staleness_ms: None,
-        }
+        Self::of(Consistency::Snapshot(revision))
     }
 
     /// Returns the revision of a snapshot read.
@@ -119,6 +122,14 @@ impl Operation for GetOp {
 
     fn allocated_revision(response: &GetResponse) -> Option<Revision> {
         response.record.as_ref().map(|record| record.revision)
+    }
+}
+
+impl LatestRead for GetOp {
+    const LATEST_METHOD: u16 = method::KV_GET_LATEST;
+
+    fn consistency(&mut self) -> &mut Consistency {
+        &mut self.request.consistency
     }
 }
 

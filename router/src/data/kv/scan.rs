@@ -19,6 +19,7 @@ use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
 use holdfast_common::types::revision::Revision;
 
 use super::count;
+use super::latest::{self, LatestRead};
 use super::point::ReadConsistency;
 use super::scan_cursor::ScanCursor;
 use crate::cluster::dispatch::sender::{Operation, RequestError, RequestSender};
@@ -39,7 +40,8 @@ pub(crate) struct ScanOptions {
     /// Omit values.
     pub keys_only: bool,
     /// Consistency requirements for each page. A linearizable scan reads each page at the revision
-    /// that is current then, so it is not a snapshot and can outlast the retention time.
+    /// that is current then, so it is not a snapshot and can outlast the retention time. If the
+    /// store chooses the revision of the first page, the other pages have that revision too.
     pub read_consistency: ReadConsistency,
     /// Maximum total number of rows.
     pub limit: usize,
@@ -166,7 +168,14 @@ impl Scanner {
     ) -> Result<Vec<Row>, RequestError> {
         let read_consistency = self.options.read_consistency;
         let mut page = self.page_op(sender, remaining, max_bytes);
-        let mut response = page.send(sender, deadline).await?;
+        let mut response = match read_consistency.consistency {
+            consistency if consistency.is_chosen_by_store() => {
+                let (revision, response) = latest::read(sender, &mut page, deadline).await?;
+                self.options.read_consistency.consistency = consistency.at(revision);
+                response
+            }
+            _ => page.send(sender, deadline).await?,
+        };
 
         // If the replica was too stale, first try a stale read on the leader. That is usually fresh
         // enough and, unlike a linearizable read, needs no sequencer call.
@@ -213,7 +222,7 @@ impl Scanner {
             .then_some(self.staleness_ms)
     }
 
-    /// Returns the revision of a snapshot scan.
+    /// Returns the revision of a snapshot scan, once it is known.
     pub(crate) fn revision(&self) -> Option<Revision> {
         self.options.read_consistency.revision()
     }
@@ -311,12 +320,11 @@ impl ScanPageOp {
             return sender.send(self, deadline).await;
         }
         loop {
-            let revision = sender.revision_bounds(deadline).await?.current;
-            self.consistency = Consistency::Snapshot(revision);
-            match sender.send(self, deadline).await {
+            self.consistency = Consistency::Current;
+            match latest::read(sender, self, deadline).await {
                 // The page waited for longer than the history is retained.
                 Err(error) if error.code == ProblemCode::Compacted => {}
-                result => return result,
+                result => return Ok(result?.1),
             }
         }
     }
@@ -344,6 +352,14 @@ impl ScanPageOp {
                 && (end.is_empty() || resume <= end)
                 && last.is_none_or(|last| resume > last)
         }
+    }
+}
+
+impl LatestRead for ScanPageOp {
+    const LATEST_METHOD: u16 = method::KV_SCAN_LATEST;
+
+    fn consistency(&mut self) -> &mut Consistency {
+        &mut self.consistency
     }
 }
 

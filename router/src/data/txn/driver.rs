@@ -193,6 +193,9 @@ impl Driver {
         locked: Vec<Span>,
         finished: Option<&Span>,
     ) {
+        // The client learns of the commit before these writes, and may then read any replica.
+        self.sender.observe_commit(&locked, pending.revision);
+
         let work = Unfinished::new(id, pending, &locked, finished);
         let sender = self.sender.clone();
         let anchor = self.anchor.clone();

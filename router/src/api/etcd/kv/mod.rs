@@ -15,10 +15,10 @@ mod selection;
 mod serializable;
 pub(super) mod stream;
 
-use holdfast_common::proto::kv::{Mutation, Operand, Record, Relation, WriteOutcome};
+use holdfast_common::proto::kv::{Consistency, Mutation, Operand, Record, Relation, WriteOutcome};
 use holdfast_common::proto::sequencer::{self, RevisionBounds};
 use holdfast_common::security::acl::AccessAction;
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 use holdfast_grpc::etcdserverpb::response_op::Response as OpResponse;
 use holdfast_grpc::etcdserverpb::{
@@ -55,7 +55,9 @@ pub(super) async fn compact(
     }
     let compact = sequencer::Request::CompactNow(Revision(revision.cast_unsigned()));
     let compacted = sender.sequencer.call(compact, deadline).await;
-    let header = call.header(compacted.map_err(RequestError::from)?.current);
+    let bounds = compacted.map_err(RequestError::from)?;
+    sender.observe_bounds(&bounds);
+    let header = call.header(bounds.current);
     Ok(CompactionResponse { header })
 }
 
@@ -77,11 +79,32 @@ pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<RangeRes
 
 /// Reads all of an authorized range into memory.
 async fn read_range(call: &Call, range: &Range) -> Result<RangeResponse, Status> {
+    if let (Some(span), None) = (&range.span, range.revision()) {
+        return read_latest(call, range, span, || Consistency::Current).await;
+    }
     loop {
         let (revision, header) = snapshot(call, range).await?;
         let parts = Vec::from_iter(range.span.clone().map(|span| (span, revision)));
         match Reader::new(call).range(range, parts).await {
             Ok(response) => return Ok(RangeResponse { header, ..response }),
+            Err(error) => call.wait_for_memory(error, call.memory_deadline()).await?,
+        }
+    }
+}
+
+/// Like [`read_range`], at a revision that the store chooses according to `consistency`.
+async fn read_latest(
+    call: &Call,
+    range: &Range,
+    span: &Span,
+    consistency: impl Fn() -> Consistency,
+) -> Result<RangeResponse, Status> {
+    loop {
+        match Reader::new(call).latest(range, span, consistency()).await {
+            Ok((revision, response)) => {
+                let header = call.header(revision);
+                return Ok(RangeResponse { header, ..response });
+            }
             Err(error) => call.wait_for_memory(error, call.memory_deadline()).await?,
         }
     }

@@ -25,6 +25,7 @@ use crate::api::request::Requester;
 use crate::cluster::dispatch::sender::RequestError;
 use crate::data::admission::Reads;
 use crate::data::kv::count::RemainingCount;
+use crate::data::kv::latest;
 use crate::data::kv::point::ReadConsistency;
 use crate::data::kv::scan::{ScanOptions, Scanner};
 use crate::problem::ProblemCode;
@@ -40,6 +41,9 @@ const MIN_ROW_BYTES: usize = 512;
 /// Time limit for counting the pages that other routers served. The request does not need their
 /// ranges, so it must succeed even if they are unavailable.
 const SKIPPED_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time limit for each page of a recent read. The leader then serves the request.
+const RECENT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Maximum number of concurrent reads of one transaction. Each may receive a value or a page before
 /// it is charged.
@@ -62,6 +66,8 @@ pub(super) struct Reader {
     pub is_historical: bool,
     /// True if any replica that has reached the revision may serve the reads.
     is_local: bool,
+    /// True during a read with [`Consistency::Recent`].
+    is_recent: bool,
     usage: Arc<Mutex<Usage>>,
     /// The part of [`Usage::charged_bytes`] that belongs to the running read, and may still change.
     selected_bytes: usize,
@@ -81,7 +87,6 @@ struct Usage {
 pub(super) struct SpanScan {
     scanner: Scanner,
     span: Span,
-    revision: Revision,
     scanned_rows: u64,
     last_key: Option<Key>,
     /// The number of keys in the span, if the client's previous page has counted them.
@@ -89,6 +94,12 @@ pub(super) struct SpanScan {
 }
 
 impl SpanScan {
+    /// Fails if the store was to choose the revision, and no page has been read.
+    fn revision(&self) -> Result<Revision, Status> {
+        let revision = self.scanner.revision();
+        revision.ok_or_else(|| Status::internal("the scan has no revision"))
+    }
+
     pub(super) fn is_finished(&self, selection: &Selection) -> bool {
         self.scanner.is_finished() || selection.rows_wanted() == 0
     }
@@ -114,6 +125,7 @@ impl Reader {
             locked_until: None,
             is_historical: false,
             is_local: false,
+            is_recent: false,
             usage: Arc::default(),
             selected_bytes: 0,
         }
@@ -162,6 +174,64 @@ impl Reader {
         Ok(selection.finish(count))
     }
 
+    /// Serves `range`, whose keys are `span`, at a revision that the store chooses according to
+    /// `consistency`. Returns that revision, and a response without a header.
+    pub(super) async fn latest(
+        &mut self,
+        range: &Range,
+        span: &Span,
+        consistency: Consistency,
+    ) -> Result<(Revision, RangeResponse), Status> {
+        self.is_recent = consistency != Consistency::Current;
+        let mut selection = Selection::new(&range.options);
+        let (revision, count) = match single_key(span) {
+            Some(key) => {
+                let get = self.reads().get(key.clone(), consistency)?;
+                let mut get = get.with_keys_only(!selection.needs_values());
+                let read = latest::read(self.call.sender(), &mut get, self.deadline()).await;
+                let (revision, response) = read.map_err(|error| self.read_error(error))?;
+
+                let row = response.record.map(|record| Row { key, record });
+                self.call.record_read(row.as_ref().map_or(0, row_bytes));
+                let count = u64::from(row.is_some());
+                let rows = row.into_iter().take(selection.rows_wanted());
+                selection.offer(rows.map(|row| key_value(row.key, row.record)));
+                (revision, count)
+            }
+            // Boxed to keep the future of a point read small.
+            None => Box::pin(self.select_latest(&mut selection, span, consistency)).await?,
+        };
+        self.cover(selection.size())?;
+        Ok((revision, selection.finish(count)))
+    }
+
+    /// Like [`select`](Self::select), and also returns the revision that the store has chosen.
+    async fn select_latest(
+        &mut self,
+        selection: &mut Selection,
+        span: &Span,
+        consistency: Consistency,
+    ) -> Result<(Revision, u64), Status> {
+        // The first page brings the revision, so even a count reads a row.
+        let limit = selection.rows_wanted().max(1);
+        let mut scan = self.new_scan(selection, span.clone(), consistency, limit, None)?;
+        self.select_page(&mut scan, selection).await?;
+        while !scan.is_finished(selection) {
+            self.select_page(&mut scan, selection).await?;
+        }
+
+        // If nothing was written since the client's previous page, that has counted the keys.
+        let revision = scan.revision()?;
+        let counts = &self.call.service.remaining_counts;
+        if let Some((count, None)) = counts.take(self.call.principal.id(), span, revision) {
+            scan.known_total = Some(count);
+        }
+
+        // Only leaders count, which can take longer than a recent read.
+        self.is_recent = false;
+        Ok((revision, self.finish_scan(&scan, selection).await?))
+    }
+
     /// Scans as much of `span` as `selection` needs, and returns the number of keys in all of it.
     async fn select(
         &mut self,
@@ -197,10 +267,24 @@ impl Reader {
             _ => None,
         };
 
+        let (consistency, limit) = (Consistency::Snapshot(revision), selection.rows_wanted());
+        self.new_scan(selection, span, consistency, limit, known_total)
+    }
+
+    fn new_scan(
+        &self,
+        selection: &Selection,
+        span: Span,
+        consistency: Consistency,
+        limit: usize,
+        known_total: Option<u64>,
+    ) -> Result<SpanScan, Status> {
         let options = ScanOptions {
+            span: Some(span.clone()),
             reverse: selection.is_reverse(),
-            limit: selection.rows_wanted(),
-            ..scan_options((span.clone(), revision), !selection.needs_values())
+            keys_only: !selection.needs_values(),
+            read_consistency: ReadConsistency::of(consistency),
+            limit,
         };
         let scanner = self.reads().scan(options)?;
         Ok(SpanScan {
@@ -209,7 +293,6 @@ impl Reader {
                 None => scanner.with_count(),
             },
             span,
-            revision,
             scanned_rows: 0,
             last_key: None,
             known_total,
@@ -224,10 +307,11 @@ impl Reader {
         selection: &Selection,
     ) -> Result<u64, Status> {
         self.call.record_read(scan.scanner.counted() as usize);
+        let revision = scan.revision()?;
         let counted = scan.scanned_rows + scan.scanner.counted();
         let total = match (scan.known_total, scan.scanner.cursor()) {
             (Some(total), _) => total,
-            (None, Some(cursor)) => counted + self.count(cursor.remaining, scan.revision).await?,
+            (None, Some(cursor)) => counted + self.count(cursor.remaining, revision).await?,
             (None, None) => counted,
         };
 
@@ -242,7 +326,7 @@ impl Reader {
             self.call.service.remaining_counts.insert(RemainingCount {
                 owner: self.call.principal.id(),
                 span: span.copied(),
-                revision: scan.revision,
+                revision,
                 count,
             });
         }
@@ -287,7 +371,8 @@ impl Reader {
         if let Some(last) = rows.last() {
             scan.last_key = Some(last.key.copied());
         }
-        selection.offer(rows.into_iter().map(|row| key_value(row.key, row.record)));
+        let rows = rows.into_iter().take(selection.rows_wanted());
+        selection.offer(rows.map(|row| key_value(row.key, row.record)));
         self.cover(selection.size())
     }
 
@@ -403,8 +488,14 @@ impl Reader {
     }
 
     fn deadline(&self) -> Instant {
-        self.locked_until
-            .unwrap_or_else(|| self.call.read_deadline())
+        let deadline = self
+            .locked_until
+            .unwrap_or_else(|| self.call.read_deadline());
+        if !self.is_recent {
+            return deadline;
+        }
+        let now = clock::now();
+        now + RECENT_TIMEOUT.min(deadline.saturating_duration_since(now) / 4)
     }
 
     /// Counts a row toward [`MAX_COMPARED_BYTES`].

@@ -1,6 +1,12 @@
-//! `serializable` reads, which are linearizable while that is possible. Without a quorum, a replica
-//! serves them at the last revision that it has in full. That works only within one range: the last
-//! revision that two ranges have in common can be arbitrarily old.
+//! `serializable` reads within one range (`docs/internals/etcd-api.md`). The router tries three
+//! sources in turn:
+//!
+//! 1. The nearest replica, at a revision that is not older than what the client has seen.
+//! 2. The leader, at the current revision.
+//! 3. Without a quorum, any replica, at the last revision that it has in full.
+//!
+//! A read of several ranges is linearizable, because the last revision that two ranges have in
+//! common can be arbitrarily old.
 
 use std::time::Duration;
 
@@ -11,8 +17,9 @@ use holdfast_common::proto::kv::Consistency;
 use holdfast_common::proto::method;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_grpc::etcdserverpb::RangeResponse;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::reader::Reader;
 use super::request::Range;
@@ -29,7 +36,7 @@ pub(super) async fn read(call: &Call, range: &Range, span: &Span) -> Result<Rang
     if !call.service.membership.data_path.borrow().is_failing() {
         tokio::select! {
             biased;
-            result = super::read_range(call, range) => return result,
+            result = read_with_quorum(call, range, span) => return result,
             () = quorum_lost(call, span) => {}
         }
     }
@@ -51,6 +58,23 @@ pub(super) async fn read(call: &Call, range: &Range, span: &Span) -> Result<Rang
             Err(error) => call.wait_for_memory(error, call.memory_deadline()).await?,
         }
     }
+}
+
+/// Reads the nearest replica, or the leader if that replica is too far behind.
+async fn read_with_quorum(
+    call: &Call,
+    range: &Range,
+    span: &Span,
+) -> Result<RangeResponse, Status> {
+    let sender = call.sender();
+    if range.revision().is_none() && sender.routing.cluster_version() >= ClusterVersion::V0_5 {
+        let recent = || sender.recent(span.start(), call.seen_revision());
+        match super::read_latest(call, range, span, recent).await {
+            Err(status) if status.code() == Code::Unavailable => {}
+            result => return result,
+        }
+    }
+    super::read_range(call, range).await
 }
 
 /// Returns once the sequencer or the leader of `span` does not respond. A read that is merely long
@@ -89,7 +113,7 @@ impl Operation for LocalRevisionOp<'_> {
     }
 
     fn selector(&self) -> ReplicaSelector {
-        ReplicaSelector::Any(0)
+        ReplicaSelector::Nearest
     }
 
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {

@@ -74,9 +74,19 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
         false => (ListingFormat::Json, DEFAULT_SCAN_LIMIT),
     };
     let default_limit = if count { usize::MAX } else { default_limit };
-    let (options, point) = parse_options(&query, default_limit)?;
+    let (mut options, point) = parse_options(&query, default_limit)?;
     let timeout = query.timeout()?;
-    let options = authorize_at(ctx, options, point, timeout).await?;
+
+    // The leader that reads the first page can get the current revision itself.
+    let reads_page = head.method == Method::GET && !count && options.span.is_some();
+    let is_current =
+        point == ReadPoint::Latest && options.read_consistency.consistency != Consistency::Stale;
+    if reads_page && is_current {
+        ctx.authorize_span(AccessAction::Read, options.span.as_ref())?;
+        options.read_consistency = ReadConsistency::of(Consistency::Current);
+    } else {
+        options = authorize_at(ctx, options, point, timeout).await?;
+    }
 
     if head.method == Method::HEAD {
         // A `HEAD` response has no body, so there is nothing to read.
