@@ -457,7 +457,7 @@ pub struct WriteRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteSpanRequest {
     /// A delete of the first possible key of `span`, which identifies the request. The leader
-    /// replaces its mutation with a transaction.
+    /// replaces its key and its mutation with those of a transaction.
     pub write: WriteRequest,
     /// The keys to delete. With `None`, the leader proposes a transaction whose condition fails.
     /// That returns the outcome of an earlier attempt, or keeps it from being applied later.

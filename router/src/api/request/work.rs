@@ -51,6 +51,16 @@ impl Requester {
         self.charge(requests, 0);
     }
 
+    /// Reserves a transaction slot. Returns a function that releases it, and charges the deleted
+    /// keys, even after the request has ended.
+    pub(crate) fn reserve_delete(&self) -> Result<impl FnOnce(usize) + Send + use<>, Problem> {
+        let (slot, requester) = (self.reserve_txn()?, self.clone());
+        Ok(move |keys| {
+            requester.charge_deletes(keys);
+            drop(slot);
+        })
+    }
+
     /// Charges a listing for the `leases` whose spans it reads, whether or not it may show them.
     pub(super) fn charge_lease_checks(&self, leases: usize) {
         self.charge(leases / LEASES_PER_REQUEST, 0);

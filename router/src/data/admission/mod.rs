@@ -28,8 +28,12 @@ use holdfast_common::types::revision::Revision;
 pub(crate) use self::reads::Reads;
 use self::storage::Verdict;
 use super::kv::point::WriteOp;
+use super::kv::span_delete;
 use super::txn::{self, LockedSpans, SpanTxn, TxnResult, TxnSender};
 use crate::auth::authorizer::Authorizer;
+use crate::cluster::diagnostics::timeline;
+use crate::cluster::dispatch::origin;
+use crate::cluster::dispatch::retry::AttemptFailure;
 use crate::cluster::dispatch::sender::RequestError;
 use crate::problem::{Problem, ProblemCode};
 
@@ -141,6 +145,34 @@ impl AdmittedWrite<'_> {
         wait(delay).await;
         Ok(outcome)
     }
+}
+
+/// Checks the client's rights, and deletes the keys of `span` if one log entry can do that. Returns
+/// the revision and the number of keys, or `None` if nothing was deleted and locks are needed.
+///
+/// The store continues if the client cancels its request. So does the router, which passes the
+/// number of keys to `charge` in any case. `charge` must hold one of the client's transaction slots.
+///
+/// # Errors
+/// Nothing was applied, unless the code is `OutcomeUnknown`.
+pub(crate) async fn delete_small_span<E: From<RequestError> + From<Problem>>(
+    client: &impl Client,
+    span: &Span,
+    deadline: Instant,
+    charge: impl FnOnce(usize) + Send + 'static,
+) -> Result<Option<(Revision, u64)>, E> {
+    client.check_rights(AccessAction::Write, AccessTarget::Span(span))?;
+    let (sender, span) = (client.txn_sender().clone(), span.clone());
+    let delete = timeline::inherit(async move {
+        let deleted = span_delete::delete_span(&sender, &span, deadline).await?;
+        charge(deleted.map_or(0, |(_, keys)| keys as usize));
+        Ok(deleted)
+    });
+
+    let tasks = &client.txn_sender().manager.detached_tasks;
+    let task = tasks.spawn(origin::scope(origin::current(), delete));
+    let stopped = RequestError::new(ProblemCode::OutcomeUnknown, AttemptFailure::ShuttingDown);
+    Ok(task.await.unwrap_or(Err(stopped))?)
 }
 
 /// Proof that the leases of a transaction's puts were checked, in all of its branches.

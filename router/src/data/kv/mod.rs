@@ -8,3 +8,4 @@ pub(crate) mod latest;
 pub(crate) mod point;
 pub(crate) mod scan;
 pub(crate) mod scan_cursor;
+pub(crate) mod span_delete;

@@ -172,7 +172,7 @@ impl<'a> WriteOp<'a> {
 
     /// Builds the request for the range of `route`, assigning a sequence number if the write has
     /// none.
-    fn write_request(&mut self, route: &CachedRoute) -> WriteRequest {
+    pub(super) fn write_request(&mut self, route: &CachedRoute) -> WriteRequest {
         let (guard, known_revision) = self.sequence_guard.get_or_insert_with(|| {
             let guard = self.sender.sessions.begin(route.target().range);
             (guard, self.sender.known_revision())

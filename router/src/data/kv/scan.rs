@@ -236,6 +236,11 @@ impl Scanner {
         })
     }
 
+    /// Skips the rest of the span.
+    pub(crate) fn finish(&mut self) {
+        self.remaining = None;
+    }
+
     /// Returns true if the whole span was read or the row limit was reached.
     pub(crate) fn is_finished(&self) -> bool {
         self.remaining.is_none() || self.rows_left == 0

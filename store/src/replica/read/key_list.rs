@@ -35,7 +35,11 @@ pub(crate) fn start(replica: Arc<Replica>, request: KeysRequest, reply: Reply) {
     spawn_read(reply, async move { list(&replica, &request).await });
 }
 
-async fn list(replica: &Arc<Replica>, request: &KeysRequest) -> Result<KeysResponse, Error> {
+/// Lists one page, after the waits that `request` asks for.
+pub(crate) async fn list(
+    replica: &Arc<Replica>,
+    request: &KeysRequest,
+) -> Result<KeysResponse, Error> {
     // A put that got its revision before the lease ended may not be applied yet.
     let term = replica.term();
     let revision = request.wait_for.unwrap_or(Revision::ZERO);
@@ -47,10 +51,7 @@ async fn list(replica: &Arc<Replica>, request: &KeysRequest) -> Result<KeysRespo
     loop {
         // A write moves from a lock to the record, so read them in that order.
         let locks = replica.shared.read().locks.clone();
-        let span = request.span.clone();
-        let lease = request.lease;
-        let read = move |view: &EngineSnapshot| read_page(view, &span, lease);
-        let page = read_blocking(replica, &request.span, read).await?;
+        let page = first_page(replica, &request.span, request.lease).await?;
         replica.admit_span(request.target, &request.span)?;
 
         match blocking_lock(&locks, request, &page) {
@@ -60,6 +61,16 @@ async fn list(replica: &Arc<Replica>, request: &KeysRequest) -> Result<KeysRespo
         }
         waits += 1;
     }
+}
+
+/// Lists the first of the applied keys in `span`, or of those of `lease`.
+pub(crate) async fn first_page(
+    replica: &Replica,
+    span: &Span,
+    lease: LeaseId,
+) -> Result<KeysResponse, Error> {
+    let owned = span.clone();
+    read_blocking(replica, span, move |view| read_page(view, &owned, lease)).await
 }
 
 /// Returns a lock whose transaction may attach a key to the lease, or that the deletion of `page`

@@ -199,7 +199,7 @@ impl LockQueue {
 }
 
 /// Returns the keys and spans that a write needs, with duplicates.
-fn spans(write: &Write) -> impl Iterator<Item = Span> {
+pub(super) fn spans(write: &Write) -> impl Iterator<Item = Span> {
     let spans = match &write.mutation {
         Mutation::Step(TxnStep::Lock(lock)) => &lock.spans[..],
         _ => &[],

@@ -14,6 +14,7 @@ mod pending;
 mod proposal_queue;
 mod renewal;
 mod sealed;
+pub(crate) mod span_delete;
 mod span_map;
 
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use self::lock_queue::{Dequeued, LockQueue};
 pub(crate) use self::pending::{PendingWrite, Responder};
 use self::proposal_queue::{ProposalQueue, QueueFull};
 use self::sealed::SealedBatches;
+use self::span_delete::WatchedSpans;
 use super::Replica;
 use crate::context::write_limits::QueueLimits;
 
@@ -46,6 +48,7 @@ pub(crate) struct WriteState {
     proposals: ProposalQueue<PendingWrite>,
     /// The batches that reads must wait for.
     pub(super) sealed: SealedBatches,
+    watched_spans: WatchedSpans,
 }
 
 impl WriteState {
@@ -56,6 +59,7 @@ impl WriteState {
             has_lock_timer: false,
             proposals: ProposalQueue::new(limits),
             sealed: SealedBatches::default(),
+            watched_spans: WatchedSpans::default(),
         }
     }
 
@@ -129,9 +133,16 @@ impl Replica {
     fn seal(self: &Arc<Self>, term: u64, bounds: u64) {
         let mut writes = self.writes.lock();
         let count_keys = |pending: &PendingWrite| pending.write.keys().count();
-        let Some(batch) = writes.proposals.take_entry(count_keys) else {
+        let Some(mut batch) = writes.proposals.take_entry(count_keys) else {
             return;
         };
+
+        for outdated in writes.watched_spans.seal(&mut batch, (term, bounds)) {
+            outdated.reject(&Error::NeedsSpanLocks);
+        }
+        if batch.is_empty() {
+            return writes.proposals.finish_entry();
+        }
 
         // Record the batch before it gets revisions. A read at a later revision then finds it and
         // waits, which is why a snapshot never changes.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::kv::{Error, WriteOutcome};
+use holdfast_common::proto::kv::{DeleteSpanResponse, Error, WriteOutcome};
 use holdfast_common::proto::lease::{LeaseRefusal, LeaseUse, LeaseVerdict};
 use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::proto::txn::LockInfo;
@@ -11,6 +11,7 @@ use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Key;
 use tokio::sync::oneshot;
 
+use super::span_delete::Listing;
 use crate::context::flow::WritePermit;
 use crate::failpoint;
 use crate::fsm::apply::returned_bytes;
@@ -40,6 +41,8 @@ pub(crate) struct PendingWrite {
     /// For a lock request that has left the [lock queue](super::lock_queue), keeps later writes to
     /// its keys queued until it completes.
     pub claim: Option<Arc<LockInfo>>,
+    /// For a delete of keys that the leader has listed.
+    pub listing: Option<Listing>,
 }
 
 /// The recipient of a write's outcome.
@@ -64,6 +67,7 @@ impl PendingWrite {
             deadline: None,
             arrived: clock::now(),
             claim: None,
+            listing: None,
         };
         (pending, receiver)
     }
@@ -140,6 +144,11 @@ impl PendingWrite {
             Responder::Local(sender) => return drop(sender.send(result)),
             Responder::Rpc { reply, reservation } => (reply, reservation),
         };
+        if let Some(Listing { keys, .. }) = self.listing {
+            let result = result.map(|outcome| DeleteSpanResponse { outcome, keys });
+            return failpoint::send_response(reply, timing.encode_after(&result));
+        }
+
         let value_bytes = result.as_ref().map_or(0, returned_bytes);
         if value_bytes == 0 || reply.has_capacity() || !reservation.try_grow(value_bytes) {
             return failpoint::send_response(reply, timing.encode_after(&result));

@@ -170,7 +170,7 @@ impl StoreService {
         write: Write,
         reply: Reply,
     ) {
-        let Some(replica) = writes::enqueue(&self.host, request, route, write, reply) else {
+        let Some(replica) = writes::enqueue(&self.host, request, route, write, None, reply) else {
             return;
         };
         let mut batch = self.batches.entry(request.conn).or_default();
@@ -288,6 +288,12 @@ impl StoreService {
             method::KV_COUNT => self.count(request, reply),
             method::KV_DU => self.du(request, reply),
             method::KV_KEYS => self.keys(request, reply),
+            method::KV_DELETE_SPAN => {
+                if let Some((delete, reply)) = decode(request, reply) {
+                    let host = self.host.clone();
+                    tokio::spawn(writes::delete_span(host, request.clone(), delete, reply));
+                }
+            }
             method::KV_LOCAL_REVISION => respond(
                 request,
                 reply,

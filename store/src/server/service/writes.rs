@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto;
-use holdfast_common::proto::kv::{Error, Mutation, Origin, TargetRange, WriteOutcome};
+use holdfast_common::proto::kv::{
+    DeleteSpanRequest, DeleteSpanResponse, Error, Mutation, Origin, TargetRange, WriteOutcome,
+};
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::rpc::{Reply, Request};
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
@@ -14,6 +16,7 @@ use crate::fsm::command::{Write, validation};
 use crate::host::Host;
 use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
+use crate::replica::write::span_delete::{Listing, plan_nothing};
 use crate::replica::write::{PendingWrite, Responder};
 use crate::storage::disk_budget::WriteKind;
 
@@ -32,6 +35,7 @@ pub(super) fn enqueue(
     request: &Request,
     (target, origin): (TargetRange, Origin),
     mut write: Write,
+    listing: Option<Listing>,
     reply: Reply,
 ) -> Option<Arc<Replica>> {
     // The two kinds of lock differ only in how they are admitted.
@@ -58,6 +62,7 @@ pub(super) fn enqueue(
         deadline,
         arrived,
         claim: None,
+        listing,
     };
     if has_space && !permit.is_delayed() {
         replica.enqueue(pending(write, permit));
@@ -100,6 +105,48 @@ pub(super) fn enqueue(
         }
     });
     None
+}
+
+/// Lists the keys of a span delete, and then admits it like any other write.
+pub(super) async fn delete_span(
+    host: Arc<Host>,
+    request: Request,
+    delete: DeleteSpanRequest,
+    reply: Reply,
+) {
+    let route @ (target, _) = (delete.write.target, delete.write.origin);
+    let mut write = Write::from(delete.write);
+    let plan = async {
+        let replica = find_proposer(&host, target, &write, WriteKind::Delete)?;
+        let first = &write.key;
+        match (delete.span, delete.lease) {
+            (None, _) => Ok(Some(plan_nothing(first))),
+            (Some(span), _) if !span.contains(first.as_ref()) => Err(Error::Invalid(
+                "a span delete must be addressed to a key of its span".to_owned(),
+            )),
+            (Some(span), None) => replica
+                .plan_span_delete(target, first, span)
+                .await
+                .map(Some),
+            (Some(span), Some(lease)) => replica.plan_lease_delete(target, span, lease).await,
+        }
+    };
+
+    match plan.await {
+        Ok(Some((txn, listing))) => {
+            write.key = txn.keys().next().cloned().unwrap_or(write.key);
+            write.mutation = Mutation::Txn(Box::new(txn));
+            if let Some(replica) = enqueue(&host, &request, route, write, Some(listing), reply) {
+                replica.propose();
+            }
+        }
+        Ok(None) => {
+            let outcome = WriteOutcome::WasAbsent;
+            let response = DeleteSpanResponse { outcome, keys: 0 };
+            reply.send(proto::encode(&Ok::<_, Error>(response)));
+        }
+        Err(error) => reject(reply, error),
+    }
 }
 
 /// Returns the limit of the disk budget that applies to a write.

@@ -157,7 +157,7 @@ async fn operations_take_few_raft_entries() -> Result<()> {
         ensure!(db.kv().delete_range(request).await?.get_ref().deleted == 3);
         Ok(())
     };
-    db.expect("DeleteRange", 2, delete_prefix).await?;
+    db.expect("DeleteRange", 1, delete_prefix).await?;
     let nested = always([RequestTxn(always([RequestPut(put("d", "v"))]))]);
     db.expect("nested Txn", 2, async |_| {
         Ok(db.kv().txn(nested.clone()).await?)

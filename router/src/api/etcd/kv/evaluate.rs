@@ -108,6 +108,16 @@ impl Evaluation {
         }
     }
 
+    /// Sets the response of a transaction whose only operation has deleted this many keys.
+    pub(super) fn set_deleted(&mut self, keys: u64) {
+        let response = DeleteRangeResponse {
+            deleted: keys.cast_signed(),
+            ..DeleteRangeResponse::default()
+        };
+        self.responses = vec![Some(Response::ResponseDeleteRange(response))];
+        self.first_change = (keys > 0).then_some(0);
+    }
+
     /// Evaluates the comparisons of `txn` and of the nested transactions that run.
     pub(super) async fn select_branches(&mut self, txn: &Transaction) -> Result<(), Status> {
         let mut stack = vec![txn];

@@ -12,7 +12,7 @@ use holdfast_common::proto::sequencer::RevisionBounds;
 use holdfast_common::security::acl::AccessAction::{Read, Write};
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::revision::Revision;
 use holdfast_common::types::span_set::SpanSet;
@@ -23,7 +23,7 @@ use tonic::Status;
 use super::check_revision;
 use super::evaluate::{Evaluation, InitialState, put_action};
 use super::reader::Reader;
-use super::request::{Comparison, Op, Put, Transaction, single_key};
+use super::request::{Comparison, Delete, Op, Put, Transaction, single_key};
 use crate::api::etcd::call::Call;
 use crate::api::memory::SMALL_BYTES;
 use crate::cluster::dispatch::sender::RequestError;
@@ -132,9 +132,44 @@ async fn commit(
         && !admission::is_at_quota(call.requester(), native.actions())
     {
         commit_native(call, native, authorized, deadline).await
+    } else if let Some(deleted) = Box::pin(delete_in_one_entry(call, txn, deadline)).await? {
+        Ok(deleted)
     } else {
         // Boxed to keep the future of a native transaction small.
         Box::pin(lock_if_needed(call, txn.clone(), authorized, deadline)).await
+    }
+}
+
+/// Commits `txn` without locks if it is only a range delete, and the range's leader can serve it.
+async fn delete_in_one_entry(
+    call: &Call,
+    txn: &Transaction,
+    deadline: Instant,
+) -> Result<Option<(Revision, Evaluation)>, Status> {
+    let Some((delete, span)) = lone_delete(txn) else {
+        return Ok(None);
+    };
+    let charge = call.reserve_delete()?;
+    call.audit_range_delete(span);
+    let deleted = admission::delete_small_span::<Status>(call.requester(), span, deadline, charge);
+    let Some((revision, keys)) = deleted.await? else {
+        return Ok(None);
+    };
+
+    // Previous records are read from the history.
+    let mut evaluation = Evaluation::new(Reader::new(call), InitialState::At(revision.previous()));
+    evaluation.succeeded.push(true);
+    if !delete.prev_kv || keys == 0 {
+        evaluation.set_deleted(keys);
+    }
+    Ok(Some((revision, evaluation)))
+}
+
+/// Returns the operation of a transaction that does nothing but delete a span.
+fn lone_delete(txn: &Transaction) -> Option<(&Delete, &Span)> {
+    match (&txn.comparisons[..], &txn.success[..]) {
+        ([], [Op::Delete(delete)]) => Some((delete, delete.span.as_ref()?)),
+        _ => None,
     }
 }
 
@@ -398,8 +433,10 @@ async fn commit_locked(
                 admission::admit_locked(call.requester(), &locked, writes, authorized, deadline);
             let admitted = admitted.await.map_err(refused)?;
 
+            // A lone delete was audited before it was tried in one entry.
             let written = evaluation.ops(txn).into_iter().filter_map(Op::written_span);
-            for span in written.filter(|span| single_key(span).is_none()) {
+            let is_audited = lone_delete(txn).is_some();
+            for span in written.filter(|span| !is_audited && single_key(span).is_none()) {
                 call.audit_range_delete(&span);
             }
             call.charge_deletes(evaluation.range_deleted_keys);

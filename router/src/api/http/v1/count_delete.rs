@@ -17,6 +17,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Mutation, Row, WriteOutcome};
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::security::budget::Reservation;
+use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use http::Response;
 
@@ -26,7 +27,7 @@ use crate::api::http::codec::json;
 use crate::api::request::{RequestContext, Requester};
 use crate::api::transport::body::Body;
 use crate::cluster::dispatch::{origin, progress};
-use crate::data::admission::Write;
+use crate::data::admission::{Write, delete_small_span};
 use crate::data::kv::scan::{ScanOptions, Scanner};
 use crate::metrics::{OperationKind, RequestOp};
 use crate::problem::{Problem, ProblemCode};
@@ -63,6 +64,8 @@ pub(crate) struct BulkOp {
     requester: Requester,
     op_kind: BulkOpKind,
     scanner: Scanner,
+    /// The span of a delete that has no limit and has not started.
+    whole_span: Option<Span>,
     processed: u64,
     /// Number of keys already reported to the client.
     reported: u64,
@@ -91,6 +94,7 @@ impl BulkOp {
         Ok(Self {
             requester: ctx.requester.clone(),
             op_kind,
+            whole_span: options.span.clone().filter(|_| options.limit == usize::MAX),
             scanner: ctx.reads().scan(ScanOptions {
                 keys_only: true,
                 ..options
@@ -188,6 +192,20 @@ impl BulkOp {
             self.processed += count;
             return Ok(());
         }
+
+        // The leader deletes a small span by itself, which saves a round trip.
+        if let Some(span) = self.whole_span.take() {
+            let charge = self.requester.reserve_delete()?;
+            let deleted = delete_small_span::<Problem>(&self.requester, &span, deadline, charge);
+            if let Some((_, keys)) = deleted.await? {
+                let metrics = &service.metrics;
+                metrics.record_operations(OperationKind::Write, 204, keys as usize);
+                self.processed = keys;
+                self.scanner.finish();
+                return Ok(());
+            }
+        }
+
         let scanner_before = self.scanner.clone();
         let rows = self
             .scanner
