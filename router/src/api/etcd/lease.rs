@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::{FutureExt, try_join};
+use futures::future::{FutureExt, join, try_join};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::security::acl::AccessAction;
@@ -41,10 +41,12 @@ pub(super) async fn revoke(
     request: LeaseRevokeRequest,
 ) -> CallResult<LeaseRevokeResponse> {
     let id = lease_id(request.id);
-    call.revoke_lease(id, call.deadline()).await?;
-    // The header is read afterwards, so that its revision includes the deletes. If that fails,
-    // the lease is already revoked, so the error must not mean "not applied".
-    let header = header(call).await.map_err(|_| status::timed_out())?;
+    let header = match call.revoke_lease(id, call.deadline()).await? {
+        Some(revision) => call.header(revision),
+        // The header is read afterwards, so that its revision includes the deletes. If that fails,
+        // the lease is already revoked, so the error must not mean "not applied".
+        None => header(call).await.map_err(|_| status::timed_out())?,
+    };
     Ok(LeaseRevokeResponse { header })
 }
 
@@ -133,11 +135,12 @@ pub(super) async fn grant(
     if seconds > MAX_LEASE_TTL_SECONDS {
         return Err(status::lease_ttl_too_large());
     }
-    let header = header(call).await?;
-    let lease = call.leases(call.deadline()).grant(id, seconds).await?;
+    let grant = call.leases(call.deadline()).grant(id, seconds);
+    let (header, lease) = join(header(call), grant).await;
     Ok(LeaseGrantResponse {
-        header,
-        id: lease.id.0.cast_signed(),
+        id: lease?.id.0.cast_signed(),
+        // The lease exists, so the call must succeed.
+        header: header.unwrap_or_else(|_| call.header(call.sender().known_revision())),
         ttl,
         error: String::new(),
     })

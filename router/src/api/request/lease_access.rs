@@ -18,6 +18,7 @@ use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_LOCK_SPANS;
 use holdfast_common::types::principal::PrincipalId;
+use holdfast_common::types::revision::Revision;
 use holdfast_common::types::span_set::SpanSet;
 
 use super::Requester;
@@ -25,6 +26,7 @@ use crate::cluster::dispatch::lease_call::only_lease;
 use crate::cluster::dispatch::retry::AttemptFailure;
 use crate::cluster::dispatch::sender::RequestError;
 use crate::data::kv::key_list::KeyLister;
+use crate::data::kv::span_delete::Deleted;
 use crate::data::lease::{Leases, found};
 use crate::problem::{Problem, ProblemCode};
 
@@ -165,36 +167,41 @@ impl Requester {
         Ok(())
     }
 
-    /// Revokes a lease, if the principal may write all keys that it has at that moment.
-    pub(crate) async fn revoke_lease(&self, id: LeaseId, deadline: Instant) -> Result<(), Problem> {
+    /// Revokes a lease, if the principal may write all keys that it has at that moment. Returns the
+    /// revision at which they were deleted, if it is known.
+    pub(crate) async fn revoke_lease(
+        &self,
+        id: LeaseId,
+        deadline: Instant,
+    ) -> Result<Option<Revision>, Problem> {
         // A fence delays other clients, so only a principal that passes the check may set one.
-        let authorize = || self.authorize_lease(AccessAction::Write, id, deadline);
-        authorize().await?;
+        self.authorize_lease(AccessAction::Write, id, deadline)
+            .await?;
         let _slot = self.reserve_txn()?;
 
-        let leases = self.leases(deadline);
-        if self.is_restricted(AccessAction::Write) {
-            let found = self.lease_spans(id, deadline).await?;
-            let found = found.ok_or(RequestError::from(AttemptFailure::LeaseNotFound(id)))?;
-            if !self
-                .takes_part_in(&found, AccessAction::Write, deadline)
-                .await?
-            {
-                self.deny_foreign_lease()?;
-            }
+        let deleted = match self.is_restricted(AccessAction::Write) {
+            true => self.revoke_restricted(id, deadline).await?,
+            false => self.leases(deadline).revoke(id).await?,
+        };
+        self.charge_deletes(deleted.keys as usize);
+        Ok(deleted.revision)
+    }
+
+    async fn revoke_restricted(&self, id: LeaseId, deadline: Instant) -> Result<Deleted, Problem> {
+        let action = AccessAction::Write;
+        let found = self.lease_spans(id, deadline).await?;
+        let found = found.ok_or(RequestError::from(AttemptFailure::LeaseNotFound(id)))?;
+        if !self.takes_part_in(&found, action, deadline).await? {
+            self.deny_foreign_lease()?;
         }
 
+        let leases = self.leases(deadline);
         loop {
-            let op = match self.is_restricted(AccessAction::Write) {
-                true => Op::Fence,
-                false => Op::Get,
-            };
-            let response = leases.call(id).send(op).await?;
+            let response = leases.call(id).send(Op::Fence).await?;
             let lease = only_lease(&response)?;
-            authorize().await?;
-            if let Some(keys) = leases.revoke(lease, response.fence).await? {
-                self.charge_deletes(keys);
-                return Ok(());
+            self.authorize_lease(action, id, deadline).await?;
+            if let Some(deleted) = leases.revoke_fenced(lease, response.fence).await? {
+                return Ok(deleted);
             }
         }
     }

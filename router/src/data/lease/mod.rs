@@ -14,17 +14,18 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::lease::{Lease, LeaseState, Op};
+use holdfast_common::proto::lease::{Lease, LeaseState, Op, Response};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::principal::PrincipalId;
 
-use self::revocation::clean_up_if_ended;
 pub(crate) use self::revocation::{clean_up_ended_leases, found};
+use self::revocation::{clean_up_if_ended, clean_up_in_one_range};
 use crate::cluster::dispatch::lease_call::{LeaseCall, only_lease};
 use crate::cluster::dispatch::retry::AttemptFailure;
 use crate::cluster::dispatch::sender::RequestError;
 use crate::data::kv::key_list::KeyLister;
+use crate::data::kv::span_delete::Deleted;
 use crate::data::txn::TxnSender;
 use crate::problem::ProblemCode;
 
@@ -61,11 +62,12 @@ impl<'a> Leases<'a> {
         let cached_version = self.sender.known_lease_version();
         let mut known_version = (!id.is_some()).then(|| cached_version.load(Relaxed));
         loop {
-            let nonce = clock::random_id();
-            let new_id = if id.is_some() {
-                id
+            let random = clock::random_id();
+            let (new_id, nonce) = if id.is_some() {
+                (id, random)
             } else {
-                LeaseId((nonce >> 1).max(1))
+                let id = LeaseId((random >> 1).max(1));
+                (id, generated_nonce(id))
             };
             let op = Op::Grant {
                 nonce,
@@ -164,27 +166,69 @@ impl<'a> Leases<'a> {
         }
     }
 
-    /// Ends `lease` and deletes its keys at one revision. Returns their number. Returns `None`, and
-    /// changes nothing, if the lease has lost `fence`.
-    pub(crate) async fn revoke(
+    /// Ends a lease and deletes its keys at one revision.
+    pub(crate) async fn revoke(self, id: LeaseId) -> Result<Deleted, RequestError> {
+        // A revocation must name the lease's nonce. That of a generated ID is known, so the
+        // revocation need not wait for the read. The leader serves the read first, and it shows
+        // whether the lease had already ended.
+        let call = self.call(id);
+        let (lease, revoked) = tokio::join!(
+            biased;
+            call.lease(Op::Get),
+            call.send(Op::Revoke(generated_nonce(id), None)),
+        );
+
+        // If the read had to be sent again, it may have found the effect of this revocation.
+        let lease = async { self.require_open(lease?).await }.await;
+        let lease = lease.map_err(outcome_unknown_if_unavailable)?;
+
+        let revoked = match lease.nonce == generated_nonce(id) {
+            true => revoked,
+            false => call.send(Op::Revoke(lease.nonce, None)).await,
+        };
+        Ok(self.finish_revoke(id, revoked).await?.unwrap_or_default())
+    }
+
+    /// Like [`Self::revoke`], but returns `None`, and changes nothing, if `lease` has lost `fence`.
+    pub(crate) async fn revoke_fenced(
         self,
         lease: Lease,
         fence: Option<u64>,
-    ) -> Result<Option<usize>, RequestError> {
+    ) -> Result<Option<Deleted>, RequestError> {
         // The nonce keeps a delayed request from revoking a later lease with the same ID.
         let Lease { id, nonce, .. } = self.require_open(lease).await?;
-        let revoked = found(self.call(id).lease(Op::Revoke(nonce, fence)).await);
-        let revoked = revoked.map_err(outcome_unknown_if_unavailable)?;
-        if revoked.is_some_and(|lease| lease.state == LeaseState::Open) {
-            return Ok(None);
+        let revoked = self.call(id).send(Op::Revoke(nonce, fence)).await;
+        self.finish_revoke(id, revoked).await
+    }
+
+    /// Deletes the keys of a lease after the response to its revocation, unless it is still open.
+    async fn finish_revoke(
+        self,
+        id: LeaseId,
+        revoked: Result<Response, RequestError>,
+    ) -> Result<Option<Deleted>, RequestError> {
+        if let Some(response) = found(revoked).map_err(outcome_unknown_if_unavailable)? {
+            let lease = only_lease(&response)?;
+            if lease.state == LeaseState::Open {
+                return Ok(None);
+            }
+            let cleanup = clean_up_in_one_range(self.sender, lease, &response.spans, self.deadline);
+            if let Some(deleted) = cleanup.await {
+                return Ok(Some(deleted));
+            }
         }
 
-        let cleanup = clean_up_if_ended(self.sender, id, self.deadline).await;
-        // The lease has ended, so the error must not mean "not applied".
-        cleanup.map(Some).map_err(|error| RequestError {
-            code: ProblemCode::OutcomeUnknown,
-            ..error
-        })
+        match clean_up_if_ended(self.sender, id, self.deadline).await {
+            Ok(keys) => Ok(Some(Deleted {
+                revision: None,
+                keys: keys as u64,
+            })),
+            // The lease has ended, so the error must not mean "not applied".
+            Err(error) => Err(RequestError {
+                code: ProblemCode::OutcomeUnknown,
+                ..error
+            }),
+        }
     }
 
     /// Returns up to `limit` leases in ID order after `after`. If there may be more, also returns
@@ -225,6 +269,12 @@ impl<'a> Leases<'a> {
         clean_up_if_ended(self.sender, lease.id, self.deadline).await?;
         Err(AttemptFailure::LeaseNotFound(lease.id).into())
     }
+}
+
+/// Returns the nonce of a lease whose random ID a router has generated. A later lease can have that
+/// ID only if a client chooses it, and then has a random nonce.
+fn generated_nonce(id: LeaseId) -> u64 {
+    id.0 << 1
 }
 
 fn outcome_unknown_if_unavailable(mut error: RequestError) -> RequestError {

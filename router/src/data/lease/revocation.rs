@@ -26,7 +26,8 @@ use crate::cluster::dispatch::retry::{AttemptFailure, restart_backoff};
 use crate::cluster::dispatch::sender::RequestError;
 use crate::data::kv::key_list::KeyLister;
 use crate::data::kv::point::WriteOp;
-use crate::data::txn::{self, MAX_REVOKING_KEYS, SpanTxn, TxnSender};
+use crate::data::kv::span_delete::{Deleted, delete_leased_keys};
+use crate::data::txn::{self, MAX_IN_FLIGHT_TXNS, MAX_REVOKING_KEYS, SpanTxn, TxnSender};
 use crate::problem::ProblemCode;
 
 /// Maximum number of ended leases whose keys a router deletes concurrently in the background.
@@ -101,6 +102,36 @@ pub(super) async fn clean_up_if_ended(
             code: ProblemCode::Unavailable,
             ..error
         })
+}
+
+/// Like [`clean_up_if_ended`], for a lease that has just been revoked and has these `spans`. The
+/// leader of their range lists and deletes the keys, and the lease is removed in the background.
+/// Returns `None` if that was not possible, so that keys may remain.
+pub(super) async fn clean_up_in_one_range(
+    sender: &TxnSender,
+    lease: Lease,
+    spans: &[Span],
+    deadline: Instant,
+) -> Option<Deleted> {
+    // No spans prove nothing, because earlier releases return none.
+    let (first, last) = spans.first().zip(spans.last())?;
+
+    // Leave time for the deletion under locks.
+    let now = clock::now();
+    let deadline = now + BACKGROUND_RANGE_WAIT.min(deadline.saturating_duration_since(now) / 2);
+    let deleted = delete_leased_keys(sender, &first.covering(last), lease, deadline).await?;
+
+    // A request that finds the ended lease removes it. So does a router to which the leader offers
+    // it after a while, so this removal may be omitted or fail.
+    let tasks = &sender.manager.detached_tasks;
+    if tasks.len() < MAX_IN_FLIGHT_TXNS as usize {
+        let sender = sender.clone();
+        tasks.spawn(async move {
+            let call = LeaseCall::new(&sender, None, lease.id, clock::now() + CLAIM_TIMEOUT);
+            let _ = call.send(Op::RemoveLater(lease.nonce)).await;
+        });
+    }
+    Some(deleted)
 }
 
 async fn try_clean_up(

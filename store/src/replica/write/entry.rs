@@ -68,7 +68,7 @@ impl InFlightEntry {
             for (size, mut pending) in std::mem::take(&mut self.batch) {
                 match pending.set_verdicts(&mut verdicts) {
                     Ok(()) => self.batch.push((size, pending)),
-                    Err(error) => pending.reject(&error),
+                    Err(error) => replica.register_or_reject(pending, &error),
                 }
             }
         }

@@ -9,6 +9,7 @@
 //! and seals the next batch.
 
 mod entry;
+mod lease_spans;
 pub(crate) mod lock_queue;
 mod pending;
 mod proposal_queue;

@@ -43,6 +43,8 @@ pub(crate) struct PendingWrite {
     pub claim: Option<Arc<LockInfo>>,
     /// For a delete of keys that the leader has listed.
     pub listing: Option<Listing>,
+    /// True once the leader has tried to register its range with the write's leases.
+    pub has_registered: bool,
 }
 
 /// The recipient of a write's outcome.
@@ -68,6 +70,7 @@ impl PendingWrite {
             arrived: clock::now(),
             claim: None,
             listing: None,
+            has_registered: false,
         };
         (pending, receiver)
     }

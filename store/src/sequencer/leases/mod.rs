@@ -210,6 +210,15 @@ impl LeaseService {
                 }
                 vec![lease]
             }
+            Op::Revoke(..) => {
+                // A lease that has already been removed has no keys.
+                let lease = self.execute_on_lease(request).await?;
+                let table = self.table.lock();
+                if let Some(entry) = table.get(lease.id).filter(|it| it.row.nonce == lease.nonce) {
+                    response.spans = entry.row.spans.clone();
+                }
+                vec![lease]
+            }
             _ => vec![self.execute_on_lease(request).await?],
         };
         Ok(response)
@@ -265,15 +274,13 @@ impl LeaseService {
         mut queued: mpsc::UnboundedReceiver<(Request, Waiter)>,
     ) -> Result<(), Error> {
         loop {
-            let mut first = None;
+            let mut first = Vec::new();
             if self.table.lock().needs_batch() {
                 tokio::task::yield_now().await;
             } else {
-                first = clock::timeout(TICK_INTERVAL, queued.recv())
-                    .await
-                    .unwrap_or_default();
+                first = first_requests(&mut queued).await;
             }
-            if first.is_none() && self.table.lock().usage.total.leases == 0 {
+            if first.is_empty() && self.table.lock().usage.total.leases == 0 {
                 continue;
             }
             while self.confirm().await.is_err() {
@@ -282,8 +289,9 @@ impl LeaseService {
             let mut requests = Vec::new();
             let mut waiters = Vec::new();
             let mut bytes = 0;
-            while bytes < BATCH_BYTES
-                && let Some((request, waiter)) = first.take().or_else(|| queued.try_recv().ok())
+            let mut first = first.into_iter();
+            while (bytes < BATCH_BYTES || first.len() > 0)
+                && let Some((request, waiter)) = first.next().or_else(|| queued.try_recv().ok())
             {
                 if !waiter.result.is_closed() {
                     bytes += waiter.reservation.amount();
@@ -328,6 +336,25 @@ impl LeaseService {
         METRICS.set_lease_totals(open, total.leases - open);
         Ok(batch.results)
     }
+}
+
+/// Returns the first requests of the next batch, or none after [`TICK_INTERVAL`].
+///
+/// One batch is in flight at a time, so a batch for a removal would delay the client's next grant
+/// by a round trip. No client waits for `RemoveLater`, so it does not start a batch.
+async fn first_requests(
+    queued: &mut mpsc::UnboundedReceiver<(Request, Waiter)>,
+) -> Vec<(Request, Waiter)> {
+    let tick = clock::now() + TICK_INTERVAL;
+    let mut requests = Vec::new();
+    while let Ok(Some((request, waiter))) = clock::timeout_at(tick, queued.recv()).await {
+        let can_wait = matches!(request.op, Op::RemoveLater(_));
+        requests.push((request, waiter));
+        if !can_wait || requests.len() >= BATCH_BYTES / REQUEST_BYTES {
+            break;
+        }
+    }
+    requests
 }
 
 /// Reads the counters and all leases. Blocks.

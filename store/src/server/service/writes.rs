@@ -63,6 +63,7 @@ pub(super) fn enqueue(
         arrived,
         claim: None,
         listing,
+        has_registered: false,
     };
     if has_space && !permit.is_delayed() {
         replica.enqueue(pending(write, permit));
