@@ -40,7 +40,7 @@ pub(super) async fn try_one_phase(
     }
 }
 
-/// Commits in two phases, unless the conditions already fail on a snapshot.
+/// Commits in two phases, unless the conditions are checked on a snapshot and already fail there.
 pub(super) async fn execute(
     sender: &TxnSender,
     ctx: Arc<TxnContext>,
@@ -50,27 +50,56 @@ pub(super) async fn execute(
     // With an idempotency key, the conditions may fail because of the request's own earlier write.
     // Only the anchor range can tell.
     let txn = &ctx.txn;
-    let _latches;
-    if ctx.idempotency_key.is_none()
-        && !txn.conditions.is_empty()
-        && !txn.otherwise.iter().any(|action| action.kind.is_write())
+    if ctx.idempotency_key.is_some()
+        || txn.conditions.is_empty()
+        || txn.otherwise.iter().any(|action| action.kind.is_write())
     {
-        _latches = sender
-            .manager
-            .latches
-            .acquire(swapped_keys(txn), ctx.deadline)
-            .await;
-
-        // A transaction that may write must first commit the expiry of an overdue record.
-        let (outcome, has_overdue) = snapshot::evaluate_conditions(sender, &ctx).await?;
-        if !outcome.succeeded && !has_overdue {
-            let outcome = snapshot::read_branch(sender, &ctx, outcome, &mut reserve_reads).await?;
-            if !outcome.reads.values().flatten().any(snapshot::is_overdue) {
-                return Ok(outcome);
-            }
-        }
+        return commit_with_locks(sender, ctx, reservation, reserve_reads).await;
     }
 
+    // The check saves a failing transaction its locks, but costs any other two round trips.
+    let manager = &sender.manager;
+    let latches = manager
+        .latches
+        .acquire(swapped_keys(txn), ctx.deadline)
+        .await;
+    let mut failed = None;
+    if latches.were_contended || manager.failures.is_high() {
+        failed = fail_on_snapshot(sender, &ctx, &mut reserve_reads).await?;
+    }
+    let outcome = match failed {
+        Some(outcome) => Ok(outcome),
+        None => commit_with_locks(sender, ctx, reservation, reserve_reads).await,
+    };
+
+    // An error counts too. On a full disk, for example, only the check can give a result.
+    let has_succeeded = outcome.as_ref().is_ok_and(|it| it.succeeded);
+    manager.failures.record(!has_succeeded);
+    outcome
+}
+
+/// Returns the outcome of a transaction whose conditions fail at the current revision.
+async fn fail_on_snapshot(
+    sender: &TxnSender,
+    ctx: &TxnContext,
+    reserve_reads: &mut ReserveReadBytes,
+) -> Result<Option<TxnOutcome>, RequestError> {
+    // A transaction that may write must first commit the expiry of an overdue record.
+    let (outcome, has_overdue) = snapshot::evaluate_conditions(sender, ctx).await?;
+    if outcome.succeeded || has_overdue {
+        return Ok(None);
+    }
+    let outcome = snapshot::read_branch(sender, ctx, outcome, reserve_reads).await?;
+    let has_overdue = outcome.reads.values().flatten().any(snapshot::is_overdue);
+    Ok((!has_overdue).then_some(outcome))
+}
+
+async fn commit_with_locks(
+    sender: &TxnSender,
+    ctx: Arc<TxnContext>,
+    reservation: impl Send + 'static,
+    reserve_reads: ReserveReadBytes,
+) -> Result<TxnOutcome, RequestError> {
     let protocol = KeyLocks {
         ctx: ctx.clone(),
         order: LockStrategy::Parallel,

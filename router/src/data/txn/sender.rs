@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 
 use super::clock::TxnClock;
 use super::finish::{CLEANUP_TIMEOUT, forget};
-use super::latches::Latches;
+use super::latches::{FailureRate, Latches};
 use super::lock_order::ContentionTracker;
 use super::lock_resolver::resolve_txn;
 use crate::cluster::dispatch::sender::RequestSender;
@@ -50,6 +50,7 @@ impl TxnSender {
             cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
             contention: ContentionTracker::default(),
             latches: Latches::default(),
+            failures: FailureRate::default(),
             revocation_permits: Semaphore::new(MAX_REVOKING_KEYS),
         });
         Self { sender, manager }
@@ -80,6 +81,8 @@ pub(crate) struct TxnManager {
     cleanup_permits: Arc<Semaphore>,
     pub(super) contention: ContentionTracker,
     pub latches: Latches,
+    /// The failures of the transactions that take latches.
+    pub(super) failures: FailureRate,
     /// One permit for each of [`MAX_REVOKING_KEYS`].
     pub revocation_permits: Semaphore,
 }

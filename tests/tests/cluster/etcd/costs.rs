@@ -180,6 +180,12 @@ async fn operations_take_few_raft_entries() -> Result<()> {
         );
         anyhow::Ok(db.kv().txn(request).await?.get_ref().succeeded)
     };
+
+    // The router checks the conditions before it locks only once some have failed.
+    for _ in 0..2 {
+        swap(-1, remote_writes[0].clone()).await?;
+    }
+    db.kv().range(range("x", "y")).await?;
     for remote in &remote_writes {
         db.expect("failed comparison", 0, async |_| {
             swap(-1, remote.clone()).await
