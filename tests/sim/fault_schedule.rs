@@ -65,6 +65,10 @@ pub(crate) struct FaultOptions {
     pub(crate) leases: bool,
     /// Run only the checks on degraded machines.
     pub(crate) degraded: bool,
+    /// Run only the tests of three zones.
+    pub(crate) zones: bool,
+    /// Additional one-way latency between any two servers.
+    pub(crate) delay: Duration,
     /// Run a rolling upgrade instead of random faults.
     pub(crate) upgrade: bool,
     /// Retain history for only 10 seconds, and double the fault phase so that history GC runs.

@@ -2,8 +2,9 @@
 //! simulated machines in a single thread.
 //!
 //! Each seed runs in its own process, and all randomness in that process derives from the seed
-//! (`random.c`), so a failing seed fails again when replayed. By default the test runs a few seeds
-//! under a light load and repeats one to check determinism; `just sim --seeds N` runs more.
+//! (`random.c`), so a failing seed fails again when replayed. By default the test checks the
+//! budgets of round trips, runs a few seeds under a light load and repeats one to check
+//! determinism; `just sim --seeds N` runs more.
 
 mod cluster;
 mod degraded;
@@ -22,6 +23,7 @@ mod scenario;
 mod snapshots;
 mod upgrade;
 mod users;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -83,6 +85,12 @@ struct Args {
     /// Run a rolling upgrade, with crashes and rollbacks while it is finalized
     #[arg(long, conflicts_with_all = ["directed", "degraded", "wipe_store"])]
     upgrade: bool,
+    /// Count round trips and fsyncs in three zones, and run the schedules for local reads
+    #[arg(long, conflicts_with_all = ["directed", "degraded", "upgrade", "layout"])]
+    zones: bool,
+    /// Additional one-way latency between any two servers
+    #[arg(long, value_name = "MS", conflicts_with_all = ["directed", "zones"])]
+    delay_ms: Option<u64>,
     /// Replace process kills with power loss
     #[arg(long)]
     power_loss_only: bool,
@@ -103,7 +111,8 @@ struct Args {
 fn main() -> ExitCode {
     let mut args = Args::parse();
     let seeds_source = Args::command().get_matches().value_source("seeds");
-    if args.seed.is_none() && seeds_source == Some(ValueSource::DefaultValue) {
+    let is_default = args.seed.is_none() && seeds_source == Some(ValueSource::DefaultValue);
+    if is_default {
         args.think_ms.get_or_insert(LIGHT_LOAD_THINK_MS);
     }
 
@@ -111,6 +120,10 @@ fn main() -> ExitCode {
         (true, Some(seed)) => run_in_process(seed, &args),
         (_, Some(seed)) => run_single_seed(seed, &args),
         (_, None) if args.crash_points.is_some() => run_crash_points(&args),
+        (_, None) if args.zones => run_single_seed(args.from, &args),
+        (_, None) if is_default && !(args.directed || args.degraded || args.upgrade) => {
+            run_default(&args)
+        }
         (_, None) => run_seeds(&args),
     };
     match result {
@@ -120,6 +133,13 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Runs what `cargo test` runs.
+fn run_default(args: &Args) -> anyhow::Result<()> {
+    let zones = Args::parse_from(["sim", "--zones"]);
+    run_single_seed(zones.from, &zones)?;
+    run_seeds(args)
 }
 
 /// Runs one seed in this process.
@@ -138,6 +158,7 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
     // The directed schedules break the links between single roles.
     let layout = match args.directed {
         true => Layout::SeparateRoles,
+        false if args.zones => Layout::ThreeServers,
         false if args.degraded => args.layout.unwrap_or(Layout::ThreeServers),
         false => args.layout.unwrap_or(Layout::for_seed(seed)),
     };
@@ -148,6 +169,8 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
         directed: args.directed,
         leases: args.leases,
         degraded: args.degraded,
+        zones: args.zones,
+        delay: Duration::from_millis(args.delay_ms.unwrap_or(0)),
         collects_history: seed.is_multiple_of(4),
         power_loss_only: args.power_loss_only,
         wipe_store: args.wipe_store || (layout.has_servers() && seed.is_multiple_of(7)),
@@ -333,11 +356,13 @@ fn run_flags(args: &Args) -> Vec<String> {
         .chain(args.directed.then_some("--directed"))
         .chain(args.leases.then_some("--leases"))
         .chain(args.degraded.then_some("--degraded"))
+        .chain(args.zones.then_some("--zones"))
         .chain(args.upgrade.then_some("--upgrade"))
         .chain(args.wipe_store.then_some("--wipe-store"))
         .map(str::to_owned)
         .chain(layout.map(|layout| format!("--layout={}", layout.get_name())))
         .chain(args.think_ms.map(|ms| format!("--think-ms={ms}")))
+        .chain(args.delay_ms.map(|ms| format!("--delay-ms={ms}")))
         .chain(has_timeout.then(|| format!("--timeout={}", args.timeout)))
         .collect()
 }

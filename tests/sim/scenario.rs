@@ -25,7 +25,7 @@ use crate::invariants::health::HealthMonitor;
 use crate::layout::Layout;
 use crate::machine::ProcessFuture;
 use crate::{directed, ingest};
-use crate::{links, load, rules, snapshots, upgrade, users};
+use crate::{links, load, rules, snapshots, upgrade, users, zones};
 
 /// Number of read/write clients.
 const CLIENTS: usize = 8;
@@ -134,6 +134,12 @@ impl Scenario {
             .wait_settled(3, Duration::from_secs(30))
             .await
             .context("the cluster did not bootstrap")?;
+        if self.options.zones {
+            liveness::wait_writable(&layout.router_urls()).await?;
+            zones::run(admin, self.world.clone()).await?;
+            return self.record_final_state(admin).await;
+        }
+        zones::set_delay(&self.world, self.options.delay);
         if self.options.degraded {
             liveness::wait_writable(&layout.router_urls()).await?;
             for key in SPLIT_KEYS {

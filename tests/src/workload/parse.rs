@@ -1,5 +1,6 @@
 //! Parsers for the router's responses. Each returns `None` if the response is malformed.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 
 use crate::HttpResponse;
@@ -106,4 +107,27 @@ pub(super) fn txn(response: &HttpResponse, gets: usize) -> Option<TxnResponse> {
         revision: revision(&body["revision"])?,
         reads: reads.iter().map(read).collect::<Option<_>>()?,
     })
+}
+
+/// Returns the revision and the rows of a response to etcd's `Range`.
+pub(super) fn etcd_range(response: &HttpResponse) -> Option<(u64, Vec<(String, Record)>)> {
+    let text = |field: &Value| {
+        let bytes = BASE64_STANDARD.decode(field.as_str().unwrap_or_default());
+        Some(String::from_utf8_lossy(&bytes.ok()?).into_owned())
+    };
+    let row = |kv: &Value| {
+        let record = Record {
+            revision: revision(&kv["mod_revision"])?,
+            create_revision: revision(&kv["create_revision"])?,
+            version: revision(&kv["version"])?,
+            value: text(&kv["value"])?,
+        };
+        Some((text(&kv["key"])?, record))
+    };
+    let body = json(response)?;
+    let rows = body["kvs"].as_array().into_iter().flatten().map(row);
+    Some((
+        revision(&body["header"]["revision"])?,
+        rows.collect::<Option<_>>()?,
+    ))
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use holdfast_common::testing::simulation;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use reqwest::{Method, RequestBuilder, header};
@@ -219,6 +220,30 @@ impl Recorder {
         if let Some(record) = self.fetch(&path, Some(revision), parse::get).await {
             self.record_gets(start, revision, false, &[key.to_owned()], &[record]);
         }
+    }
+
+    /// Reads a span with etcd's `serializable` option. Whatever revision the replica chooses, the
+    /// rows must be the snapshot at that revision.
+    pub(super) async fn scan_serializable(&mut self, span: KeySpan) {
+        let start = self.shared.now();
+        let [key, range_end] = [&span.from, &span.to].map(|it| BASE64_STANDARD.encode(it));
+        let body = json!({"key": key, "range_end": range_end, "serializable": true});
+        let request = self.request(Method::POST, "/v3/kv/range").json(&body);
+        let Ok(response) = self.send(request).await else {
+            return;
+        };
+        let Some((revision, mut rows)) = parse::etcd_range(&response) else {
+            return self.report_response(&body.to_string(), &response);
+        };
+        rows.retain(|(key, _)| self.shared.includes(key));
+        let snapshot = Snapshot {
+            time: start..self.shared.now(),
+            revision,
+            is_current: false,
+            span,
+            rows,
+        };
+        self.shared.lock().history.snapshots.push(snapshot);
     }
 
     /// Reads keys in a read-only transaction.

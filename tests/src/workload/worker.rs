@@ -37,7 +37,13 @@ impl Worker {
         while !stop.is_cancelled() {
             let (key, is_removable) = self.choose_key();
             match self.rng.random_range(0..100) {
-                0..25 => drop(self.recorder.get(&key).await),
+                0..20 => drop(self.recorder.get(&key).await),
+                20..23 => self.recorder.scan_serializable(KeySpan::of_key(&key)).await,
+                23..25 => {
+                    let to = format!("{}~", &key[..key.len() / 2]);
+                    let span = KeySpan::new(&key[..key.len() / 2], &to);
+                    self.recorder.scan_serializable(span).await;
+                }
                 25..80 => self.write_key(key, is_removable).await,
                 80..88 => self.transact().await,
                 88..93 => {

@@ -64,6 +64,8 @@ pub struct SimNetwork {
     now: u64,
     random: StdRng,
     conditions: LinkConditions,
+    /// Latency in milliseconds that is added to that of the conditions, by `(from, to)`.
+    delays: BTreeMap<(IpAddr, IpAddr), u64>,
     /// One-way partitions, as `(from, to)` pairs.
     partitions: BTreeSet<(IpAddr, IpAddr)>,
     /// Firewall rules, as `(client, server)` pairs.
@@ -154,6 +156,7 @@ impl SimNetwork {
             now: 0,
             random,
             conditions: LinkConditions::default(),
+            delays: BTreeMap::new(),
             partitions: BTreeSet::new(),
             blocked: BTreeSet::new(),
             redirects: BTreeMap::new(),
@@ -177,6 +180,11 @@ impl SimNetwork {
     /// Sets the latency and loss of all links.
     pub fn set_link_conditions(&mut self, conditions: LinkConditions) {
         self.conditions = conditions;
+    }
+
+    /// Delays the packets from `from` to `to`, as the distance between two zones does.
+    pub fn set_delay(&mut self, from: IpAddr, to: IpAddr, ms: u64) {
+        self.delays.insert((from, to), ms);
     }
 
     /// Creates a one-way partition that drops packets from `from` to `to`.
@@ -524,7 +532,8 @@ impl SimNetwork {
     /// Sends a packet on a pipe. `None` ends the stream.
     pub(crate) fn send(&mut self, pipe: &mut Pipe, mut packet: Option<Bytes>) {
         let previous_due = pipe.in_flight.back().map_or(0, |(due, _)| *due);
-        let due = (self.now + self.latency()).max(previous_due);
+        let delay = self.delays.get(&(pipe.from, pipe.to)).copied().unwrap_or(0);
+        let due = (self.now + delay + self.latency()).max(previous_due);
         if pipe.in_flight.is_empty() {
             self.due.insert((due, pipe.id));
         }
