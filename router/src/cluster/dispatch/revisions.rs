@@ -30,8 +30,10 @@ use crate::cluster::routing::range_cache::CachedRoute;
 /// Maximum wait for the sequencer by a request that can proceed without its response.
 const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Interval and timeout of the checks for a rollback of the whole cluster.
-const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval and timeout of the checks for a rollback of the whole cluster. A watch makes its own
+/// check if the last one is a second old.
+const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const ROLLBACK_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of slots in [`RangeRevisions`].
 const RANGE_SLOTS: usize = 4_096;
@@ -64,6 +66,8 @@ pub(super) struct KnownRevisions {
     retained: AtomicU64,
     /// A mark whose log includes all marks that were verified before it.
     mark: Mutex<Mark>,
+    /// The start of the last successful check for a rollback.
+    verified_at: Mutex<Option<Instant>>,
     lease_version: AtomicU64,
     by_range: RangeRevisions,
     /// Starts the next check for a rollback at once.
@@ -237,7 +241,7 @@ impl RequestSender {
                 () = self.known_revisions.suspect_rollback.notified() => {}
             }
             let _ = self
-                .verified_bounds(clock::now() + ROLLBACK_CHECK_INTERVAL)
+                .verified_bounds(clock::now() + ROLLBACK_CHECK_TIMEOUT)
                 .await;
         }
     }
@@ -249,6 +253,7 @@ impl RequestSender {
         &self,
         deadline: Instant,
     ) -> Result<RevisionBounds, RequestError> {
+        let started = clock::now();
         let known = self.known_revision();
         let seen = *self.known_revisions.mark.lock();
         let mut bounds = self.revision_bounds(deadline).await?;
@@ -273,7 +278,15 @@ impl RequestSender {
         if *mark == seen || follows(bounds.mark, *mark) {
             *mark = bounds.mark;
         }
+        let mut verified_at = self.known_revisions.verified_at.lock();
+        *verified_at = verified_at.max(Some(started));
         Ok(bounds)
+    }
+
+    /// Returns true if a successful call of [`Self::verified_bounds`] began less than `age` ago.
+    pub(crate) fn has_verified_within(&self, age: Duration) -> bool {
+        let verified_at = *self.known_revisions.verified_at.lock();
+        verified_at.is_some_and(|at| at.elapsed() < age)
     }
 
     /// Discards the cluster's history because a range lacks a change at `revision` that it once

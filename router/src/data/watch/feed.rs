@@ -18,7 +18,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::env::clock;
 use holdfast_common::env::table_limit;
 use holdfast_common::proto::feed::{FeedCursor, SubscriptionId};
 use holdfast_common::security::budget::Budget;
@@ -92,8 +92,6 @@ pub(super) struct Feed {
     resolved: FeedCursor,
     /// The revision to read through.
     target: Revision,
-    /// See [`Reader::compact_checked_at`].
-    compact_checked_at: Instant,
     inboxes: BTreeMap<u64, Arc<Inbox>>,
     task: Option<AbortOnDropHandle<()>>,
 }
@@ -167,7 +165,6 @@ impl Feeds {
                 budget: budget.clone(),
                 resolved: FeedCursor::after(target),
                 target,
-                compact_checked_at: clock::now(),
                 inboxes: BTreeMap::new(),
                 task: None,
             })
@@ -277,7 +274,7 @@ impl Feeds {
         slot: Option<OwnedSemaphorePermit>,
     ) {
         let mut reader = Reader::new(&self.source, &feed.filter, &feed.budget);
-        (reader.subscription, reader.compact_checked_at) = (Some(id), feed.compact_checked_at);
+        reader.subscription = Some(id);
         let task = tokio::spawn(self.clone().read_changes(id, reader, slot));
         feed.task = Some(AbortOnDropHandle::new(task));
     }
@@ -296,7 +293,6 @@ impl Feeds {
                 // After an error, each watcher reads these revisions itself. Only the watchers that
                 // need them then get the error, and not those that joined later.
                 feed.publish(batch.unwrap_or_else(|_| Batch::gap(end)));
-                feed.compact_checked_at = reader.compact_checked_at;
             }
 
             let next = started + READ_INTERVAL_PER_RANGE * reader.ranges;

@@ -102,8 +102,6 @@ pub(super) struct Reader {
     /// Number of revisions to request while there is a backlog. Without this limit, ranges with few
     /// changes would read far beyond the end of every page.
     window: Option<u64>,
-    /// The time at which the feed last compared its position with the retained revision.
-    pub compact_checked_at: Instant,
 }
 
 /// Keys that have not been read yet.
@@ -145,7 +143,6 @@ impl Reader {
             filter: filter.clone(),
             subscription: None,
             window: None,
-            compact_checked_at: clock::now(),
         }
     }
 
@@ -199,19 +196,18 @@ impl Reader {
             parts = self.attempt(parts, start, &mut page, max_bytes).await?;
 
             // Only the sequencer knows if an unsafe recovery or a restore has discarded changes. A
-            // watcher that is catching up checks every page. A feed checks periodically, after a
-            // failed attempt (as during a recovery), and after a large revision gap (as after a
-            // restore).
+            // watcher that is catching up checks every page. A feed checks after a failed attempt
+            // (as during a recovery), and after a large revision gap (as after a restore).
+            // Otherwise it relies on the router's periodic check, which costs it no round trip.
             if (parts.is_empty() && (failures > 0 || self.subscription.is_none()))
                 || through.0.saturating_sub(after.0) >= DISCARD_GAP
-                || self.compact_checked_at.elapsed() >= COMPACT_CHECK_INTERVAL
-            {
-                let now = clock::now();
-                self.source
+                || !self
+                    .source
                     .sender
-                    .verified_bounds(now + MAX_DEADLINE)
-                    .await?;
-                self.compact_checked_at = now;
+                    .has_verified_within(COMPACT_CHECK_INTERVAL)
+            {
+                let deadline = clock::now() + MAX_DEADLINE;
+                self.source.sender.verified_bounds(deadline).await?;
             }
             self.source.sender.check_retained(after)?;
 

@@ -58,7 +58,12 @@ impl RollbackDetector {
         if checked != Some(now) && checked != Some((process, true)) {
             let bounds = Box::pin(sender.verified_bounds(clock::now() + REQUEST_TIMEOUT)).await;
             bounds.map_err(|error| error.failure)?;
-            self.0.lock().processes.insert(store, now);
+
+            // A concurrent check may have followed a change, and must not be repeated.
+            let processes = &mut self.0.lock().processes;
+            if processes.get(&store) != Some(&(process, true)) {
+                processes.insert(store, now);
+            }
         }
 
         for range in &ranges {
