@@ -42,6 +42,8 @@ pub(crate) struct SimCluster {
     restarts: Vec<(u64, usize)>,
     /// The stores' `hibernate_max_active_replicas` setting.
     max_active_replicas: usize,
+    /// The stores' `hibernate_recent_leases` setting.
+    recent_leases: usize,
     /// The stores' `modeled_capacity` setting.
     modeled_capacity: u64,
 }
@@ -86,6 +88,12 @@ impl SimCluster {
             injected_crashes: Vec::new(),
             restarts: Vec::new(),
             modeled_capacity: crate::load::capacity(seed),
+            // In most seeds, writes must also find expired leases.
+            recent_leases: if seed % 4 == 1 {
+                holdfast_store::Config::default().hibernate_recent_leases
+            } else {
+                0
+            },
             // The simulation never has hundreds of replicas, so every third seed lowers the limit
             // to exercise overload mode.
             max_active_replicas: if seed % 3 == 2 {
@@ -291,6 +299,7 @@ impl SimCluster {
                     hibernate_after_ms: 1_500,
                     // The other leaders need store support, and renew their leases on demand.
                     hibernate_renewed_leases: 1,
+                    hibernate_recent_leases: self.recent_leases,
                     hibernate_max_active_replicas: self.max_active_replicas,
                     disk_reserve_bytes: DISK_RESERVE_BYTES,
                     // Fixed rather than detected, so that a seed behaves the same on every host.

@@ -1,23 +1,41 @@
-//! Keeps the leases of a few hibernated leaders valid, so that their next write takes one round
-//! trip. openraft appends only under a lease from the group's own messages, which store support
-//! cannot replace.
+//! Keeps the leases of recently written hibernated leaders valid, so that their next write takes
+//! one round trip. openraft appends only under a lease from the group's own messages, which store
+//! support cannot replace.
 
 use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::revision::Revision;
 
 use crate::host::Host;
 
 /// Interval between passes over all replicas, which choose the leaders.
 const SELECT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Number of passes for which a write counts as recent.
+const RECENT_PASSES: usize = 60;
+
 /// Renews leases until the future is dropped.
 pub(super) async fn run(host: &Host) {
-    let mut ticks = clock::every(host.ctx.hibernation.heartbeat_interval);
+    let config = &host.ctx.hibernation;
+    let mut ticks = clock::every(config.heartbeat_interval);
+    let mut selector = Selector {
+        always: config.renewed_leases,
+        if_recent: config.recent_leases,
+        newest_by_pass: VecDeque::new(),
+    };
     loop {
-        let ranges = last_written(host);
+        let replicas = host.replicas();
+        let leaders = replicas
+            .iter()
+            .filter(|replica| replica.is_leader() && !replica.is_system())
+            .map(|replica| (replica.shared.read().last_revision, replica.range));
+        let ranges = selector.select(leaders.collect());
+        drop(replicas);
+
         let selected_at = clock::now();
         while selected_at.elapsed() < SELECT_INTERVAL {
             ticks.tick().await;
@@ -28,15 +46,59 @@ pub(super) async fn run(host: &Host) {
     }
 }
 
-/// Returns the most recently written ranges that this store leads.
-fn last_written(host: &Host) -> Vec<RangeId> {
-    let mut leaders: Vec<_> = host
-        .replicas()
-        .iter()
-        .filter(|replica| replica.is_leader() && !replica.is_system())
-        .map(|replica| (Reverse(replica.shared.read().last_revision), replica.range))
-        .collect();
-    leaders.sort_unstable();
-    leaders.truncate(host.ctx.hibernation.renewed_leases);
-    leaders.into_iter().map(|(_, range)| range).collect()
+/// Chooses the leaders whose leases are renewed. Performs no I/O.
+///
+/// A light load on hundreds of ranges writes to each only every few seconds, so each write would
+/// find an expired lease. An idle store must still be cheap, so it renews only a few.
+struct Selector {
+    /// Number of last written ranges that are chosen however old their writes are.
+    always: usize,
+    /// Maximum number of chosen ranges whose last write is recent.
+    if_recent: usize,
+    /// The highest revision that had been seen at each of the last passes, oldest first.
+    newest_by_pass: VecDeque<Revision>,
+}
+
+impl Selector {
+    /// Makes a pass over the store's leaders, each with the revision of its last write.
+    fn select(&mut self, mut leaders: Vec<(Revision, RangeId)>) -> Vec<RangeId> {
+        leaders.sort_unstable_by_key(|(revision, range)| (Reverse(*revision), *range));
+        let newest = leaders.first().map(|(revision, _)| *revision);
+        if let Some(newest) = newest.max(self.newest_by_pass.back().copied()) {
+            self.newest_by_pass.push_back(newest);
+        }
+        if self.newest_by_pass.len() > RECENT_PASSES {
+            self.newest_by_pass.pop_front();
+        }
+
+        let old = self.newest_by_pass.front();
+        let recent = leaders.partition_point(|(revision, _)| Some(revision) > old);
+        leaders.truncate(recent.min(self.if_recent).max(self.always));
+        leaders.into_iter().map(|(_, range)| range).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn written_ranges_are_renewed_until_they_have_been_idle() {
+        let mut selector = Selector {
+            always: 1,
+            if_recent: 3,
+            newest_by_pass: VecDeque::new(),
+        };
+        let mut select = |revisions: [u64; 4]| {
+            let leaders = revisions.map(Revision).into_iter().zip((0..).map(RangeId));
+            let ranges = selector.select(leaders.collect());
+            Vec::from_iter(ranges.into_iter().map(|range| range.0))
+        };
+        assert_eq!(select([1, 2, 3, 4]), [3]);
+        assert_eq!(select([6, 5, 3, 4]), [0, 1]);
+        assert_eq!(select([6, 5, 7, 8]), [3, 2, 0]);
+
+        let last = (0..RECENT_PASSES).map(|_| select([6, 5, 7, 8])).last();
+        assert_eq!(last, Some(vec![3]));
+    }
 }

@@ -110,6 +110,9 @@ pub struct Config {
     /// Number of most recently written ranges whose leaders renew their leases while hibernated.
     #[serde(skip)]
     pub hibernate_renewed_leases: usize,
+    /// The same for the ranges that were written in the last minute.
+    #[serde(skip)]
+    pub hibernate_recent_leases: usize,
     /// Replaces the timings that follow from [`Config::raft_election_max_ms`].
     #[serde(skip)]
     pub raft_timings: Option<RaftTimings>,
@@ -139,6 +142,7 @@ impl Default for Config {
             hibernate_after_ms: 5_000,
             hibernate_max_active_replicas: 256,
             hibernate_renewed_leases: 16,
+            hibernate_recent_leases: 512,
             rebuild_corrupt: false,
             accept_rollback: false,
             memory_bytes: 0,

@@ -431,6 +431,7 @@ fn hibernate_context(
         incarnation: clock::random_id(),
         hibernate_after: (!after.is_zero()).then_some(after),
         renewed_leases: config.hibernate_renewed_leases,
+        recent_leases: config.hibernate_recent_leases,
         heartbeat_interval: timings.heartbeat,
         election_min: timings.election_min,
         // The active-replica limit has no use when hibernation is disabled.

@@ -276,6 +276,7 @@ impl Cluster {
         let config = Config {
             hibernate_after_ms: self.timers.hibernate_after,
             hibernate_renewed_leases: self.timers.renewed_leases,
+            hibernate_recent_leases: 0,
             hibernate_max_active_replicas: self.timers.max_active_replicas,
             raft_timings: Some(holdfast_raft::network::RaftTimings {
                 heartbeat: Duration::from_millis(self.timers.heartbeat),

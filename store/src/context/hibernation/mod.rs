@@ -34,6 +34,8 @@ pub(crate) struct HibernateContext {
     pub hibernate_after: Option<Duration>,
     /// Number of leaders that renew their leases while hibernated.
     pub renewed_leases: usize,
+    /// The same for the ranges that were written in the last minute.
+    pub recent_leases: usize,
     /// Interval between Raft heartbeats, and between pings to a store.
     pub heartbeat_interval: Duration,
     /// Minimum election timeout.
