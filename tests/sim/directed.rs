@@ -116,11 +116,15 @@ pub(crate) async fn run(
         schedules.renew_across_leader_change().await?;
         schedules.attach_during_revocation().await?;
         schedules.revoke_during_attachment().await?;
-        for detaches in [false, true] {
-            schedules.revoke_during_transaction(detaches).await?;
-        }
-        for number in [8, 9] {
-            schedules.clean_up_late(number).await?;
+        // A leader lists the keys of a lease in one range, and a router those of a spread one.
+        for is_spread in [false, true] {
+            for detaches in [false, true] {
+                let schedule = schedules.revoke_during_transaction(detaches, is_spread);
+                schedule.await?;
+            }
+            for number in [8, 9] {
+                schedules.clean_up_late(number, is_spread).await?;
+            }
         }
         schedules.revoke_with_stalled_range().await?;
         return schedules.insert_under_span_lock().await;
@@ -404,8 +408,12 @@ impl Schedules<'_> {
 
     /// The same for a put that commits in another range, so that only its lock shows it. A put that
     /// `detaches` the key waits for that lock too, and runs between the listing and the delete.
-    async fn revoke_during_transaction(&mut self, detaches: bool) -> anyhow::Result<()> {
-        let id = self.lease_with_keys(&LEASED[1..], 5, 5).await?;
+    async fn revoke_during_transaction(
+        &mut self,
+        detaches: bool,
+        is_spread: bool,
+    ) -> anyhow::Result<()> {
+        let id = self.lease_in_range(LEASED[1], 5, is_spread).await?;
         self.permit(self.left, 0);
         self.start(|mut client| async move { client.put_both(6, [0, id]).await })
             .await;
@@ -421,12 +429,12 @@ impl Schedules<'_> {
 
     /// A router's listing is delayed until another has removed the lease and its ID is reused.
     /// It must not delete the new lease's key. The routers swap these roles with each call.
-    async fn clean_up_late(&mut self, number: u64) -> anyhow::Result<()> {
+    async fn clean_up_late(&mut self, number: u64, is_spread: bool) -> anyhow::Result<()> {
         let (store, prefix) = match self.admin.system_range().await?.leader_store {
             Some(leader) if leader == self.left.id => (self.right, LEASED[1]),
             _ => (self.left, LEASED[0]),
         };
-        let id = self.lease_with_keys(&[prefix], number, 5).await?;
+        let id = self.lease_in_range(prefix, number, is_spread).await?;
         self.world
             .network()
             .partition(SimCluster::router_ip(0), store.ip);
@@ -484,6 +492,22 @@ impl Schedules<'_> {
             self.client.put(prefix, number, id).await;
         }
         tokio::time::sleep(STEP).await;
+        Ok(id)
+    }
+
+    /// Grants a lease with one key. If it `is_spread`, it has had a key in the other range too.
+    async fn lease_in_range(
+        &mut self,
+        prefix: &str,
+        number: u64,
+        is_spread: bool,
+    ) -> anyhow::Result<u64> {
+        let id = self.lease_with_keys(&[prefix], number, 5).await?;
+        for other in LEASED.iter().filter(|it| is_spread && **it != prefix) {
+            for lease in [id, 0] {
+                self.client.put(other, number, lease).await;
+            }
+        }
         Ok(id)
     }
 
