@@ -383,10 +383,11 @@ impl<'a> ClusterView<'a> {
         Some(self.leader(self.state.map.system()?.id)?.store)
     }
 
-    /// Returns true if a store has the same zone label as the store that leads the sequencer.
+    /// Returns true if a store is in the zone of the store that leads the sequencer. A store
+    /// without a zone label counts as a zone of its own.
     pub(crate) fn is_in_sequencer_zone(&self, store: StoreId) -> bool {
-        let zone = |store| self.zone(store);
-        zone(store).is_some() && zone(store) == self.sequencer_store().and_then(zone)
+        let zone = |store| self.zone(store).ok_or(store);
+        self.sequencer_store().map(zone) == Some(zone(store))
     }
 
     /// Returns the number of live voters below which a range is under-replicated.

@@ -18,8 +18,9 @@ use super::{MAX_PROPOSALS, Proposal};
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
-/// Maximum number of leaders gathered on one store. If it fails, they all need elections at once.
-pub(super) const MAX_GATHERED: usize = 64;
+/// Maximum number of leaders gathered on one store. If it fails, they all need elections at once,
+/// which should end within two seconds. ADR 49 has the measurements.
+pub(super) const MAX_GATHERED: usize = 512;
 
 /// Gathering may raise a store's utilization to this percentage.
 const MAX_TARGET_PERCENT: f64 = 65.0;
@@ -95,7 +96,7 @@ pub(super) fn gathered_leaders(view: &ClusterView<'_>) -> BTreeMap<StoreId, BTre
     for range in view.state.map.iter() {
         if view.reports.history.is_written(range.id)
             && let Some(store) = projected_leader(range, view)
-            && (view.sequencer_store() == Some(store) || view.is_in_sequencer_zone(store))
+            && view.is_in_sequencer_zone(store)
         {
             let ranges = gathered.entry(store).or_default();
             if ranges.len() < MAX_GATHERED {

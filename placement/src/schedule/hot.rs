@@ -1,15 +1,16 @@
 //! The `hot` scheduler: moves load off overloaded stores (like PD's hot region scheduler).
 //!
 //! It acts only while the cluster is spreading (`cluster::load_history`), and moves data only to a
-//! less utilized store. Targets in the sequencer's zone come first.
+//! less utilized store. Targets in the sequencer's zone come first, and until that zone is busy,
+//! its stores may stay above the cluster's mean load.
 //!
 //! It prefers leader transfers, which move load without moving data. If none of the store's ranges
 //! has a voter on a lightly loaded store, it moves a replica and the leadership to such a store.
 //!
 //! After a change, the source must still have clearly more load than the target had before, so that
-//! the gap narrows by more than the measurement noise. The target must be below the mean. Each
-//! change therefore lowers the sum of the squared loads by a minimum amount, which guarantees
-//! convergence.
+//! the gap narrows by more than the measurement noise. The target must be below its
+//! [level](StoreLoads::level). Each change therefore lowers the sum of the squared loads by a
+//! minimum amount, which guarantees convergence.
 //!
 //! A store can be saturated without leading more than its share, for example if it has fewer CPUs.
 //! It then sheds one leader at a time, and waits until the effect has been measured.
@@ -27,13 +28,10 @@ use super::Proposal;
 use super::selector::{
     PinnedLeaders, leader_candidates, measured_stores, preference_rank, zone_gain,
 };
-use super::store_load::{StoreLoads, projected_leader, range_load};
+use super::store_load::{MIN_SOURCE_PERCENT, StoreLoads, projected_leader, range_load};
 use crate::cluster::load_history::{BUSY_PERCENT, QUIET_PERCENT};
 use crate::cluster::view::ClusterView;
 use crate::operator::{OperatorKind, ReplicaMove};
-
-/// A store sheds load only from this utilization, in percent.
-const MIN_SOURCE_PERCENT: f64 = 60.0;
 
 /// Minimum difference between the utilization of a source and a target, in percent.
 const MARGIN_PERCENT: f64 = 10.0;
@@ -227,7 +225,7 @@ impl<'a> HotPlan<'a> {
     ) -> impl Iterator<Item = (f64, &'a Descriptor)> {
         let led_ranges = self.led_ranges.get(&from).into_iter().flatten().copied();
         let led_total: f64 = led_ranges.clone().map(|(units, _)| units).sum();
-        let excess = led_total.min(load - self.store_loads.mean());
+        let excess = led_total.min(load - self.store_loads.level(from));
         let threshold = MIN_EXCESS_FRACTION * excess;
         let small_total: f64 = led_ranges
             .clone()
@@ -253,7 +251,7 @@ impl<'a> HotPlan<'a> {
     fn peak_load_after(&self, load: f64, units: f64, to: StoreId) -> Option<f64> {
         let target_load = self.store_loads.get(to)?;
         let is_closer = load - units - target_load >= MARGIN_RATIO * self.store_loads.fair_share();
-        let headroom = self.store_loads.mean() - target_load;
+        let headroom = self.store_loads.level(to) - target_load;
         (is_closer && self.store_loads.is_above_noise(headroom))
             .then(|| (load - units).max(target_load + units))
     }

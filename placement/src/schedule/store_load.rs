@@ -12,6 +12,9 @@
 //! ([`StoreLoads::can_accept_leader`]). `balance` does not move the leader replica of a hot range,
 //! and widens no gap with another one ([`StoreLoads::can_move_replica`]). Leader counts and bytes
 //! are thus balanced within the slack that load leaves.
+//!
+//! A leader outside the sequencer's zone adds a round trip between zones to each write. Until that
+//! zone is busy, its stores are therefore compared with each other ([`StoreLoads::level`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +31,11 @@ use crate::operator::OperatorKind;
 /// Rates below this many units per second are too noisy to compare or to sample.
 const MIN_LOAD: f64 = 10.0;
 
-/// A store is overloaded if it exceeds the mean by this fraction of the fair share.
+/// A store, or the sequencer's zone on average, sheds load only from this utilization, in percent.
+pub(super) const MIN_SOURCE_PERCENT: f64 = 60.0;
+
+/// A store is overloaded if it exceeds the mean by this fraction of the fair share. While the
+/// sequencer's zone has headroom, a store in it must also exceed the zone's mean by this fraction.
 const OVERLOAD_RATIO: f64 = 0.15;
 
 /// Leaders moved for other reasons than load may raise a store this far above the mean.
@@ -46,6 +53,8 @@ pub(super) struct StoreLoads {
     loads: BTreeMap<StoreId, f64>,
     /// Stores that lead a range whose load is not known yet.
     unmeasured: BTreeSet<StoreId>,
+    /// The stores of the sequencer's zone, unless that zone is busy or is the only one.
+    zone_with_headroom: BTreeSet<StoreId>,
     mean: f64,
     fair_share: f64,
     is_spreading: bool,
@@ -86,6 +95,7 @@ impl StoreLoads {
 
         let stores = as_f64(loads.len().max(1));
         Self {
+            zone_with_headroom: zone_with_headroom(&loads, view),
             loads,
             unmeasured,
             mean: total / stores,
@@ -99,9 +109,20 @@ impl StoreLoads {
         self.is_spreading && self.fair_share >= MIN_LOAD && self.loads.len() > 1
     }
 
-    /// Returns the mean store load.
-    pub(super) fn mean(&self) -> f64 {
-        self.mean
+    /// Returns the load that a store has once load is balanced. That is the mean of all stores, or
+    /// the mean of the sequencer's zone if that is higher and the zone is not busy.
+    pub(super) fn level(&self, store: StoreId) -> f64 {
+        self.mean.max(self.zone_mean(store))
+    }
+
+    /// Returns the mean load of the sequencer's zone if it has headroom and contains `store`, and
+    /// otherwise 0.
+    fn zone_mean(&self, store: StoreId) -> f64 {
+        let zone = &self.zone_with_headroom;
+        if !zone.contains(&store) {
+            return 0.0;
+        }
+        zone.iter().filter_map(|it| self.loads.get(it)).sum::<f64>() / as_f64(zone.len())
     }
 
     /// Returns the mean leader load per store.
@@ -122,7 +143,10 @@ impl StoreLoads {
             return Vec::new();
         }
         let mut overloaded = Vec::from_iter(self.loads.clone());
-        overloaded.retain(|(_, load)| *load > self.mean + OVERLOAD_RATIO * self.fair_share);
+        overloaded.retain(|(store, load)| {
+            *load > self.mean + OVERLOAD_RATIO * self.fair_share
+                && *load > (1.0 + OVERLOAD_RATIO) * self.zone_mean(*store)
+        });
         overloaded.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
         overloaded
     }
@@ -177,6 +201,21 @@ impl StoreLoads {
         let loads = self.loads.iter();
         ranked(loads.map(|(store, load)| (*store, self.ratio_to_mean(*load))))
     }
+}
+
+/// Returns the stores of the sequencer's zone that can take load. Returns none if there is no other
+/// zone, or if this one is busy. Moves within the zone do not change its mean utilization, so that
+/// is valid before they have been measured.
+fn zone_with_headroom(loads: &BTreeMap<StoreId, f64>, view: &ClusterView<'_>) -> BTreeSet<StoreId> {
+    let (mut zone, others): (BTreeSet<StoreId>, _) =
+        loads.keys().partition(|it| view.is_in_sequencer_zone(**it));
+    zone.retain(|store| view.can_take_load(*store));
+
+    let used = zone.iter().map(|it| view.reports.utilization(*it).total());
+    if others.is_empty() || used.sum::<f64>() >= MIN_SOURCE_PERCENT * as_f64(zone.len()) {
+        zone.clear();
+    }
+    zone
 }
 
 /// Returns a range's load, or zero if it is unknown.

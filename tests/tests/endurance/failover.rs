@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::probe::ForegroundLoad;
 use crate::{MINUTE, prefixes, presplit, start_cluster};
 
-/// The most leaders that gather on one store.
+/// Below the limit of leaders on one store, which `just compare zones --failovers` measures.
 const RANGES: usize = 64;
 const MANY_RANGES: usize = 3_000;
 const TRIALS: usize = 20;

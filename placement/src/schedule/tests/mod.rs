@@ -4,6 +4,7 @@ mod balance;
 mod convergence;
 mod full_store;
 mod hot;
+mod leader_zone;
 mod rules;
 mod sequencer;
 mod utilization;

@@ -8,7 +8,6 @@ use super::hot::{assert_converged, key, run_schedulers};
 use crate::cluster::links::Process;
 use crate::operator::{FIRST_RANGE, OperatorIntent, OperatorKind, SYSTEM_RANGE, source};
 use crate::schedule::gather_leaders;
-use crate::schedule::gather_leaders::MAX_GATHERED;
 use crate::schedule::store_load::StoreLoads;
 use crate::tests::mock_cluster::MockCluster;
 
@@ -304,10 +303,10 @@ fn unsuitable_store_gathers_nothing() {
 }
 
 #[test]
-fn gathering_is_capped_and_replicas_stay_balanced() {
+fn replicas_stay_balanced_while_leaders_gather() {
     let mut cluster = presplit(&["a"; 4], 120);
     run_load(&mut cluster, 0.1, 200);
-    assert_eq!(leader_counts(&cluster)[0], MAX_GATHERED);
+    assert_eq!(leader_counts(&cluster)[0], replica_counts(&cluster)[0]);
     assert!(
         replica_counts(&cluster)
             .iter()
