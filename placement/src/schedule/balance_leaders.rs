@@ -13,21 +13,21 @@
 //! disk is never a target, because it would reject the range's puts. The counts include running
 //! operators, so a pass never repeats the previous one.
 //!
-//! The sequencer's leader is not counted. It moves only to follow `leader_preference`, because a
-//! transfer delays all writes.
+//! The sequencer's leader is not counted. It moves only to follow preferences
+//! ([`place_sequencer`]), because a transfer delays all writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
-use super::Proposal;
 use super::gather_leaders::{MAX_GATHERED, gathered_leaders};
 use super::selector::{
     PinnedLeaders, as_f64, leader_candidates, preference_rank, projected_leader_counts, ranked,
     schedulable_stores,
 };
 use super::store_load::{StoreLoads, range_load};
+use super::{Proposal, place_sequencer};
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
@@ -53,13 +53,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     }
 
     // Preferences come first. Counts are balanced with the transfers that remain for this pass.
-    let mut proposals = Vec::new();
+    let mut proposals = Vec::from_iter(place_sequencer::propose(view));
     let mut chosen = BTreeSet::new();
-    if let Some(range) = view.state.map.system().filter(|range| view.is_idle(range))
-        && let Some((from, to)) = preferred_transfer(range, &counts, view)
-    {
-        proposals.push(preference_proposal(range, from, to, view));
-    }
     let mut store_loads = StoreLoads::new(view);
     for range in led_ranges.values().flatten() {
         if proposals.len() < MAX_TRANSFERS_PER_PASS

@@ -16,6 +16,7 @@ mod gather_leaders;
 mod hot;
 pub mod interval;
 mod merge;
+mod place_sequencer;
 pub mod precheck;
 mod rebuild;
 pub(crate) mod repair;

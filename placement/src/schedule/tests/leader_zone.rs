@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Key;
+use serde_json::json;
 
 use super::convergence::leader_counts;
 use super::hot::{assert_converged, key, run_schedulers};
-use crate::operator::OperatorKind;
+use super::rules::set;
+use crate::operator::{OperatorIntent, OperatorKind, SYSTEM_RANGE, source};
 use crate::schedule::gather_leaders::MAX_GATHERED;
-use crate::tests::mock_cluster::MockCluster;
+use crate::tests::mock_cluster::{MockCluster, intent};
 
 const CAPACITY: f64 = 100_000.0;
 
@@ -81,6 +83,11 @@ fn leader_zones(cluster: &MockCluster) -> String {
     zones.into_iter().collect()
 }
 
+fn prefer(cluster: &mut MockCluster, prefix: &str, zone: &str) {
+    let spec = json!({"prefix": prefix, "leader_preference": [format!("zone={zone}")]});
+    set(cluster, &format!("rule-{prefix}"), spec);
+}
+
 #[test]
 fn hundreds_of_leaders_gather_and_spread_only_under_load() {
     for zones in [["a", "b", "c"], [""; 3]] {
@@ -143,4 +150,88 @@ fn load_leaves_the_zone_only_once_the_zone_is_busy() {
     run_schedulers(&mut cluster, 100);
     assert_eq!(leader_zones(&cluster), "abc");
     assert_converged(&mut cluster);
+}
+
+#[test]
+fn sequencer_and_other_leaders_follow_the_preference_of_a_written_prefix() {
+    let mut cluster = spread_cluster(&["a", "b", "c"], 30);
+    prefer(&mut cluster, "001", "b");
+    write(&mut cluster, 0..5, 0.1);
+    run_schedulers(&mut cluster, 40);
+    assert_eq!(
+        leader_zone(&cluster, SYSTEM_RANGE),
+        "a",
+        "it is not written"
+    );
+
+    write(&mut cluster, 0..30, 0.1);
+    run_schedulers(&mut cluster, 40);
+    assert_eq!(leader_zone(&cluster, SYSTEM_RANGE), "b");
+    assert_eq!(leader_zones(&cluster), "b");
+    assert_converged(&mut cluster);
+}
+
+#[test]
+fn sequencer_moves_between_preferred_zones_only_for_a_clear_majority() {
+    let mut cluster = spread_cluster(&["a", "b", "c"], 30);
+    prefer(&mut cluster, "001", "b");
+    prefer(&mut cluster, "002", "c");
+    for (written, expected) in [(10..14, "b"), (10..28, "b"), (10..30, "c")] {
+        let ranges = written.filter(|index| !(14..20).contains(index));
+        write(&mut cluster, ranges, 0.1);
+        run_schedulers(&mut cluster, 40);
+        assert_eq!(leader_zone(&cluster, SYSTEM_RANGE), expected);
+        assert_converged(&mut cluster);
+    }
+    let range = cluster.state.map.find(b"0010").unwrap().id;
+    assert_eq!(leader_zone(&cluster, range), "b");
+}
+
+#[test]
+fn own_preference_and_manual_transfer_of_the_sequencer_win_over_rules() {
+    let obstacles: [fn(&mut MockCluster); 2] = [
+        |cluster| cluster.state.settings.leader_preference = vec!["zone=c".into()],
+        |cluster| {
+            let transfer = OperatorKind::TransferLeader { to: StoreId(3) };
+            let intent = OperatorIntent {
+                source: source::ADMIN.to_owned(),
+                ..intent(SYSTEM_RANGE, transfer)
+            };
+            cluster.start_intent(&intent).unwrap();
+        },
+    ];
+    for obstacle in obstacles {
+        let mut cluster = spread_cluster(&["a", "b", "c"], 20);
+        prefer(&mut cluster, "001", "b");
+        obstacle(&mut cluster);
+        write(&mut cluster, 10..20, 0.1);
+        run_schedulers(&mut cluster, 40);
+        assert_eq!(leader_zone(&cluster, SYSTEM_RANGE), "c");
+        assert_converged(&mut cluster);
+    }
+}
+
+#[test]
+fn sequencer_gets_a_voter_in_a_preferred_zone_that_has_none() {
+    let mut cluster = MockCluster::with_sequencer(&["a", "b", "c", "d"]);
+    let system = |cluster: &MockCluster| cluster.state.map.system().cloned().unwrap();
+    assert!(system(&cluster).replica_on(StoreId(4)).is_none());
+    cluster.state.settings.leader_preference = vec!["zone=d".into()];
+    run_schedulers(&mut cluster, 30);
+    assert_eq!(leader_zone(&cluster, SYSTEM_RANGE), "d");
+    assert_eq!(system(&cluster).voters().count(), 3);
+    assert_converged(&mut cluster);
+}
+
+#[test]
+fn unfit_voter_in_the_preferred_zone_is_not_replaced() {
+    let mut cluster = MockCluster::with_sequencer(&["a", "b", "c", "c"]);
+    let before = cluster.state.map.system().cloned().unwrap();
+    let voter = before.voters().map(|voter| voter.store).max();
+    cluster.stores.slow = voter;
+    cluster.heartbeats();
+    cluster.state.settings.leader_preference = vec!["zone=c".into()];
+    run_schedulers(&mut cluster, 30);
+    assert_eq!(cluster.state.map.system(), Some(&before));
+    assert_eq!(leader_zone(&cluster, SYSTEM_RANGE), "a");
 }

@@ -27,7 +27,7 @@ fn parse_rule(name: &str, spec: Value) -> Rule {
     Rule::new(name, serde_json::from_value(spec).unwrap()).unwrap()
 }
 
-fn set(cluster: &mut MockCluster, name: &str, spec: Value) {
+pub(super) fn set(cluster: &mut MockCluster, name: &str, spec: Value) {
     let command = Command::set_rule(parse_rule(name, spec));
     assert_eq!(cluster.apply(command), PlacementResult::Rule(Ok(())));
 }
