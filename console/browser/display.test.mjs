@@ -77,6 +77,7 @@ test('an unfinished upgrade shows the releases, the blockers and the next step',
 test('the write pipeline shows each stage of the last minute', async (t) => {
   const page = await open(t, '/writes');
   await page.getByText('Write latency: p50 18.0 ms, p99 36.0 ms').waitFor();
+  await page.getByText('25% of entries cross a zone for their revision').waitFor();
   assert.deepEqual(
     await texts(page.locator('main li .num')),
     [11, 19, 12, 13, 14, 15, 16, 17].map((ms) => `${ms}.0 ms / ${2 * ms}.0 ms`),

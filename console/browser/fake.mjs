@@ -102,6 +102,7 @@ function stats(seconds, firstMs) {
     traffic: { reads: 123_000, scans: 400, writes: 1_000, failed: 0 },
     latency: summaries('read', 'write', 'batch'),
     stages,
+    cross_zone_share: 0.25,
     stores: Array.from({ length: STORES }, (_, i) => ({ id: i + 1, writes: 111, stages })),
     processes: [
       { role: 'router', id: '10.0.1.1:7400', cpu_cores: 2.5, memory_bytes: 2 ** 28 },

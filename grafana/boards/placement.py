@@ -69,6 +69,16 @@ STATE = [
     ),
 ]
 
+# The process selector does not apply, because this dashboard's selector lists no separate stores.
+ENTRIES = (
+    "sum by (name) (rate(holdfast_raft_proposal_entries_count{#}[$__rate_interval])"
+    f" * on (job, instance) group_left (name) {PROCESSES}{{#}})"
+)
+IS_OUTSIDE = (
+    "max by (name) (label_replace(holdfast_placement_store_outside_sequencer_zone{#},"
+    ' "name", "$1", "store", "(.*)"))'
+)
+
 BALANCE = [
     chart(
         "Replicas",
@@ -92,6 +102,13 @@ BALANCE = [
         [("{{store}}", from_leader("holdfast_placement_store_utilization_ratio", "store"))],
     ).max(1),
     chart(
+        "Entries that cross a zone",
+        "Share of the Raft entries whose leader gets their revisions from a sequencer in another"
+        " zone, which adds a round trip. A store without a zone label is a zone of its own.",
+        "percentunit",
+        [("entries", f"sum({ENTRIES} * on (name) {IS_OUTSIDE}) / sum({ENTRIES})")],
+    ).max(1),
+    chart(
         "Hot ranges: reads",
         "The five most read ranges. `holdfast range show ID` prints the keys and the leader.",
         "ops",
@@ -101,7 +118,6 @@ BALANCE = [
                 from_leader(HOT_RANGES, "range", ',direction="read"'),
             )
         ],
-        width=12,
     ),
     chart(
         "Hot ranges: writes",
@@ -113,7 +129,6 @@ BALANCE = [
                 from_leader(HOT_RANGES, "range", ',direction="write"'),
             )
         ],
-        width=12,
     ),
 ]
 

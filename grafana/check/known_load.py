@@ -77,6 +77,9 @@ def find_errors(cluster, prometheus):
     stores = {store["id"]: store["name"] for store in items}
     written = {store["name"] for store in items if store["ranges"]}
     sequencer = stores[cluster.admin("cluster")["sequencer"]["leader_store"]]
+    # The stores have no zone labels, so each is a zone of its own.
+    leader = stores[cluster.admin("ranges")["items"][0]["leader_store"]]
+    cross_zone = {} if leader == sequencer else {"entries": 1}
     total = lambda values: sum(values.values())
     # Dashboard, panel, a function of the panel's values, and its expected result.
     expectations = [
@@ -100,6 +103,7 @@ def find_errors(cluster, prometheus):
         ("placement", "Sequencer leader", set, {sequencer}),
         ("placement", "Replicas", total, 3),
         ("placement", "Leaders", total, 1),
+        ("placement", "Entries that cross a zone", dict, cross_zone),
         ("placement", "Raft log append p99", set, names),
     ]
     deadline = time.monotonic() + 30

@@ -58,6 +58,12 @@ declare_metrics! {
         /// 1 for the store that leads the sequencer. Reported by the leader.
         sequencer_leader: ScopedGauge[store: "store name"] = "holdfast_placement_sequencer_leader",
 
+        /// 1 for a store outside the zone of the sequencer's leader, otherwise 0. Each entry that
+        /// such a store proposes (`holdfast_raft_proposal_entries_count`) crosses zones for its
+        /// revisions. A store without a zone label is a zone of its own. Reported by the leader.
+        outside_sequencer_zone: ScopedGauge[store: "store name"] =
+            "holdfast_placement_store_outside_sequencer_zone",
+
         /// The storage quota of a placement rule, and its use. Reported by the leader, and only to
         /// a scrape that may see the names of rules.
         quota: ScopedGauge[rule: "rule name", kind: QuotaKind] = "holdfast_placement_quota_bytes",

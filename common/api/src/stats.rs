@@ -34,6 +34,10 @@ pub struct IntervalStats {
     pub latency: BTreeMap<String, Latency>,
     /// Latency on all stores by stage, such as `fsync`.
     pub stages: BTreeMap<String, Latency>,
+    /// Share of the Raft entries, 0 to 1, whose leader was outside the sequencer's zone. A store
+    /// without a zone label is a zone of its own. Null if there were no entries.
+    #[serde(default)]
+    pub cross_zone_share: Option<f64>,
     /// The statistics of each store.
     pub stores: Vec<StoreStats>,
     /// The resource usage of each process.

@@ -200,6 +200,7 @@ export interface components {
       percent: number;
     };
     IntervalStats: {
+      cross_zone_share: number | null;
       latency: {
         [key: string]: components['schemas']['Latency'];
       };

@@ -4,7 +4,7 @@
   import StoreName from '../components/StoreName.svelte';
   import TimeRangePicker from '../components/TimeRangePicker.svelte';
   import { storeColor } from '../lib/colors';
-  import { rate, seconds } from '../lib/format';
+  import { percent, rate, seconds } from '../lib/format';
   import { live } from '../lib/live.svelte';
   import { ChartData } from '../lib/timeline.svelte';
 
@@ -95,6 +95,15 @@
           ? `Write latency: p50 ${seconds(total.p50)}, p99 ${seconds(total.p99)}`
           : 'No writes in the last minute'}
       </h2>
+      {#if typeof recent?.cross_zone_share === 'number'}
+        <p
+          class="text-fg-subtle"
+          title="Their leaders are outside the sequencer's zone, which adds a round trip. A store
+            without a zone label counts as a zone of its own."
+        >
+          {percent(recent.cross_zone_share)} of entries cross a zone for their revision
+        </p>
+      {/if}
       {#if slowest}
         <p class="text-warn">
           <StoreName id={slowest.id} /> is slow: fsync p99 is {seconds(slowest.p99)}, well above the

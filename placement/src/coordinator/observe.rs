@@ -180,6 +180,12 @@ fn stores(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
             scores[ScoreKind::Load].export(loads.get(&id).copied().unwrap_or(0.0)),
         ]);
 
+        if view.sequencer_store().is_some() {
+            let is_outside = !view.is_in_sequencer_zone(id);
+            let gauge = METRICS.outside_sequencer_zone.with(name.clone());
+            gauges.push(gauge.export(u8::from(is_outside)));
+        }
+
         // The last report of a store that is not up says nothing about the present.
         if view.store_health(id) == StoreHealth::Up {
             let used = view.reports.utilization(id);
@@ -225,6 +231,23 @@ mod tests {
     use super::*;
     use crate::fsm::state::StoreIntent;
     use crate::tests::mock_cluster::MockCluster;
+
+    #[test]
+    fn stores_outside_the_zone_of_the_sequencer_are_marked() {
+        let mut mock = MockCluster::with_sequencer(&["a", "a", "b"]);
+        let mut values = |has_labels: bool| {
+            for store in mock.state.stores.values_mut() {
+                store.name = format!("zoned-{}", store.id.0);
+                store.labels.retain(|_, _| has_labels);
+            }
+            let _gauges = cluster(&mock.view());
+            let prefix = "holdfast_placement_store_outside_sequencer_zone{store=\"zoned-";
+            let text = scoped::render();
+            Vec::from_iter(text.lines().filter_map(|it| it.strip_prefix(prefix))).join(" ")
+        };
+        assert_eq!(values(true), r#"1"} 0 2"} 0 3"} 1"#);
+        assert_eq!(values(false), r#"1"} 0 2"} 1 3"} 1"#);
+    }
 
     #[test]
     fn replaced_and_removed_stores_have_no_series() {

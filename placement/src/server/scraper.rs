@@ -52,7 +52,8 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>) -> Infallible {
         }
 
         let processes = member.with_view(&leader, targets);
-        let scraped = scrape(processes.clone(), tls.as_ref()).await;
+        let mut scraped = scrape(processes.clone(), tls.as_ref()).await;
+        member.with_view(&leader, |view| mark_zones(&mut scraped, view));
 
         let processes = processes.into_iter().map(|(target, _)| target);
         let history = &leader.stats_history;
@@ -95,6 +96,16 @@ fn targets(view: &ClusterView<'_>) -> Vec<(ScrapeTarget, String)> {
         (target, peer.http_address.clone())
     });
     routers.chain(stores).chain(members).collect()
+}
+
+/// Marks the stores whose entries cross zones for their revisions.
+fn mark_zones(scraped: &mut BTreeMap<ScrapeTarget, ScrapedMetrics>, view: &ClusterView<'_>) {
+    for (target, metrics) in scraped {
+        if let ScrapeTarget::Store(_, store) | ScrapeTarget::Server(_, store) = target {
+            metrics.is_outside_sequencer_zone =
+                view.sequencer_store().is_some() && !view.is_in_sequencer_zone(*store);
+        }
+    }
 }
 
 /// Scrapes all targets, omitting those that do not respond.

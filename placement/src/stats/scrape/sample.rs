@@ -31,6 +31,7 @@ const ROUTER_OPERATIONS: &str = "holdfast_router_operations_total";
 const ROUTER_IN: &str = "holdfast_router_request_bytes_total";
 const ROUTER_OUT: &str = "holdfast_router_response_bytes_total";
 const STORE_WRITES: &str = "holdfast_store_key_writes_total";
+const STORE_ENTRIES: &str = "holdfast_raft_proposal_entries_count";
 const CPU_SECONDS: &str = "process_cpu_seconds_total";
 const MEMORY_BYTES: &str = "process_resident_memory_bytes";
 const CERTIFICATE_EXPIRY: &str = "holdfast_tls_certificate_not_after_seconds";
@@ -91,6 +92,9 @@ pub(crate) struct ScrapedMetrics {
     users: BTreeMap<UsageLabel, [f64; 4]>,
     /// Earliest expiry time of the process's certificates, in Unix milliseconds.
     pub(super) certificate_expiry_ms: Option<u64>,
+    /// True if the process has a store outside the sequencer's zone. Stores do not know the zones
+    /// of their peers, so the scraper sets this.
+    pub(crate) is_outside_sequencer_zone: bool,
     /// Resident memory. For an interval, the largest value that was scraped.
     memory_bytes: u64,
     /// The part of an interval during which the process was scraped. Zero for a single scrape.
@@ -121,6 +125,7 @@ impl ScrapedMetrics {
                 *self.counters.entry(name).or_default() += series.value;
             }
             STORE_WRITES => *self.counters.entry("stored").or_default() += series.value,
+            STORE_ENTRIES => *self.counters.entry("entries").or_default() += series.value,
             CPU_SECONDS => *self.counters.entry("cpu").or_default() += series.value,
             MEMORY_BYTES => self.memory_bytes = series.value as u64,
             CERTIFICATE_EXPIRY => self.certificate_expiry_ms = Some((series.value * 1e3) as u64),
@@ -282,10 +287,12 @@ impl Sampler {
 
         let seconds = now.duration_since(*previous_time).as_secs_f64();
         let increases = scrape.iter().filter_map(|(target, metrics)| {
-            Some((
-                target.clone(),
-                metrics.since(previous.get(target)?, seconds),
-            ))
+            let mut increase = metrics.since(previous.get(target)?, seconds);
+            if metrics.is_outside_sequencer_zone {
+                let entries = increase.counter("entries");
+                increase.counters.insert("cross_zone", entries);
+            }
+            Some((target.clone(), increase))
         });
         let increases: Scrape = increases.collect();
 
@@ -384,6 +391,7 @@ pub(super) fn summarize(
     }
 
     let per_second = |name: &str| total.counter(name) / seconds;
+    let entries = total.counter("entries");
     IntervalStats {
         seconds,
         routers,
@@ -397,6 +405,7 @@ pub(super) fn summarize(
         },
         latency: total.summaries(Layer::Router, &OP_CLASSES),
         stages: total.summaries(Layer::Store, stages),
+        cross_zone_share: (entries > 0.0).then(|| total.counter("cross_zone") / entries),
         stores,
         processes,
     }
@@ -465,6 +474,23 @@ mod tests {
         assert_eq!(sample["traffic"]["reads"], 0.0);
         assert_eq!(sample["latency"]["write"]["count"], 20.0);
         assert_eq!(sample["latency"]["read"], Value::Null);
+    }
+
+    #[test]
+    fn entries_cross_zones_while_their_store_is_outside_that_of_the_sequencer() {
+        let scrape = |(entries, sequencer): ([u32; 2], u64)| {
+            let stores = [1, 2].into_iter().zip(entries).map(|(id, entries)| {
+                let mut metrics = ScrapedMetrics::parse(&format!("{STORE_ENTRIES} {entries}"));
+                metrics.is_outside_sequencer_zone = id != sequencer;
+                (store_target(id), metrics)
+            });
+            stores.collect::<Scrape>()
+        };
+        let scrapes = [([5, 5], 1), ([35, 15], 1), ([35, 15], 1), ([35, 75], 2)];
+        let samples = samples(scrapes.map(scrape), 2);
+        let shares = Vec::from_iter(samples.iter().map(|it| it["cross_zone_share"].as_f64()));
+        assert_eq!(shares, [Some(0.25), None, Some(0.0)]);
+        assert_eq!(samples[2]["last_minute"]["cross_zone_share"], 0.1);
     }
 
     #[test]
