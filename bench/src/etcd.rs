@@ -95,6 +95,16 @@ impl Session {
             .context("a key is missing")
     }
 
+    /// Reads a key, and returns its mod revision, or 0 if it is absent.
+    pub(crate) async fn mod_revision(&mut self, key: Bytes) -> Result<i64> {
+        let request = RangeRequest {
+            key,
+            ..RangeRequest::default()
+        };
+        let found = self.range(&request).await?.kvs.pop();
+        Ok(found.map_or(0, |kv| kv.mod_revision))
+    }
+
     /// Reads all keys of a group.
     pub(crate) async fn group(&mut self, group: &str, keys_only: bool) -> Result<Vec<KeyValue>> {
         let mut kvs = Vec::new();

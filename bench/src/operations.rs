@@ -51,7 +51,7 @@ pub(crate) struct Operations {
     /// A group of keys that no other run uses.
     group: String,
     started: Cell<usize>,
-    /// The mod revision of each object, for updates.
+    /// The mod revision of each object that is updated, or of each directory of new files.
     revisions: RefCell<HashMap<Bytes, i64>>,
     /// The balance that each account must have, if it has changed.
     balances: RefCell<HashMap<Bytes, i64>>,
@@ -195,6 +195,7 @@ impl Operations {
                     .await?
                     .context("a new key exists")?;
             }
+            Kind::CreateFile => self.create_file(client, number).await?,
             Kind::Directories => {
                 let puts = directory(rng, bytes).map(|(key, value)| put(key, value, 0));
                 session.put_if(&[], puts.collect()).await?;
@@ -286,6 +287,37 @@ impl Operations {
         Ok(())
     }
 
+    /// Creates a file in the client's own directory, as a file system does that keeps its metadata
+    /// in etcd. The three keys are far apart, so they are in different ranges of a split cluster.
+    async fn create_file(&self, client: &mut Client, number: usize) -> Result<()> {
+        let name = |offset, kind, id| {
+            let prefix = prefix(&self.group, client.index + offset);
+            Bytes::from(format!("{prefix}{kind}/{id}"))
+        };
+        let directory = name(0, "directory", client.index);
+        let keys = [
+            directory.clone(),
+            name(1, "entry", number),
+            name(2, "inode", number),
+        ];
+
+        let mut found = Vec::new();
+        for key in &keys {
+            found.push(client.session.mod_revision(key.clone()).await?);
+        }
+        // A failed create may have been applied, so the directory can be newer than expected.
+        let known = self.revisions.borrow().get(&directory).copied();
+        ensure!(found[0] >= known.unwrap_or(0), "stale directory");
+        ensure!(found[1..] == [0, 0], "a new key exists");
+
+        let bytes = self.workload.value_bytes;
+        let puts = keys.map(|key| put(key, value(&mut client.rng, bytes), 0));
+        let written = client.session.put_if(&found, puts.into()).await?;
+        let revision = written.context("not created")?;
+        self.revisions.borrow_mut().insert(directory, revision);
+        Ok(())
+    }
+
     /// Returns the current lease. As in Kubernetes, all clients wait while one replaces it.
     async fn shared_lease(&self, session: &mut Session, number: usize) -> Result<i64> {
         let mut lease = self.lease.lock().await;
@@ -335,6 +367,7 @@ impl Operations {
                     && kvs.iter().all(|kv| kv.value[..] == balance(&kv.key))
             }
             Kind::Create | Kind::CreateLeased => kvs.len() == self.started.get(),
+            Kind::CreateFile => kvs.len() == 2 * self.started.get() + self.revisions.take().len(),
             Kind::Update => object_revisions(session).await? == self.revisions.take(),
             _ => kvs.is_empty(),
         };

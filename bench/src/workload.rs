@@ -25,7 +25,8 @@ pub struct Workload {
     /// put, get, mixed or scan; mixed:READ% sets the read percentage, scan:ITEMS the scan length.
     /// With --etcd, a workload of the scorecard: put, get, get-serializable, list, list-keys,
     /// count, watch, lock, lock-contended, register, transfer, delete-prefix, create,
-    /// create-leased or update; or directories, which ends once it has added --keys new keys
+    /// create-leased or update; or create-file, a transaction over three keys; or directories,
+    /// which ends once it has added --keys new keys
     #[arg(value_name = "WORKLOAD", default_value = "mixed", value_parser = WorkloadKind::from_str)]
     pub kind: WorkloadKind,
     /// Number of concurrent clients, each with one request in flight
@@ -90,6 +91,8 @@ pub enum WorkloadKind {
     Create,
     /// Put a key with a shared lease if it is absent.
     CreateLeased,
+    /// Read a directory, an entry and an inode, then compare and put all three.
+    CreateFile,
     /// Overwrite an object if its revision matches.
     Update,
     /// Put a new directory of incompressible values in one transaction.
