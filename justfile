@@ -327,7 +327,7 @@ many-ranges rounds="7" *args: build-to-compare
         --baseline "{{bench_holdfast}}" --baseline-ranges 10 \
         --config '{"schedulers":{"split_by_load":false,"merge":false}}' --rounds {{rounds}} {{args}}
 
-# Run the scorecard against etcd, `just compare growth` or `just compare isolation`
+# Run the scorecard against etcd, or `just compare growth`, `isolation` or `zones`
 [positional-arguments]
 compare *args: build-to-compare
     {{run_compare}} "$@"

@@ -4,7 +4,7 @@ Starts three members of each system, with their data in TMPDIR and this program'
 the same objects into both, and runs each row with `holdfast bench` for several rounds. The order of
 the systems alternates, so that drift in the machine's speed favors neither. HOLDFAST names the
 binary under test, which also sends the load to both systems. `just compare growth` runs growth.py,
-and `just compare isolation` runs isolation.py.
+`just compare isolation` isolation.py, and `just compare zones` cross_zone.py.
 """
 
 import argparse
@@ -21,6 +21,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/compat"))
 
+import cross_zone  # noqa: E402
 import growth  # noqa: E402
 import isolation  # noqa: E402
 import scorecard  # noqa: E402
@@ -248,6 +249,8 @@ def main():
         return growth.main(sys.argv[2:])
     if sys.argv[1:2] == ["isolation"]:
         return isolation.main(sys.argv[2:])
+    if sys.argv[1:2] == ["zones"]:
+        return cross_zone.main(sys.argv[2:])
     options = parse_arguments()
     init()
     with contextlib.ExitStack() as stack:

@@ -43,6 +43,22 @@ class Rows(unittest.TestCase):
             self.assertGreater(result["raft_entries"], 0.5)
 
 
+class Zones(unittest.TestCase):
+    def test_every_row_and_a_failover_pass_in_every_layout(self):
+        flags = "--seconds=0.4 --warm-up=0 --rounds=1 --objects=200 --ranges=20 --failovers=1"
+        with tempfile.NamedTemporaryFile() as file:
+            argv = [sys.executable, "-B", BENCH / "compare.py", "zones", *flags.split()]
+            subprocess.run([*argv, "--rtt-ms=4", "--json", file.name], check=True)
+            results = json.load(file)
+
+        puts = results["rows"]["put-1"]
+        self.assertEqual(list(puts), ["gathered", "spread", "many", "etcd"])
+        # A put needs a follower in another zone. A delay can only make it slower than that.
+        for (runs,) in puts.values():
+            self.assertEqual([run["p50_ms"] >= 4 for run in runs], [True] * 3)
+        self.assertEqual(results["failovers"][0]["leaders"], 20)
+
+
 class Growth(unittest.TestCase):
     def test_load_and_reclamation_on_a_scaled_down_store(self):
         flags = "--keys=16000 --memtable-kib=256 --split-mib=4 --reclaim-seconds=120".split()

@@ -6,6 +6,7 @@ to the host, and disappear with their last process.
 """
 
 import collections
+import concurrent.futures
 import contextlib
 import ctypes
 import fcntl
@@ -19,9 +20,11 @@ import time
 from harness import TIMEOUT, command
 
 HOSTS = ["10.77.0.1", "10.77.0.2", "10.77.0.3"]
+CLIENT_HOST = "10.77.1.1"
 # Jumbo frames reduce the CPU time of the relay.
 MTU = 9000
 
+OWN_NAMESPACE = "/proc/thread-self/ns/net"
 CLONE_NEWNET = 0x4000_0000
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x4004_54CA, 0x1, 0x1000
 
@@ -32,23 +35,23 @@ def libc(function, *arguments):
         raise OSError(ctypes.get_errno(), f"{function} failed; network namespaces need root")
 
 
+def open_fd(sandbox, path, flags=os.O_RDONLY):
+    fd = os.open(path, flags)
+    sandbox.callback(os.close, fd)
+    return fd
+
+
 def create(sandbox, rtt_ms):
     """Creates a zone for each of HOSTS, and returns the prefixes of commands that run in them.
 
     The calling thread, and what it starts, is in the first zone until the sandbox closes.
     """
-
-    def open_fd(path, flags=os.O_RDONLY):
-        fd = os.open(path, flags)
-        sandbox.callback(os.close, fd)
-        return fd
-
-    sandbox.callback(libc, "setns", open_fd("/proc/thread-self/ns/net"), CLONE_NEWNET)
+    sandbox.callback(libc, "setns", open_fd(sandbox, OWN_NAMESPACE), CLONE_NEWNET)
     namespaces, devices = [], []
     for host in HOSTS:
         libc("unshare", CLONE_NEWNET)
-        namespaces.append(open_fd("/proc/thread-self/ns/net"))
-        devices.append(open_fd("/dev/net/tun", os.O_RDWR))
+        namespaces.append(open_fd(sandbox, OWN_NAMESPACE))
+        devices.append(open_fd(sandbox, "/dev/net/tun", os.O_RDWR))
         fcntl.ioctl(devices[-1], TUNSETIFF, struct.pack("16sH22x", b"zone", IFF_TUN | IFF_NO_PI))
         command("ip", "address", "add", f"{host}/24", "dev", "zone")
         command("ip", "link", "set", "zone", "up", "mtu", MTU, "txqueuelen", 10_000)
@@ -57,6 +60,30 @@ def create(sandbox, rtt_ms):
     argv = [sys.executable, "-B", __file__, rtt_ms / 2000, *devices]
     sandbox.spawn("relay", *argv, pass_fds=devices).wait_for_output("ready")
     return [["nsenter", f"--net=/proc/{os.getpid()}/fd/{fd}"] for fd in namespaces]
+
+
+def enter_clients(sandbox, wrappers):
+    """Moves the calling thread from the first zone to a namespace with a direct link to each zone.
+
+    One program can then have clients in all zones, because it reaches every host without delay.
+    Returns a function that runs `measure_rtt_ms` in the first zone.
+    """
+    # A thread starts in the namespace of its creator, and the pool starts it for the first call.
+    first_zone = sandbox.enter_context(concurrent.futures.ThreadPoolExecutor(1))
+    first_zone.submit(measure_rtt_ms).result()
+
+    libc("unshare", CLONE_NEWNET)
+    clients = f"/proc/{os.getpid()}/fd/{open_fd(sandbox, OWN_NAMESPACE)}"
+    command("ip", "link", "set", "lo", "up")
+    for number, (host, in_zone) in enumerate(zip(HOSTS, wrappers), 1):
+        link = f"zone{number}"
+        peer = ["peer", "name", link, "netns", clients]
+        command(*in_zone, "ip", "link", "add", "clients", "type", "veth", *peer)
+        command(*in_zone, "ip", "link", "set", "clients", "up")
+        command(*in_zone, "ip", "route", "add", CLIENT_HOST, "dev", "clients")
+        command("ip", "address", "add", CLIENT_HOST, "peer", host, "dev", link)
+        command("ip", "link", "set", link, "up")
+    return lambda: first_zone.submit(measure_rtt_ms).result()
 
 
 def measure_rtt_ms():
