@@ -1,9 +1,12 @@
 //! The sequencer client for stores and routers (`docs/internals/sequencer.md`).
 //!
-//! Allocations and reads of the current revision are batched, with one batch outstanding. A caller
-//! never joins a batch that was already sent, because the response could then be older than the
-//! call. The client has its own connections, so its requests do not queue behind data.
+//! Allocations and reads of the current revision are batched. A caller never joins a batch that was
+//! already sent, because the response could then be older than the call. On a slow network, several
+//! batches are in flight: see [`Pipeline`]. The client has its own connections, so its requests do
+//! not queue behind data.
 
+use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -28,6 +31,13 @@ const BATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Size in bytes from which a batch takes no more callers. See [`Caller::size`].
 const MAX_BATCH_BYTES: usize = 1 << 20;
+
+/// Time for which the newest batch must be in flight before another is sent. If the sequencer
+/// responds sooner, one batch is in flight at a time, which makes the batches as large as possible.
+const PIPELINE_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Maximum number of batches in flight behind the oldest one.
+const MAX_PIPELINED: usize = 64;
 
 /// Time without a response from the known leader after which other stores are tried as well.
 const HEDGE_DELAY: Duration = Duration::from_millis(100);
@@ -134,7 +144,7 @@ impl SequencerClient {
             clock_ms: AtomicU64::new(0),
         });
         let (callers, queue) = mpsc::unbounded_channel();
-        runtime.spawn(run_batches(transport.clone(), queue));
+        runtime.spawn(Pipeline::new(transport.clone(), queue).run());
         Self { transport, callers }
     }
 
@@ -142,7 +152,8 @@ impl SequencerClient {
     /// or an error after about 500 ms.
     ///
     /// This method never calls or drops `done`, so the caller may hold a lock. Callbacks run one at
-    /// a time in call order. They may call this method, and must not block.
+    /// a time in call order, with increasing revisions. They may call this method, and must not
+    /// block.
     pub fn allocate(
         &self,
         count: u32,
@@ -214,7 +225,7 @@ impl SequencerClient {
 
     /// Sends any request, without batching.
     pub async fn call(&self, request: Request, deadline: Instant) -> Result<RevisionBounds, Error> {
-        Ok(self.transport.send(&request, deadline).await?.0)
+        Ok(self.transport.send(&request, None, deadline).await?.bounds)
     }
 
     /// Sends a request to the lease service, and retries [`lease::Error::Unavailable`] until
@@ -295,79 +306,246 @@ impl std::fmt::Debug for SequencerClient {
     }
 }
 
-/// Sends one batch at a time until all clones of the client are dropped.
-async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiver<Caller>) {
-    let metrics = SequencerMetrics::register(transport.client.role());
-    let mut batch = Vec::new();
-    while let Some(first) = queue.recv().await {
-        // The batch is closed before its request is sent. A caller that joined a request in flight
-        // could get a revision from before its own call, which would break real-time order.
-        let mut bytes = first.size();
-        batch.push(first);
-        while bytes < MAX_BATCH_BYTES
-            && let Ok(caller) = queue.try_recv()
-        {
-            bytes += caller.size();
-            batch.push(caller);
-        }
-        let mut remaining: u64 = batch.iter().map(|it| u64::from(it.request().0)).sum();
-        let uses = batch
-            .iter()
-            .flat_map(|it| it.request().1)
-            .cloned()
-            .collect();
+/// Callers that share one request.
+struct Batch {
+    callers: Vec<Caller>,
+    /// The number of revisions that they need.
+    count: u32,
+    request: Request,
+    sent_at: Instant,
+}
 
-        let started = clock::now();
-        let deadline = started + BATCH_TIMEOUT;
-        let response = match u32::try_from(remaining) {
-            Ok(0) => transport.send(&Request::Current, deadline).await,
-            Ok(count) => {
-                transport
-                    .send(&Request::Allocate(count, uses), deadline)
-                    .await
-            }
-            Err(_) => Err(Error::Unavailable("too many revisions requested".into())),
-        };
-        let (result, verdicts) = match response {
-            Ok((bounds, verdicts)) => (Ok(bounds), verdicts),
-            Err(error) => (Err(error), Vec::new()),
-        };
+impl Batch {
+    /// Returns the current revision just before the allocation that ended at `current`.
+    fn revision_before(&self, current: Revision) -> Revision {
+        Revision(current.0.saturating_sub(self.count.into()))
+    }
+
+    /// Divides the allocated revisions among the callers, in arrival order. With counts of 2 and 3
+    /// and a current revision of 15, they start at 11 and 13.
+    fn complete(self, bounds: RevisionBounds, verdicts: Vec<LeaseVerdict>) {
+        let mut last = self.revision_before(bounds.current);
         let missing = std::iter::repeat(Err(LeaseRefusal::NotLoaded));
         let mut verdicts = verdicts.into_iter().chain(missing);
-        metrics.batch_duration.record(started.elapsed());
-        #[cfg(feature = "simulation")]
-        if remaining > 0 && result.is_ok() {
-            crate::testing::simulation::delay_allocation().await;
-        }
-
-        transport
-            .last_batch_failed
-            .store(result.is_err(), Ordering::Relaxed);
-        if let Ok(bounds) = &result {
-            transport.clock_ms.store(bounds.clock_ms, Ordering::Relaxed);
-        } else {
-            metrics.batch_failures.increment(1);
-            // Later callers fail too, so that none waits for two timeouts.
-            batch.extend(std::iter::from_fn(|| queue.try_recv().ok()));
-        }
-
-        // The allocated revisions end at `bounds.current`, and are divided in arrival order. With
-        // counts of 2 and 3 and a current revision of 15, the callers start at 11 and 13.
-        for caller in batch.drain(..) {
+        for caller in self.callers {
             match caller {
-                Caller::Current(sender) => drop(sender.send(result.clone())),
-                Caller::Allocate(count, uses, done) => done(result.clone().map(|bounds| {
-                    let first = Revision(bounds.current.0.saturating_sub(remaining)).next();
-                    remaining -= u64::from(count);
-                    Allocation {
-                        first,
+                Caller::Current(sender) => drop(sender.send(Ok(bounds))),
+                Caller::Allocate(count, uses, done) => {
+                    done(Ok(Allocation {
+                        first: last.next(),
                         is_restoring: bounds.is_restoring,
                         verdicts: verdicts.by_ref().take(uses.len()).collect(),
-                    }
-                })),
+                    }));
+                    last.0 += u64::from(count);
+                }
             }
         }
     }
+}
+
+/// An attempt that is in flight, and the address of its store.
+type SentAttempt = (Arc<str>, rpc::Call);
+
+/// Sends the batches, and completes them in that order.
+///
+/// With one batch in flight, a caller would wait for the rest of that round trip and then for its
+/// own. So later batches are *pipelined*: each is sent to the known leader without waiting for the
+/// earlier ones. The sequencer may then serve them out of order, but a range needs increasing
+/// revisions. The pipeline therefore discards a response that is below the previous one:
+///
+/// ```text
+/// batch  revisions  action
+/// A      12         complete A
+/// B      11         discard, together with C's response
+/// C      13
+/// B + C  14, 15     complete B and C
+/// ```
+///
+/// The new request is sent after A's response has arrived, so its revisions are higher. Discarded
+/// revisions are only gaps in the sequence.
+struct Pipeline {
+    transport: Arc<Transport>,
+    /// The batches in flight behind the oldest one.
+    pipelined: VecDeque<(Batch, SentAttempt)>,
+    /// Callers without a batch. They follow those of `pipelined`, and precede those in `queue`.
+    waiting: VecDeque<Caller>,
+    queue: mpsc::UnboundedReceiver<Caller>,
+}
+
+impl Pipeline {
+    fn new(transport: Arc<Transport>, queue: mpsc::UnboundedReceiver<Caller>) -> Self {
+        Self {
+            transport,
+            pipelined: VecDeque::new(),
+            waiting: VecDeque::new(),
+            queue,
+        }
+    }
+
+    /// Runs until all clones of the client are dropped.
+    async fn run(mut self) {
+        let transport = self.transport.clone();
+        let metrics = SequencerMetrics::register(transport.client.role());
+        let mut previous = Revision::ZERO;
+        while let Some((batch, attempt)) = self.take_oldest().await {
+            let is_pipelined = attempt.is_some();
+            let result = self
+                .wait_for_response(&batch.request, batch.sent_at, attempt)
+                .await;
+            metrics.batch_duration.record(batch.sent_at.elapsed());
+            #[cfg(feature = "simulation")]
+            if batch.count > 0 && result.is_ok() {
+                crate::testing::simulation::delay_allocation().await;
+            }
+
+            transport
+                .last_batch_failed
+                .store(result.is_err(), Ordering::Relaxed);
+            let served = match result {
+                Ok(served) => served,
+                Err(error) => {
+                    metrics.batch_failures.increment(1);
+                    self.fail_all(batch, &error);
+                    continue;
+                }
+            };
+
+            // Any other batch was sent after the previous response. It can only be below that after
+            // a rollback of the cluster, and would then be discarded forever.
+            let bounds = served.bounds;
+            if is_pipelined && batch.revision_before(bounds.current) < previous {
+                self.discard_pipelined(batch.callers);
+                continue;
+            }
+
+            // The later batches went to a store that has just failed to serve this one. One new
+            // request is faster than a retry for each of them.
+            if served.was_retried {
+                self.discard_pipelined(Vec::new());
+            }
+            previous = bounds.current;
+            transport.clock_ms.store(bounds.clock_ms, Ordering::Relaxed);
+            batch.complete(bounds, served.verdicts);
+        }
+    }
+
+    /// Takes the oldest batch in flight, or else waits for a new one, which has no attempt yet.
+    async fn take_oldest(&mut self) -> Option<(Batch, Option<SentAttempt>)> {
+        if let Some((batch, attempt)) = self.pipelined.pop_front() {
+            return Some((batch, Some(attempt)));
+        }
+        self.wait_for_caller().await?;
+        Some((self.close_batch(), None))
+    }
+
+    /// Waits for the response to the oldest batch, and pipelines others meanwhile. Only the oldest
+    /// is retried, so a client runs one search for the leader at a time.
+    async fn wait_for_response(
+        &mut self,
+        request: &Request,
+        sent_at: Instant,
+        attempt: Option<SentAttempt>,
+    ) -> Result<Served, Error> {
+        let transport = self.transport.clone();
+        let mut response = pin!(transport.send(request, attempt, sent_at + BATCH_TIMEOUT));
+        loop {
+            tokio::select! {
+                biased;
+                result = &mut response => return result,
+                Some(()) = self.pipeline_next(sent_at) => {}
+            }
+        }
+    }
+
+    /// Sends another batch once it is due. Returns `None` if none can be sent before the response
+    /// to the oldest one. Safe to cancel.
+    async fn pipeline_next(&mut self, oldest_sent_at: Instant) -> Option<()> {
+        // There is no round trip to hide if this process is the leader.
+        let leader = self.transport.leader.lock().address.clone();
+        let leader = leader.filter(|_| self.pipelined.len() < MAX_PIPELINED)?;
+        self.wait_for_caller().await?;
+        let newest_sent_at = self.pipelined.back().map(|(batch, _)| batch.sent_at);
+        let due = newest_sent_at.unwrap_or(oldest_sent_at) + PIPELINE_INTERVAL;
+        if clock::now() < due {
+            clock::sleep_until(due).await;
+        }
+
+        let batch = self.close_batch();
+        let deadline = batch.sent_at + BATCH_TIMEOUT;
+        let call = self.transport.call(&leader, &batch.request, deadline);
+        self.pipelined.push_back((batch, (leader, call)));
+        Some(())
+    }
+
+    /// Waits until `waiting` has a caller. Returns `None` if no more can arrive.
+    async fn wait_for_caller(&mut self) -> Option<()> {
+        if self.waiting.is_empty() {
+            self.waiting.push_back(self.queue.recv().await?);
+        }
+        Some(())
+    }
+
+    fn next_caller(&mut self) -> Option<Caller> {
+        let returned = self.waiting.pop_front();
+        returned.or_else(|| self.queue.try_recv().ok())
+    }
+
+    /// Takes the callers for the next request, before it is sent. A caller that joined a request in
+    /// flight could get a revision from before its own call, which would break real-time order.
+    fn close_batch(&mut self) -> Batch {
+        let mut callers = Vec::new();
+        let mut count = 0_u32;
+        let mut bytes = 0;
+        while bytes < MAX_BATCH_BYTES
+            && let Some(caller) = self.next_caller()
+        {
+            let Some(sum) = count.checked_add(caller.request().0) else {
+                self.waiting.push_front(caller);
+                break;
+            };
+            count = sum;
+            bytes += caller.size();
+            callers.push(caller);
+        }
+
+        let uses = callers.iter().flat_map(|it| it.request().1).cloned();
+        let request = match count {
+            0 => Request::Current,
+            _ => Request::Allocate(count, uses.collect()),
+        };
+        Batch {
+            callers,
+            count,
+            request,
+            sent_at: clock::now(),
+        }
+    }
+
+    /// Abandons the pipelined batches. Their callers wait for a new one, behind `earlier`.
+    fn discard_pipelined(&mut self, earlier: Vec<Caller>) {
+        let pipelined = self.pipelined.drain(..).flat_map(|(it, _)| it.callers);
+        let all = earlier.into_iter().chain(pipelined);
+        self.waiting = all.chain(self.waiting.drain(..)).collect();
+    }
+
+    /// Fails `batch` and all later callers, so that none waits for two timeouts.
+    fn fail_all(&mut self, batch: Batch, error: &Error) {
+        self.discard_pipelined(batch.callers);
+        for caller in Vec::from_iter(std::iter::from_fn(|| self.next_caller())) {
+            match caller {
+                Caller::Current(sender) => drop(sender.send(Err(error.clone()))),
+                Caller::Allocate(_, _, done) => done(Err(error.clone())),
+            }
+        }
+    }
+}
+
+/// A successful response.
+struct Served {
+    bounds: RevisionBounds,
+    verdicts: Vec<LeaseVerdict>,
+    /// True unless it is the response to the first attempt.
+    was_retried: bool,
 }
 
 /// The RPC address of a store, or `None` for this process.
@@ -393,18 +571,23 @@ struct KnownLeader {
 }
 
 impl Transport {
-    /// Sends `request` to the known leader. If that fails or is slow, searches for the leader in
-    /// rounds. Earlier attempts stay open: a slow leader can still respond, and a paused store
-    /// delays no other attempt.
+    /// Sends `request` to the known leader, unless a first attempt was `sent` already. If that
+    /// fails or is slow, searches for the leader in rounds. Earlier attempts stay open: a slow
+    /// leader can still respond, and a paused store delays no other attempt.
     async fn send(
         &self,
         request: &Request,
+        sent: Option<SentAttempt>,
         deadline: Instant,
-    ) -> Result<(RevisionBounds, Vec<LeaseVerdict>), Error> {
-        let known = self.leader.lock().address.clone();
+    ) -> Result<Served, Error> {
+        let (first, call) = match sent {
+            Some((address, call)) => (Some(address), Some(call)),
+            None => (self.leader.lock().address.clone(), None),
+        };
         let mut attempts = FuturesUnordered::new();
-        attempts.push(self.attempt(known.clone(), request, deadline));
-        let mut in_flight = vec![known];
+        attempts.push(self.attempt(first.clone(), call, request, deadline));
+        let mut in_flight = vec![first.clone()];
+        let mut has_first_failed = false;
         let mut failed_in_round = Vec::new();
         let mut next_round = clock::now() + HEDGE_DELAY;
         let mut interval = MIN_SEARCH_INTERVAL;
@@ -416,7 +599,10 @@ impl Transport {
                 Some((target, response)) = attempts.next() => {
                     let mut hints = Vec::new();
                     match response {
-                        Ok(served) if self.accept(&target, served.0) => return Ok(served),
+                        Ok((bounds, verdicts)) if self.accept(&target, bounds) => {
+                            let was_retried = has_first_failed || target != first;
+                            return Ok(Served { bounds, verdicts, was_retried });
+                        }
                         Ok(_) | Err(Rejection::NotLeader(None)) => {}
                         // The hint may name this store, which needs no RPC.
                         Err(Rejection::NotLeader(Some(hint))) => {
@@ -428,6 +614,7 @@ impl Transport {
                         Err(Rejection::Failed(error)) => return Err(error),
                     }
 
+                    has_first_failed |= target == first;
                     in_flight.retain(|other| *other != target);
                     failed_in_round.push(target);
                     next_round = next_round.min(clock::now() + interval);
@@ -449,30 +636,35 @@ impl Transport {
             for target in targets {
                 if !in_flight.contains(&target) && !failed_in_round.contains(&target) {
                     in_flight.push(target.clone());
-                    attempts.push(self.attempt(target, request, deadline));
+                    attempts.push(self.attempt(target, None, request, deadline));
                 }
             }
         }
     }
 
+    /// Waits for the response of `target`. Sends the request first, unless it was `sent`.
     async fn attempt(
         &self,
         target: Target,
+        sent: Option<rpc::Call>,
         request: &Request,
         deadline: Instant,
     ) -> (Target, Response) {
         let response = match &target {
             None => OptionFuture::from(self.locator.clone().call_local(request.clone())).await,
             Some(address) => {
-                let lane = rpc::Lane::Fast;
-                let body = proto::encode(request);
-                let call = self
-                    .client
-                    .call(address, lane, request.method(), body, deadline);
+                let call = sent.unwrap_or_else(|| self.call(address, request, deadline));
                 call.await.ok().and_then(|body| proto::decode(&body).ok())
             }
         };
         (target, response.unwrap_or(Err(Rejection::NotLeader(None))))
+    }
+
+    /// Sends `request` immediately.
+    fn call(&self, address: &str, request: &Request, deadline: Instant) -> rpc::Call {
+        let body = proto::encode(request);
+        self.client
+            .call(address, rpc::Lane::Fast, request.method(), body, deadline)
     }
 
     /// Records the leader. Returns false if it leads a group that unsafe recovery has replaced.
@@ -633,9 +825,12 @@ mod tests {
     }
 
     async fn serve(response: Option<Response>) -> Arc<str> {
+        listen(Arc::new(MockStore(response, Mutex::default()))).await
+    }
+
+    async fn listen(store: Arc<impl Service>) -> Arc<str> {
         let identity = PeerInfo::new(Role::Store, 2, "store");
         let config = ServerConfig::new(identity, ClusterIdCell::known(ClusterId(7)));
-        let store = Arc::new(MockStore(response, Mutex::default()));
         let server = Server::bind("127.0.0.1:0", config, store).await.unwrap();
         let address = server.local_addr().unwrap().to_string();
         tokio::spawn(server.serve(CancellationToken::new()));
@@ -653,5 +848,142 @@ mod tests {
         let deadline = clock::now() + Duration::from_secs(30);
         assert_eq!(client.current(deadline).await, Ok(bounds(5)));
         assert_eq!(client.leader_hint(), Some(leader));
+    }
+
+    /// A store that passes its requests to the test.
+    struct RemoteStore(mpsc::UnboundedSender<(Request, Reply)>);
+
+    impl Service for RemoteStore {
+        fn call(&self, request: rpc::Request, reply: Reply) {
+            let request = proto::decode(&request.body).unwrap();
+            self.0.send((request, reply)).ok();
+        }
+    }
+
+    /// A client of two stores, of which it takes the first for the leader. Time passes only in
+    /// [`Remote::pipelined`].
+    struct Remote {
+        client: SequencerClient,
+        requests: [mpsc::UnboundedReceiver<(Request, Reply)>; 2],
+        second_address: Arc<str>,
+        _clock_guard: std::sync::mpsc::Sender<()>,
+    }
+
+    impl Remote {
+        async fn start() -> Self {
+            // A paused clock does not advance by itself while a blocking task runs.
+            let (_clock_guard, dropped) = std::sync::mpsc::channel();
+            tokio::task::spawn_blocking(move || dropped.recv_timeout(Duration::from_secs(30)));
+
+            let [first, second] = [(); 2].map(|()| mpsc::unbounded_channel());
+            let client = SequencerClient::new(rpc_client(), Vec::new);
+            let leader = listen(Arc::new(RemoteStore(first.0))).await;
+            client.transport.leader.lock().address = Some(leader);
+            Self {
+                client,
+                requests: [first.1, second.1],
+                second_address: listen(Arc::new(RemoteStore(second.0))).await,
+                _clock_guard,
+            }
+        }
+
+        /// Waits until `store` receives a request, which must be for `count` revisions.
+        async fn receive(&mut self, store: usize, count: u32) -> Reply {
+            let next = clock::timeout(BATCH_TIMEOUT, self.requests[store].recv());
+            let (request, reply) = next.await.expect("no request was sent").unwrap();
+            match count {
+                0 => assert_eq!(request, Request::Current),
+                _ => assert_eq!(request, Request::Allocate(count, Vec::new())),
+            }
+            reply
+        }
+
+        /// Allocates in a batch of its own.
+        async fn pipelined(&mut self, count: u32) -> (oneshot::Receiver<Option<u64>>, Reply) {
+            tokio::time::advance(2 * PIPELINE_INTERVAL).await;
+            let first = allocate(&self.client, count);
+            (first, self.receive(0, count).await)
+        }
+    }
+
+    fn respond(reply: Reply, current: u64) {
+        let response: Response = Ok((bounds(current), Vec::new()));
+        reply.send(proto::encode(&response));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_do_not_wait_for_an_earlier_round_trip() {
+        let mut remote = Remote::start().await;
+        let (a, reply_a) = remote.pipelined(1).await;
+
+        // Callers within one interval share a request.
+        let b = allocate(&remote.client, 2);
+        tokio::task::yield_now().await;
+        let c = allocate(&remote.client, 3);
+        tokio::time::advance(2 * PIPELINE_INTERVAL).await;
+        let reply_bc = remote.receive(0, 5).await;
+
+        tokio::time::advance(2 * PIPELINE_INTERVAL).await;
+        let client = remote.client.clone();
+        let deadline = clock::now() + BATCH_TIMEOUT;
+        let current = tokio::spawn(async move { client.current(deadline).await });
+        respond(remote.receive(0, 0).await, 16);
+        respond(reply_bc, 16);
+        respond(reply_a, 11);
+        let expected = [11, 12, 14].map(|first| Ok(Some(first)));
+        assert_eq!([a.await, b.await, c.await], expected);
+        assert_eq!(current.await.unwrap(), Ok(bounds(16)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reordered_batches_are_requested_again() {
+        let mut remote = Remote::start().await;
+        let (a, reply_a) = remote.pipelined(1).await;
+        let (mut b, reply_b) = remote.pipelined(2).await;
+        let (c, reply_c) = remote.pipelined(3).await;
+        respond(reply_b, 12);
+        respond(reply_a, 13);
+        respond(reply_c, 16);
+        assert_eq!(a.await, Ok(Some(13)));
+        tokio::select! {
+            first = &mut b => panic!("revisions are out of order: {first:?} follows 13"),
+            reply = remote.receive(0, 5) => respond(reply, 21),
+        }
+        assert_eq!([b.await, c.await], [17, 19].map(|first| Ok(Some(first))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_behind_a_retry_go_to_the_new_leader_together() {
+        let mut remote = Remote::start().await;
+        let (a, reply_a) = remote.pipelined(1).await;
+        let (b, _unanswered) = remote.pipelined(2).await;
+        let (c, reply_c) = remote.pipelined(3).await;
+        respond(reply_c, 13);
+        let hint = Some(remote.second_address.to_string());
+        reply_a.send(proto::encode(&Response::Err(Rejection::NotLeader(hint))));
+        respond(remote.receive(1, 1).await, 101);
+        respond(remote.receive(1, 5).await, 106);
+        let expected = [101, 102, 104].map(|first| Ok(Some(first)));
+        assert_eq!([a.await, b.await, c.await], expected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failure_fails_pipelined_batches_too() {
+        let mut remote = Remote::start().await;
+        let (a, _unanswered) = remote.pipelined(1).await;
+        let (b, reply_b) = remote.pipelined(1).await;
+        respond(reply_b, 11);
+        tokio::time::advance(BATCH_TIMEOUT).await;
+        assert_eq!([a.await, b.await], [Ok(None), Ok(None)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_follows_a_sequencer_that_was_rolled_back() {
+        let mut remote = Remote::start().await;
+        for current in [20, 10] {
+            let (first, reply) = remote.pipelined(1).await;
+            respond(reply, current);
+            assert_eq!(first.await, Ok(Some(current)));
+        }
     }
 }

@@ -37,6 +37,9 @@ const REPEATS: usize = 2;
 const MERGES: usize = 5;
 const MERGE_WRITERS: usize = 6;
 
+/// Number of successive writes that exceeds a range's limit of entries in flight.
+const WRITES_TO_FILL_PIPELINE: usize = 12;
+
 /// A clock skew that exceeds the routers' idempotency window, in milliseconds.
 const CLOCK_SKEW_MS: i64 = 600_000;
 
@@ -238,13 +241,15 @@ impl Schedules<'_> {
         self.release().await;
     }
 
-    /// A finish step is queued behind two sealed batches while its range splits between its keys.
+    /// A finish step is queued behind sealed batches while its range splits between its keys.
     /// The write in the other half must not be lost.
     async fn finish_across_split(&mut self) -> anyhow::Result<()> {
         self.hold_put(self.left, &[LEFT, "g", RIGHT]).await;
         self.permit(self.right, 0);
-        self.put(&["h"]).await;
-        self.put(&["h"]).await;
+        for _ in 0..WRITES_TO_FILL_PIPELINE {
+            self.start_put(&["h"]);
+            tokio::time::sleep(STEP / 6).await;
+        }
         self.world.allocation_permits().remove(&self.left.ip);
         tokio::time::sleep(STEP).await;
         self.admin.split(SPLIT_KEY).await?;
@@ -556,15 +561,20 @@ impl Schedules<'_> {
         tokio::time::sleep(STEP).await;
     }
 
-    /// Starts an atomic write to the keys with these prefixes.
+    /// Starts an atomic write, and waits until it has completed or is held.
     async fn put(&mut self, prefixes: &[&str]) {
+        self.start_put(prefixes);
+        tokio::time::sleep(STEP).await;
+    }
+
+    /// Starts an atomic write to the keys with these prefixes.
+    fn start_put(&mut self, prefixes: &[&str]) {
         let keys: Vec<String> = prefixes.iter().copied().map(key).collect();
         let mut recorder = self.recorder.clone();
         self.operations.spawn(async move {
             let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
             recorder.put(&keys).await;
         });
-        tokio::time::sleep(STEP).await;
     }
 
     /// Starts a GET and a snapshot read.

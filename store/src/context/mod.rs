@@ -14,7 +14,7 @@ pub(crate) mod range_index;
 pub(crate) mod store_status;
 pub(crate) mod write_limits;
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -86,6 +86,8 @@ pub(crate) struct StoreContext {
     pub dirty_ranges: DirtySet,
     /// Limits on the pending requests of one replica.
     pub queue_limits: QueueLimits,
+    /// True if the CPU or the disk had little spare capacity at the last heartbeat.
+    pub is_saturated: AtomicBool,
     /// Stops the process when its state can no longer be trusted.
     pub fatal: FatalSignal,
     /// Cancelled when the store is removed from the cluster and must stop serving.

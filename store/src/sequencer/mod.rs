@@ -41,7 +41,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of holds, releases and compactions in flight. Allocations are exempt, because
-/// each store has only one outstanding.
+/// each store limits its own.
 const MAX_PROPOSALS: usize = 64;
 
 /// One store's part of the sequencer.

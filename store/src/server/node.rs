@@ -219,6 +219,7 @@ impl Store {
             statuses: Default::default(),
             dirty_ranges: DirtySet::default(),
             queue_limits: QueueLimits::PER_RANGE,
+            is_saturated: AtomicBool::new(false),
             fatal: FatalSignal::default(),
             removed: CancellationToken::new(),
             flow: FlowControl::new(workers, pending_writes, engine.memtable_bytes()),

@@ -4,6 +4,7 @@ mod cpu_pool;
 
 use std::fs;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
@@ -20,6 +21,9 @@ const MIN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time constant of the moving averages.
 const TIME_CONSTANT: Duration = Duration::from_secs(3);
+
+/// Utilization from which the store counts as saturated, and prefers large batches to low latency.
+const SATURATED_PERCENT: f64 = 80.0;
 
 /// The disk counts as busy while a log write has been pending for this long. The time spent in
 /// fsync would not do: with group commit, a single client keeps the log syncing continuously.
@@ -79,6 +83,9 @@ impl UtilizationMeter {
         reading.is_disk_busy =
             log_delay >= BUSY_LOG_DELAY || host.ctx.flow.limit() != WriteLimit::None;
         self.observe(reading, now);
+
+        let is_saturated = self.get().total() >= SATURATED_PERCENT;
+        host.ctx.is_saturated.store(is_saturated, Ordering::Relaxed);
     }
 
     /// Returns the current averages.

@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -120,7 +121,7 @@ impl InFlightEntry {
         let entry = EncodedCommand(encode_writes(stamp, header, writes));
         let callback = Callback::timed(move |result, committed| self.complete(result, committed));
 
-        // The core's queue always has capacity, since each range has at most two entries in flight.
+        // The core's queue always has capacity, since a range has only a few entries in flight.
         // If it were full or the core has stopped, the callback is dropped, which responds to the
         // writes. Without `unconstrained`, tokio's cooperative scheduling could postpone the send.
         let send = pin!(unconstrained(
@@ -154,6 +155,7 @@ impl InFlightEntry {
                 *self.replica.ctx.uncommitted_since.lock() = None;
                 let now = clock::now();
                 self.record_latency(committed, response.data.1, now);
+                self.adjust_depth(now);
                 self.respond(response.data.0, committed.unwrap_or(now), now);
             }
             Err(ClientWriteError::ForwardToLeader(forward)) => {
@@ -180,6 +182,13 @@ impl InFlightEntry {
         }
 
         self.finish();
+    }
+
+    /// Passes the latency of this entry, which was applied at `now`, to the proposal queue.
+    fn adjust_depth(&self, now: Instant) {
+        let is_saturated = self.replica.ctx.is_saturated.load(Ordering::Relaxed);
+        let proposals = &mut self.replica.writes.lock().proposals;
+        proposals.adjust_depth(now - self.sealed, is_saturated, now);
     }
 
     /// Records the commit latency and the wait between commit and apply. The apply took

@@ -1,18 +1,32 @@
 //! Proposal queue: batches a leader's pending writes into Raft entries. Performs no I/O.
 //!
-//! At most [`MAX_IN_FLIGHT`] entries per range are sealed but not completed. Writes that arrive
+//! Only a few entries per range are *in flight*: sealed but not completed. Writes that arrive
 //! meanwhile wait here, and the next entry takes all of them up to the entry size limit, so batches
-//! grow with load. A second in-flight entry hides the fsync latency of the first. In measurements,
-//! more than two only increased tail latency.
+//! grow with load.
+//!
+//! A second entry in flight hides the fsync latency of the first. Across zones, a write would still
+//! wait for the round trips of earlier entries, so a range allows more if its entries are slow. But
+//! more entries are also smaller, and cost more CPU per write. A store that is short of CPU has
+//! slow entries too, so only the fastest recent entry counts, and a saturated store stays at two.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
+use holdfast_common::env::clock::Instant;
 use holdfast_common::types::limits::{MAX_ENTRY_BYTES, MAX_ENTRY_WRITES};
 
 use crate::context::write_limits::QueueLimits;
 
-/// Maximum number of sealed but uncompleted entries per range.
-pub(crate) const MAX_IN_FLIGHT: u8 = 2;
+/// Bounds of a range's limit of entries in flight.
+const MIN_DEPTH: u8 = 2;
+const MAX_DEPTH: u8 = 8;
+
+/// Between those bounds, one entry may be in flight for each this much of an entry's latency.
+const LATENCY_PER_ENTRY: Duration = Duration::from_millis(1);
+
+/// Time for which the fastest entry counts. It exceeds the time that a store needs to notice that
+/// it is saturated.
+const LATENCY_WINDOW: Duration = Duration::from_secs(10);
 
 /// Maximum number of key occurrences in an entry's writes. Apply does not yield within an entry,
 /// and a megabyte of deletes would keep its thread from sending heartbeats.
@@ -24,7 +38,8 @@ pub(crate) struct QueueFull<T>(pub T);
 
 /// FIFO queue of pending items, each with its size in an entry.
 ///
-/// The leader takes an entry whenever it can, so no write waits for a batch to fill:
+/// The leader takes an entry whenever it can, so no write waits for a batch to fill. At a depth of
+/// two:
 ///
 /// ```text
 /// event           queued  in flight
@@ -38,6 +53,10 @@ pub(crate) struct ProposalQueue<T> {
     pending: VecDeque<(usize, T)>,
     bytes: usize,
     in_flight: u8,
+    /// The limit of `in_flight`.
+    depth: u8,
+    /// The latency of the fastest recent entry, and the time at which it was applied.
+    fastest: Option<(Duration, Instant)>,
     paused: bool,
     limits: QueueLimits,
 }
@@ -49,6 +68,8 @@ impl<T> ProposalQueue<T> {
             pending: VecDeque::new(),
             bytes: 0,
             in_flight: 0,
+            depth: MIN_DEPTH,
+            fastest: None,
             paused: false,
             limits,
         }
@@ -77,7 +98,7 @@ impl<T> ProposalQueue<T> {
 
     /// Returns true if [`take_entry`](Self::take_entry) would return a batch.
     pub(crate) fn can_take_entry(&self) -> bool {
-        !self.paused && self.in_flight < MAX_IN_FLIGHT && !self.pending.is_empty()
+        !self.paused && self.in_flight < self.depth && !self.pending.is_empty()
     }
 
     /// Takes the batch for the next entry, if one may be proposed now. The entry is in flight until
@@ -112,6 +133,18 @@ impl<T> ProposalQueue<T> {
     pub(crate) fn finish_entry(&mut self) {
         debug_assert!(self.in_flight > 0, "no entry is in flight");
         self.in_flight = self.in_flight.saturating_sub(1);
+    }
+
+    /// Adjusts the limit of entries in flight, after one was applied `latency` after its sealing.
+    pub(crate) fn adjust_depth(&mut self, latency: Duration, is_saturated: bool, now: Instant) {
+        self.fastest
+            .take_if(|(fastest, at)| latency <= *fastest || now >= *at + LATENCY_WINDOW);
+        let (fastest, _) = self.fastest.get_or_insert((latency, now));
+        let wanted = fastest.div_duration_f32(LATENCY_PER_ENTRY) as u8;
+        self.depth = match is_saturated {
+            true => MIN_DEPTH,
+            false => wanted.clamp(MIN_DEPTH, MAX_DEPTH),
+        };
     }
 
     /// Inserts items that must be proposed again at the front of the queue, regardless of its
@@ -186,6 +219,29 @@ mod tests {
         assert_eq!(items(queue.take_entry(|_| 1)), None);
         queue.finish_entry();
         assert_eq!(items(queue.take_entry(|_| 1)), Some(vec![4]));
+    }
+
+    #[test]
+    fn depth_follows_the_fastest_recent_entry_unless_the_store_is_saturated() {
+        let mut queue = queue();
+        let start = holdfast_common::env::clock::now();
+        let mut entries_after = |latency_us, is_saturated, elapsed| {
+            let latency = Duration::from_micros(latency_us);
+            queue.adjust_depth(latency, is_saturated, start + elapsed);
+            let taken = (0..100).filter(|item| {
+                queue.push(1, *item).unwrap();
+                queue.take_entry(|_| 1).is_some()
+            });
+            let taken = taken.count();
+            (0..taken).for_each(|_| queue.finish_entry());
+            taken
+        };
+        assert_eq!(entries_after(20_000, false, Duration::ZERO), 8);
+        assert_eq!(entries_after(20_000, true, Duration::ZERO), 2);
+        assert_eq!(entries_after(4_500, false, Duration::ZERO), 4);
+        assert_eq!(entries_after(300, false, Duration::ZERO), 2);
+        assert_eq!(entries_after(20_000, false, LATENCY_WINDOW / 2), 2);
+        assert_eq!(entries_after(20_000, false, LATENCY_WINDOW), 8);
     }
 
     #[test]
