@@ -581,6 +581,17 @@ fn sessions(log: &mut Log<Store>, writer: &Writer) {
         );
     }
 
+    // A write of another session evicts the idle one, whose retry is then rejected.
+    for after_ms in [3_599_999, 3_600_000] {
+        let entries = [(2, 1), (1, 9)].map(|(session, sequence)| {
+            writer.at(after_ms, [in_session(session, sequence, delete("s"))])
+        });
+        log.undone(
+            &format!("1 session, idle for {after_ms} ms"),
+            entries.concat(),
+        );
+    }
+
     // Outcomes are evicted by entry, so the first two are in entries of their own.
     let numbered = |sequence| in_session(2, sequence, delete("s"));
     let entries = [1..2, 2..3, 3..16_386, 1..3].map(|it| writer.now(it.map(numbered)));

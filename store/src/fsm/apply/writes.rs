@@ -84,6 +84,11 @@ pub(super) fn apply(
     }
     debug_assert_eq!(results.len(), writes.len());
 
+    // This follows the writes, so that their own sessions stay.
+    if state.version >= ClusterVersion::V0_5 {
+        state.sessions.evict_idle(ctx.now_ms, &mut ctx.released);
+    }
+
     // The outcomes go into the same batch as the records. After a crash, a write is either absent
     // or recognized as a duplicate.
     let mut rows = ctx.rows.into_batch();

@@ -15,7 +15,8 @@
 //!
 //! Beyond [`MAX_OUTCOMES`] outcomes, those of the oldest entry are evicted and their sessions'
 //! floors are raised. Beyond [`MAX_SESSIONS`] sessions, all sessions idle for [`SESSION_IDLE_MS`]
-//! are evicted or, if there are none, the least recently used one.
+//! are evicted or, if there are none, the least recently used one. From version 0.5, every entry of
+//! writes [evicts the idle sessions](SessionTable::evict_idle).
 //!
 //! The table keeps the highest revision at which any evicted session wrote, and a write carries a
 //! revision from before its first attempt. If the write's is lower, it may be a duplicate whose
@@ -43,7 +44,7 @@ use crate::storage::corruption::Corruption;
 pub const MAX_OUTCOMES: usize = 16_384;
 /// Maximum number of sessions per range.
 pub const MAX_SESSIONS: usize = 256;
-/// Time without writes after which a session is evicted from a full table, in milliseconds.
+/// Time without writes after which a session is idle, in milliseconds.
 pub const SESSION_IDLE_MS: u64 = 60 * 60 * 1000;
 
 fn max_sessions() -> usize {
@@ -359,18 +360,28 @@ impl SessionTable {
         true
     }
 
-    /// Evicts all idle sessions or, if there are none, the least recently used one.
-    fn evict_for_new_session(&mut self, now_ms: u64, released: &mut Vec<u64>) {
+    /// Evicts all idle sessions. Appends the indexes of entries with no live outcomes left to
+    /// `released`.
+    ///
+    /// Each start of a router leaves a session behind. Every entry writes all sessions to the range
+    /// row, so they would make writes more expensive as the cluster ages.
+    pub fn evict_idle(&mut self, now_ms: u64, released: &mut Vec<u64>) {
         let idle = self
             .sessions
             .iter()
             .filter(|(_, session)| session.last_used_ms.saturating_add(SESSION_IDLE_MS) <= now_ms);
         let expired: Vec<SessionId> = idle.map(|(id, _)| *id).collect();
-        if expired.is_empty() {
-            self.evict_lru_session(now_ms, released);
-        }
         for id in expired {
             self.evict_session(id, released);
+        }
+    }
+
+    /// Evicts all idle sessions or, if there are none, the least recently used one.
+    fn evict_for_new_session(&mut self, now_ms: u64, released: &mut Vec<u64>) {
+        let before = self.sessions.len();
+        self.evict_idle(now_ms, released);
+        if self.sessions.len() == before {
+            self.evict_lru_session(now_ms, released);
         }
     }
 

@@ -507,6 +507,14 @@ fn retry_is_rejected_wherever_its_session_was_evicted() {
         fixture.apply_entry(2, now_ms, &others);
         fixture
     };
+    let mut idle = original();
+    let mut released = Vec::new();
+    idle.sessions.evict_idle(SESSION_IDLE_MS - 1, &mut released);
+    assert_eq!(idle.sessions, original().sessions);
+    idle.sessions.evict_idle(SESSION_IDLE_MS, &mut released);
+    assert_eq!((idle.sessions.metas().len(), released), (0, vec![1]));
+    idle.rows.clear();
+
     let parent = overflowed(1).sessions;
     let child = Fixture {
         sessions: parent.clone_for_split(5),
@@ -516,6 +524,7 @@ fn retry_is_rejected_wherever_its_session_was_evicted() {
     for mut fixture in [
         overflowed(1),
         overflowed(SESSION_IDLE_MS),
+        idle,
         merge_tables(original(), &written(1, &others), 3),
         merge_tables(written(1, &others), &original(), 3),
         merge_tables(Fixture::default(), &overflowed(1), 3),
