@@ -158,10 +158,10 @@ impl<M: Machines> DegradedTest<'_, M> {
         for name in names {
             self.machines.apply(name, action)?;
         }
-        self.write(victim, SLOW_TIMEOUT).await?;
         if action == Action::SlowLink {
             self.write_burst(names).await?;
         }
+        self.write(victim, SLOW_TIMEOUT).await?;
 
         let survivor = (victim + 1) % names.len();
         self.machines.apply(&names[victim], Action::Crash)?;
@@ -171,6 +171,7 @@ impl<M: Machines> DegradedTest<'_, M> {
     }
 
     /// Writes 8 MiB at once through the leader's server, which must send them to two followers.
+    /// They are the first writes of an idle router, and the range must not reject them.
     async fn write_burst(&self, names: &[String]) -> anyhow::Result<()> {
         let admin = &self.admins[0];
         admin.disable_schedulers().await?;
@@ -191,10 +192,6 @@ impl<M: Machines> DegradedTest<'_, M> {
                 .map(|name| self.machines.sent_bytes(name))
                 .sum::<anyhow::Result<u64>>()
         };
-
-        // A range whose session table has overflowed rejects the first writes of an idle router,
-        // after it has replicated them.
-        client.put("0-burst-0", "").await?;
 
         let before = sent()?;
         let puts = (0..8).map(|number| {

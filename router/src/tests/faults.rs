@@ -413,6 +413,19 @@ async fn not_ready_range_is_retried() {
 }
 
 #[tokio::test]
+async fn only_the_first_write_asks_for_the_current_revision() {
+    let (cluster, _router, mut client) = start().await;
+    let last_known = || cluster.state.lock().writes.last().unwrap().known_revision;
+    cluster.state.lock().last_revision = 1_000;
+    assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
+    assert_eq!(last_known(), Some(Revision(1_000)));
+
+    cluster.state.lock().last_revision = 2_000;
+    assert_eq!(client.put("/v1/kv/b", b"v").await.status, 201);
+    assert_eq!(last_known(), Some(Revision(1_001)));
+}
+
+#[tokio::test]
 async fn session_eviction_fails_only_an_ambiguous_write() {
     let (cluster, _router, mut client) = start().await;
     let evicted = |revision| Fault::Reject(kv::Error::SessionEvicted(Revision(revision)));

@@ -30,6 +30,8 @@ async fn start_with_history() -> (MockCluster, TestRouter, TestClient) {
     let deleted = client.send("DELETE", "/v1/kv/a", &[], b"").await;
     assert_eq!(snapshot_of(&deleted), (204, Some("4")));
     client.put("/v1/kv/a", b"5").await;
+    // The router's first write has asked for the current revision.
+    cluster.state.lock().sequencer.requests = 0;
     (cluster, router, client)
 }
 

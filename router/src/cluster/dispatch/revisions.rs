@@ -16,6 +16,7 @@ use holdfast_common::proto::method;
 use holdfast_common::proto::sequencer::{
     self, Mark, Request, RevisionBounds, generation_of, skip_revisions,
 };
+use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
@@ -31,12 +32,17 @@ use crate::cluster::routing::range_cache::CachedRoute;
 const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Interval and timeout of the checks for a rollback of the whole cluster. A watch makes its own
-/// check if the last one is a second old.
+/// check if the last one is a second old. The checks also keep the known revision of an idle router
+/// recent, so that ranges do not take its writes for old duplicates.
 const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const ROLLBACK_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of slots in [`RangeRevisions`].
 const RANGE_SLOTS: usize = 4_096;
+
+/// Age of the known revision from which a large write first asks for the current one, in
+/// milliseconds. The responses to a busy router's writes keep it younger.
+const LARGE_WRITE_MAX_AGE_MS: u64 = 50;
 
 /// The point in the history that a client wants to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +68,8 @@ pub(crate) struct Snapshot {
 #[derive(Debug, Default)]
 pub(super) struct KnownRevisions {
     allocated: AtomicU64,
+    /// Wall-clock time in milliseconds at which a new or current revision last arrived, or 0.
+    refreshed_ms: AtomicU64,
     compact: AtomicU64,
     retained: AtomicU64,
     /// A mark whose log includes all marks that were verified before it.
@@ -127,10 +135,19 @@ impl KnownRevisions {
         }
     }
 
+    /// Records that the revision just observed was new or current.
+    pub(super) fn record_refresh(&self) {
+        let now_ms = clock::wall_ms();
+        if now_ms != self.refreshed_ms.load(Relaxed) {
+            self.refreshed_ms.store(now_ms, Release);
+        }
+    }
+
     fn observe(&self, bounds: &RevisionBounds) {
         self.observe_allocated(bounds.current);
         self.compact.fetch_max(bounds.compact.0, Relaxed);
         self.retained.fetch_max(bounds.retained.0, Relaxed);
+        self.record_refresh();
     }
 
     fn bounds(&self) -> RevisionBounds {
@@ -190,6 +207,21 @@ impl RequestSender {
     /// Records the response to a request that has changed the bounds.
     pub(crate) fn observe_bounds(&self, bounds: &RevisionBounds) {
         self.known_revisions.observe(bounds);
+    }
+
+    /// Asks for the current revision before a write in `lane`, if the known one may be too old.
+    ///
+    /// A write carries the [known revision](Self::known_revision). If a session that the range has
+    /// evicted wrote after that, the range replicates the write and then rejects it (ADR 36). That
+    /// is likely for a router that has just started. For an idle one it is rare, so the round trip
+    /// pays only for a large write.
+    pub(super) async fn ensure_known_revision(&self, lane: Lane, deadline: Instant) {
+        let refreshed_ms = self.known_revisions.refreshed_ms.load(Acquire);
+        let is_idle = || clock::wall_ms().abs_diff(refreshed_ms) >= LARGE_WRITE_MAX_AGE_MS;
+        if refreshed_ms == 0 || (lane == Lane::Bulk && is_idle()) {
+            // The write is correct without it. Boxed to keep the future of a request small.
+            let _ = Box::pin(self.revision_bounds(optional_call_deadline(deadline))).await;
+        }
     }
 
     /// Returns the highest retained revision that this router has seen.

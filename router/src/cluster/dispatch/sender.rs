@@ -250,6 +250,10 @@ impl RequestSender {
         operation: &mut O,
         deadline: Instant,
     ) -> Result<O::Response, RequestError> {
+        if O::IS_WRITE {
+            self.ensure_known_revision(operation.lane(), deadline).await;
+        }
+
         let mut retry_state = RetryState::default();
         loop {
             // Each attempt is routed again, because failures and the map stream update the cache.
@@ -282,6 +286,9 @@ impl RequestSender {
                     }
                     if let Some(revision) = O::allocated_revision(&response) {
                         self.known_revisions.observe_allocated(revision);
+                        if O::IS_WRITE {
+                            self.known_revisions.record_refresh();
+                        }
                     }
                     if let Ok(destination) = &destination
                         && let Some(revision) = O::range_revision(&response)
