@@ -55,7 +55,7 @@ pub(super) struct LogCommitter {
     pub(super) queue: Arc<LogWriteQueue>,
     pub(super) health: Arc<LogHealth>,
     pub(super) ack_file: AckFile,
-    /// The runtime that the committer enters to run callbacks.
+    /// The runtime in which callbacks run.
     pub(super) runtime: Option<Handle>,
     /// Purge index of each group that was purged since the last sync. These entries must be kept,
     /// because a power failure may undo the purge.
@@ -69,7 +69,7 @@ pub(super) struct LogCommitter {
 impl LogCommitter {
     /// Commits batches until the queue is closed and empty, or an error occurs.
     fn run(&mut self) {
-        // Callbacks run on this thread, so it must enter the runtime.
+        // Some callbacks run on this thread, so it must enter the runtime.
         let runtime = self.runtime.clone();
         let _entered = runtime.as_ref().map(Handle::enter);
 
@@ -226,8 +226,17 @@ impl LogCommitter {
     /// Completes the writes successfully and notifies their waiters.
     fn complete_writes(&self, writes: &mut Vec<LogWrite>) {
         let now = clock::now();
-        for write in writes.drain(..) {
-            write.completion.succeed(now, self.metrics);
+        let succeed = |write: LogWrite| write.completion.succeed(now, self.metrics);
+        let appends = Vec::from_iter(writes.drain(..).filter_map(succeed));
+
+        // Waking a task from this thread can take a system call, so one task wakes those of all the
+        // groups. A later batch may overtake it, which is safe: the completion of an append covers
+        // the earlier ones, and openraft ignores those.
+        let runtime = self.runtime.as_ref().filter(|_| appends.len() > 1);
+        let notify = move || appends.into_iter().for_each(|it| it.io_completed(Ok(())));
+        match runtime {
+            Some(runtime) => drop(runtime.spawn(async move { notify() })),
+            None => notify(),
         }
     }
 

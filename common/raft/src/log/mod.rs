@@ -5,7 +5,7 @@
 //! An operation updates the group's in-memory state (`state`), where readers see it immediately,
 //! and enqueues the rows that persist it (`queue`). A single writer thread (`committer`) performs
 //! group commit: it writes the queued rows of all groups as one batch with one fsync, then
-//! completes the writes in order. Nothing else writes to the database.
+//! completes the writes. Nothing else writes to the database.
 //!
 //! # Guarantees
 //! - Append callbacks, [`save_vote`](openraft::storage::RaftLogStorage::save_vote) and the methods

@@ -94,7 +94,14 @@ impl WriteCompletion {
 
     /// Records the success in the group's state and notifies the waiter, which may have stopped
     /// waiting. The group is released first, so that the waiter can reload it.
-    pub(super) fn succeed(self, now: Instant, metrics: &RaftMetrics) {
+    ///
+    /// For an append, returns its callback instead, which the caller must complete.
+    #[must_use]
+    pub(super) fn succeed(
+        self,
+        now: Instant,
+        metrics: &RaftMetrics,
+    ) -> Option<IOFlushed<TypeConfig>> {
         match self {
             Self::Detached { .. } => {}
             Self::Append {
@@ -108,7 +115,7 @@ impl WriteCompletion {
                 metrics
                     .append_duration
                     .record(now.saturating_duration_since(submitted_at));
-                callback.io_completed(Ok(()));
+                return Some(callback);
             }
             Self::Vote {
                 group,
@@ -121,6 +128,7 @@ impl WriteCompletion {
             }
             Self::Waiter(waiter) => drop(waiter.send(Ok(()))),
         }
+        None
     }
 
     pub(super) fn fail(self, error: Error) {

@@ -1,5 +1,11 @@
 //! Crash recovery tests that use copies of a live directory. The `raft_log_kill` test kills real
 //! processes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Wake, Waker};
+use std::time::Duration;
+
 use openraft::storage::RaftLogStorage;
 
 use super::*;
@@ -153,5 +159,43 @@ async fn memtable_size_can_change_on_reopen() {
         let stats = database.lsm.stats();
         let flushes = stats.files + stats.full_memtables;
         assert_eq!(flushes > 0, expects_flush, "with {memtable_bytes} bytes");
+    }
+}
+
+/// Counts the wake-ups that come from the committer thread.
+#[derive(Default)]
+struct CommitterWakeUps(AtomicUsize);
+
+impl Wake for CommitterWakeUps {
+    fn wake(self: Arc<Self>) {
+        if std::thread::current().name() == Some("raft-log") {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+#[tokio::test]
+async fn committer_does_not_wake_each_group_of_a_batch() {
+    let dir = temp_dir();
+    let engine = open(dir.path());
+    let wake_ups = Arc::new(CommitterWakeUps::default());
+    let waker = Waker::from(wake_ups.clone());
+
+    // The appends form at most two batches: one that is blocked, and the rest.
+    let stall = engine.stall_disk(Duration::from_secs(60));
+    let mut appends = Vec::new();
+    for range in 1..=8 {
+        let durable = begin_append(&mut group(&engine, range), vec![entry(1, 0)]).await;
+        let mut durable = Box::pin(durable);
+        let polled = durable.as_mut().poll(&mut Context::from_waker(&waker));
+        assert!(polled.is_pending());
+        appends.push(durable);
+    }
+    drop(stall);
+    engine.close().await;
+
+    assert!(wake_ups.0.load(Ordering::Relaxed) <= 1);
+    for durable in appends {
+        durable.await.expect("append");
     }
 }
