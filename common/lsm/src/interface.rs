@@ -278,6 +278,8 @@ pub struct Stats {
     /// 0 unless a flush is running; then the most unflushed data in a keyspace, in multiples of
     /// [`Options::memtable_bytes`], at least 1.
     pub full_memtables: usize,
+    /// Size of the largest active memtable, in percent of [`Options::memtable_bytes`].
+    pub memtable_percent: u64,
     /// Entries in memtables and SSTs, including overwritten ones and tombstones.
     pub entries: u64,
 }

@@ -50,9 +50,14 @@ fn default_reserve(bytes: u64, total: u64) -> u64 {
     (bytes / 50).max((total / 4).min(1 << 30))
 }
 
-/// Returns the largest memtable for a disk with this default reserve. Flushes of all memtables must
-/// fit in the reserve, or the store could not delete its WAL files or reclaim any space.
-pub(crate) fn max_memtable_bytes(reserve: u64) -> u64 {
+/// Returns the largest memtable for a disk with this `default` reserve. Flushes of all memtables
+/// must fit in the reserve, or the store could not delete its WAL files or reclaim any space.
+///
+/// A configured `reserve` or `soft_limit` (0 for none) may leave less room than the disk suggests.
+/// The store then gets the memtables of a smaller disk, down to those for a reserve of 1 GiB.
+pub(crate) fn max_memtable_bytes(default: u64, reserve: u64, soft_limit: u64) -> u64 {
+    let configured = [reserve, soft_limit / 50].into_iter().filter(|it| *it > 0);
+    let reserve = configured.map(|it| it.max(1 << 30)).fold(default, u64::min);
     (reserve / 16).max(1 << 20)
 }
 
@@ -637,12 +642,23 @@ mod tests {
     fn a_small_disk_gets_small_memtables_and_frequent_checks() {
         let scaled = |disk_mib: u64| {
             let reserve = default_reserve(disk_mib << 20, disk_mib << 20);
-            let memtable_mib = max_memtable_bytes(reserve) >> 20;
+            let memtable_mib = max_memtable_bytes(reserve, 0, 0) >> 20;
             (memtable_mib, check_interval(reserve).as_millis())
         };
         assert_eq!(scaled(256), (4, 100));
         assert_eq!(scaled(4_096), (64, 1_024));
         assert_eq!(scaled(800_000), (1_000, 2_000));
+    }
+
+    #[test]
+    fn configured_limits_keep_memtables_from_growing_with_the_disk() {
+        let memtable_mib = |reserve_mib: u64, soft_limit_mib: u64| {
+            max_memtable_bytes(16 << 30, reserve_mib << 20, soft_limit_mib << 20) >> 20
+        };
+        assert_eq!(memtable_mib(2_048, 0), 128);
+        assert_eq!(memtable_mib(0, 102_400), 128);
+        assert_eq!(memtable_mib(100, 0), 64);
+        assert_eq!(memtable_mib(8_192, 1_024), 64);
     }
 
     /// Returns a guard with `available_mib` above a reserve of 400 MiB.

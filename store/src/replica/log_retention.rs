@@ -60,6 +60,8 @@ const SNAPSHOT_RETAIN_TIME: Duration = Duration::from_secs(600);
 const PURGE_ENTRIES: LogEntryCount = log_entries(256, 6);
 /// A purge of fewer entries also proceeds if it frees this many bytes.
 const PURGE_BYTES: u64 = 128 << 10;
+/// Time for which an early purge waits for its checkpoint. After that, the store tick purges.
+const CHECKPOINT_WAIT: Duration = Duration::from_millis(200);
 /// Time for which a purge of the whole log waits for a follower to receive its entries.
 const FOLLOWER_GRACE: Duration = Duration::from_secs(5);
 /// Time after which a purge of the whole log fails.
@@ -256,10 +258,13 @@ impl LogRetention {
     }
 
     /// Returns the index up to which to purge, if enough of the `released` entries can be purged.
-    fn purge_index(&mut self, log: &LogPositions, released: u64) -> Option<u64> {
+    /// One is enough if `is_urgent`.
+    fn purge_index(&mut self, log: &LogPositions, released: u64, is_urgent: bool) -> Option<u64> {
         let upto = released.min(log.checkpointed);
-        let enough = upto >= log.purged + PURGE_ENTRIES.get()
-            || (upto > log.purged && self.sizes.bytes_between(log.purged, upto) >= PURGE_BYTES);
+        let enough = upto > log.purged
+            && (is_urgent
+                || upto >= log.purged + PURGE_ENTRIES.get()
+                || self.sizes.bytes_between(log.purged, upto) >= PURGE_BYTES);
         if enough {
             self.last_purge = upto;
         }
@@ -351,6 +356,29 @@ impl Replica {
 
     /// Purges the log entries that are no longer needed, or exceed a `share` of so many bytes.
     pub(crate) async fn purge_log(&self, share: Option<u64>) {
+        self.purge_released(share, false).await;
+    }
+
+    /// Makes the applied entries durable, and purges those that no follower needs, however few.
+    pub(crate) async fn checkpoint_and_purge(&self) {
+        let before = self.log_state().0;
+        if before.applied > before.checkpointed {
+            self.checkpoint().await;
+            let mut changes = self.metrics.clone();
+            let checkpointed = async {
+                while self.log_state().0.checkpointed == before.checkpointed
+                    && changes.changed().await.is_ok()
+                {}
+            };
+            let _ = clock::timeout(CHECKPOINT_WAIT, checkpointed).await;
+        }
+
+        // A snapshot may have been sent meanwhile, whose receiver needs the entries after it.
+        self.checkpoint_need(clock::now());
+        self.purge_released(None, true).await;
+    }
+
+    async fn purge_released(&self, share: Option<u64>, is_urgent: bool) {
         let (log, matched) = self.log_state();
         let upto = {
             let mut retention = self.retention.lock();
@@ -359,7 +387,7 @@ impl Replica {
             if log.is_leader {
                 self.purge_watermark.release(released);
             }
-            retention.purge_index(&log, released)
+            retention.purge_index(&log, released, is_urgent)
         };
         if let Some(upto) = upto {
             // The monitor task handles errors here too.
@@ -494,7 +522,7 @@ mod tests {
             let released = self
                 .retention
                 .release_index(&self.state, matched, self.share);
-            self.retention.purge_index(&self.state, released)
+            self.retention.purge_index(&self.state, released, false)
         }
 
         fn purge(&mut self, matched: &[u64]) -> u64 {

@@ -17,9 +17,15 @@ const DEFAULT_BYTES: u64 = 1024 * MIB;
 /// Minimum memory budget, in bytes. With less, the store mostly waits for the disk.
 pub(crate) const MIN_BYTES: u64 = 128 * MIB;
 
-/// Upper bound for a memtable, in bytes. It bounds the WAL that a restart replays, and the space
-/// that a step of reclamation needs.
-const MAX_MEMTABLE_BYTES: u64 = 64 * MIB;
+/// Upper bound for a memtable of the data engine, in bytes. Larger ones save compactions, but
+/// lengthen the WAL that a restart replays, and a step of reclamation needs more space.
+const MAX_DATA_MEMTABLE_BYTES: u64 = 256 * MIB;
+/// Upper bound for a memtable of the Raft log, in bytes. Most of its entries are never flushed.
+const MAX_LOG_MEMTABLE_BYTES: u64 = 64 * MIB;
+
+/// Number of full memtables that the data engine and the Raft log may hold.
+const DATA_MEMTABLES: u64 = 5;
+const LOG_MEMTABLES: u64 = 2;
 
 /// Smallest budget that allows transparent huge pages for the heap. They cost about 100 MiB, which
 /// a small container cannot afford.
@@ -42,21 +48,22 @@ impl MemoryBudget {
     /// Divides `total` bytes. The sum is reached only in the worst case: every memtable is full,
     /// and as many await flushing as are allowed before a write stall.
     pub(crate) fn new(total: u64) -> Self {
-        // The data engine may hold five memtables, and the log two.
         let divided = total.min(DEFAULT_BYTES).max(total / 4);
         let part = |sixty_fourths: u64| divided / 64 * sixty_fourths;
-        let memtable_bytes = part(4).min(MAX_MEMTABLE_BYTES);
+        let data_memtable = (total / 16).min(MAX_DATA_MEMTABLE_BYTES);
+        let log_memtable = (total / 16).min(MAX_LOG_MEMTABLE_BYTES);
+        let memtables = DATA_MEMTABLES * data_memtable + LOG_MEMTABLES * log_memtable;
         let size = |sixty_fourths: u64| usize::try_from(part(sixty_fourths)).unwrap_or(usize::MAX);
         let engine = engine::Options {
-            cache_bytes: part(40) - 7 * memtable_bytes + (total - divided),
+            cache_bytes: part(40) + (total - divided) - memtables,
             row_cache_bytes: size(4),
             overlay_bytes: size(4),
-            memtable_bytes,
+            memtable_bytes: data_memtable,
             ..engine::Options::default()
         };
         let log = log::LogOptions {
             block_cache_bytes: part(1),
-            memtable_bytes,
+            memtable_bytes: log_memtable,
             total_cache_bytes: size(4),
             ..log::LogOptions::default()
         };
@@ -67,6 +74,13 @@ impl MemoryBudget {
             feed_bytes: size(2),
         }
     }
+}
+
+/// Limits the data engine's memtables to `max_bytes`. Its block cache gets the memory instead.
+pub(crate) fn limit_memtables(engine: &mut engine::Options, max_bytes: u64) {
+    let excess = engine.memtable_bytes.saturating_sub(max_bytes);
+    engine.memtable_bytes -= excess;
+    engine.cache_bytes += DATA_MEMTABLES * excess;
 }
 
 /// Disables transparent huge pages for the process if a budget of `total` bytes cannot afford them.
@@ -100,7 +114,7 @@ mod tests {
 
     #[test]
     fn components_never_exceed_the_budget() {
-        for total in [MIN_BYTES, 384 * MIB, DEFAULT_BYTES, 64 * DEFAULT_BYTES] {
+        for total in [128, 384, 1_024, 2_048, 4_096, 65_536].map(|mib| mib * MIB) {
             let MemoryBudget {
                 engine,
                 log,
@@ -114,6 +128,18 @@ mod tests {
             let sum = memtables + caches + rest as u64;
             assert!(sum <= total && sum > total / 10 * 9, "{sum} of {total}");
         }
+    }
+
+    #[test]
+    fn data_memtable_grows_with_the_budget_unless_the_disk_limits_it() {
+        let engine = |mib| MemoryBudget::new(mib * MIB).engine;
+        let memtables = [512, 1_024, 4_096, 65_536].map(|mib| engine(mib).memtable_bytes / MIB);
+        assert_eq!(memtables, [32, 64, 256, 256]);
+
+        let mut limited = engine(4_096);
+        limit_memtables(&mut limited, 64 * MIB);
+        assert_eq!(limited.memtable_bytes, 64 * MIB);
+        assert_eq!(limited.cache_bytes, engine(4_096).cache_bytes + 960 * MIB);
     }
 
     #[test]

@@ -53,7 +53,9 @@ use crate::lifecycle::{startup, unsafe_recovery};
 use crate::sequencer::Sequencer;
 use crate::storage::engine;
 use crate::storage::engine::Engine;
-use crate::worker::{consistency_check, expiry, history_gc, lost_leases, reclaim, recount, tick};
+use crate::worker::{
+    consistency_check, early_purge, expiry, history_gc, lost_leases, reclaim, recount, tick,
+};
 use crate::{hibernate, lifecycle};
 
 /// Failure to start a store.
@@ -340,6 +342,7 @@ impl Store {
 
     fn spawn_background_tasks(&self) {
         self.spawn(tick::run);
+        self.spawn(early_purge::run);
         self.spawn(hibernate::run);
         self.spawn(consistency_check::scheduler::run);
         self.spawn(expiry::run);
@@ -474,8 +477,9 @@ async fn open_storage(
         }
 
         let default_reserve = disk_guard::measure_reserve(&dir).map_err(io_error(dir.display()))?;
-        let max_memtable_bytes = disk_guard::max_memtable_bytes(default_reserve);
-        engine_options.memtable_bytes = engine_options.memtable_bytes.min(max_memtable_bytes);
+        let max_memtable_bytes =
+            disk_guard::max_memtable_bytes(default_reserve, reserve, soft_limit);
+        super::memory::limit_memtables(&mut engine_options, max_memtable_bytes);
         log_options.memtable_bytes = log_options.memtable_bytes.min(max_memtable_bytes);
 
         let memtable_bytes = engine_options.memtable_bytes;

@@ -2,7 +2,7 @@
 
 use holdfast_common::proto::kv::{Condition, Error, Mutation, TargetRange, WriteOutcome};
 
-use super::{Cluster, FIRST, key};
+use super::{Cluster, FIRST, eventually, key};
 
 #[tokio::test]
 async fn write_is_readable_and_revision_increases() {
@@ -130,5 +130,32 @@ async fn deleting_absent_key_succeeds() {
         cluster.try_write(&address, &delete).await,
         Ok(WriteOutcome::WasAbsent)
     );
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn early_purge_ignores_the_minimum_size_on_every_replica() {
+    let cluster = Cluster::with_first_range(3).await;
+    cluster.write("a", "far below the minimum of a purge").await;
+    let leader = cluster.await_leader(FIRST).await;
+    let leader = cluster.store(leader).host.replica(FIRST).unwrap();
+    let written = leader.shared.get().applied;
+
+    for (_, store) in cluster.running() {
+        let replica = store.host.replica(FIRST).unwrap();
+        eventually("the entry is purged", || async {
+            // Followers learn from an append which entries the leader has released.
+            leader.checkpoint_and_purge().await;
+            cluster.write("b", "").await;
+            replica.checkpoint_and_purge().await;
+            let log = store.host.db.log.log_bounds(FIRST, replica.id).unwrap();
+            assert!(
+                log.last.unwrap().index < 250,
+                "the tick purges at this length"
+            );
+            (log.purged >= written).then_some(())
+        })
+        .await;
+    }
     cluster.stop_all().await;
 }

@@ -163,6 +163,8 @@ impl Keyspace {
         stats.pending_bytes += shape.pending_bytes();
         stats.l0_runs = stats.l0_runs.max(version.l0_runs);
         stats.full_memtables = stats.full_memtables.max(self.full_memtables(&version));
+        let memtable_percent = 100 * version.active.size() / self.memtable_bytes;
+        stats.memtable_percent = stats.memtable_percent.max(memtable_percent);
         stats.entries += version.sst_entries + in_memory as u64;
     }
 

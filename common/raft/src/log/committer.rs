@@ -24,7 +24,7 @@ use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_lsm::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::compaction_filter::PurgeFilterUpdate;
 use super::database::{LogDatabase, LogRow};
@@ -48,6 +48,35 @@ struct WrittenBatch {
     needs_sync: bool,
 }
 
+/// Notifies a task each time that the log has grown by a part of its memtable.
+pub(super) struct GrowthSignal {
+    step_bytes: u64,
+    /// Bytes written since the last notification.
+    bytes: u64,
+    grown: Arc<Notify>,
+}
+
+impl GrowthSignal {
+    /// The task may sync the data engine each time, which smaller steps would not pay for.
+    const MIN_STEP_BYTES: u64 = 2 << 20;
+
+    pub(super) fn new(memtable_bytes: u64, grown: Arc<Notify>) -> Self {
+        Self {
+            step_bytes: (memtable_bytes / 8).max(Self::MIN_STEP_BYTES),
+            bytes: 0,
+            grown,
+        }
+    }
+
+    fn record(&mut self, bytes: u64) {
+        self.bytes += bytes;
+        if self.bytes >= self.step_bytes {
+            self.bytes = 0;
+            self.grown.notify_one();
+        }
+    }
+}
+
 /// State owned by the committer thread.
 pub(super) struct LogCommitter {
     pub(super) metrics: &'static RaftMetrics,
@@ -64,6 +93,7 @@ pub(super) struct LogCommitter {
     pub(super) commits: Arc<AtomicU64>,
     /// Number of the last durable batch.
     pub(super) last_durable: watch::Sender<u64>,
+    pub(super) growth: GrowthSignal,
 }
 
 impl LogCommitter {
@@ -177,6 +207,7 @@ impl LogCommitter {
         failpoint::reached(CrashPoint::LogWritten);
 
         self.metrics.record_write(DiskIoKind::Wal, bytes as u64);
+        self.growth.record(bytes as u64);
         self.commits.store(batch_number, Ordering::Relaxed);
         Ok(WrittenBatch {
             batch_number,

@@ -52,7 +52,7 @@ use holdfast_lsm::{DiskNeeds, ReclaimMode};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 pub use self::activity::LogActivity;
 use self::cache::CacheBudget;
@@ -157,6 +157,8 @@ struct LogShared {
     groups: Mutex<HashMap<GroupId, CachedGroup>>,
     commits: Arc<AtomicU64>,
     last_durable: watch::Sender<u64>,
+    /// See [`LogEngine::wait_for_growth`].
+    grown: Arc<Notify>,
     /// Locked while its size is measured, so that a stalled disk blocks only one thread.
     dir: Arc<tokio::sync::Mutex<PathBuf>>,
     /// Limits the number of concurrent reads on blocking threads.
@@ -388,6 +390,18 @@ impl LogEngine {
     pub fn retained_bytes(&self) -> u64 {
         let stats = self.shared.database.lsm.stats();
         stats.bytes - stats.dead_bytes
+    }
+
+    /// Returns how full the memtable is, in percent. Entries that are purged before it is full are
+    /// never flushed.
+    pub fn memtable_percent(&self) -> u64 {
+        self.shared.database.lsm.stats().memtable_percent
+    }
+
+    /// Waits until another eighth of a memtable, and at least 2 MiB, has been written. Only one
+    /// task may call it.
+    pub async fn wait_for_growth(&self) {
+        self.shared.grown.notified().await;
     }
 
     /// Returns a channel that receives the first write, fsync or read error. The process must then

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 
 use super::cache::CacheBudget;
-use super::committer::LogCommitter;
+use super::committer::{GrowthSignal, LogCommitter};
 use super::database::{KEYSPACES, LogDatabase};
 use super::error::Error;
 use super::health::LogHealth;
@@ -49,6 +49,7 @@ pub(super) fn open(
     let commits = Arc::new(AtomicU64::new(last_batch));
     let last_durable = watch::Sender::new(last_batch);
     let metrics = crate::metrics::of(options.role);
+    let grown = Arc::default();
     let committer = LogCommitter {
         metrics,
         database: Arc::clone(&database),
@@ -59,6 +60,7 @@ pub(super) fn open(
         unsynced_purges: HashMap::new(),
         commits: Arc::clone(&commits),
         last_durable: last_durable.clone(),
+        growth: GrowthSignal::new(options.memtable_bytes, Arc::clone(&grown)),
     };
 
     let mut shared = LogShared {
@@ -73,6 +75,7 @@ pub(super) fn open(
         groups: Mutex::new(HashMap::new()),
         commits,
         last_durable,
+        grown,
         dir: Arc::new(dir.to_owned().into()),
         read_permits: Arc::new(Semaphore::new(MAX_BLOCKING_READS as usize)),
     };

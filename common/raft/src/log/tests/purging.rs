@@ -165,3 +165,19 @@ async fn purge_beyond_end_survives_restart() {
         [1_000_001, 1_000_002, 1_000_003]
     );
 }
+
+#[tokio::test]
+async fn growth_is_signaled_before_the_memtable_is_full() {
+    use futures::FutureExt;
+
+    let dir = temp_dir();
+    let engine = open(dir.path());
+    let mut log = group(&engine, 1);
+    let sixteenth = LogOptions::default().memtable_bytes as usize / 16;
+    for index in 0..8 {
+        append(&mut log, vec![padded_entry(1, index, sixteenth)]).await;
+        let has_grown = engine.wait_for_growth().now_or_never().is_some();
+        assert_eq!(has_grown, index % 2 == 1);
+    }
+    assert_eq!(engine.memtable_percent(), 50);
+}
