@@ -124,6 +124,7 @@ methods! {
     KV_SCAN_LATEST "scan-latest": kv::ScanRequest => Kv<(Revision, kv::ScanResponse)>,
     KV_DELETE_SPAN "delete-span": kv::DeleteSpanRequest => Kv<kv::DeleteSpanResponse>,
     STORE_RESOLVE "resolve": (kv::TargetRange, Revision, u64) => Option<u64>,
+    PLACEMENT_REPORT_INDEXED_KEYS "indexed-keys": pd::IndexedKeysReport => Pd<()>,
 }
 
 const fn message<T: Serialize + DeserializeOwned>(method: u16, name: &'static str) -> Message {

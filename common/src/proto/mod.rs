@@ -157,6 +157,9 @@ pub mod method {
     /// The reason (`String`) why a TLS file cannot be reloaded → `Result<(), placement::Error>`,
     /// from any role. Since cluster version 0.5.
     pub const PLACEMENT_REPORT_TLS_ERROR: u16 = 0x0335;
+    /// [`super::placement::IndexedKeysReport`] → `Result<(), placement::Error>`, from a store.
+    /// Since cluster version 0.5.
+    pub const PLACEMENT_REPORT_INDEXED_KEYS: u16 = 0x0336;
 
     /// `StoreId` and [`super::placement::Step`] → `Result<(), StepError>`, from the placement
     /// driver to a store.

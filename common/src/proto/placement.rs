@@ -387,6 +387,30 @@ impl LeaderStats {
     }
 }
 
+/// Number of keys with a TTL or a lease up to which they do not cause a split.
+pub const MAX_INDEXED_KEYS: u64 = 1 << 20;
+
+/// The ranges that a store leads and that exceed [`MAX_INDEXED_KEYS`]. It replaces the store's
+/// previous report.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IndexedKeysReport {
+    /// The store.
+    pub store: StoreId,
+    /// The ranges.
+    pub ranges: Vec<IndexedKeys>,
+}
+
+/// A range's entries in the indexes by expiry time and by lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IndexedKeys {
+    /// The range.
+    pub range: RangeId,
+    /// The bounds version for which the keys were counted.
+    pub bounds: u64,
+    /// Approximate number of keys with a TTL, plus those with a lease.
+    pub keys: u64,
+}
+
 /// The result of sampling requests to a hot range. Shares are percentages of its requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotSpot {

@@ -10,11 +10,13 @@ use std::collections::{BTreeMap, HashMap};
 
 use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
 use holdfast_common::proto::placement::{
-    Capacity, LeaderStats, ReplicaReport, StoreHeartbeat, StoreStopping, Utilization,
+    Capacity, IndexedKeys, IndexedKeysReport, LeaderStats, ReplicaReport, StoreHeartbeat,
+    StoreStopping, Utilization,
 };
 use holdfast_common::proto::router::RouterHeartbeat;
 use holdfast_common::types::ids::{MemberId, RangeId, ReplicaId, StoreId};
 use holdfast_common::types::load::Load;
+use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::version::VersionReport;
 
 use super::lag::LagTracker;
@@ -94,6 +96,8 @@ pub struct StoreReport {
     pub versions: VersionReport,
     /// The latest report of each replica.
     pub replicas: BTreeMap<ReplicaId, ReplicaReport>,
+    /// The ranges with many indexed keys that the store leads.
+    pub indexed_keys: BTreeMap<RangeId, IndexedKeys>,
 }
 
 /// The leader of a range.
@@ -425,6 +429,21 @@ impl StoreReports {
             self.store(store)
                 .is_none_or(|report| report.incarnation == *stopped)
         })
+    }
+
+    /// Records a store's list of ranges with many indexed keys, until its next full heartbeat.
+    pub fn record_indexed_keys(&mut self, report: IndexedKeysReport) {
+        if let Some(store) = self.stores.get_mut(&report.store) {
+            store.indexed_keys = report.ranges.into_iter().map(|it| (it.range, it)).collect();
+        }
+    }
+
+    /// Returns the number of keys with a TTL or a lease that the leader of `range` has reported for
+    /// its current bounds. A leader reports only a large number.
+    pub fn indexed_keys(&self, range: &Descriptor) -> Option<u64> {
+        let store = self.store(self.leader(range.id)?.store)?;
+        let counted = store.indexed_keys.get(&range.id)?;
+        (counted.bounds == range.epoch.bounds).then_some(counted.keys)
     }
 
     /// Records a store's list of ranges with diverged replicas. Returns true if the list changed.

@@ -1,16 +1,28 @@
 //! The `split` scheduler: splits ranges that exceed `split_bytes` with their history, or have too
-//! many keys.
+//! many keys with a TTL or a lease.
 
 use holdfast_api::settings::Settings;
+use holdfast_common::proto::placement::{LeaderStats, MAX_INDEXED_KEYS};
+use holdfast_common::types::range::Descriptor;
+use holdfast_common::types::version::ClusterVersion;
 
 use super::{Proposal, limit_proposals};
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
-/// Returns the number of keys above which a range is split. Installing a snapshot sorts the range's
-/// index keys in memory, so small records need a limit of their own.
+/// Returns the number of keys with a TTL or a lease above which a range is split. Installing a
+/// snapshot sorts their index keys in memory, so small records need a limit of their own.
 pub(super) fn max_keys(settings: &Settings) -> u64 {
-    (settings.split_bytes / 512).max(1 << 20)
+    (settings.split_bytes / 512).max(MAX_INDEXED_KEYS)
+}
+
+/// Returns the keys of `range` that count toward [`max_keys`]. Before version 0.5, stores do not
+/// report which keys are indexed, so all of them count.
+fn counted_keys(view: &ClusterView<'_>, range: &Descriptor, stats: &LeaderStats) -> u64 {
+    match view.state.version.active >= ClusterVersion::V0_5 {
+        true => view.reports.indexed_keys(range).unwrap_or(0),
+        false => stats.keys,
+    }
 }
 
 /// See [`Propose`](super::Propose).
@@ -21,15 +33,17 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     let with_leader = idle.filter(|range| view.leader(range.id).is_some());
     let sized = with_leader.filter_map(|range| Some((range, view.reports.leader_stats(range.id)?)));
     let mut oversized: Vec<_> = sized
-        .filter(|(_, stats)| stats.replica_bytes() > limit || stats.keys > max_keys)
+        .filter(|(range, stats)| {
+            stats.replica_bytes() > limit || counted_keys(view, range, stats) > max_keys
+        })
         .collect();
     oversized.sort_by_key(|(range, stats)| (std::cmp::Reverse(stats.replica_bytes()), range.id));
     let proposals = oversized.into_iter().map(|(range, stats)| {
         let size = stats.replica_bytes();
-        let keys = stats.keys;
+        let keys = counted_keys(view, range, stats);
         let reason = match size > limit {
             true => format!("size of {size} bytes exceeds split_bytes ({limit})"),
-            false => format!("{keys} keys exceed the limit of {max_keys}"),
+            false => format!("{keys} keys that may expire exceed the limit of {max_keys}"),
         };
         Proposal::new(
             range,

@@ -12,8 +12,8 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::access::WatchAccessRequest;
 use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::placement::{
-    CatchUpRequest, Error, JoinRequest, JoinResponse, MapEvent, MapVersion, MemberKind,
-    RegisterRequest, RegisterResponse, StoreHeartbeat, StoreStopping, WatchMapRequest,
+    CatchUpRequest, Error, IndexedKeysReport, JoinRequest, JoinResponse, MapEvent, MapVersion,
+    MemberKind, RegisterRequest, RegisterResponse, StoreHeartbeat, StoreStopping, WatchMapRequest,
 };
 use holdfast_common::proto::rollback::RestoreStateRequest;
 use holdfast_common::proto::{self, method};
@@ -122,6 +122,10 @@ impl PlacementService {
                 call.on_leader(|leader| leader.handle_consistency_report(&member, report));
             }
 
+            method::PLACEMENT_REPORT_INDEXED_KEYS => {
+                let (report, call) = call.decode_report(|it: &IndexedKeysReport| it.store)?;
+                call.on_leader(|leader| leader.reports.lock().record_indexed_keys(report));
+            }
             method::PLACEMENT_STORE_STOPPING => {
                 let (report, call) = call.decode_report(|it: &StoreStopping| it.store)?;
                 call.on_leader(|leader| leader.reports.lock().record_stopping(report));

@@ -102,6 +102,14 @@ pub(crate) fn update(
     }
 }
 
+/// Returns the number of index rows that a batch adds, less those that it deletes.
+pub(crate) fn net_added(batch: &WriteBatch) -> i64 {
+    let is_index = |key: &[u8]| matches!(key.first(), Some(&(EXPIRY | LEASED_KEY)));
+    let rows = batch.rows().iter().filter(|row| is_index(&row.key));
+    rows.map(|row| if row.value.is_some() { 1 } else { -1 })
+        .sum()
+}
+
 /// Returns the earliest expiry time that a batch adds to the index.
 pub(super) fn earliest_added(batch: &WriteBatch) -> Option<u64> {
     let puts = batch.rows().iter().filter(|row| row.value.is_some());

@@ -8,6 +8,7 @@ use super::engine::{EngineSnapshot, Error};
 use super::history::HistorySize;
 use super::keys;
 use super::record::StoredRecord;
+use super::record_index;
 
 /// Maximum number of candidate split keys held during the scan.
 const MAX_SAMPLES: usize = 2048;
@@ -113,13 +114,30 @@ pub(crate) fn sizes_at(
 
 /// Returns the `(bytes, keys)` in `span`. Scans the whole span.
 pub(crate) fn span_size(view: &EngineSnapshot, span: &Span) -> Result<(u64, u64), Error> {
-    let mut size = 0;
-    let mut keys = 0;
+    span_totals(view, span).map(|totals| (totals.bytes, totals.keys))
+}
+
+/// The amount of data in a span.
+#[derive(Default)]
+pub(crate) struct SpanTotals {
+    /// Size of the keys and records.
+    pub bytes: u64,
+    /// Number of records.
+    pub keys: u64,
+    /// Number of their rows in the [indexes](record_index).
+    pub indexed_keys: u64,
+}
+
+/// Measures `span`. Scans the whole span.
+pub(crate) fn span_totals(view: &EngineSnapshot, span: &Span) -> Result<SpanTotals, Error> {
+    let mut totals = SpanTotals::default();
     for row in view.rows(&keys::records(span)) {
-        size += key_and_size(row?)?.1;
-        keys += 1;
+        let row = row?;
+        totals.indexed_keys += record_index::keys_for_row(&row.0, &row.1).count() as u64;
+        totals.bytes += key_and_size(row)?.1;
+        totals.keys += 1;
     }
-    Ok((size, keys))
+    Ok(totals)
 }
 
 /// Returns the user key and the size of a stored row.

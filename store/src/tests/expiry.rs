@@ -259,3 +259,37 @@ async fn idempotency_keys_expire_on_an_idle_range() {
     }
     cluster.stop_all().await;
 }
+
+#[tokio::test]
+async fn leaders_count_the_keys_with_a_ttl() {
+    let cluster = Cluster::with_first_range(3).await;
+    let write_with_ttl = async |name| {
+        let put = Mutation::Put {
+            value: Bytes::new(),
+            ttl_ms: 3_600_000,
+            lease: LeaseId::NONE,
+        };
+        cluster.send_mutation(name, Condition::None, put).await;
+    };
+    let await_count = async |range, keys| {
+        eventually(&format!("{keys} indexed keys in range {range}"), || async {
+            let leader = cluster.store(cluster.leader(range)?).host.replica(range)?;
+            (leader.shared.indexed_keys(&*leader.descriptor()?)? == keys).then_some(())
+        })
+        .await;
+    };
+
+    // Apply keeps the count current after the first scan.
+    cluster.write("plain", "").await;
+    await_count(FIRST, 0).await;
+    for name in ["a", "a", "b", "c", "z"] {
+        write_with_ttl(name).await;
+    }
+    cluster.write("c", "no TTL any more").await;
+    await_count(FIRST, 3).await;
+
+    cluster.step_on_leader(FIRST, split(Some("m"))).await;
+    await_count(FIRST, 2).await;
+    await_count(RIGHT, 1).await;
+    cluster.stop_all().await;
+}

@@ -7,6 +7,9 @@
 //!
 //! Nothing is stored, so a store scans a range once more when it first leads it after a restart.
 //! That covers interrupted recounts and the splits of version 0.3. An exact range is not woken.
+//!
+//! The scan also counts the keys with a TTL or a lease, for the split scheduler. That count is not
+//! replicated, and apply keeps it current.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -88,7 +91,8 @@ impl RecountWorker {
 
     fn is_due(&self, replica: &Replica) -> bool {
         replica.descriptor().is_some_and(|range| {
-            self.exact.get(&replica.id) != Some(&range.epoch.bounds)
+            let is_exact = self.exact.get(&replica.id) == Some(&range.epoch.bounds);
+            (!is_exact || replica.shared.indexed_keys(&range).is_none())
                 && !range.span.is_system()
                 && !self.busy.contains(&replica.id)
                 && replica.is_leader()
@@ -103,9 +107,14 @@ impl RecountWorker {
             return Ok(());
         }
         let engine = &replica.ctx.engine;
-        let Some(correction) = engine.read(move |view| measure(view, range)).await? else {
+        let added = replica.shared.indexed_keys_added();
+        let measured = engine.read(move |view| measure(view, range)).await?;
+        let Some((correction, indexed_keys)) = measured else {
             return Ok(());
         };
+        replica
+            .shared
+            .set_indexed_keys(correction.bounds, indexed_keys, added);
         if (correction.bytes, correction.keys) == (0, 0) {
             self.exact.insert(replica.id, correction.bounds);
             return Ok(());
@@ -123,17 +132,18 @@ impl RecountWorker {
     }
 }
 
-/// Compares a range's records with its range row, if it has one. Scans the whole range, except for
-/// separate values.
-fn measure(view: &EngineSnapshot, range: RangeId) -> Result<Option<SizeCorrection>, Error> {
+/// Compares a range's records with its range row, if it has one. Also returns its number of indexed
+/// keys. Scans the whole range, except for separate values.
+fn measure(view: &EngineSnapshot, range: RangeId) -> Result<Option<(SizeCorrection, u64)>, Error> {
     let Some(row) = view.get(&keys::range_row(range))? else {
         return Ok(None);
     };
     let row = RangeRow::decode(row)?;
-    let (size_bytes, keys) = split_check::span_size(view, &row.span)?;
-    Ok(Some(SizeCorrection {
+    let totals = split_check::span_totals(view, &row.span)?;
+    let correction = SizeCorrection {
         bounds: row.bounds,
-        bytes: size_bytes.wrapping_sub(row.size_bytes).cast_signed(),
-        keys: keys.wrapping_sub(row.keys).cast_signed(),
-    }))
+        bytes: totals.bytes.wrapping_sub(row.size_bytes).cast_signed(),
+        keys: totals.keys.wrapping_sub(row.keys).cast_signed(),
+    };
+    Ok(Some((correction, totals.indexed_keys)))
 }

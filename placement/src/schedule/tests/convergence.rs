@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, HashSet};
 
 use holdfast_api::store::EvacuationPlan;
+use holdfast_common::proto::placement::{IndexedKeys, IndexedKeysReport, MAX_INDEXED_KEYS};
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Role};
+use holdfast_common::types::version::ClusterVersion;
 
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
@@ -438,6 +440,38 @@ fn only_small_ranges_with_old_bounds_are_merged() {
         "nothing is split again"
     );
     assert!(has_three_voters(&cluster));
+}
+
+#[test]
+fn only_indexed_keys_count_toward_the_key_limit() {
+    let mut cluster = build_cluster(&["a", "a", "a"], 1, &[]);
+    let range = cluster.state.map.iter().next().unwrap().clone();
+    cluster.stores.record_bytes = 100;
+    cluster.stores.range_mut(range.id).size_bytes = 200 << 20;
+    cluster.heartbeats();
+    cluster.state.version.active = ClusterVersion::V0_4;
+    assert_eq!(split::propose(&cluster.view()).len(), 1);
+    cluster.state.version.active = ClusterVersion::V0_5;
+    assert_eq!(split::propose(&cluster.view()), []);
+
+    let store = cluster.view().leader(range.id).unwrap().store;
+    let current = range.epoch.bounds;
+    for (bounds, keys, splits) in [
+        (current, MAX_INDEXED_KEYS + 1, 1),
+        (current, MAX_INDEXED_KEYS, 0),
+        (current - 1, MAX_INDEXED_KEYS + 1, 0),
+    ] {
+        let range = range.id;
+        let ranges = vec![IndexedKeys {
+            range,
+            bounds,
+            keys,
+        }];
+        cluster
+            .reports
+            .record_indexed_keys(IndexedKeysReport { store, ranges });
+        assert_eq!(split::propose(&cluster.view()).len(), splits);
+    }
 }
 
 #[test]

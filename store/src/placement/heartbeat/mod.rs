@@ -25,9 +25,10 @@ use holdfast_common::placement_client::{Error as CallError, PlacementClient};
 use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
 use holdfast_common::proto::method;
 use holdfast_common::proto::placement::{
-    Error as PlacementError, RegisterRequest, RegisterResponse, Step, StepError,
-    StoreHeartbeatResponse,
+    Error as PlacementError, IndexedKeys, IndexedKeysReport, MAX_INDEXED_KEYS, RegisterRequest,
+    RegisterResponse, Step, StepError, StoreHeartbeatResponse,
 };
+use holdfast_common::types::version::ClusterVersion;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -85,6 +86,8 @@ pub(crate) struct Heartbeater {
     failures: u32,
     /// The diverged ranges last reported to the placement driver, and the time of that report.
     last_divergence_report: (Vec<CheckReport>, Instant),
+    /// True if the placement driver may have a report of indexed keys that lists a range.
+    has_reported_indexed_keys: bool,
 }
 
 impl Heartbeater {
@@ -110,6 +113,7 @@ impl Heartbeater {
             is_unknown_store: false,
             failures: 0,
             last_divergence_report: (Vec::new(), clock::now()),
+            has_reported_indexed_keys: false,
         }
     }
 
@@ -150,6 +154,9 @@ impl Heartbeater {
         match result {
             Ok(()) => {
                 self.report_divergence().await;
+                if is_periodic {
+                    self.report_indexed_keys().await;
+                }
             }
             Err(CallError::Rejected(PlacementError::StateOutdated)) => {
                 self.restore_placement_state().await
@@ -269,6 +276,32 @@ impl Heartbeater {
                 tracing::warn!(%error, "failed to report diverged ranges to the placement driver")
             }
         }
+    }
+
+    /// Reports the ranges that may have to be split for their keys with a TTL or a lease. There are
+    /// usually none, and then nothing is sent.
+    async fn report_indexed_keys(&mut self) {
+        if self.host.ctx.versions.active() < ClusterVersion::V0_5 {
+            return;
+        }
+        let ranges = Vec::from_iter(self.host.replicas().iter().filter_map(|replica| {
+            let range = replica.descriptor()?;
+            let keys = replica.shared.indexed_keys(&range)?;
+            (keys > MAX_INDEXED_KEYS && replica.is_leader()).then_some(IndexedKeys {
+                range: range.id,
+                bounds: range.epoch.bounds,
+                keys,
+            })
+        }));
+        if ranges.is_empty() && !self.has_reported_indexed_keys {
+            return;
+        }
+
+        let store = self.host.ctx.store;
+        let report = IndexedKeysReport { store, ranges };
+        let call = self.call::<()>(method::PLACEMENT_REPORT_INDEXED_KEYS, &report);
+        let is_cleared = call.await.is_ok() && report.ranges.is_empty();
+        self.has_reported_indexed_keys = !is_cleared;
     }
 
     fn handle_error(&mut self, error: &CallError) {
