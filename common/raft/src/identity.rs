@@ -221,7 +221,7 @@ impl<T: RoleFields> Identity<T> {
                 parsed => parsed.map(Some),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) if data_dir::is_damage(&error) => {
+            Err(error) if data_dir::is_damage_at(&path, &error) => {
                 Err(Error::Corrupt(path, error.to_string()))
             }
             Err(error) => Err(Error::Io(path, error)),
@@ -335,7 +335,7 @@ pub fn check_version<T: RoleFields>(dir: &Path, versions: SupportedVersions) -> 
     let path = dir.join(IDENTITY_FILE);
     let text = match fs::read(&path) {
         Ok(text) => text,
-        Err(error) if data_dir::is_damage(&error) => return Ok(()),
+        Err(error) if data_dir::is_damage_at(&path, &error) => return Ok(()),
         Err(error) => return Err(Error::Io(path, error)),
     };
     let header = serde_json::from_slice::<VersionHeader>(&text);

@@ -2,11 +2,15 @@
 //! that holds the lock on its `LOCK` file.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 use std::{io, thread};
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 
 use super::clock;
 
@@ -80,6 +84,41 @@ pub fn is_damage(error: &io::Error) -> bool {
         error.kind(),
         NotFound | UnexpectedEof | InvalidData | IsADirectory | NotADirectory
     ) || matches!(error.raw_os_error(), Some(EBADMSG | EUCLEAN))
+}
+
+/// Returns true if an operation on `path` has failed with [damage](is_damage), or because of a bad
+/// sector. `path` may be a directory. Blocks, and after `EIO` may read all its files.
+///
+/// A bad sector gives `EIO`, as does a failed checksum on btrfs or ZFS. But so does a disk that is
+/// disconnected for a while. So `EIO` counts only if the disk accepts a synced write, and a file
+/// then fails again.
+pub fn is_damage_at(path: &Path, error: &io::Error) -> bool {
+    let dir = path.ancestors().find(|it| it.is_dir());
+    is_damage(error)
+        || (is_eio(error)
+            && dir.is_some_and(|dir| probe_disk(dir).is_ok())
+            && has_unreadable_file(path))
+}
+
+fn is_eio(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::IO)
+}
+
+/// Writes and syncs a file in `dir`. It has no name, so a crash leaves nothing behind.
+fn probe_disk(dir: &Path) -> io::Result<()> {
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let mut file = File::from(rustix::fs::open(dir, flags, Mode::WUSR)?);
+    file.write_all(&[0])?;
+    file.sync_all()
+}
+
+/// Returns true if reading the file `path`, or a file below it, fails with `EIO`.
+fn has_unreadable_file(path: &Path) -> bool {
+    if let Ok(entries) = fs::read_dir(path) {
+        return entries.flatten().any(|it| has_unreadable_file(&it.path()));
+    }
+    let read = File::open(path).and_then(|mut file| io::copy(&mut file, &mut io::sink()));
+    read.is_err_and(|error| is_eio(&error))
 }
 
 /// Like [`fs::create_dir_all`], but reports a file in the directory's place as [damage](is_damage).
@@ -208,6 +247,23 @@ mod tests {
         );
         // ENOENT, ENOTDIR, EISDIR, EBADMSG and EUCLEAN.
         assert!([2, 20, 21, 74, 117].into_iter().all(is_damage));
+    }
+
+    #[test]
+    fn eio_is_damage_only_if_a_file_fails_again_on_a_disk_that_works() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let (good, bad) = (dir.path().join("good"), dir.path().join("tables/bad"));
+        fs::write(&good, "data").expect("write");
+        let is_damage = |path: &Path| is_damage_at(path, &Errno::IO.into());
+        assert!(!is_damage(&good) && !is_damage(dir.path()));
+
+        // Reading the start of this file fails with `EIO`, and its file system accepts no writes.
+        let unreadable = Path::new("/proc/self/mem");
+        assert!(!is_damage(unreadable));
+        fs::create_dir(dir.path().join("tables")).expect("create a directory");
+        std::os::unix::fs::symlink(unreadable, &bad).expect("create a link");
+        assert!(is_damage(&bad) && is_damage(dir.path()) && !is_damage(&good));
+        assert!(!is_damage_at(&bad, &Errno::MFILE.into()));
     }
 
     #[test]

@@ -267,7 +267,7 @@ pub(super) fn too_old(required: ClusterVersion) -> VersionError {
 
 fn io_error(path: &Path, source: io::Error) -> Error {
     let path = path.to_owned();
-    match data_dir::is_damage(&source) {
+    match data_dir::is_damage_at(&path, &source) {
         true => Error::Corrupt {
             path,
             reason: source.to_string(),

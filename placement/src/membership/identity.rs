@@ -387,7 +387,7 @@ fn read_marker(dir: &Path) -> Result<Option<String>, Error> {
     match fs::read_to_string(&path) {
         Ok(reason) => Ok(Some(reason)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) if data_dir::is_damage(&error) => Ok(Some(error.to_string())),
+        Err(error) if data_dir::is_damage_at(&path, &error) => Ok(Some(error.to_string())),
         Err(error) => Err(io_error(&path)(error).into()),
     }
 }

@@ -106,9 +106,10 @@ pub(crate) fn write_marker(dir: &Path, marker: &QuarantineMarker) -> io::Result<
 /// Fails if the file cannot be read, for example because too many files are open. A marker causes
 /// the store to be given up, so an I/O error must not count as one.
 pub(crate) fn read_marker(dir: &Path) -> io::Result<Option<QuarantineMarker>> {
-    let text = match fs::read(dir.join(QUARANTINE_FILE)) {
+    let path = dir.join(QUARANTINE_FILE);
+    let text = match fs::read(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) if data_dir::is_damage(&error) => Vec::new(),
+        Err(error) if data_dir::is_damage_at(&path, &error) => Vec::new(),
         read => read?,
     };
     let unreadable = |error: serde_json::Error| {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use holdfast_tests::ClusterOptions;
 use holdfast_tests::disk_snapshot::was_quarantined;
 
-use self::Damage::{Delete, Directory, Empty, Flip, Garbage, Halve, TableLength, Zeros};
+use self::Damage::{BadSector, Delete, Directory, Empty, Flip, Garbage, Halve, TableLength, Zeros};
 use crate::corruption::{MINUTE, files};
 use crate::disk_rollback::wait_until_healthy;
 use crate::servers::Hosts;
@@ -24,6 +24,8 @@ enum Damage {
     Halve,
     Zeros,
     Garbage,
+    /// Every read fails with `EIO`.
+    BadSector,
     /// Flips the lowest bit of the byte that follows this text.
     Flip(&'static str),
     /// Flips the highest bit of the number of sections in an SST or a blob file.
@@ -31,10 +33,11 @@ enum Damage {
 }
 
 /// Damage that must lead to quarantine. `*` stands for the newest file of a directory.
-const FATAL: [(&str, Damage); 22] = [
+const FATAL: [(&str, Damage); 27] = [
     ("placement/IDENTITY", Delete),
     ("placement/IDENTITY", Halve),
     ("placement/IDENTITY", Flip("\"format\": ")),
+    ("placement/IDENTITY", BadSector),
     ("placement/QUARANTINE", Directory),
     ("placement/raft", Delete),
     ("placement/raft/FORMAT", Garbage),
@@ -42,12 +45,16 @@ const FATAL: [(&str, Damage); 22] = [
     ("placement/raft/keyspaces/1/current", Zeros),
     ("placement/state", Empty),
     ("placement/state/SNAPSHOT", Garbage),
+    ("placement/state/SNAPSHOT", BadSector),
+    ("store/IDENTITY", BadSector),
     ("store/IDENTITY", Directory),
     ("store/IDENTITY", Flip("\"format\": 1")),
     ("store/raft/FORMAT", Flip("raft log ")),
     ("store/raft/FORMAT", Delete),
     ("store/raft/version", Flip("FJL")),
     ("store/raft/acknowledged", Directory),
+    ("store/raft/keyspaces/1/current", BadSector),
+    ("store/data/acknowledged", BadSector),
     ("store/data/version", Flip("FJL")),
     ("store/data/keyspaces/2/tables/*", Empty),
     ("store/data/keyspaces/2/tables/*", TableLength),
@@ -85,6 +92,7 @@ impl Damage {
         match self {
             Delete => return Ok(()),
             Directory => return Ok(fs::create_dir(path)?),
+            BadSector => return Ok(std::os::unix::fs::symlink("/proc/self/mem", path)?),
             Empty => bytes.clear(),
             Halve => bytes.truncate(bytes.len() / 2),
             Zeros => bytes.fill(0),

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use holdfast_common::env::data_dir::is_damage;
+use holdfast_common::env::data_dir::{is_damage, is_damage_at};
 
 /// Error from opening a database. Only [`OpenError::Locked`] is worth retrying.
 #[derive(Debug, thiserror::Error)]
@@ -54,9 +54,9 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Wraps an I/O error on `path`. One that shows [damage](is_damage) is corruption.
+    /// Wraps an I/O error on `path`. One that shows [damage](is_damage_at) is corruption.
     pub fn io(path: &Path, source: io::Error) -> Self {
-        if is_damage(&source) {
+        if is_damage_at(path, &source) {
             return Self::corrupt(path, source.to_string());
         }
         Self::Io {
@@ -81,7 +81,7 @@ impl OpenError {
             fjall::Error::Locked => Self::Locked { dir },
             error if is_corruption(&error) => Self::corrupt(&dir, error.to_string()),
             fjall::Error::Io(source) | fjall::Error::Storage(fjall::LsmError::Io(source)) => {
-                Self::Io { path: dir, source }
+                Self::io(&dir, source)
             }
             error => Self::io(&dir, io::Error::other(error)),
         }
