@@ -41,8 +41,14 @@ const RESERVE_FILE: &str = "RESERVE";
 /// Size of the reserve file, in bytes.
 const RESERVE_BYTES: u64 = 32 << 20;
 
-/// Time for which the size of a refused snapshot is remembered. Its range may shrink meanwhile.
-const REFUSAL_TIME: Duration = Duration::from_secs(60);
+/// Bounds of the time for which the size of a refused snapshot also applies to the next offers. The
+/// range may shrink meanwhile, as it does within seconds of a delete on a full cluster. So the time
+/// starts short, and doubles with each attempt that does not fit.
+const MIN_REFUSAL_TIME: Duration = Duration::from_secs(4);
+const MAX_REFUSAL_TIME: Duration = Duration::from_secs(60);
+
+/// Time after which a refusal no longer lengthens the next one. It includes the next transfer.
+const FORGET_REFUSAL_AFTER: Duration = Duration::from_secs(600);
 
 /// Returns the default reserve for a store that can use `bytes`: 2 %, and at least 1 GiB unless
 /// that is more than a quarter of the `total` file system.
@@ -170,6 +176,8 @@ struct Refusal {
     /// The further bytes that installing them takes.
     to_install: u64,
     at: Instant,
+    /// The time for which offers need room for those bytes.
+    duration: Duration,
 }
 
 /// Monitors the disk usage of one data directory.
@@ -265,11 +273,14 @@ impl DiskGuard {
     /// puts. Installing it takes as much again, but only briefly, so that part may use the reserve.
     ///
     /// A snapshot's size is known only at its end. So an offer, which has 0 bytes, needs room for
-    /// the previous attempt, if that did not fit.
+    /// the previous attempt, if that has just failed to fit.
     pub(crate) fn admit_snapshot(&self, replica: ReplicaId, bytes: u64) -> bool {
         let mut refused = self.refused_snapshots.lock();
-        refused.retain(|_, refusal| refusal.at.elapsed() < REFUSAL_TIME);
-        let (to_receive, to_install) = match refused.get(&replica) {
+        refused.retain(|_, refusal| refusal.at.elapsed() < FORGET_REFUSAL_AFTER);
+        let recent = refused
+            .get(&replica)
+            .filter(|it| it.at.elapsed() < it.duration);
+        let (to_receive, to_install) = match recent {
             Some(refusal) if bytes == 0 => (refusal.received, refusal.to_install),
             _ => (0, bytes),
         };
@@ -286,12 +297,15 @@ impl DiskGuard {
 
     /// Records that a snapshot did not fit. It had `received` bytes, and needed `to_install` more.
     pub(crate) fn record_refusal(&self, replica: ReplicaId, received: u64, to_install: u64) {
+        let mut refused = self.refused_snapshots.lock();
+        let doubled = refused.get(&replica).map(|previous| 2 * previous.duration);
         let refusal = Refusal {
             received,
             to_install,
             at: clock::now(),
+            duration: doubled.unwrap_or(MIN_REFUSAL_TIME).min(MAX_REFUSAL_TIME),
         };
-        self.refused_snapshots.lock().insert(replica, refusal);
+        refused.insert(replica, refusal);
     }
 
     /// Returns the bytes of Raft log that all replicas together may retain for lagging peers.
@@ -693,5 +707,18 @@ mod tests {
         guard.record_refusal(ReplicaId(1), 400 << 20, 400 << 20);
         guard.record_refusal(ReplicaId(2), 401 << 20, 401 << 20);
         assert!(admits(1) && !admits(2) && admits(3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refused_snapshot_is_soon_tried_again_because_its_range_may_shrink() {
+        let dir = tempfile::tempdir().unwrap();
+        let guard = guard_with(dir.path(), 500);
+        for seconds in [4, 8, 16, 32, 60, 60] {
+            guard.record_refusal(ReplicaId(1), 600 << 20, 600 << 20);
+            tokio::time::advance(Duration::from_secs(seconds - 1)).await;
+            assert!(!guard.admit_snapshot(ReplicaId(1), 0), "{seconds} s");
+            tokio::time::advance(Duration::from_secs(1)).await;
+            assert!(guard.admit_snapshot(ReplicaId(1), 0), "{seconds} s");
+        }
     }
 }
