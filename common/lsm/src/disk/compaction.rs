@@ -4,6 +4,10 @@
 //! spin if there are several. So fjall gets a strategy with very high thresholds, and these threads
 //! call lsm-tree. A compaction filter, which lsm-tree calls for each value, aborts a compaction
 //! when the disk is almost full or the database closes.
+//!
+//! lsm-tree does not call the filter for tombstones, so nothing can abort a compaction while it
+//! writes them. If other work took the space meanwhile, the disk would fill completely, and the
+//! next write to the WAL would stop the process. Such a compaction therefore has a [`Reservation`].
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
@@ -46,7 +50,39 @@ pub(super) struct CompactionControl {
     pub(super) min_free_bytes: AtomicU64,
     /// Size of the memtables that are being flushed. Other work leaves this much space for them.
     pub(super) flushing_bytes: AtomicU64,
+    /// The bytes of all [`Reservation`]s. Other work leaves this much space too.
+    reserved_bytes: AtomicU64,
     is_stopped: AtomicBool,
+}
+
+/// Disk space that only one compaction may use, until this is dropped.
+pub(super) struct Reservation {
+    control: Arc<CompactionControl>,
+    bytes: u64,
+    /// The part of `bytes` that is for tombstones.
+    tombstone_bytes: u64,
+}
+
+impl Reservation {
+    /// True if the compaction may continue after it has written `value_bytes` of values.
+    ///
+    /// Values that exceed the reservation must leave room for all the tombstones, because it is not
+    /// known how many of them are still to come.
+    pub(super) fn has_space(&self, value_bytes: u64) -> bool {
+        let control = &self.control;
+        let needed = match value_bytes <= self.bytes - self.tombstone_bytes {
+            true => 0,
+            false => self.tombstone_bytes + (control.reserved_bytes() - self.bytes),
+        };
+        control.free_above(control.min_free()) >= Some(needed)
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let reserved = &self.control.reserved_bytes;
+        reserved.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl CompactionControl {
@@ -68,6 +104,15 @@ impl CompactionControl {
 
     /// Counts `bytes` of a job's output in `unchecked`. Fails if the job must be aborted.
     pub(super) fn admit(&self, unchecked: &mut usize, bytes: usize) -> io::Result<()> {
+        self.admit_if(unchecked, bytes, || self.has_space(0))
+    }
+
+    fn admit_if(
+        &self,
+        unchecked: &mut usize,
+        bytes: usize,
+        has_space: impl FnOnce() -> bool,
+    ) -> io::Result<()> {
         if self.is_stopped() {
             return Err(io::Error::new(
                 ErrorKind::Interrupted,
@@ -77,31 +122,75 @@ impl CompactionControl {
         *unchecked += bytes;
         if *unchecked >= CHECK_BYTES {
             *unchecked = 0;
-            if !self.has_space(0) {
+            if !has_space() {
                 return Err(ErrorKind::StorageFull.into());
             }
         }
         Ok(())
     }
 
-    /// True if writing `bytes` beside the running flushes leaves enough free space, or if the file
-    /// system does not report it.
+    /// Reserves the space for `tombstone_bytes`, and for as much of a compaction's other output as
+    /// fits. `bytes` is the total. Returns `None` if the tombstones do not fit.
+    pub(super) fn reserve(
+        self: &Arc<Self>,
+        bytes: u64,
+        tombstone_bytes: u64,
+    ) -> Option<Reservation> {
+        let reservation = |bytes, tombstone_bytes| Reservation {
+            control: Arc::clone(self),
+            bytes,
+            tombstone_bytes,
+        };
+        // The filter checks the space no more often than this anyway.
+        if tombstone_bytes < CHECK_BYTES as u64 {
+            return Some(reservation(0, 0));
+        }
+
+        let free = self.free_above(self.min_free())?;
+        let granted = |reserved: u64| bytes.min(free.saturating_sub(reserved));
+        let add =
+            |reserved| (granted(reserved) >= tombstone_bytes).then(|| reserved + granted(reserved));
+        let before = self
+            .reserved_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        Some(reservation(granted(before.ok()?), tombstone_bytes))
+    }
+
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        self.reserved_bytes.load(Ordering::Relaxed)
+    }
+
+    /// True if writing `bytes` beside the running flushes and the reservations leaves enough free
+    /// space, or if the file system does not report it.
     pub(super) fn has_space(&self, bytes: u64) -> bool {
-        self.leaves_free(bytes, self.min_free_bytes.load(Ordering::Relaxed))
+        self.leaves_free(bytes, self.min_free())
     }
 
     /// Like [`Self::has_space`], but a flush that helps to delete an old WAL file may use most of
     /// [`MIN_FREE_BYTES`]. That file could otherwise keep the disk too full for the flush.
     pub(super) fn has_space_to_flush(&self, bytes: u64, frees_wal: bool) -> bool {
-        let min_free = self.min_free_bytes.load(Ordering::Relaxed);
+        let min_free = self.min_free();
         self.leaves_free(bytes, if frees_wal { min_free / 8 } else { min_free })
     }
 
     fn leaves_free(&self, bytes: u64, min_free: u64) -> bool {
-        let needed = bytes + self.flushing_bytes.load(Ordering::Relaxed);
-        let needed = needed.saturating_add(min_free);
-        let disk = rustix::fs::statvfs(&self.dir).ok();
-        disk.is_none_or(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= needed)
+        self.free_above(min_free) >= Some(bytes + self.reserved_bytes())
+    }
+
+    fn min_free(&self) -> u64 {
+        self.min_free_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the free bytes above `min_free` that remain after the running flushes, or `None` if
+    /// less than `min_free` remains.
+    fn free_above(&self, min_free: u64) -> Option<u64> {
+        let Ok(disk) = rustix::fs::statvfs(&self.dir) else {
+            return Some(u64::MAX);
+        };
+        let needed = min_free.saturating_add(self.flushing_bytes.load(Ordering::Relaxed));
+        disk.f_bavail
+            .saturating_mul(disk.f_frsize)
+            .checked_sub(needed)
     }
 }
 
@@ -150,10 +239,11 @@ impl Factory for FilterFactory {
 struct OptionalFilter(Option<JobFilter>);
 
 struct JobFilter {
-    control: Arc<CompactionControl>,
+    reservation: Reservation,
     locks: Arc<LevelLocks>,
     kind: KeyspaceKind,
     relocation: Option<Relocation>,
+    value_bytes: u64,
     unchecked_bytes: usize,
 }
 
@@ -177,7 +267,11 @@ impl CompactionFilter for OptionalFilter {
         } else {
             (Verdict::Keep, key.len())
         };
-        job.control.admit(&mut job.unchecked_bytes, bytes)?;
+
+        job.value_bytes += bytes as u64;
+        let has_space = || job.reservation.has_space(job.value_bytes);
+        let control = &job.reservation.control;
+        control.admit_if(&mut job.unchecked_bytes, bytes, has_space)?;
         Ok(verdict)
     }
 
@@ -231,17 +325,14 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
         };
 
         // The output may be much smaller than the input, which is worth a try before writes stall.
-        // The filter then checks the space, but it is not called for tombstones.
+        // Only its tombstones must then fit from the start.
         let is_l0 = compaction.levels().contains(&0);
         let is_worth_trying = matches!(keyspace.kind, KeyspaceKind::Log(_))
             || (is_l0 && shape.levels[0].ssts >= URGENT_L0_SSTS);
-        let (bytes, tombstone_bytes) = shape.input_bytes(compaction);
-        let needed = if is_worth_trying {
-            tombstone_bytes
-        } else {
-            bytes
-        };
-        let may_fit = needed < CHECK_BYTES as u64 || shared.control.has_space(needed);
+        let (bytes, _) = shape.input_bytes(compaction);
+        let was_reserved = shared.control.reserved_bytes() > 0;
+        let may_fit =
+            is_worth_trying || bytes < CHECK_BYTES as u64 || shared.control.has_space(bytes);
         let result = match may_fit {
             true => compact(shared, keyspace, compaction, shape_guard, None)?,
             false => Outcome::NoSpace,
@@ -250,7 +341,10 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
             return Ok(result);
         }
         outcome = outcome.max(result);
-        is_l0_blocked |= is_l0 && result == Outcome::NoSpace;
+
+        // The space that another compaction has reserved will be free again.
+        let is_reserved = was_reserved || shared.control.reserved_bytes() > 0;
+        is_l0_blocked |= is_l0 && result == Outcome::NoSpace && !is_reserved;
     }
 
     if is_l0_blocked && keyspace.is_l0_full() {
@@ -271,16 +365,23 @@ pub(super) fn compact(
     let tree = &keyspace.inner.tree;
     // Frees the input of the previous compaction, or its output if it was aborted.
     keyspace.clean_up()?;
-    let strategy = keyspace.version().shape.strategy(compaction);
+    let shape = keyspace.version().shape;
+    let strategy = shape.strategy(compaction);
     let before = keyspace.version().id;
+
+    let (bytes, tombstone_bytes) = shape.input_bytes(compaction);
+    let Some(reservation) = shared.control.reserve(bytes, tombstone_bytes) else {
+        return Ok(Outcome::NoSpace);
+    };
 
     keyspace.begin_job();
     SHAPE_GUARD.set(Some(shape_guard));
     NEXT_FILTER.set(Some(JobFilter {
-        control: Arc::clone(&shared.control),
+        reservation,
         locks: Arc::clone(&keyspace.locks),
         kind: keyspace.kind.clone(),
         relocation,
+        value_bytes: 0,
         unchecked_bytes: 0,
     }));
     // Snapshots pin their own SSTs, so the output needs only the newest value of each key.

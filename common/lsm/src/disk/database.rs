@@ -587,8 +587,9 @@ impl Database for FjallDatabase {
         // count as room, because a flush deletes them.
         let max_wal_bytes = wal_files::ROTATION_BYTES + memtable_bytes.unwrap_or(0);
         let wal_bytes = self.wal_files()?.iter().map(|file| file.bytes).sum();
+        let working_bytes: u64 = keyspaces.map(Keyspace::working_bytes).sum();
         Ok(DiskNeeds {
-            working_bytes: keyspaces.map(Keyspace::working_bytes).sum(),
+            working_bytes: working_bytes.max(self.shared.control.reserved_bytes()),
             wal_bytes: max_wal_bytes.saturating_sub(wal_bytes),
         })
     }

@@ -201,10 +201,18 @@ impl Shape {
         bytes.min(own.overlap)
     }
 
-    /// Estimates the input of a compaction: its bytes, and those of its tombstones.
+    /// Estimates the input of a compaction: its bytes, and those of the tombstones that it keeps.
+    /// The last level keeps none.
     pub(super) fn input_bytes(&self, compaction: Compaction) -> (u64, u64) {
-        let levels = &self.levels[compaction.levels()];
-        let tombstones: u64 = levels.iter().map(|level| level.tombstone_bytes).sum();
+        let range = match compaction {
+            Compaction::NarrowLevel0 => 0..=0,
+            _ => compaction.levels(),
+        };
+        let levels = &self.levels[range.clone()];
+        let tombstones = match range.contains(&LAST_LEVEL) {
+            true => 0,
+            false => levels.iter().map(|level| level.tombstone_bytes).sum(),
+        };
         let bytes = match compaction {
             Compaction::Move { .. } => 0,
             Compaction::Partial { .. } | Compaction::NarrowPartial { .. } => {

@@ -12,7 +12,10 @@ use fjall::PersistMode;
 use holdfast_common::env::clock;
 use tempfile::TempDir;
 
+use super::compaction::{self, Outcome};
 use super::database::FjallDatabase;
+use super::level_locks::SHAPE;
+use super::levels::{Compaction, LAST_LEVEL};
 use crate::*;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -442,6 +445,53 @@ fn a_flush_that_deletes_a_wal_file_may_use_the_space_of_the_wal() {
 
     db.commit(vec![change(1, 1)]).expect("commit");
     assert!(!db.flush().expect("no failure"));
+}
+
+#[test]
+fn a_compaction_does_not_start_if_its_tombstones_do_not_fit() {
+    let (_dir, db) = create(LARGE);
+    let keyspace = &db.shared.keyspaces[0];
+    let _levels = keyspace.locks.lock(0..=LAST_LEVEL);
+    let compact = |from, to| {
+        let (job, guard) = (Compaction::Level { from, to }, keyspace.locks.lock(SHAPE));
+        compaction::compact(&db.shared, keyspace, job, guard, None).expect("no failure")
+    };
+    // The second SST overlaps the first, so it stays in level 0.
+    for _ in 0..2 {
+        for number in 0..100 {
+            write(&db, &format!("{number:x<30000}"), None).expect("commit");
+        }
+        assert!(db.flush().expect("flush"));
+    }
+
+    set_disk_full(&db, true);
+    assert_eq!(compact(0, 1), Outcome::NoSpace);
+    set_disk_full(&db, false);
+    assert_eq!(compact(0, 1), Outcome::Changed);
+    assert_eq!(db.shared.control.reserved_bytes(), 0);
+
+    // The last level keeps no tombstones, so they need no space there.
+    set_disk_full(&db, true);
+    assert_eq!(compact(1, LAST_LEVEL), Outcome::Changed);
+}
+
+#[test]
+fn other_work_leaves_the_space_that_a_compaction_has_reserved() {
+    let (dir, db) = create(LARGE);
+    let control = &db.shared.control;
+    let disk = rustix::fs::statvfs(dir.path()).expect("statvfs");
+    let free = disk.f_bavail * disk.f_frsize;
+
+    let reservation = control.reserve(2 * free, free / 4 * 3).expect("it fits");
+    assert!(control.reserve(free / 2, free / 2).is_none());
+    assert!(!control.has_space(free / 2) && !control.has_space_to_flush(free / 2, true));
+    assert!(db.disk_needs().expect("measure").working_bytes > free / 2);
+
+    // Suppose that the compaction has written half of the bytes. They may all be values.
+    control.min_free_bytes.store(free / 2, Ordering::Relaxed);
+    assert!(reservation.has_space(0) && !reservation.has_space(free / 2));
+    drop(reservation);
+    assert!(control.has_space(free / 4));
 }
 
 #[test]
