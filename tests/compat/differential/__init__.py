@@ -60,6 +60,8 @@ class Comparison:
         self.revisions = RevisionMap(pairs[0][1].revision())
         # The request that created each open watch, by pair and watch ID. Watch 0 is permanent.
         self.watches = {}
+        # The connections that made the last change, or have made a linearizable read since.
+        self.up_to_date = set()
         for pair in pairs:
             self.create_watch(pair, rpc.WatchCreateRequest(key=b"\0", range_end=b"\0"))
 
@@ -88,11 +90,14 @@ class Comparison:
     def call(self, method, request, pair=None):
         """Sends a request to both servers, compares the responses and returns etcd's."""
         etcd, holdfast = pair or self.rng.choice(self.pairs)
+        if method == "Range" and request.serializable:
+            self.catch_up(holdfast)
         expected = etcd.call(method, request)
         actual = holdfast.call(method, self.revisions.to_holdfast(request))
         if not isinstance(expected, Error) and not isinstance(actual, Error):
             if expected.header.revision > self.generator.revision:
                 self.add_revision(None if method == "LeaseRevoke" else actual.header.revision)
+                self.up_to_date.add(holdfast)
             if method == "LeaseGrant" and request.ID == 0:
                 for server, lease in (etcd, expected), (holdfast, actual):
                     revoked = server.call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=lease.ID))
@@ -105,11 +110,23 @@ class Comparison:
         self.generator.observe(expected)
         return expected
 
+    def catch_up(self, holdfast):
+        """Ensures that a serializable read on the connection `holdfast` must be current.
+
+        Such a read may miss changes made through other routers, but not the connection's own, and
+        not those up to a revision that the connection has seen.
+        """
+        if holdfast not in self.up_to_date:
+            response = holdfast.call("Range", rpc.RangeRequest(key=b"\0"))
+            assert not isinstance(response, Error), response
+            self.up_to_date.add(holdfast)
+
     def add_revision(self, revision=None):
         """Records Holdfast's revision of a change. For the end of a lease, a watch reveals it."""
         stream = self.pairs[0][1].watches
         self.revisions.append(revision or stream.wait_for_event_after(self.revisions.latest()))
         self.generator.revision += 1
+        self.up_to_date.clear()
 
     def compare(self, request, expected, actual):
         if not isinstance(actual, Error):
