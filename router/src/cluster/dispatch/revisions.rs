@@ -165,6 +165,12 @@ impl RequestSender {
         Revision(self.known_revisions.allocated.load(Relaxed))
     }
 
+    /// Returns true if a write has been acknowledged, or the sequencer has responded, within `age`.
+    pub(crate) fn has_revision_newer_than(&self, age: Duration) -> bool {
+        let refreshed_ms = self.known_revisions.refreshed_ms.load(Acquire);
+        refreshed_ms != 0 && Duration::from_millis(clock::wall_ms().abs_diff(refreshed_ms)) < age
+    }
+
     /// Returns the consistency for a read of `key`'s range on the nearest replica, by a client that
     /// has `seen` a revision. The read includes the writes that this router has acknowledged.
     ///

@@ -31,9 +31,16 @@ use crate::cluster::routing::range_cache::CachedRoute;
 /// Time after which a read stops waiting for the sequencer or a leader.
 const QUORUM_WAIT: Duration = Duration::from_secs(1);
 
+/// Time without a new revision after which a router no longer relies on the revisions that it knows.
+const MAX_REVISION_AGE: Duration = Duration::from_secs(3);
+
 /// Serves `range`, whose keys are `span` and lie in one range.
 pub(super) async fn read(call: &Call, range: &Range, span: &Span) -> Result<RangeResponse, Status> {
-    if !call.service.membership.data_path.borrow().is_failing() {
+    // The readiness probe can still be failing when the first writes after an outage succeed. Their
+    // clients must see them, so the probe alone does not justify a read without a quorum.
+    let is_in_outage = call.service.membership.data_path.borrow().is_failing()
+        && !call.sender().has_revision_newer_than(MAX_REVISION_AGE);
+    if !is_in_outage {
         tokio::select! {
             biased;
             result = read_with_quorum(call, range, span) => return result,
@@ -67,7 +74,13 @@ async fn read_with_quorum(
     span: &Span,
 ) -> Result<RangeResponse, Status> {
     let sender = call.sender();
-    if range.revision().is_none() && sender.routing.cluster_version() >= ClusterVersion::V0_5 {
+
+    // A router that has just started does not know which writes it acknowledged before. They are
+    // all below the first revision that it gets from the sequencer.
+    if range.revision().is_none()
+        && sender.routing.cluster_version() >= ClusterVersion::V0_5
+        && sender.has_revision_newer_than(MAX_REVISION_AGE)
+    {
         let recent = || sender.recent(span.start(), call.seen_revision());
         match super::read_latest(call, range, span, recent).await {
             Err(status) if status.code() == Code::Unavailable => {}
@@ -95,8 +108,10 @@ async fn quorum_lost(call: &Call, span: &Span) {
     };
     loop {
         clock::sleep(wait / 4).await;
-        if probe(clock::now() + wait).await.is_none() {
-            return;
+        let deadline = clock::now() + wait;
+        if probe(deadline).await.is_none() {
+            // A request can fail early, together with an older one in its batch.
+            return clock::sleep_until(deadline).await;
         }
     }
 }
