@@ -3,11 +3,13 @@
 //! Revisions state the order in which the writes took effect, so no checker has to search for an
 //! order. [`timeline`] collects every change that any client observed. [`writes`], [`snapshots`]
 //! and [`watches`] verify that each response is what a serial execution in revision order returns,
-//! and [`real_time`] verifies that this order agrees with real time across all keys.
+//! and [`real_time`] verifies that this order agrees with real time across all keys. Reads on the
+//! nearest replica may be stale, and [`local_reads`] verifies the bounds on that.
 //!
 //! A write with an unknown outcome may take effect at any later time, or never. Written values are
 //! unique, so any read or watch event that returns one reveals the write's revision.
 
+mod local_reads;
 mod real_time;
 mod snapshots;
 #[cfg(test)]
@@ -135,6 +137,18 @@ pub struct Snapshot {
     pub rows: Vec<(String, Record)>,
 }
 
+/// A write, and the `serializable` reads that its client then sent to the same router on one
+/// connection. The first read is of a written key.
+#[derive(Clone, Debug, Serialize)]
+pub struct ReadsAfterWrite {
+    /// From the start of the write to the end of the last read.
+    pub time: Interval,
+    /// The revision of the write.
+    pub written: u64,
+    /// The revision in the header of each read. The rows are recorded as [`Snapshot`]s.
+    pub headers: Vec<u64>,
+}
+
 /// The effect of a change.
 #[derive(Clone, Debug, Serialize)]
 pub enum ChangeKind {
@@ -210,6 +224,8 @@ pub struct History {
     pub reads: Vec<Read>,
     /// Reads at a revision.
     pub snapshots: Vec<Snapshot>,
+    /// Reads on the nearest replica that followed a write.
+    pub reads_after_writes: Vec<ReadsAfterWrite>,
     /// Watch connections and key histories.
     pub watches: Vec<Watch>,
 }
@@ -222,6 +238,9 @@ pub fn check(history: &History) -> Vec<String> {
     writes::check(history, &timeline, &real_time, &mut violations);
     for snapshot in &history.snapshots {
         snapshots::check(snapshot, &timeline, &mut violations);
+    }
+    for reads in &history.reads_after_writes {
+        local_reads::check(reads, &mut violations);
     }
     watches::check(&history.watches, &timeline, &mut violations);
     violations

@@ -418,6 +418,23 @@ fn snapshot_holds_exactly_the_changes_up_to_its_revision() {
 }
 
 #[test]
+fn local_reads_follow_their_clients_write_and_each_other() {
+    let reads = |time: Interval, headers: &[u64]| History {
+        reads_after_writes: vec![ReadsAfterWrite {
+            time,
+            written: 10,
+            headers: headers.to_vec(),
+        }],
+        ..base()
+    };
+    reads(0..5, &[10, 10, 12]).passes();
+    reads(0..5, &[9, 10]).fails("misses its client's write");
+    reads(0..5, &[12, 11]).fails("header revisions decrease");
+    // The router may have given up waiting for a quorum.
+    reads(0..SECOND, &[9, 8]).passes();
+}
+
+#[test]
 fn watch_delivers_whole_revisions_in_order() {
     let watch = |after: Option<u64>, events: &[WatchEvent]| {
         let txn = base().put(3..4, "b", 20, Applied(20));

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::{Recording, SharedRecording, parse};
 use crate::history::{
-    Change, KeySpan, KeyState, Micros, Mutation, Outcome, Read, Record, Snapshot, Watch,
-    WatchEvent, Write,
+    Change, KeySpan, KeyState, Micros, Mutation, Outcome, Read, ReadsAfterWrite, Record, Snapshot,
+    Watch, WatchEvent, Write,
 };
 use crate::transport::NotSent;
 use crate::{Client, HttpResponse};
@@ -223,17 +223,16 @@ impl Recorder {
     }
 
     /// Reads a span with etcd's `serializable` option. Whatever revision the replica chooses, the
-    /// rows must be the snapshot at that revision.
-    pub(super) async fn scan_serializable(&mut self, span: KeySpan) {
+    /// rows must be the snapshot at that revision. Returns the revision.
+    pub(super) async fn scan_serializable(&mut self, span: KeySpan) -> Option<u64> {
         let start = self.shared.now();
         let [key, range_end] = [&span.from, &span.to].map(|it| BASE64_STANDARD.encode(it));
         let body = json!({"key": key, "range_end": range_end, "serializable": true});
         let request = self.request(Method::POST, "/v3/kv/range").json(&body);
-        let Ok(response) = self.send(request).await else {
-            return;
-        };
+        let response = self.send(request).await.ok()?;
         let Some((revision, mut rows)) = parse::etcd_range(&response) else {
-            return self.report_response(&body.to_string(), &response);
+            self.report_response(&body.to_string(), &response);
+            return None;
         };
         rows.retain(|(key, _)| self.shared.includes(key));
         let snapshot = Snapshot {
@@ -244,6 +243,42 @@ impl Recorder {
             rows,
         };
         self.shared.lock().history.snapshots.push(snapshot);
+        Some(revision)
+    }
+
+    /// Writes `keys`, and then reads the last of them and `other` with `serializable`, all through
+    /// one router.
+    pub(super) async fn write_and_read_locally(
+        &mut self,
+        keys: &[&str],
+        other: &str,
+    ) -> Option<()> {
+        // The reads have a connection of their own. It is older than the write, because a new one
+        // would start at the router's highest revision whatever was written.
+        let mut reader = self.clone();
+        reader.routers = vec![Client::new(self.routers[self.router].url().to_owned())];
+        reader.router = 0;
+        let written_key = *keys.last()?;
+        reader
+            .scan_serializable(KeySpan::of_key(written_key))
+            .await?;
+
+        let start = self.shared.now();
+        let Outcome::Applied(written) = self.put(keys).await else {
+            return None;
+        };
+        let mut headers = Vec::new();
+        for key in [written_key, other] {
+            headers.push(reader.scan_serializable(KeySpan::of_key(key)).await?);
+        }
+
+        let reads = ReadsAfterWrite {
+            time: start..self.shared.now(),
+            written,
+            headers,
+        };
+        self.shared.lock().history.reads_after_writes.push(reads);
+        Some(())
     }
 
     /// Reads keys in a read-only transaction.

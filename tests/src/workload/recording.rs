@@ -43,12 +43,14 @@ impl fmt::Display for Recording {
             writes,
             reads,
             snapshots,
+            reads_after_writes,
             watches,
             ..
         } = &self.history;
         write!(
             formatter,
-            "{} writes ({} unknown), {} gets, {} snapshots, {} events, statuses {:?}",
+            "{} writes ({} unknown), {} gets, {} snapshots, {} reads after writes, {} events, \
+             statuses {:?}",
             writes.len(),
             writes
                 .iter()
@@ -56,6 +58,7 @@ impl fmt::Display for Recording {
                 .count(),
             reads.len(),
             snapshots.len(),
+            reads_after_writes.len(),
             watches.iter().flat_map(Watch::changes).count(),
             self.statuses
         )

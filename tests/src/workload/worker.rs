@@ -38,13 +38,14 @@ impl Worker {
             let (key, is_removable) = self.choose_key();
             match self.rng.random_range(0..100) {
                 0..20 => drop(self.recorder.get(&key).await),
-                20..23 => self.recorder.scan_serializable(KeySpan::of_key(&key)).await,
+                20..23 => drop(self.recorder.scan_serializable(KeySpan::of_key(&key)).await),
                 23..25 => {
                     let to = format!("{}~", &key[..key.len() / 2]);
                     let span = KeySpan::new(&key[..key.len() / 2], &to);
                     self.recorder.scan_serializable(span).await;
                 }
-                25..80 => self.write_key(key, is_removable).await,
+                25..28 => self.write_and_read_locally().await,
+                28..80 => self.write_key(key, is_removable).await,
                 80..88 => self.transact().await,
                 88..93 => {
                     let keys = self.choose_registers().map(|(key, _)| key);
@@ -144,6 +145,13 @@ impl Worker {
         let get = self.rng.random_bool(0.5).then_some(third);
         self.write(condition, vec![(first, put), (second, other)], get)
             .await;
+    }
+
+    /// Writes one or two registers, and reads them and a third on the nearest replicas.
+    async fn write_and_read_locally(&mut self) {
+        let [first, second, other] = self.choose_registers().map(|(key, _)| key);
+        let keys = &[first.as_str(), second.as_str()][..self.rng.random_range(1..=2)];
+        self.recorder.write_and_read_locally(keys, &other).await;
     }
 
     async fn write(
