@@ -61,8 +61,9 @@ nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "
     "deploy-test")
 
 # Run the nightly simulations and fault tests
-nightly-faults: (keep-going "'sim --seeds 200'" "'sim --upgrade --seeds 50'" \
-    "sim-crash-points" "faults" "'faults --separate-roles'" "'faults --servers 5'" \
+nightly-faults: (keep-going "'sim --seeds 100'" "'sim --from 101 --seeds 100 --delay-ms 3'" \
+    "'sim --upgrade --seeds 50'" "sim-crash-points" \
+    "'faults --delay-ms 3'" "'faults --separate-roles'" "'faults --servers 5'" \
     "'faults --degraded'" "'disk-faults 30'" "full-disk")
 
 # Runs each recipe even if an earlier one failed, and lists the failures at the end.

@@ -3,6 +3,9 @@
 Each zone has one TUN device. A relay process forwards IP packets between the devices after half the
 round-trip time (RTT), so the kernel does not need netem. The namespaces have no names and no link
 to the host, and disappear with their last process.
+
+The fault tests create their own namespaces, and run only the relay:
+`zones.py ONE_WAY_SECONDS HOST=NAMESPACE_FILE...`.
 """
 
 import collections
@@ -47,19 +50,20 @@ def create(sandbox, rtt_ms):
     The calling thread, and what it starts, is in the first zone until the sandbox closes.
     """
     sandbox.callback(libc, "setns", open_fd(sandbox, OWN_NAMESPACE), CLONE_NEWNET)
-    namespaces, devices = [], []
+    namespaces = []
     for host in HOSTS:
         libc("unshare", CLONE_NEWNET)
         namespaces.append(open_fd(sandbox, OWN_NAMESPACE))
-        devices.append(open_fd(sandbox, "/dev/net/tun", os.O_RDWR))
-        fcntl.ioctl(devices[-1], TUNSETIFF, struct.pack("16sH22x", b"zone", IFF_TUN | IFF_NO_PI))
+        command("ip", "tuntap", "add", "zone", "mode", "tun")
         command("ip", "address", "add", f"{host}/24", "dev", "zone")
         command("ip", "link", "set", "zone", "up", "mtu", MTU, "txqueuelen", 10_000)
         command("ip", "link", "set", "lo", "up")
     libc("setns", namespaces[0], CLONE_NEWNET)
-    argv = [sys.executable, "-B", __file__, rtt_ms / 2000, *devices]
-    sandbox.spawn("relay", *argv, pass_fds=devices).wait_for_output("ready")
-    return [["nsenter", f"--net=/proc/{os.getpid()}/fd/{fd}"] for fd in namespaces]
+    files = [f"/proc/{os.getpid()}/fd/{fd}" for fd in namespaces]
+    zones = [f"{host}={file}" for host, file in zip(HOSTS, files)]
+    argv = [sys.executable, "-B", __file__, rtt_ms / 2000, *zones]
+    sandbox.spawn("relay", *argv).wait_for_output("ready")
+    return [["nsenter", f"--net={file}"] for file in files]
 
 
 def enter_clients(sandbox, wrappers):
@@ -95,14 +99,24 @@ def measure_rtt_ms():
     return (time.monotonic() - started) * 1000
 
 
-def relay(delay_seconds, devices):
+def open_device(namespace_file):
+    """Enters a namespace, and returns the file descriptor of its TUN device `zone`."""
+    with open(namespace_file) as namespace:
+        libc("setns", namespace.fileno(), CLONE_NEWNET)
+    device = os.open("/dev/net/tun", os.O_RDWR)
+    fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", b"zone", IFF_TUN | IFF_NO_PI))
+    return device
+
+
+def relay(delay_seconds, namespace_by_host):
+    routes = {socket.inet_aton(host): open_device(file) for host, file in namespace_by_host.items()}
+    devices = list(routes.values())
     # Time that the relay waits for a CPU adds to the delay.
     try:
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     except PermissionError:
         print("real-time scheduling is not permitted; the RTT will rise under load")
     print("ready", flush=True)
-    routes = dict(zip(map(socket.inet_aton, HOSTS), devices))
     # The TCP windows bound this queue.
     queue = collections.deque()
     while True:
@@ -117,4 +131,4 @@ def relay(delay_seconds, devices):
 
 
 if __name__ == "__main__":
-    relay(float(sys.argv[1]), [int(fd) for fd in sys.argv[2:]])
+    relay(float(sys.argv[1]), dict(zone.split("=") for zone in sys.argv[2:]))

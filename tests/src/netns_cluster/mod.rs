@@ -36,6 +36,8 @@ pub struct NetnsOptions {
     pub failpoints: String,
     /// Number of worker threads of each store and router, at least 1. `None` keeps their defaults.
     pub threads: Option<usize>,
+    /// Additional one-way latency between any two members.
+    pub delay: Option<Duration>,
 }
 
 /// The index of a member in a [`NetnsCluster`].
@@ -62,7 +64,10 @@ impl NetnsCluster {
         let copy = dir.join("holdfast");
         std::fs::copy(program, &copy)?;
         let processes = process::configure_members(&copy, dir, &options);
-        let network = BridgeNetwork::build(processes.len())?;
+        let mut network = BridgeNetwork::build(processes.len())?;
+        if let Some(delay) = options.delay {
+            network.delay(delay)?;
+        }
         let mut cluster = Self {
             dir: dir.to_owned(),
             network,

@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::io::Write as _;
+use std::io::{BufRead, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 
@@ -16,6 +17,9 @@ use crate::launcher::BASE_PORT;
 
 /// Environment variable that is set inside the outer namespace.
 const INSIDE_ENV_VAR: &str = "HOLDFAST_FAULTS_INSIDE";
+
+/// The program that forwards packets after a delay. Not every kernel has netem.
+const DELAY_RELAY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compat/zones.py");
 
 /// The required tools and the Debian packages that provide them.
 const TOOLS: [(&str, &str); 5] = [
@@ -86,6 +90,7 @@ pub(super) struct BridgeNetwork {
     loss_percent: u8,
     /// A member to which no other member can connect.
     no_inbound: Option<usize>,
+    delay_relay: Option<Child>,
 }
 
 impl BridgeNetwork {
@@ -112,7 +117,35 @@ impl BridgeNetwork {
             partitions: BTreeMap::new(),
             loss_percent: 0,
             no_inbound: None,
+            delay_relay: None,
         })
+    }
+
+    /// Delays the packets between any two members. The clients still use the bridge.
+    pub(super) fn delay(&mut self, one_way: Duration) -> anyhow::Result<()> {
+        let mut relay = Command::new("python3");
+        relay.args(["-B", DELAY_RELAY, &one_way.as_secs_f64().to_string()]);
+        for member in 0..self.members {
+            let (name, source) = (namespace(member), address(member));
+            ip(&format!("-n {name} tuntap add zone mode tun"))?;
+            ip(&format!("-n {name} link set zone up mtu 9000 txqlen 10000"))?;
+            for peer in (0..self.members)
+                .filter(|peer| *peer != member)
+                .map(address)
+            {
+                ip(&format!("-n {name} route add {peer} dev zone src {source}"))?;
+            }
+            relay.arg(format!("{source}=/run/netns/{name}"));
+        }
+
+        let relay = relay.stdout(Stdio::piped()).spawn().context("python3")?;
+        let output = self.delay_relay.insert(relay).stdout.as_mut();
+        let mut lines = BufReader::new(output.context("the relay has no stdout")?).lines();
+        ensure!(
+            lines.any(|line| line.is_ok_and(|line| line == "ready")),
+            "{DELAY_RELAY} did not start"
+        );
+        Ok(())
     }
 
     pub(super) fn partition(&mut self, links: &BTreeSet<(usize, usize)>) -> anyhow::Result<()> {
@@ -182,6 +215,10 @@ impl BridgeNetwork {
 
 impl Drop for BridgeNetwork {
     fn drop(&mut self) {
+        if let Some(relay) = &mut self.delay_relay {
+            let _ = relay.kill();
+            let _ = relay.wait();
+        }
         for member in 0..self.members {
             let _ = ip(&format!("link del hub{member}"));
             let _ = ip(&format!("netns del {}", namespace(member)));

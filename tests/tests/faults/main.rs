@@ -46,6 +46,9 @@ struct Args {
     /// Number of worker threads of each store and router
     #[arg(long)]
     threads: Option<usize>,
+    /// Additional one-way latency between any two servers
+    #[arg(long, value_name = "MS", conflicts_with = "degraded")]
+    delay_ms: Option<u64>,
     /// Run the short CI test instead: a fixed list of faults
     #[arg(long)]
     smoke: bool,
@@ -69,6 +72,7 @@ impl Args {
             servers: (!self.separate_roles).then_some(self.servers.into()),
             failpoints: format!("answer-lost={}%return", self.lost_responses),
             threads: self.threads,
+            delay: self.delay_ms.map(Duration::from_millis),
         }
     }
 }
