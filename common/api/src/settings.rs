@@ -16,7 +16,8 @@ pub struct Settings {
     /// the odd number below it.
     pub replication_factor: u8,
     /// Size, including history, above which a range is split. At least 1 MiB. A range is also split
-    /// above 1,048,576 keys, or proportionally more if this exceeds 512 MiB.
+    /// above 1,048,576 keys that have a TTL or a lease, or proportionally more if this exceeds
+    /// 512 MiB.
     pub split_bytes: u64,
     /// Size, including history, below which a range is merged with a neighbor, provided that the
     /// result is below half of `split_bytes`. 0 disables merging.

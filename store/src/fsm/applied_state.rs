@@ -4,7 +4,7 @@
 //! it after an entry's rows are visible and before it sends any response.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::types::range::Descriptor;
@@ -13,6 +13,7 @@ use holdfast_common::types::version::ClusterVersion;
 use holdfast_raft::types::LogId;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
+use super::indexed_keys::IndexedKeyCount;
 use super::key_counts::KeyCounts;
 use super::sequencer::SequencerState;
 use super::state::{MergeState, RangeState};
@@ -29,11 +30,7 @@ struct Inner {
     log_bytes: AtomicU64,
     /// The version of the bounds for which the history was measured, and its bytes.
     history: RwLock<(u64, u64)>,
-    /// The net number of index rows that entries have added since the process started.
-    indexed_added: AtomicI64,
-    /// The bounds version at which the index rows were counted, and that count less the
-    /// `indexed_added` of that time.
-    indexed_base: RwLock<Option<(u64, i64)>>,
+    indexed_keys: Mutex<IndexedKeyCount>,
     snapshot_sent: AtomicU64,
     snapshot_accepted: AtomicU64,
     unpublished_revision: AtomicU64,
@@ -173,27 +170,9 @@ impl SharedAppliedState {
         *self.0.history.write() = (range.epoch.bounds, bytes);
     }
 
-    /// Returns the approximate number of keys with a TTL plus those with a lease, or `None` unless
-    /// the recount has scanned the range with these bounds.
-    pub(crate) fn indexed_keys(&self, range: &Descriptor) -> Option<u64> {
-        let (bounds, base) = (*self.0.indexed_base.read())?;
-        let keys = u64::try_from(base + self.indexed_keys_added()).unwrap_or(0);
-        (bounds == range.epoch.bounds).then_some(keys)
-    }
-
-    /// Returns the sum of all calls of [`add_indexed_keys`](Self::add_indexed_keys).
-    pub(crate) fn indexed_keys_added(&self) -> i64 {
-        self.0.indexed_added.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn add_indexed_keys(&self, change: i64) {
-        self.0.indexed_added.fetch_add(change, Ordering::Relaxed);
-    }
-
-    /// Records that a scan found `keys`. It began when
-    /// [`indexed_keys_added`](Self::indexed_keys_added) returned `added`.
-    pub(crate) fn set_indexed_keys(&self, bounds: u64, keys: u64, added: i64) {
-        *self.0.indexed_base.write() = Some((bounds, keys.cast_signed() - added));
+    /// Locks the count of the keys with a TTL or a lease.
+    pub(crate) fn indexed_keys(&self) -> MutexGuard<'_, IndexedKeyCount> {
+        self.0.indexed_keys.lock()
     }
 
     /// Returns the log index of the newest snapshot taken for another replica, or 0 if there is
@@ -233,7 +212,7 @@ impl SharedAppliedState {
     pub(crate) fn set(&self, state: AppliedState) {
         self.record_unpublished(state.last_revision);
         self.key_counts().reset(state.last_revision);
-        *self.0.indexed_base.write() = None;
+        self.indexed_keys().reset();
         *self.0.state.write() = state;
     }
 

@@ -274,7 +274,9 @@ async fn leaders_count_the_keys_with_a_ttl() {
     let await_count = async |range, keys| {
         eventually(&format!("{keys} indexed keys in range {range}"), || async {
             let leader = cluster.store(cluster.leader(range)?).host.replica(range)?;
-            (leader.shared.indexed_keys(&*leader.descriptor()?)? == keys).then_some(())
+            let bounds = leader.descriptor()?.epoch.bounds;
+            let count = leader.shared.indexed_keys();
+            (count.is_scanned(bounds) && count.get(bounds) == keys).then_some(())
         })
         .await;
     };

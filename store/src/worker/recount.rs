@@ -92,7 +92,8 @@ impl RecountWorker {
     fn is_due(&self, replica: &Replica) -> bool {
         replica.descriptor().is_some_and(|range| {
             let is_exact = self.exact.get(&replica.id) == Some(&range.epoch.bounds);
-            (!is_exact || replica.shared.indexed_keys(&range).is_none())
+            let is_scanned = replica.shared.indexed_keys().is_scanned(range.epoch.bounds);
+            !(is_exact && is_scanned)
                 && !range.span.is_system()
                 && !self.busy.contains(&replica.id)
                 && replica.is_leader()
@@ -107,14 +108,20 @@ impl RecountWorker {
             return Ok(());
         }
         let engine = &replica.ctx.engine;
-        let added = replica.shared.indexed_keys_added();
+        let scan = replica.shared.indexed_keys().start_scan();
         let measured = engine.read(move |view| measure(view, range)).await?;
         let Some((correction, indexed_keys)) = measured else {
             return Ok(());
         };
+
+        // A deposed leader may have installed a snapshot, which the scan has not seen.
+        if replica.applied_term() != term {
+            return Ok(());
+        }
         replica
             .shared
-            .set_indexed_keys(correction.bounds, indexed_keys, added);
+            .indexed_keys()
+            .finish_scan(correction.bounds, indexed_keys, scan);
         if (correction.bytes, correction.keys) == (0, 0) {
             self.exact.insert(replica.id, correction.bounds);
             return Ok(());

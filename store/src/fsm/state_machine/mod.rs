@@ -385,8 +385,9 @@ impl RangeStateMachine {
         self.shared
             .key_counts()
             .apply(&applied.rows, state.last_revision);
-        self.shared
-            .add_indexed_keys(record_index::net_added(&applied.rows));
+        let indexed = record_index::net_added(&applied.rows);
+        let bounds = state.descriptor.epoch.bounds;
+        self.shared.indexed_keys().add(bounds, indexed);
 
         // Do this before updating the applied state. Otherwise a watch could resolve these
         // revisions and read a buffer that lacks their changes.

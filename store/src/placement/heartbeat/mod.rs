@@ -286,7 +286,7 @@ impl Heartbeater {
         }
         let ranges = Vec::from_iter(self.host.replicas().iter().filter_map(|replica| {
             let range = replica.descriptor()?;
-            let keys = replica.shared.indexed_keys(&range)?;
+            let keys = replica.shared.indexed_keys().get(range.epoch.bounds);
             (keys > MAX_INDEXED_KEYS && replica.is_leader()).then_some(IndexedKeys {
                 range: range.id,
                 bounds: range.epoch.bounds,
