@@ -342,8 +342,10 @@ impl LogSizeIndex {
 impl Replica {
     /// Records the log state and returns whether a checkpoint is needed. Call periodically.
     pub(crate) fn checkpoint_need(&self, now: Instant) -> CheckpointNeed {
-        let (log, matched) = self.log_state();
+        // Two tasks call this. Without the lock, one could record an older state after a newer one,
+        // which looks like a snapshot and erases the known sizes.
         let mut retention = self.retention.lock();
+        let (log, matched) = self.log_state();
         retention.observe(&log, &matched, now);
         retention.checkpoint_need(&log)
     }
