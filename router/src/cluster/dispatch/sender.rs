@@ -51,6 +51,9 @@ pub(crate) trait Operation {
     /// True if the operation modifies state.
     const IS_WRITE: bool = Self::METHOD == method::KV_WRITE;
 
+    /// True if the request belongs to a session, and so carries the router's known revision.
+    const HAS_SESSION: bool = false;
+
     /// True if the request may be resent after an attempt with an unknown outcome.
     const RETRY_IF_AMBIGUOUS: bool = true;
 
@@ -250,7 +253,7 @@ impl RequestSender {
         operation: &mut O,
         deadline: Instant,
     ) -> Result<O::Response, RequestError> {
-        if O::IS_WRITE {
+        if O::HAS_SESSION {
             self.ensure_known_revision(operation.lane(), deadline).await;
         }
 

@@ -205,6 +205,7 @@ impl<'a> WriteOp<'a> {
 impl Operation for WriteOp<'_> {
     type Response = WriteOutcome;
     const METHOD: u16 = method::KV_WRITE;
+    const HAS_SESSION: bool = true;
 
     fn route_key(&self) -> RouteKey<'_> {
         RouteKey::At(self.key.as_bytes())

@@ -134,6 +134,7 @@ impl Operation for DeleteSpanOp<'_> {
     type Response = DeleteSpanResponse;
     const METHOD: u16 = method::KV_DELETE_SPAN;
     const IS_WRITE: bool = true;
+    const HAS_SESSION: bool = true;
 
     fn route_key(&self) -> RouteKey<'_> {
         self.write.route_key()
