@@ -149,7 +149,7 @@ impl SequencerClient {
     }
 
     /// Allocates `count` consecutive revisions and then checks `uses`. Passes the result to `done`,
-    /// or an error after about 500 ms.
+    /// or an error after about 500 ms. A batch that is served out of order gets that time again.
     ///
     /// This method never calls or drops `done`, so the caller may hold a lock. Callbacks run one at
     /// a time in call order, with increasing revisions. They may call this method, and must not
