@@ -13,12 +13,20 @@
 //! 6. `replica`: one running replica, with the write and read paths around its Raft group.
 //! 7. `host`: the set of running replicas, from creation to destruction.
 //! 8. `admin`: splits, merges, membership changes and leadership transfers.
-//! 9. `feed`, `health`, `hibernate` and `sequencer`: watch requests, disk health, the hibernation
-//!    and failure detection loops, and revision allocation.
+//! 9. `feed`, `health` and `sequencer`: watch requests, disk health and revision allocation.
 //! 10. `worker`: the store tick and other background jobs.
 //! 11. `placement`: registration with the placement driver, and heartbeats.
 //! 12. [`server`]: configuration, identity, the RPC and HTTP servers, and the startup and shutdown
 //!     order ([`run()`]).
+//!
+//! A feature that spans several layers has one directory, and each of its parts has a layer.
+//!
+//! * `hibernation` stops the Raft timers of idle ranges, and detects failed stores.
+//!   * `state`, below `context`: `liveness`, `overload`, `store_support` and `suspend`.
+//!   * `replica`, within `replica`: `hibernate_state`, `policy`, `activity`, `timers`, `wake`,
+//!     `failover`, `fortification` and `check_quorum`.
+//!   * `loops`, above `admin`: `quiesce`, `failure_detector`, `wake_queue`, `stall_guard`,
+//!     `store_support` and `lease_renewal`.
 //!
 //! Higher layers add methods to `Replica` and `Host`. One such method is called from below: a
 //! replica's monitor task calls `admin`'s `resume_merge` to continue an unfinished merge.
@@ -32,7 +40,7 @@ mod failpoint;
 mod feed;
 pub mod fsm;
 mod health;
-mod hibernate;
+mod hibernation;
 mod host;
 mod lifecycle;
 pub mod metrics;

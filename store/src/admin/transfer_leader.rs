@@ -19,8 +19,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 
 use super::{busy, rejected};
+use crate::hibernation::replica::policy;
 use crate::replica::Replica;
-use crate::replica::leadership::policy;
 
 /// Maximum lag of the target, in entries. It must receive them before it campaigns, while the range
 /// accepts no writes.

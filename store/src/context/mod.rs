@@ -8,7 +8,6 @@ pub(crate) mod consistency_check;
 pub(crate) mod dirty_set;
 pub(crate) mod disk_guard;
 pub(crate) mod flow;
-pub(crate) mod hibernation;
 pub(crate) mod lease_config;
 pub(crate) mod range_index;
 pub(crate) mod store_status;
@@ -34,12 +33,12 @@ use self::consistency_check::ConsistencyChecker;
 use self::dirty_set::DirtySet;
 use self::disk_guard::DiskGuard;
 use self::flow::FlowControl;
-use self::hibernation::HibernateContext;
 use self::lease_config::LeaseConfig;
 use self::range_index::RangeIndex;
 use self::store_status::StoreStatuses;
 use self::write_limits::QueueLimits;
 use crate::fsm::change_feed::Subscriptions;
+use crate::hibernation::state::HibernateContext;
 use crate::storage::engine::Engine;
 
 /// Maximum number of blocking threads that read history at the same time.

@@ -7,10 +7,10 @@ use holdfast_common::types::range::Descriptor;
 
 use super::Replica;
 use super::admission::{self, AdmissionError};
-use super::leadership::wake;
 use crate::fsm::applied_state::AppliedState;
 use crate::fsm::state::MergeState;
 use crate::fsm::transactions::LockTable;
+use crate::hibernation::replica::wake;
 
 impl Replica {
     /// Returns the `NotLeader` error for a client that needs the leader. If the leader has failed,

@@ -4,12 +4,12 @@
 //! The request paths use a replica for three things: the applied state of the range
 //! ([`SharedAppliedState`]), leadership checks (`leader_status`, `read_index`) and
 //! [redirects](dispatch) to the leader. Writes go through the Raft log ([write
-//! path](crate::replica::write)); reads bypass it ([read path](crate::replica::read)).
+//! path](crate::replica::write)); reads bypass it ([read path](crate::replica::read)). Its Raft
+//! timers are in [`crate::hibernation::replica`].
 
 pub(crate) mod admission;
 mod dispatch;
 mod epoch_check;
-pub(crate) mod leadership;
 pub(crate) mod load;
 pub(crate) mod log_retention;
 mod monitor;
@@ -43,10 +43,6 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::leadership::failover::FailoverState;
-use self::leadership::fortification::Fortifiers;
-use self::leadership::hibernate_state::ReplicaHibernation;
-use self::leadership::timers::{CampaignGate, TimerState};
 use self::load::LoadMeter;
 use self::log_retention::LogRetention;
 use self::read::latest::ResolvedRevision;
@@ -58,10 +54,14 @@ use self::split_fence::SplitFence;
 use self::write::WriteState;
 use self::write::stopping_error;
 use crate::context::StoreContext;
-use crate::context::hibernation::decode_incarnation;
-use crate::context::hibernation::liveness::LivenessStatus;
 use crate::fsm::applied_state::SharedAppliedState;
 use crate::fsm::state_machine::RangeStateMachine;
+use crate::hibernation::replica::failover::FailoverState;
+use crate::hibernation::replica::fortification::Fortifiers;
+use crate::hibernation::replica::hibernate_state::ReplicaHibernation;
+use crate::hibernation::replica::timers::{CampaignGate, TimerState};
+use crate::hibernation::state::decode_incarnation;
+use crate::hibernation::state::liveness::LivenessStatus;
 use crate::storage::engine;
 
 /// Handles to a Raft group that was just started.
@@ -106,8 +106,8 @@ pub(crate) struct Replica {
     pub merge_changed: Notify,
     vote_embargo_until: Option<Instant>,
     machine_tracker: TaskTracker,
-    metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
-    writes: Mutex<WriteState>,
+    pub metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
+    pub writes: Mutex<WriteState>,
     /// Notified when a sealed batch gets its revisions or ends, and when the leadership ends.
     write_progress: Notify,
     /// Last term whose lease this replica revoked for a leadership transfer. 0 means none.
@@ -118,19 +118,19 @@ pub(crate) struct Replica {
     resolved: Mutex<ResolvedRevision>,
     follower_reads: FollowerReads,
     retention: Mutex<LogRetention>,
-    hibernation: ReplicaHibernation,
-    campaign_gate: CampaignGate,
-    timers: Mutex<TimerState>,
-    heartbeat_gate: HeartbeatGate,
+    pub hibernation: ReplicaHibernation,
+    pub campaign_gate: CampaignGate,
+    pub timers: Mutex<TimerState>,
+    pub heartbeat_gate: HeartbeatGate,
     paused_followers: PausedFollowers,
     /// True if the range has no quorum without stores whose disks are almost full.
     quorum_disk_full: AtomicBool,
     /// True if the quorum needs a follower whose store is in a write stall.
     quorum_stalled: AtomicBool,
-    purge_watermark: PurgeWatermark,
-    fortification: Arc<Fortification>,
-    fortifiers: Fortifiers,
-    failover: Mutex<FailoverState>,
+    pub purge_watermark: PurgeWatermark,
+    pub fortification: Arc<Fortification>,
+    pub fortifiers: Fortifiers,
+    pub failover: Mutex<FailoverState>,
     /// Cancels the replica's background tasks.
     stopped: CancellationToken,
 }
@@ -478,7 +478,7 @@ impl Replica {
     }
 
     /// Returns true if the failure detector considers `store` alive.
-    fn is_store_alive(&self, store: StoreId, now: Instant) -> bool {
+    pub(crate) fn is_store_alive(&self, store: StoreId, now: Instant) -> bool {
         matches!(
             self.ctx.hibernation.liveness.status(store, now),
             LivenessStatus::Alive(_)
@@ -496,7 +496,7 @@ impl Replica {
     }
 }
 
-fn voter_status(membership: &Membership, own_id: ReplicaId) -> VoterStatus {
+pub(crate) fn voter_status(membership: &Membership, own_id: ReplicaId) -> VoterStatus {
     match membership.get_joint_config().as_slice() {
         [voters] if voters.contains(&own_id) && voters.len() == 1 => VoterStatus::Sole,
         configs if configs.iter().any(|voters| voters.contains(&own_id)) => VoterStatus::OneOfMany,

@@ -10,9 +10,9 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 
 use super::Replica;
-use super::leadership::failover::LeaderAndTerm;
 use super::read::lease::VoterStatus;
 use super::write::stopping_error;
+use crate::hibernation::replica::failover::LeaderAndTerm;
 use crate::metrics::{ElectionResult, METRICS, Role};
 
 /// Runs until the replica is stopped. Acts whenever the vote, the role, the leader, the membership

@@ -17,7 +17,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 
 use super::Replica;
-use crate::context::hibernation::liveness::LivenessStatus;
+use crate::hibernation::state::liveness::LivenessStatus;
 
 /// Maximum lag, in entries, of a follower that counts toward a quorum without the paused followers.
 const MAX_LAG: u64 = 4_096;

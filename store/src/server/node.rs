@@ -35,11 +35,6 @@ use crate::context::consistency_check::ConsistencyChecker;
 use crate::context::dirty_set::DirtySet;
 use crate::context::disk_guard::{DiskGuard, DiskLimits};
 use crate::context::flow::FlowControl;
-use crate::context::hibernation::HibernateContext;
-use crate::context::hibernation::liveness::StoreLiveness;
-use crate::context::hibernation::overload::ActiveReplicas;
-use crate::context::hibernation::store_support::StoreSupport;
-use crate::context::hibernation::suspend::SuspendDetector;
 use crate::context::lease_config::LeaseConfig;
 use crate::context::range_index::RangeIndex;
 use crate::context::write_limits::QueueLimits;
@@ -47,7 +42,14 @@ use crate::context::{
     FatalSignal, MAX_HISTORY_READS, SCAN_CURSORS_PER_WORKER, StoreContext, disk_guard,
 };
 use crate::fsm::change_feed::Subscriptions;
+use crate::hibernation::loops as hibernation_loops;
+use crate::hibernation::state::HibernateContext;
+use crate::hibernation::state::liveness::StoreLiveness;
+use crate::hibernation::state::overload::ActiveReplicas;
+use crate::hibernation::state::store_support::StoreSupport;
+use crate::hibernation::state::suspend::SuspendDetector;
 use crate::host::{Host, vote_embargo};
+use crate::lifecycle;
 use crate::lifecycle::databases::Databases;
 use crate::lifecycle::{startup, unsafe_recovery};
 use crate::sequencer::Sequencer;
@@ -56,7 +58,6 @@ use crate::storage::engine::Engine;
 use crate::worker::{
     consistency_check, early_purge, expiry, history_gc, lost_leases, reclaim, recount, tick,
 };
-use crate::{hibernate, lifecycle};
 
 /// Failure to start a store.
 #[derive(Debug, thiserror::Error)]
@@ -343,7 +344,7 @@ impl Store {
     fn spawn_background_tasks(&self) {
         self.spawn(tick::run);
         self.spawn(early_purge::run);
-        self.spawn(hibernate::run);
+        self.spawn(hibernation_loops::run);
         self.spawn(consistency_check::scheduler::run);
         self.spawn(expiry::run);
         self.spawn(|host, stop| async move {

@@ -11,7 +11,7 @@ use holdfast_common::types::ids::StoreId;
 
 use super::split::RIGHT;
 use super::{Cluster, FIRST, Timers, eventually, key};
-use crate::context::hibernation::liveness::LivenessStatus;
+use crate::hibernation::state::liveness::LivenessStatus;
 use crate::metrics::GroupState;
 use crate::metrics::WakeCause;
 use crate::replica::Replica;

@@ -14,7 +14,7 @@ use holdfast_common::types::revision::Revision;
 use holdfast_common::types::version::ClusterVersion;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::hibernation::liveness::LivenessStatus::Suspected;
+use crate::hibernation::state::liveness::LivenessStatus::Suspected;
 use crate::host::Host;
 use crate::metrics::METRICS;
 use crate::storage::engine::Error;

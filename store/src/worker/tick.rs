@@ -12,8 +12,8 @@ use holdfast_common::types::ids::StoreId;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::flow::STOP_L0_RUNS;
-use crate::context::hibernation::liveness::LivenessStatus;
 use crate::health::HealthMonitor;
+use crate::hibernation::state::liveness::LivenessStatus;
 use crate::host::Host;
 use crate::metrics::{GroupState, HibernationRole, METRICS};
 use crate::replica::Replica;

@@ -3,6 +3,9 @@
 //! The scan works on tokens, so it also sees paths in expressions, attributes and macros. It skips
 //! `#[cfg(test)]` modules. A name that the crate root re-exports counts for the module that it
 //! comes from. The items that the root defines count as one more module, [`CRATE_ROOT`].
+//!
+//! A *divided* module holds one feature whose parts belong to different layers. Each of its
+//! submodules counts as a top-level module, with a name like `hibernation::state`.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +15,10 @@ pub(crate) const CRATE_ROOT: &str = "crate";
 pub(crate) type Imports = BTreeMap<(String, String), String>;
 
 /// Scans the crate that starts at the file `root`. `read` returns the text of a file in `src/`.
-pub(crate) fn scan(root: &str, read: &dyn Fn(&str) -> Option<String>) -> Imports {
+pub(crate) fn scan(root: &str, divided: &[&str], read: &dyn Fn(&str) -> Option<String>) -> Imports {
     let mut scanner = Scanner {
         read,
+        divided,
         origins: BTreeMap::new(),
         uses: Imports::new(),
     };
@@ -31,6 +35,7 @@ pub(crate) fn scan(root: &str, read: &dyn Fn(&str) -> Option<String>) -> Imports
 
 struct Scanner<'a> {
     read: &'a dyn Fn(&str) -> Option<String>,
+    divided: &'a [&'a str],
     /// The top-level module or other crate that each name in the crate root comes from. A module
     /// is its own origin.
     origins: BTreeMap<String, String>,
@@ -39,6 +44,17 @@ struct Scanner<'a> {
 }
 
 impl Scanner<'_> {
+    /// Returns the top-level name that a path from the crate root starts with.
+    fn top_level(&self, path: &[&str]) -> Option<String> {
+        match path {
+            [module, part, ..] if self.divided.contains(module) => {
+                Some(format!("{module}::{part}"))
+            }
+            [name, ..] => Some((*name).to_owned()),
+            [] => None,
+        }
+    }
+
     /// Returns the modules that a name in the crate root stands for.
     fn resolve(&self, name: &str) -> Vec<&str> {
         let is_module = |name: &&String| self.origins.get(*name) == Some(*name);
@@ -66,7 +82,7 @@ impl Scanner<'_> {
 
     /// Consumes the tokens of a module's body.
     fn scan_module<'a>(&mut self, tokens: &mut &[&'a str], module: &[&'a str], file: &str) {
-        let top = module.first().copied().unwrap_or(CRATE_ROOT);
+        let top = self.top_level(module).unwrap_or(CRATE_ROOT.to_owned());
         let mut is_test = false;
         while let [token, after @ ..] = *tokens {
             let mut used = Vec::new();
@@ -86,7 +102,7 @@ impl Scanner<'_> {
                     if !module.is_empty() {
                         self.origins
                             .entry((*name).to_owned())
-                            .or_insert(top.to_owned());
+                            .or_insert(top.clone());
                     }
                     *tokens = rest;
                 }
@@ -95,7 +111,7 @@ impl Scanner<'_> {
                     for (path, name) in take_paths(tokens, Vec::new()) {
                         match (path.first(), name) {
                             // The root counts as defining the names that a glob imports.
-                            (Some(origin), "*") => used.push(*origin),
+                            (Some(origin), "*") => used.push((*origin).to_owned()),
                             (Some(origin), _) => {
                                 self.origins
                                     .entry(name.to_owned())
@@ -107,28 +123,30 @@ impl Scanner<'_> {
                 }
                 ["crate" | "super" | "self", "::", ..] | ["crate" | "super", "as", ..] => {
                     // An alias of the root gives access to all its names.
-                    let paths = take_paths(tokens, module.to_vec());
-                    used.extend(paths.iter().map(|(path, _)| *path.first().unwrap_or(&"*")));
+                    for (path, _) in take_paths(tokens, module.to_vec()) {
+                        used.push(self.top_level(&path).unwrap_or("*".to_owned()));
+                    }
                 }
                 _ => {
                     is_test &= !matches!(*token, ";" | "{" | ",");
                     // The root needs no prefix to name a module or an import.
-                    used.extend((module.is_empty() && *token != "*").then_some(*token));
+                    if module.is_empty() && *token != "*" {
+                        used.push((*token).to_owned());
+                    }
                     *tokens = after;
                 }
             }
 
             for name in used {
-                self.uses
-                    .insert((top.to_owned(), name.to_owned()), file.to_owned());
+                self.uses.insert((top.clone(), name), file.to_owned());
             }
         }
     }
 
     /// Scans a module that is declared in `file`, from its inline `body` or else its own file.
     fn scan_child(&mut self, body: Option<&[&str]>, module: &[&str], file: &str) {
-        self.origins
-            .insert(module[0].to_owned(), module[0].to_owned());
+        let top = self.top_level(module).expect("a child has a name");
+        self.origins.insert(top.clone(), top);
         let path = module.join("/");
         match body {
             Some(mut body) => self.scan_module(&mut body, module, file),

@@ -36,11 +36,13 @@ const DEPENDENCIES: &[(&str, &str)] = &[
 
 /// Crates whose layers have a fixed order, from the bottom up, as described in their `lib.rs`.
 /// Modules in one layer do not import each other. In other crates, any order will do.
+///
+/// A feature that spans several layers has each of its submodules listed, as `feature::part`.
 const LAYERS: &[(&str, &str)] = &[
     (
         "store",
-        "metrics failpoint < storage < fsm < lifecycle < context < replica < host < admin \
-         < feed health hibernate sequencer < worker < placement < server",
+        "metrics failpoint < storage < fsm < lifecycle hibernation::state < context < replica \
+         < host < admin < feed health hibernation::loops sequencer < worker < placement < server",
     ),
     (
         "router",
@@ -52,6 +54,10 @@ const LAYERS: &[(&str, &str)] = &[
          < membership < coordinator < recovery < api < server",
     ),
 ];
+
+/// Modules that count as part of another one. `Replica` holds the types of `hibernation::replica`,
+/// which adds methods to `Replica`, so neither can be below the other.
+const PARTS: &[(&str, &str)] = &[("hibernation::replica", "replica")];
 
 /// The layers within top-level modules of the router, as described in their `mod.rs`.
 const ROUTER_LAYERS: &[(&str, &str)] = &[
@@ -65,6 +71,18 @@ const ROUTER_LAYERS: &[(&str, &str)] = &[
 
 fn lookup<'a>(table: &[(&str, &'a str)], name: &str) -> Option<&'a str> {
     Some(table.iter().find(|(other, _)| *other == name)?.1)
+}
+
+/// Scans a crate, and divides the modules whose submodules appear in `layers`.
+fn scan_crate(root: &str, layers: Option<&str>, read: &dyn Fn(&str) -> Option<String>) -> Imports {
+    let names = layers.unwrap_or_default().split(' ');
+    let divided = Vec::from_iter(names.filter_map(|name| Some(name.split_once("::")?.0)));
+    let whole = |name: String| lookup(PARTS, &name).map_or(name, str::to_owned);
+    imports::scan(root, &divided, read)
+        .into_iter()
+        .map(|((from, to), file)| ((whole(from), whole(to)), file))
+        .filter(|((from, to), _)| from != to)
+        .collect()
 }
 
 /// Describes each import that is part of a cycle or goes against the order of `layers`.
@@ -124,8 +142,8 @@ fn modules_import_only_lower_layers() {
     for member in crates() {
         let read = |file: &str| fs::read_to_string(member.dir.join("src").join(file)).ok();
         let root = read("lib.rs").map_or("main.rs", |_| "lib.rs");
-        let imports = imports::scan(root, &read);
         let layers = lookup(LAYERS, &member.name);
+        let imports = scan_crate(root, layers, &read);
         assert!(layers.is_none() || !imports.is_empty(), "{}", member.name);
         for violation in violations(&imports, layers) {
             report += &format!("\n{}: {violation}", member.name);
@@ -143,7 +161,7 @@ fn router_submodules_import_only_lower_layers() {
             let text = text.replace("crate::", "router::");
             Some(text.replace(&format!("router::{module}::"), "crate::"))
         };
-        let imports = imports::scan("mod.rs", &read);
+        let imports = imports::scan("mod.rs", &[], &read);
         assert!(!imports.is_empty(), "{module}");
         assert_eq!(violations(&imports, Some(layers)), [""; 0], "{module}");
     }
@@ -164,7 +182,7 @@ fn check_example(code: &str, layers: Option<&str>) -> Vec<String> {
         ("low/inner.rs", code),
     ];
     let read = |file: &str| lookup(&files, file).map(str::to_owned);
-    violations(&imports::scan("lib.rs", &read), layers)
+    violations(&scan_crate("lib.rs", layers, &read), layers)
 }
 
 #[test]
@@ -214,5 +232,22 @@ fn fixed_order_is_enforced_without_a_cycle() {
             check(layers),
             ["low/inner.rs: other is not in a layer below low"]
         );
+    }
+}
+
+#[test]
+fn parts_of_a_feature_have_their_own_layers() {
+    let check = |state: &str| {
+        let root = format!(
+            "mod middle {{ use crate::feature::state; }}
+             mod feature {{ mod state {{ {state} }} mod loops {{ use crate::middle; }} }}"
+        );
+        let layers = Some("feature::state < middle < feature::loops");
+        let imports = scan_crate("lib.rs", layers, &|_| Some(root.clone()));
+        violations(&imports, layers)
+    };
+    assert_eq!(check(""), [""; 0]);
+    for code in ["use crate::middle;", "use super::loops;", "use super::*;"] {
+        assert!(!check(code).is_empty(), "{code}");
     }
 }

@@ -65,7 +65,7 @@ impl WriteState {
     }
 
     /// Returns true if no write is waiting for replication.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.proposals.is_idle()
     }
 

@@ -1,10 +1,10 @@
-//! Wake queue: runs the [tasks](crate::replica::leadership::wake) of the replicas that must wake or
-//! campaign, in order of priority.
+//! Wake queue: runs the [tasks](crate::hibernation::replica::wake) of the replicas that must wake
+//! or campaign, in order of priority.
 //!
 //! A failed store may have led thousands of ranges, and electing new leaders for all of them takes
 //! seconds. The same holds after a full cluster restart. So the [failure
 //! detector](super::failure_detector) processes a limited number per pass, and a range that a
-//! client is waiting for [skips the queue](crate::replica::leadership::wake::expedite).
+//! client is waiting for [skips the queue](crate::hibernation::replica::wake::expedite).
 //!
 //! All limits are per worker thread of the runtime, so they scale with the machine.
 
@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
 
+use crate::hibernation::replica::wake::{execute, wake_task};
 use crate::host::Host;
 use crate::replica::Replica;
-use crate::replica::leadership::wake::{execute, wake_task};
 
 /// Maximum number of replicas processed per pass.
 const MAX_WAKES_PER_PASS: usize = 128;

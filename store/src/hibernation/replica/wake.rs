@@ -1,6 +1,6 @@
 //! Decides if one replica must wake or campaign, given current store liveness, and how urgently.
 //!
-//! The wake queue (`hibernate::wake_queue`) runs these tasks for all replicas of a store. A
+//! The wake queue (`loops::wake_queue`) runs these tasks for all replicas of a store. A
 //! range that a client is waiting for [skips the queue](expedite).
 
 use holdfast_common::env::clock;

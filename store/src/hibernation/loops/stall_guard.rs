@@ -16,7 +16,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_common::env::clock::Instant;
 
-use crate::context::hibernation::liveness::StoreLiveness;
+use crate::hibernation::state::liveness::StoreLiveness;
 
 /// Discounts local stalls from the time that peer stores have been silent.
 pub(super) struct StallGuard {
@@ -89,7 +89,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::context::hibernation::liveness::LivenessStatus;
+    use crate::hibernation::state::liveness::LivenessStatus;
 
     #[test]
     fn process_and_log_stalls_are_discounted() {

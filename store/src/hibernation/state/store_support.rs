@@ -1,5 +1,5 @@
 //! Lease support that this store gives to and receives from its peers.
-//! `hibernate::store_support` requests and renews it.
+//! `loops::store_support` requests and renews it.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //! fortified it and their stores renew their support.
 //!
 //! See [fortification](holdfast_raft::fortification) for the safety argument and [store
-//! support](crate::context::hibernation::store_support) for the messages between stores.
+//! support](crate::hibernation::state::store_support) for the messages between stores.
 
 use std::sync::Arc;
 use std::time::Duration;

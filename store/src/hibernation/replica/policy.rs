@@ -8,7 +8,7 @@ use holdfast_common::proto::hibernation::ExpectedLeader;
 use holdfast_common::proto::raft::{LogId, Vote};
 use holdfast_common::types::ids::{IdHash, RangeId, ReplicaId, StoreId};
 
-use crate::context::hibernation::liveness::LivenessStatus;
+use crate::hibernation::state::liveness::LivenessStatus;
 use crate::metrics::WakeCause;
 
 /// Time after a failed store's leases expire during which its former ranges use fast failover. By
@@ -41,7 +41,7 @@ pub(crate) struct LeaderView {
     pub has_stable_config: bool,
     /// True if an operator step or a merge is in progress.
     pub is_busy: bool,
-    /// True if its store is [overloaded](crate::context::hibernation::overload).
+    /// True if its store is [overloaded](crate::hibernation::state::overload).
     pub is_overloaded: bool,
     pub others: Vec<MemberView>,
 }
@@ -214,7 +214,7 @@ pub(crate) fn without_suspected(
 
 /// Returns true if fast failover still applies to an active follower. `leader_lost_for` is the time
 /// since the failed leader's lease expired. It always applies under overload, where election timers
-/// are [disabled](crate::context::hibernation::overload).
+/// are [disabled](crate::hibernation::state::overload).
 pub(crate) fn in_fast_failover_window(leader_lost_for: Duration, is_overloaded: bool) -> bool {
     leader_lost_for < FAST_FAILOVER_WINDOW || is_overloaded
 }
@@ -230,7 +230,7 @@ pub(crate) fn should_campaign(
 }
 
 /// Returns true if a voter with no known leader should campaign now. This applies only under
-/// overload, where its election timer is [disabled](crate::context::hibernation::overload). An
+/// overload, where its election timer is [disabled](crate::hibernation::state::overload). An
 /// election in progress gets one `lease` to finish.
 pub(crate) fn should_campaign_leaderless(
     leaderless_for: Duration,

@@ -1,5 +1,5 @@
-//! Hibernation state of one replica and its transitions. The [hibernate](crate::hibernate) module
-//! decides when they happen.
+//! Hibernation state of one replica and its transitions. The [store-wide
+//! loops](crate::hibernation::loops) decide when they happen.
 //!
 //! A *hibernated* replica has its Raft timers stopped: no ticks, heartbeats or elections. It still
 //! handles everything that needs no timer: reads, writes and messages from the leader it hibernated
@@ -30,9 +30,9 @@ use parking_lot::Mutex;
 use super::activity::{ActivitySample, ActivityTracker, LeaderAction};
 use super::policy;
 use super::policy::{FollowerView, HibernatePlan, HibernateState, LeaderView, MemberView};
-use crate::context::hibernation::liveness::LivenessStatus;
-use crate::context::hibernation::overload::{ActiveGuard, ActiveReplicas};
 use crate::fsm::state::MergeState;
+use crate::hibernation::state::liveness::LivenessStatus;
+use crate::hibernation::state::overload::{ActiveGuard, ActiveReplicas};
 use crate::metrics::{HibernationRole, METRICS, WakeCause};
 use crate::replica::read::lease::VoterStatus;
 use crate::replica::{Replica, voter_status};

@@ -18,9 +18,9 @@ use holdfast_common::proto::raft::Route;
 use holdfast_common::proto::{self, method};
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 
+use crate::hibernation::replica::policy::{HibernatePlan, HibernateState};
 use crate::host::Host;
 use crate::replica::Replica;
-use crate::replica::leadership::policy::{HibernatePlan, HibernateState};
 
 /// Interval between rounds. Capped by the hibernation delay, and one heartbeat interval under
 /// overload.

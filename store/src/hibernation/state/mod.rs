@@ -1,5 +1,4 @@
-//! Store-wide state for hibernation and failure detection. [`hibernate`](crate::hibernate)
-//! describes the protocol and runs its loops.
+//! Store-wide state for [hibernation](super) and failure detection.
 
 pub(crate) mod liveness;
 pub(crate) mod overload;

@@ -7,7 +7,7 @@
 //! ([`check_quorum`]).
 //!
 //! The decisions are pure functions ([`policy`]). The store-wide loops that trigger them are in
-//! [`hibernate`](crate::hibernate).
+//! [`loops`](super::loops).
 
 pub(crate) mod activity;
 pub(crate) mod check_quorum;

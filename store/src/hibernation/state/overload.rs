@@ -9,7 +9,7 @@
 //! - Leaders hibernate as soon as they can, without waiting for followers to catch up.
 //! - Leaders that must wake for a returning store do so only as others hibernate.
 //! - Election timers are disabled. Leaderless replicas, such as after a restart, campaign through
-//!   the wake queue (`hibernate::wake_queue`).
+//!   the wake queue (`loops::wake_queue`).
 //! - Followers tolerate a silent leader while its store is alive ([`tolerates_silence`]).
 
 use std::sync::Arc;

@@ -1,30 +1,8 @@
-//! Hibernation (quiescence): all replicas of a range stop their Raft timers together and keep
-//! serving requests.
+//! The background loops and RPC handlers of [hibernation](super).
 //!
-//! A Raft group ticks and sends heartbeats for two reasons: to renew the leader's read lease and to
-//! detect leader failure. A quorum can confirm leadership on demand instead. Leader failure can be
-//! detected per *store*, with one ping for all the ranges that two stores share.
-//! `docs/internals/hibernation.md` describes the protocol and its failure modes. In short:
-//!
-//! - A leader that has been stable for a while asks its followers to stop their timers
-//!   ([`quiesce`]) and stops its own once all agree. Replicas on unreachable stores are
-//!   skipped.
-//! - Hibernated replicas handle reads, writes and their own leader's messages without waking. Any
-//!   other request or Raft message wakes them (`Replica::wake`), and so do requests that make no
-//!   progress ([`activity`](crate::replica::leadership::activity)).
-//! - Hibernated leaders serve lease reads based on support from their followers' stores
-//!   ([fortification](store_support)). A few also keep the lease for writes ([`lease_renewal`]).
-//! - Each store pings the stores that its hibernated replicas depend on, and wakes those whose
-//!   leader's store failed or restarted ([failure detector](failure_detector),
-//!   [`liveness`](crate::context::hibernation::liveness), [wake queue](wake_queue)), unless this
-//!   store itself may be stalled ([stall guard](stall_guard)). The same detector triggers fast
-//!   failover for active replicas.
-//! - With too many active replicas, these rules change to reduce their number
-//!   ([overload](crate::context::hibernation::overload)).
-//!
-//! The decisions are pure functions ([policy](crate::replica::leadership::policy)). Only
-//! [fortification](store_support) affects safety: hibernation changes no term, log or lease, and
-//! leases expire by the clock whether or not a replica hibernates.
+//! [`quiesce`] hibernates idle ranges, and [`store_support`] and [`lease_renewal`] keep the leases
+//! of their leaders valid. The [`failure_detector`] pings other stores, and wakes replicas through
+//! the [`wake_queue`] unless the [`stall_guard`] finds that this store is the one that stalled.
 
 mod failure_detector;
 mod lease_renewal;

@@ -13,7 +13,7 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use parking_lot::Mutex;
 
-use crate::context::hibernation::overload;
+use crate::hibernation::state::overload;
 use crate::replica::Replica;
 
 /// The conditions that determine which timers run. Both are initially off.

@@ -21,8 +21,8 @@ use holdfast_raft::log::LogEngine;
 
 use super::stall_guard::StallGuard;
 use super::{store_support, wake_queue};
-use crate::context::hibernation::decode_incarnation;
-use crate::context::hibernation::liveness::LivenessStatus;
+use crate::hibernation::state::decode_incarnation;
+use crate::hibernation::state::liveness::LivenessStatus;
 use crate::host::Host;
 
 /// Interval between passes over all replicas while nothing changes.
