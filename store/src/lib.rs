@@ -27,6 +27,10 @@
 //!     `failover`, `fortification` and `check_quorum`.
 //!   * `loops`, above `admin`: `quiesce`, `failure_detector`, `wake_queue`, `stall_guard`,
 //!     `store_support` and `lease_renewal`.
+//! * `consistency_check` compares the replicas of a range.
+//!   * `state`, below `context`: `results` and `divergence`.
+//!   * `checksum`, below `host`: the side of each replica, with its `hasher`.
+//!   * `verdict`, `coordinator` and `scheduler`, above `admin`: the side of the leader.
 //!
 //! Higher layers add methods to `Replica` and `Host`. One such method is called from below: a
 //! replica's monitor task calls `admin`'s `resume_merge` to continue an unfinished merge.
@@ -35,6 +39,7 @@
 #![forbid(unsafe_code)]
 
 mod admin;
+mod consistency_check;
 mod context;
 mod failpoint;
 mod feed;

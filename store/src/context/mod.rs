@@ -4,7 +4,6 @@
 //! are in higher layers.
 
 pub(crate) mod addresses;
-pub(crate) mod consistency_check;
 pub(crate) mod dirty_set;
 pub(crate) mod disk_guard;
 pub(crate) mod flow;
@@ -29,7 +28,6 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::addresses::StoreAddresses;
-use self::consistency_check::ConsistencyChecker;
 use self::dirty_set::DirtySet;
 use self::disk_guard::DiskGuard;
 use self::flow::FlowControl;
@@ -37,6 +35,7 @@ use self::lease_config::LeaseConfig;
 use self::range_index::RangeIndex;
 use self::store_status::StoreStatuses;
 use self::write_limits::QueueLimits;
+use crate::consistency_check::state::ConsistencyChecker;
 use crate::fsm::change_feed::Subscriptions;
 use crate::hibernation::state::HibernateContext;
 use crate::storage::engine::Engine;

@@ -12,7 +12,6 @@
 //! a tombstone. Starting or stopping a replica requires the *range lock*, so applying a split never
 //! races with an operator step.
 
-pub(crate) mod checksum;
 mod create_replica;
 mod groups;
 mod id_check;

@@ -18,7 +18,8 @@ use holdfast_common::types::version::SupportedVersions;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::{Host, RangeGuard, checksum};
+use super::{Host, RangeGuard};
+use crate::consistency_check::checksum;
 use crate::fsm::applied_state::SharedAppliedState;
 use crate::fsm::apply::SplitChild;
 use crate::fsm::command::CommitMerge;

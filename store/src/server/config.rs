@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::memory;
 use super::memory::{MIN_BYTES, MemoryBudget};
-use crate::context::consistency_check::ConsistencyCheckConfig;
+use crate::consistency_check::state::ConsistencyCheckConfig;
 use crate::placement::utilization;
 
 /// Returns the default election timeout of a store that may use `cores`.

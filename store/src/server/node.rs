@@ -30,8 +30,9 @@ use super::memory::MemoryBudget;
 use super::quarantine::CorruptionReport;
 use super::service::StoreService;
 use super::{graceful_shutdown, quarantine};
+use crate::consistency_check::scheduler as check_scheduler;
+use crate::consistency_check::state::ConsistencyChecker;
 use crate::context::addresses::StoreAddresses;
-use crate::context::consistency_check::ConsistencyChecker;
 use crate::context::dirty_set::DirtySet;
 use crate::context::disk_guard::{DiskGuard, DiskLimits};
 use crate::context::flow::FlowControl;
@@ -55,9 +56,7 @@ use crate::lifecycle::{startup, unsafe_recovery};
 use crate::sequencer::Sequencer;
 use crate::storage::engine;
 use crate::storage::engine::Engine;
-use crate::worker::{
-    consistency_check, early_purge, expiry, history_gc, lost_leases, reclaim, recount, tick,
-};
+use crate::worker::{early_purge, expiry, history_gc, lost_leases, reclaim, recount, tick};
 
 /// Failure to start a store.
 #[derive(Debug, thiserror::Error)]
@@ -345,7 +344,7 @@ impl Store {
         self.spawn(tick::run);
         self.spawn(early_purge::run);
         self.spawn(hibernation_loops::run);
-        self.spawn(consistency_check::scheduler::run);
+        self.spawn(check_scheduler::run);
         self.spawn(expiry::run);
         self.spawn(|host, stop| async move {
             stop.run_until_cancelled(host.end_startup_embargo()).await;

@@ -11,8 +11,8 @@ use holdfast_lsm::ReclaimMode;
 
 use super::split::{RIGHT, split};
 use super::*;
+use crate::consistency_check::checksum;
 use crate::fsm::state::ReplicaIdentity;
-use crate::host::checksum;
 use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 

@@ -1,7 +1,6 @@
 //! Background jobs: the store tick, early log purges, space reclamation, history GC, expiry, lost
-//! leases, recounts and consistency checks.
+//! leases and recounts.
 
-pub(crate) mod consistency_check;
 pub(crate) mod early_purge;
 pub(crate) mod expiry;
 pub(crate) mod history_gc;

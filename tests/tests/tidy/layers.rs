@@ -41,8 +41,11 @@ const DEPENDENCIES: &[(&str, &str)] = &[
 const LAYERS: &[(&str, &str)] = &[
     (
         "store",
-        "metrics failpoint < storage < fsm < lifecycle hibernation::state < context < replica \
-         < host < admin < feed health hibernation::loops sequencer < worker < placement < server",
+        "metrics failpoint < storage < fsm < lifecycle consistency_check::state hibernation::state \
+         < context < replica consistency_check::checksum < host < admin \
+         < feed health sequencer hibernation::loops consistency_check::verdict \
+         < worker consistency_check::coordinator consistency_check::scheduler \
+         < placement < server",
     ),
     (
         "router",

@@ -66,7 +66,7 @@ pub enum Command {
     /// Writes the rows of client leases. Only for the system range.
     Leases(LeaseCommand),
     /// Makes every replica compute a checksum of its data as of this entry
-    /// ([`crate::worker::consistency_check`]). Changes nothing.
+    /// ([`crate::consistency_check`]). Changes nothing.
     ConsistencyCheck {
         /// The ID of the consistency check.
         check_id: u64,

@@ -100,7 +100,7 @@ mod tests {
     use holdfast_common::types::range::{Epoch, Replica, Role};
 
     use super::*;
-    use crate::worker::consistency_check::verdict::compare_checksums;
+    use crate::consistency_check::verdict::compare_checksums;
 
     fn report(index: u64, sums: &[u128]) -> CheckReport {
         let member = |(position, checksum): (usize, &u128)| ReplicaCheckResult {

@@ -1,4 +1,4 @@
-//! The replica's side of a [consistency check](crate::worker::consistency_check): takes an engine
+//! The replica's side of a [consistency check](crate::consistency_check): takes an engine
 //! snapshot at the check entry and hashes it.
 
 mod hasher;
@@ -14,8 +14,8 @@ use holdfast_common::types::revision::Revision;
 use tokio::sync::OwnedSemaphorePermit;
 
 use self::hasher::{ChecksumError, RangeHasher};
+use crate::consistency_check::state::{ConsistencyChecker, stopping_reason};
 use crate::context::StoreContext;
-use crate::context::consistency_check::{ConsistencyChecker, stopping_reason};
 use crate::fsm::state::ReplicaIdentity;
 use crate::metrics::METRICS;
 use crate::storage::engine::EngineSnapshot;
@@ -28,7 +28,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Marks a check as in progress. Must be called before the applied index reaches the check entry,
 /// so that the replica can report that it has seen the check.
-pub(super) fn mark_pending(ctx: &StoreContext, identity: ReplicaIdentity, check: u64) {
+pub(crate) fn mark_pending(ctx: &StoreContext, identity: ReplicaIdentity, check: u64) {
     ctx.consistency_checks
         .results
         .lock()

@@ -18,7 +18,7 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
 use super::verdict::compare_checksums;
-use crate::context::consistency_check::{MAX_SNAPSHOTS, stopping_reason};
+use crate::consistency_check::state::{MAX_SNAPSHOTS, stopping_reason};
 use crate::fsm::command::Command;
 use crate::fsm::state::MergeState;
 use crate::host::Host;

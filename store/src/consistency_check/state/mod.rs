@@ -1,4 +1,4 @@
-//! Store-wide state of [consistency checks](crate::worker::consistency_check): concurrency limits,
+//! Store-wide state of [consistency checks](crate::consistency_check): concurrency limits,
 //! recent checksums and known divergences.
 
 mod divergence;
