@@ -8,6 +8,8 @@
 //! * [`http`] is the server of all HTTP ports, with query parsing and error responses.
 //! * [`rpc`] is the transport between processes.
 //! * [`security`] provides TLS, access control, rate limits and cross-site request checks.
+//! * [`budget`] bounds a resource, such as memory, that several principals use.
+//! * [`fair_share`] decides how much of such a resource each principal gets.
 //! * [`process`] holds the state that the roles of one process share.
 //! * [`proto`] defines the RPC messages.
 //! * [`telemetry`] sets up logging, and declares and exports Prometheus metrics.
@@ -19,7 +21,9 @@
 //! Raft and storage support is in `holdfast-raft`, on which routers must not depend.
 #![forbid(unsafe_code)]
 
+pub mod budget;
 pub mod env;
+pub mod fair_share;
 pub mod http;
 pub mod placement_client;
 pub mod process;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, ready};
 
-use crate::security::budget::Reservation;
+use crate::budget::Reservation;
 use bytes::Bytes;
 use h2::RecvStream;
 use http::HeaderMap;

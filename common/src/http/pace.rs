@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use crate::budget::Budget;
 use crate::env::clock::{self, Instant};
-use crate::security::budget::Budget;
 use tokio::time::Sleep;
 
 /// A client must transfer one of `STEPS` parts per `STEP_TIMEOUT`, and so finish within a minute.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::security::budget::{Budget, Reservation};
+use crate::budget::{Budget, Reservation};
 use crate::types::principal::PrincipalId;
 use parking_lot::Mutex;
 

@@ -1,12 +1,9 @@
-//! Transport security (TLS), access control, per-principal resource shares and
-//! cross-site request checks.
+//! Transport security (TLS), access control, rate limits and cross-site request checks.
 
 pub mod acl;
-pub mod budget;
 pub mod conn_limiter;
 pub mod conn_quota;
 pub mod csrf;
-pub mod fair_share;
 pub mod login;
 pub mod password;
 pub mod quota;

@@ -10,8 +10,8 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::fair_share;
 use holdfast_common::security::acl::hash_token;
-use holdfast_common::security::fair_share;
 use holdfast_common::types::principal::PrincipalId;
 use parking_lot::Mutex;
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_common::fair_share::eviction_victim;
 use holdfast_common::proto;
 use holdfast_common::proto::router::{MAX_SLOW_REQUESTS, SlowRequest};
-use holdfast_common::security::fair_share::eviction_victim;
 
 /// Maximum number of entries.
 const CAPACITY: usize = 512;

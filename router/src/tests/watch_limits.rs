@@ -1,10 +1,10 @@
 //! Tests of watches at scale: many ranges, many watchers, large values and slow clients.
 
 use futures::StreamExt;
+use holdfast_common::budget::Budget;
 use holdfast_common::env::clock;
 use holdfast_common::proto::feed::Projection;
 use holdfast_common::proto::history::{Change, ChangeKind};
-use holdfast_common::security::budget::Budget;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
 use holdfast_common::types::principal::PrincipalId;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU64, Ordering};
 use std::time::Duration;
 
+use holdfast_common::budget::Reservation;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::security::tls::CertIdentity;
 use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use holdfast_common::types::revision::Revision;

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use holdfast_common::budget::Reservation;
 use holdfast_common::env::clock;
 use holdfast_common::proto::feed::Projection;
 use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::security::acl::AccessAction;
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use holdfast_grpc::etcdserverpb::compare::{CompareTarget, TargetUnion};

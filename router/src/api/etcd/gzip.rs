@@ -7,8 +7,8 @@ use std::io::Read;
 
 use bytes::Bytes;
 use flate2::bufread::GzDecoder;
+use holdfast_common::budget::Reservation;
 use holdfast_common::env::blocking;
-use holdfast_common::security::budget::Reservation;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 

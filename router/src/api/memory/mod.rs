@@ -9,10 +9,10 @@ mod response;
 
 use std::task::Poll;
 
+use holdfast_common::budget::{Budget, Reservation};
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::env::resources;
 pub(crate) use holdfast_common::http::pace::{HeldResource, Pace};
-use holdfast_common::security::budget::{Budget, Reservation};
 use metrics::Counter;
 
 pub(crate) use self::response::ResponseMemory;

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
+use holdfast_common::budget::{Budget, Reservation};
 use holdfast_common::env::clock::Instant;
 use holdfast_common::http::pace::SharedResource;
-use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::principal::PrincipalId;
 use parking_lot::Mutex;
 

@@ -4,13 +4,13 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
+use holdfast_common::budget::{Budget, Reservation};
 use holdfast_common::env::clock::Instant;
 use holdfast_common::http::client_addr::ClientAddr;
 use holdfast_common::proto::kv::{Condition, Origin};
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTarget, Principal, count_decision, key_tag,
 };
-use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::security::conn_limiter::{DENIAL_LOG, FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
 use holdfast_common::security::redact::without_secrets;
 use holdfast_common::text::escape;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_common::budget::Budget;
 use holdfast_common::env::clock;
 use holdfast_common::env::shared_call::SharedCall;
 use holdfast_common::process::Process;
 use holdfast_common::proto::router::HealthResponse;
-use holdfast_common::security::budget::Budget;
 use http::StatusCode;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;

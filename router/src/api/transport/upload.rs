@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_common::budget::Reservation;
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::principal::PrincipalId;
 
 use super::incoming_body::IncomingBody;

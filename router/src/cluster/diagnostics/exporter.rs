@@ -8,8 +8,8 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_common::budget::{Budget, Reservation};
 use holdfast_common::env::clock;
-use holdfast_common::security::budget::{Budget, Reservation};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use holdfast_common::fair_share::eviction_victim;
 use holdfast_common::proto::router::{MAX_SLOW_REQUESTS, SlowCall, SlowRequest};
-use holdfast_common::security::fair_share::eviction_victim;
 use holdfast_common::types::principal::PrincipalId;
 use parking_lot::Mutex;
 

@@ -18,10 +18,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_common::budget::Budget;
 use holdfast_common::env::clock;
 use holdfast_common::env::table_limit;
 use holdfast_common::proto::feed::{FeedCursor, SubscriptionId};
-use holdfast_common::security::budget::Budget;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;

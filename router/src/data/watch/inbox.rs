@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use holdfast_common::budget::{Budget, Reservation};
 use holdfast_common::env::table_limit;
 use holdfast_common::proto::feed::{FeedCursor, FeedPage};
-use holdfast_common::security::budget::{Budget, Reservation};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

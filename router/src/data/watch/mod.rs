@@ -29,10 +29,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, Stream, StreamExt};
+use holdfast_common::budget::Budget;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::env::table_limit;
 use holdfast_common::proto::feed::Projection;
-use holdfast_common::security::budget::Budget;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use holdfast_common::budget::Budget;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::env::{clock, table_limit};
 use holdfast_common::proto::feed::{
@@ -31,7 +32,6 @@ use holdfast_common::proto::feed::{
 use holdfast_common::proto::sequencer::DISCARD_GAP;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
-use holdfast_common::security::budget::Budget;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_DEADLINE;

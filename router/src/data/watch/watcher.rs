@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use futures::TryFutureExt;
 use futures::future::try_join_all;
+use holdfast_common::budget::{Budget, Reservation};
 use holdfast_common::env::{clock, table_limit};
 use holdfast_common::proto::feed::{FeedChange, FeedCursor};
-use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::limits::MAX_DEADLINE;
 use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;

@@ -31,9 +31,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use holdfast_common::env::table_limit;
+use holdfast_common::fair_share;
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{IdempotencyKey, WriteOutcome};
-use holdfast_common::security::fair_share;
 use holdfast_common::types::principal::PrincipalId;
 use numbered::ClientFloors;
 use serde::{Deserialize, Serialize};

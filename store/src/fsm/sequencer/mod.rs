@@ -11,11 +11,11 @@ mod timelines;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use holdfast_common::fair_share;
 use holdfast_common::proto::sequencer::{
     DEFAULT_RETENTION_SECONDS, DISCARD_GAP, Error, Hold, MAX_HOLD_TTL_MS, MIN_RETENTION_SECONDS,
     generation_of, initial_revision,
 };
-use holdfast_common::security::fair_share;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::range::Epoch;

@@ -13,13 +13,13 @@ mod usage;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_common::budget::{Budget, Reservation};
 use holdfast_common::env::clock;
 use holdfast_common::proto;
 use holdfast_common::proto::lease::{
     CLAIM_WAIT, Error, Lease, LeaseRefusal, LeaseUse, LeaseVerdict, Op, Request, Response,
 };
 use holdfast_common::rpc::Reply;
-use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::key::Span;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};

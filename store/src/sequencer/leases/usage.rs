@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_common::fair_share;
 use holdfast_common::proto::lease::LeaseState;
-use holdfast_common::security::fair_share;
 use holdfast_common::types::principal::PrincipalId;
 
 use super::spans;

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
+use holdfast_common::budget::Reservation;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{Action, ActionKind, Condition, Txn};
 use holdfast_common::proto::sequencer::RevisionBounds;
 use holdfast_common::security::acl::AccessAction::{Read, Write};
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_TXN_BYTES;

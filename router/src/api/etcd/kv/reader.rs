@@ -7,9 +7,9 @@ use std::{iter, mem};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
+use holdfast_common::budget::Reservation;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Consistency, Record, Row};
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use holdfast_common::types::revision::Revision;

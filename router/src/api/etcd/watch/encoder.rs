@@ -4,9 +4,9 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use holdfast_common::budget::Reservation;
 use holdfast_common::proto::feed::FeedChange;
 use holdfast_common::proto::history::{Change, ChangeKind};
-use holdfast_common::security::budget::Reservation;
 use holdfast_grpc::etcdserverpb::WatchResponse;
 use holdfast_grpc::mvccpb::KeyValue;
 use holdfast_grpc::mvccpb::event::EventType;

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use holdfast_common::budget::Reservation;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Mutation, Row, WriteOutcome};
 use holdfast_common::security::acl::AccessAction;
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use http::Response;

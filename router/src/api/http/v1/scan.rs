@@ -10,11 +10,11 @@ use std::vec;
 
 use bytes::Bytes;
 use futures::{TryStreamExt, future, stream};
+use holdfast_common::budget::Reservation;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Consistency, Row};
 use holdfast_common::security::acl::AccessAction;
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::{MAX_BOUND_BYTES, Span};
 use holdfast_common::types::limits::{DEFAULT_SCAN_LIMIT, MAX_KEY_BYTES, MAX_SCAN_LIMIT};
 use http::header::{ACCEPT, CONTENT_ENCODING, HeaderValue, VARY};

@@ -7,9 +7,9 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use holdfast_common::budget::Reservation;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Action, ActionKind, Condition, Consistency, Txn};
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_OPS};
 use holdfast_common::types::revision::Revision;
 use http::Response;

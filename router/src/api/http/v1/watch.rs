@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
+use holdfast_common::budget::Reservation;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::feed::Projection;
 use holdfast_common::security::acl::AccessAction;
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 use http::header::{CACHE_CONTROL, HeaderName, HeaderValue};

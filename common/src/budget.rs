@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::fair_share;
+use crate::fair_share;
 use crate::types::principal::PrincipalId;
 
 /// A handle to a shared resource that charges reservations to one principal. Cheap to clone.
