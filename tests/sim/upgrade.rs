@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use holdfast_common::env::identity::IDENTITY_FILE;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::volume::CrashKind;
 use holdfast_common::types::version::{ClusterVersion, SupportedVersions, VersionState};
-use holdfast_raft::identity::IDENTITY_FILE;
 use holdfast_store::fsm::range_row::RangeRow;
 use holdfast_store::storage::keys;
 use holdfast_tests::Admin;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use holdfast_raft::identity;
+use holdfast_common::env::identity;
 use holdfast_store::server::verify::{Error, VerifyReport, verify};
 use indicatif::ProgressBar;
 

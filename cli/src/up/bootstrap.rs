@@ -4,9 +4,9 @@
 //! started. A first start may be interrupted before any identity is written, in which case the next
 //! start must bootstrap.
 
+use holdfast_common::env::identity;
 use holdfast_common::types::version::SupportedVersions;
 use holdfast_placement::membership::identity::DataDir as PlacementDir;
-use holdfast_raft::identity;
 use holdfast_store::server::identity::DataDir as StoreDir;
 
 use super::plan::{MemberRole, MemberSpec};

@@ -6,14 +6,12 @@
 //! * [`log`] stores the Raft logs of all groups of a process, with group commit.
 //! * [`network`] carries Raft messages and snapshots over the internal RPC.
 //! * [`fortification`] lets a leader keep its lease without heartbeats for each group.
-//! * [`identity`] ties a data directory to one process, so that no replica votes twice.
 //! * [`rollback`] detects a disk that has returned to an earlier state.
 //! * [`metrics`] declares the metrics of the log and the network.
 
 #![forbid(unsafe_code)]
 
 pub mod fortification;
-pub mod identity;
 pub mod log;
 pub mod metrics;
 pub mod network;

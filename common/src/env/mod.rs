@@ -1,9 +1,10 @@
-//! Access to the clock, blocking threads, TCP, data directories and resource limits. The simulation
-//! replaces the first three.
+//! Access to the clock, blocking threads, TCP, data directories with their `IDENTITY` files, and
+//! resource limits. The simulation replaces the first three.
 
 pub mod blocking;
 pub mod clock;
 pub mod data_dir;
+pub mod identity;
 pub mod resources;
 pub mod shared_call;
 pub mod tcp;

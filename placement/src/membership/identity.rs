@@ -1,7 +1,8 @@
 //! The `IDENTITY` file and lock of a placement member's data directory.
 //!
-//! Besides the [common fields](holdfast_raft::identity), the file holds the names of all members
-//! and the [`JoinPhase`]. A directory whose member list is not a prefix of `--members` is rejected.
+//! Besides the [common fields](holdfast_common::env::identity), the file holds the names of all
+//! members and the [`JoinPhase`]. A directory whose member list is not a prefix of `--members` is
+//! rejected.
 //!
 //! A member that finds corrupt data may have lost votes, so it must not use that data again. It
 //! writes a `QUARANTINE` file with the reason. With `rebuild_corrupt`, it then rejoins under a new
@@ -13,13 +14,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use holdfast_common::env::data_dir::{LOCK_FILE, QUARANTINE_DIR_PREFIX};
+use holdfast_common::env::identity::{
+    self, IDENTITY_FILE, Identity, QUARANTINE_FILE, RoleFields, io_error,
+};
 use holdfast_common::env::{clock, data_dir};
 use holdfast_common::security::acl;
 use holdfast_common::types::ids::{ClusterId, MemberId};
 use holdfast_common::types::version::{SupportedVersions, VersionCell, VersionState, merge_known};
-use holdfast_raft::identity::{
-    self, IDENTITY_FILE, Identity, QUARANTINE_FILE, RoleFields, io_error,
-};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 

@@ -1,7 +1,7 @@
 //! Tests of bootstrapping, joining, losing and replacing placement members.
 
+use holdfast_common::env::identity::Error::NameMismatch;
 use holdfast_common::proto::placement::Error as PlacementError;
-use holdfast_raft::identity::Error::NameMismatch;
 
 use super::fake_store::register;
 use super::*;

@@ -1,15 +1,15 @@
 //! Store identity and ownership of the data directory.
 //!
-//! The store's [`IDENTITY` file](holdfast_raft::identity) records its cluster ID and store ID. A
-//! directory that is [quarantined](crate::server::quarantine) is rejected.
+//! The store's [`IDENTITY` file](holdfast_common::env::identity) records its cluster ID and store
+//! ID. A directory that is [quarantined](crate::server::quarantine) is rejected.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use holdfast_common::env::data_dir::LOCK_FILE;
+use holdfast_common::env::identity::{self, Identity, RoleFields, io_error};
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use holdfast_common::types::version::{SupportedVersions, VersionCell, VersionState};
-use holdfast_raft::identity::{self, Identity, RoleFields, io_error};
 use holdfast_raft::rollback::DiskRollback;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -320,8 +320,8 @@ pub fn cluster_of(dir: &Path) -> Option<ClusterId> {
 mod tests {
     use std::fs;
 
+    use holdfast_common::env::identity::IDENTITY_FILE;
     use holdfast_common::types::version::{ClusterVersion, VersionError};
-    use holdfast_raft::identity::IDENTITY_FILE;
 
     use super::*;
 

@@ -19,11 +19,11 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use holdfast_common::env::data_dir::QUARANTINE_DIR_PREFIX;
+use holdfast_common::env::identity::QUARANTINE_FILE;
 use holdfast_common::env::{clock, data_dir};
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use holdfast_lsm::file::remove_if_exists;
 use holdfast_lsm::wal;
-use holdfast_raft::identity::QUARANTINE_FILE;
 use rustix::fs::Advice;
 use serde::{Deserialize, Serialize};
 

@@ -4,8 +4,8 @@
 use std::marker::PhantomData;
 
 use bytes::Bytes;
+use holdfast_common::env::identity::{IDENTITY_FILE, Identity};
 use holdfast_common::types::key::Span;
-use holdfast_raft::identity::{IDENTITY_FILE, Identity};
 use serde::de::DeserializeOwned;
 
 use super::identity::StoreFields;

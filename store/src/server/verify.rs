@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use holdfast_common::env::blocking;
+use holdfast_common::env::identity;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_lsm::wal;
-use holdfast_raft::identity;
 use holdfast_raft::log::{self, LogEngine};
 use holdfast_raft::types::{Entry, Payload};
 use serde::Serialize;

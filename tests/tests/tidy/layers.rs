@@ -13,7 +13,7 @@ const DEPENDENCIES: &[(&str, &str)] = &[
     ("bench", "common grpc"),
     (
         "cli",
-        "backup bench client common grpc placement raft router store",
+        "backup bench client common grpc placement router store",
     ),
     ("client", "api"),
     ("common", ""),

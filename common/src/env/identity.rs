@@ -24,16 +24,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use holdfast_common::env::data_dir::{LOCK_FILE, QUARANTINE_DIR_PREFIX};
-use holdfast_common::env::{blocking, clock, data_dir};
-use holdfast_common::testing::failpoint::{self, CrashPoint};
-use holdfast_common::types::version::{
-    SupportedVersions, VersionCell, VersionError, VersionState, merge_known,
-};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
+
+use crate::env::data_dir::{LOCK_FILE, QUARANTINE_DIR_PREFIX};
+use crate::env::{blocking, clock, data_dir};
+use crate::testing::failpoint::{self, CrashPoint};
+use crate::types::version::{
+    SupportedVersions, VersionCell, VersionError, VersionState, merge_known,
+};
 
 /// Name of the file in the data directory.
 pub const IDENTITY_FILE: &str = "IDENTITY";
