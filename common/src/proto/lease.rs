@@ -78,8 +78,8 @@ pub enum Op {
     /// Lets the lease accept keys in this span, if it is open. Returns the lease.
     Register(Span),
     /// Moves the lease with this nonce from `Open` to `Revoked`. Returns the lease, which stays
-    /// open if the request has a [`Response::fence`] that the lease has lost. Since release 0.5,
-    /// also returns [`Response::spans`].
+    /// open if the request names a put pause ([`Response::fence`]) that the lease has lost. Since
+    /// release 0.5, also returns [`Response::spans`].
     Revoke(u64, Option<u64>),
     /// Removes the ended lease with this nonce, whose keys have been deleted.
     Remove(u64),
@@ -94,8 +94,9 @@ pub enum Op {
         /// As in `Grant`.
         ttl_seconds: u64,
     },
-    /// Like `Spans`, but also returns [`Response::fence`], and delays puts with the lease for a
-    /// second. The lease loses the fence with its next put or leader.
+    /// Like `Spans`, but also starts a *put pause*, which delays puts with the lease for a second.
+    /// The lease loses the pause with its next put or leader. The names `Fence` and
+    /// [`Response::fence`] are part of the frozen format.
     Fence,
     /// Reports a stored key of the lease after an unsafe recovery. An open lease gets a span that
     /// contains the key. A lost lease returns as expired, with this nonce.
@@ -112,7 +113,7 @@ pub struct Response {
     pub leases: Vec<Lease>,
     /// The spans that contain all keys of the lease.
     pub spans: SpanSet,
-    /// The ID of the fence that [`Op::Fence`] has set or extended.
+    /// The ID of the put pause that [`Op::Fence`] has set or extended.
     pub fence: Option<u64>,
 }
 

@@ -590,7 +590,7 @@ pub enum Step {
         request: Box<RecoverRequest>,
     },
     /// Destroys a replica of a range that was recovered without it, even if it leads the abandoned
-    /// Raft group.
+    /// Raft group. The name is part of the frozen format; the store calls this `force_destroy`.
     Fence {
         /// The range.
         range: RangeId,

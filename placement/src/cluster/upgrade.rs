@@ -180,12 +180,12 @@ pub(crate) fn next_state(
         });
     }
 
-    // If the version was active before, the stores were fenced then. The members may be new.
+    // If the version was active before, the stores synced it then. The members may be new.
     let was_active = highest.active == required;
-    let is_fenced =
+    let has_synced =
         |it: Participant<'_>| !it.lacks(version) || (was_active && it.role == UpgradeRole::Store);
     let is_due = version.active < required
-        && participants(view).all(is_fenced)
+        && participants(view).all(has_synced)
         && (was_active || !view.state.is_adoption_in_progress());
     is_due.then_some(VersionState::at(required))
 }
@@ -204,7 +204,7 @@ mod tests {
     const NEW: ClusterVersion = ClusterVersion(0, 4);
     const BEFORE: VersionState = VersionState::at(OLD);
     const AFTER: VersionState = VersionState::at(NEW);
-    const FENCING: VersionState = VersionState {
+    const REQUIRING: VersionState = VersionState {
         active: OLD,
         required: NEW,
     };
@@ -264,7 +264,7 @@ mod tests {
         assert_eq!(unreported(&old.view()), None);
         let upgraded = [Some((NEW, BEFORE)); 4];
         let ready = cluster(BEFORE, upgraded);
-        assert_eq!(finalize(&ready.view()), Ok(Some(FENCING)));
+        assert_eq!(finalize(&ready.view()), Ok(Some(REQUIRING)));
         assert_eq!(next_state(&ready.view(), NEW_BINARY), None);
 
         for i in 0..4 {
@@ -290,7 +290,8 @@ mod tests {
 
     #[test]
     fn each_step_waits_for_every_member_and_store() {
-        for (version, earlier, next) in [(FENCING, BEFORE, Some(AFTER)), (AFTER, FENCING, None)] {
+        for (version, earlier, next) in [(REQUIRING, BEFORE, Some(AFTER)), (AFTER, REQUIRING, None)]
+        {
             let mut synced = [Some((NEW, version)); 4];
             synced[3] = Some((NEW, VersionState::at(version.active)));
             let done = cluster(version, synced);
@@ -317,7 +318,7 @@ mod tests {
     #[test]
     fn finalizing_ends_once_running_routers_use_the_version() {
         let mut reports = [Some((NEW, AFTER)); 4];
-        reports[3] = Some((NEW, FENCING));
+        reports[3] = Some((NEW, REQUIRING));
         let mut cluster = cluster(AFTER, reports);
         assert_eq!(status(&cluster.view()).state, UpgradeState::Finalizing);
         assert_eq!(blocked(&cluster), [3]);
@@ -339,9 +340,9 @@ mod tests {
             next_state(&cluster(version, reports).view(), NEW_BINARY)
         };
         assert_eq!(next(BEFORE, BEFORE, BEFORE, AFTER), None);
-        assert_eq!(next(BEFORE, BEFORE, AFTER, BEFORE), Some(FENCING));
-        assert_eq!(next(FENCING, BEFORE, AFTER, BEFORE), None);
-        assert_eq!(next(FENCING, FENCING, AFTER, BEFORE), Some(AFTER));
+        assert_eq!(next(BEFORE, BEFORE, AFTER, BEFORE), Some(REQUIRING));
+        assert_eq!(next(REQUIRING, BEFORE, AFTER, BEFORE), None);
+        assert_eq!(next(REQUIRING, REQUIRING, AFTER, BEFORE), Some(AFTER));
 
         let unsupported = VersionState::at(ClusterVersion(0, 5));
         assert_eq!(next(BEFORE, BEFORE, unsupported, BEFORE), None);

@@ -159,10 +159,10 @@ impl LeaderState {
             .collect();
         self.dirty_replicas.lock().extend(dirty_replicas);
 
-        // Fencing comes first, so that the limit drops other steps before it. Every response
-        // repeats the due steps, which makes up for lost messages.
+        // Abandoned replicas come first, so that the limit drops other steps instead. Every
+        // response repeats the due steps, which makes up for lost messages.
         let view = ClusterView::new(&state, &reports, now, self.since);
-        let mut steps = replica_checker::fence_steps(&heartbeat.replicas, &view);
+        let mut steps = replica_checker::abandoned_replica_steps(&heartbeat.replicas, &view);
         steps.extend(self.due_steps(heartbeat.store, &view));
         steps.truncate(MAX_STEPS_PER_HEARTBEAT);
 

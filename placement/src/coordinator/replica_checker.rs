@@ -5,7 +5,7 @@
 //!   destroyed. So is a replica of a range that was merged away, unless its left neighbor on the
 //!   same store may still have to apply the merge.
 //! - A replica of an abandoned Raft group (unsafe recovery restored the range from another
-//!   survivor) is fenced immediately, even if it is the leader.
+//!   survivor) is destroyed immediately, even if it is the leader.
 //! - A member that does not exist on its store is created empty. This happens when the store
 //!   learned of a split through a snapshot, or missed the step that creates the replica.
 //! - A joint configuration whose operator has ended is completed.
@@ -80,18 +80,18 @@ impl ReplicaChecker {
         }
     }
 
-    /// Returns the steps to send to a store, in addition to [`fence_steps`].
+    /// Returns the steps to send to a store, in addition to [`abandoned_replica_steps`].
     pub fn pending_steps(&self, store: StoreId) -> &[Step] {
         self.pending.get(&store).map_or(&[], Vec::as_slice)
     }
 }
 
-/// Returns the steps that fence those replicas of a heartbeat that belong to an abandoned Raft
+/// Returns the steps that destroy those replicas of a heartbeat that belong to an abandoned Raft
 /// group.
 ///
 /// They go into the response to the same heartbeat. Other members of the old group may be back too,
 /// and could elect a leader before the next heartbeat.
-pub fn fence_steps(reports: &[ReplicaReport], view: &ClusterView<'_>) -> Vec<Step> {
+pub fn abandoned_replica_steps(reports: &[ReplicaReport], view: &ClusterView<'_>) -> Vec<Step> {
     let is_member = |report: &ReplicaReport| {
         let range = view.state.map.get(report.descriptor.id);
         range.is_some_and(|range| range.replica(report.replica).is_some())
@@ -99,8 +99,8 @@ pub fn fence_steps(reports: &[ReplicaReport], view: &ClusterView<'_>) -> Vec<Ste
     let abandoned = reports
         .iter()
         .filter(|report| is_abandoned(report, view) && !is_member(report));
-    let fenced = abandoned.filter(|report| view.state.is_unplanned_replica(report.replica));
-    fenced.map(|report| destroy_step(report, view)).collect()
+    let unplanned = abandoned.filter(|report| view.state.is_unplanned_replica(report.replica));
+    unplanned.map(|report| destroy_step(report, view)).collect()
 }
 
 /// Returns the replicas whose last report was stale when it arrived but would update the range map

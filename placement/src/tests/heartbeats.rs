@@ -1,4 +1,4 @@
-//! Tests of store heartbeat handling: sender checks, chunking, fencing and map updates.
+//! Tests of store heartbeat handling: sender checks, chunking, abandoned replicas and map updates.
 
 use bytes::Bytes;
 use holdfast_common::proto::placement::{
@@ -260,9 +260,9 @@ const OLD_EPOCH: Epoch = Epoch {
     membership: 5,
 };
 
-/// Fencing must be immediate, because other replicas of the old group may have returned too.
+/// The step must be immediate, because other replicas of the old group may have returned too.
 #[tokio::test(flavor = "multi_thread")]
-async fn abandoned_replica_is_fenced_in_the_first_response() {
+async fn abandoned_replica_is_destroyed_in_the_first_response() {
     let (placement, free_id) = two_stores().await;
     let everything = ("", "");
     report_replicas(

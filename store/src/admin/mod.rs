@@ -55,7 +55,7 @@ impl Host {
             }
             Step::DestroyReplica { range, replica } => self.destroy(range, replica).await,
             Step::Recover { range, request } => self.recover(range, *request).await,
-            Step::Fence { range, replica } => self.fence(range, replica).await,
+            Step::Fence { range, replica } => self.force_destroy(range, replica).await,
             leader_step => {
                 let replica = self
                     .replica(leader_step.range())

@@ -1,4 +1,4 @@
-//! Range split: chooses the split key and proposes the split behind a fence.
+//! Range split: chooses the split key and proposes the split with the split gate closed.
 
 use std::sync::Arc;
 
@@ -118,23 +118,23 @@ impl Replica {
             return Err(StepError::NotLeader(self.range));
         }
 
-        // Raise the fence before proposing. Once the entry commits, the right range can accept
+        // Close the gate before proposing. Once the entry commits, the right range can accept
         // writes on other stores, even if this leader has not applied the split.
         let term = status.term;
         if !self
-            .split_fence
-            .raise(term, self.applied_term(), split.at.clone())
+            .split_gate
+            .close(term, self.applied_term(), split.at.clone())
         {
             return Err(busy("the outcome of another split is not known yet"));
         }
 
         let replica = self.clone();
-        // Lower the fence only on a definite outcome. It must stay if the caller stops waiting or
-        // no outcome arrives. The proposal is tied to this term, because the fence would not hold
+        // Open the gate only on a definite outcome. It must stay closed if the caller stops waiting
+        // or no outcome arrives. The proposal is tied to this term, because the gate would not hold
         // in another.
-        let lower = move || replica.split_fence.lower(term);
+        let open = move || replica.split_gate.open(term);
         let (_, result) = self
-            .propose_in_term::<SplitResult>(term, &Command::Split(split), lower)
+            .propose_in_term::<SplitResult>(term, &Command::Split(split), open)
             .await?;
         result.map_err(rejected)
     }

@@ -224,12 +224,16 @@ impl Host {
                 "replica {replica} is the leader of range {range}"
             )));
         }
-        self.fence(range, replica).await
+        self.force_destroy(range, replica).await
     }
 
     /// Destroys a replica even if it is the leader. For ranges that are known to no longer exist,
     /// and for groups that were abandoned.
-    pub(crate) async fn fence(&self, range: RangeId, replica: ReplicaId) -> Result<(), StepError> {
+    pub(crate) async fn force_destroy(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+    ) -> Result<(), StepError> {
         if self.db.local_state.is_tombstoned(replica) && self.find(range, replica).is_none() {
             return Ok(());
         }

@@ -170,7 +170,7 @@ impl Host {
             let stale = replica.range;
             tracing::info!(range = %stale, replica = %replica.id, %snapshot_range, "destroying \
                 stale replica of a merged range to accept a snapshot");
-            if let Err(error) = host.fence(stale, replica.id).await {
+            if let Err(error) = host.force_destroy(stale, replica.id).await {
                 tracing::warn!(range = %stale, %error, "failed to destroy stale replica");
             }
         });

@@ -53,9 +53,9 @@ impl Replica {
         target: TargetRange,
         key: &[u8],
     ) -> Result<Option<LockTable>, kv::Error> {
-        // Check the fence before the bounds. By the time it is lowered, the bounds have changed.
-        let is_fenced = self.split_fence.blocks_key(key, || self.applied_term());
-        self.admit(target, key, is_fenced, |descriptor, view| {
+        // Check the gate before the bounds. By the time it opens, the bounds have changed.
+        let is_splitting = self.split_gate.blocks_key(key, || self.applied_term());
+        self.admit(target, key, is_splitting, |descriptor, view| {
             admission::check_key(descriptor, target, key)?;
             Ok(view.has_locks.then(|| view.locks.clone()))
         })
@@ -63,8 +63,8 @@ impl Replica {
 
     /// Checks that this replica may serve a scan of `span` now.
     pub(crate) fn admit_span(&self, target: TargetRange, span: &Span) -> Result<(), kv::Error> {
-        let is_fenced = self.split_fence.blocks_span(span, || self.applied_term());
-        self.admit(target, span.start(), is_fenced, |descriptor, _| {
+        let is_splitting = self.split_gate.blocks_span(span, || self.applied_term());
+        self.admit(target, span.start(), is_splitting, |descriptor, _| {
             admission::check_span(descriptor, target, span)
         })
     }
@@ -74,7 +74,7 @@ impl Replica {
         &self,
         target: TargetRange,
         key: &[u8],
-        is_fenced: bool,
+        is_splitting: bool,
         check: impl FnOnce(&Descriptor, &AppliedState) -> Result<T, AdmissionError>,
     ) -> Result<T, kv::Error> {
         let view = self.shared.read();
@@ -91,7 +91,7 @@ impl Replica {
         drop(view);
 
         match admitted {
-            Ok(_) if is_fenced => Err(self.to_kv_error(AdmissionError::Splitting, key)),
+            Ok(_) if is_splitting => Err(self.to_kv_error(AdmissionError::Splitting, key)),
             admitted => admitted.map_err(|error| self.to_kv_error(error, key)),
         }
     }

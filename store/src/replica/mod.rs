@@ -15,7 +15,7 @@ pub(crate) mod log_retention;
 mod monitor;
 mod paused_peers;
 pub(crate) mod read;
-pub(crate) mod split_fence;
+pub(crate) mod split_gate;
 pub(crate) mod write;
 
 use std::sync::Arc;
@@ -50,7 +50,7 @@ use self::read::lease;
 use self::read::lease::{LeaderStatus, LeaseState, VoterStatus};
 use self::read::read_index::ReadIndexQueue;
 use self::read::stale::{FollowerReads, StalenessCache};
-use self::split_fence::SplitFence;
+use self::split_gate::SplitGate;
 use self::write::WriteState;
 use self::write::stopping_error;
 use crate::context::StoreContext;
@@ -95,7 +95,7 @@ pub(crate) struct Replica {
     /// Applied state of the range.
     pub shared: SharedAppliedState,
     /// Blocks keys that a pending split moves away.
-    pub split_fence: SplitFence,
+    pub split_gate: SplitGate,
     /// Reads waiting for a ReadIndex round.
     pub read_index_queue: ReadIndexQueue,
     /// Set while an operator step is executing.
@@ -153,7 +153,7 @@ impl Replica {
             shared: group.shared,
             machine_tracker: group.machine_tracker,
             vote_embargo_until,
-            split_fence: SplitFence::default(),
+            split_gate: SplitGate::default(),
             read_index_queue: ReadIndexQueue::default(),
             step_in_progress: AtomicBool::new(false),
             merge_in_progress: AtomicBool::new(false),

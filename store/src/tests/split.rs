@@ -187,7 +187,7 @@ async fn invalid_split_changes_nothing() {
         matches!(rejected, Err(StepError::Rejected(_))),
         "{rejected:?}"
     );
-    // The split fence has been lifted.
+    // The split gate is open again.
     cluster.write("z", "2").await;
     assert_eq!(cluster.read("z").await.as_deref(), Some("2"));
     cluster.stop_all().await;

@@ -161,7 +161,7 @@ async fn recovery_keeps_the_survivors_entire_log() {
     let epoch = cluster.survivor(1).await.descriptor.epoch;
     assert_eq!(epoch.generation(), 1);
 
-    // The two lost replicas form a quorum of the old group. Both are fenced, even the one that
+    // The two lost replicas form a quorum of the old group. Both are destroyed, even the one that
     // leads.
     cluster.start(2).await;
     cluster.start(3).await;

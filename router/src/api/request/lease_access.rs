@@ -174,7 +174,7 @@ impl Requester {
         id: LeaseId,
         deadline: Instant,
     ) -> Result<Option<Revision>, Problem> {
-        // A fence delays other clients, so only a principal that passes the check may set one.
+        // A put pause delays other clients, so only a principal that passes the check may start it.
         self.authorize_lease(AccessAction::Write, id, deadline)
             .await?;
         let _slot = self.reserve_txn()?;
@@ -200,7 +200,7 @@ impl Requester {
             let response = leases.call(id).send(Op::Fence).await?;
             let lease = only_lease(&response)?;
             self.authorize_lease(action, id, deadline).await?;
-            if let Some(deleted) = leases.revoke_fenced(lease, response.fence).await? {
+            if let Some(deleted) = leases.revoke_if_paused(lease, response.fence).await? {
                 return Ok(deleted);
             }
         }

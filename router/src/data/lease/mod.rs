@@ -189,15 +189,16 @@ impl<'a> Leases<'a> {
         Ok(self.finish_revoke(id, revoked).await?.unwrap_or_default())
     }
 
-    /// Like [`Self::revoke`], but returns `None`, and changes nothing, if `lease` has lost `fence`.
-    pub(crate) async fn revoke_fenced(
+    /// Like [`Self::revoke`], but returns `None`, and changes nothing, if `lease` has lost the put
+    /// `pause`.
+    pub(crate) async fn revoke_if_paused(
         self,
         lease: Lease,
-        fence: Option<u64>,
+        pause: Option<u64>,
     ) -> Result<Option<Deleted>, RequestError> {
         // The nonce keeps a delayed request from revoking a later lease with the same ID.
         let Lease { id, nonce, .. } = self.require_open(lease).await?;
-        let revoked = self.call(id).send(Op::Revoke(nonce, fence)).await;
+        let revoked = self.call(id).send(Op::Revoke(nonce, pause)).await;
         self.finish_revoke(id, revoked).await
     }
 

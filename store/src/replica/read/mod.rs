@@ -5,7 +5,7 @@
 //! together share one lease check. Without a lease, the read joins the next [ReadIndex
 //! round](read_index). Any replica can serve a stale read.
 //!
-//! The range's epoch, span and split fence are checked before responding and after any wait,
+//! The range's epoch, span and split gate are checked before responding and after any wait,
 //! because a range whose bounds changed in between must not respond. Neither must a replica that
 //! lost leadership.
 //!

@@ -154,8 +154,8 @@ impl Batch<'_> {
                 row.spans = SpanSet::from_iter([Span::everything()]);
                 self.write(id, Some(row.clone()));
             }
-            Op::Revoke(_, fence)
-                if is_open && fence.is_none_or(|it| self.table.keep_fence(id, it)) =>
+            Op::Revoke(_, pause)
+                if is_open && pause.is_none_or(|it| self.table.keep_pause(id, it)) =>
             {
                 self.end(id, &mut row, LeaseState::Revoked);
             }

@@ -200,13 +200,13 @@ impl LeaseService {
                 .await
                 .unwrap_or_default(),
             Op::Spans | Op::Fence => {
-                let sets_fence = request.op == Op::Fence;
+                let pauses_puts = request.op == Op::Fence;
                 let lease = self.execute_on_lease(request).await?;
                 let mut table = self.table.lock();
                 let entry = table.get(lease.id).filter(|it| it.row.nonce == lease.nonce);
                 response.spans = entry.ok_or(Error::NotFound)?.row.spans.clone();
-                if sets_fence {
-                    response.fence = table.set_fence(lease.id, clock::random_id());
+                if pauses_puts {
+                    response.fence = table.pause_puts(lease.id, clock::random_id());
                 }
                 vec![lease]
             }

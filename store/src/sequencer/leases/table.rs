@@ -38,8 +38,8 @@ const ELECTION_GRACE_MS: u64 = 2_000;
 /// offers the lease to the routers again.
 const FINISH_TIMEOUT_MS: u64 = 2_000;
 
-/// Time for which a [`Fence`] delays puts, so that they cannot starve a revocation.
-const FENCE_MS: u64 = 1_000;
+/// Time for which a [`PutPause`] delays puts, so that they cannot starve a revocation.
+const PUT_PAUSE_MS: u64 = 1_000;
 
 /// Maximum number of leases in a response.
 const MAX_LISTED: u32 = 10_000;
@@ -56,15 +56,15 @@ pub(super) struct Entry {
     /// The time of the lease's next checkpoint, expiry or offer to the routers.
     timer_ms: u64,
     offers: u32,
-    fence: Option<Fence>,
+    pause: Option<PutPause>,
 }
 
 /// Shows that a lease has accepted no put since a router began to check the rights to its keys.
 #[derive(Clone, Copy)]
-struct Fence {
-    /// Chosen by the leader, so that a delayed request cannot bring back a lost fence.
+struct PutPause {
+    /// Chosen by the leader, so that a delayed request cannot bring back a lost pause.
     id: u64,
-    /// The lease refuses puts until this time. A later put removes the fence.
+    /// The lease refuses puts until this time. A later put removes the pause.
     until_ms: u64,
 }
 
@@ -200,30 +200,30 @@ impl LeaseTable {
             return Err(LeaseRefusal::Ended);
         }
 
-        entry.fence.take_if(|fence| fence.until_ms <= now_ms);
+        entry.pause.take_if(|pause| pause.until_ms <= now_ms);
         match entry.row.spans.contains(key.as_ref()) {
-            _ if entry.fence.is_some() => Err(LeaseRefusal::Ended),
+            _ if entry.pause.is_some() => Err(LeaseRefusal::Ended),
             true => Ok(()),
             false => Err(LeaseRefusal::Unregistered),
         }
     }
 
-    /// Extends the fence of a lease, or sets one with `new_id`. Returns its ID.
-    pub(super) fn set_fence(&mut self, lease: LeaseId, new_id: u64) -> Option<u64> {
+    /// Extends the pause of a lease, or sets one with `new_id`. Returns its ID.
+    pub(super) fn pause_puts(&mut self, lease: LeaseId, new_id: u64) -> Option<u64> {
         let id = new_id;
-        let until_ms = self.now_ms() + FENCE_MS;
+        let until_ms = self.now_ms() + PUT_PAUSE_MS;
         let entry = self.entries.get_mut(&lease)?;
-        let fence = entry.fence.get_or_insert(Fence { id, until_ms });
-        fence.until_ms = fence.until_ms.max(until_ms);
-        Some(fence.id)
+        let pause = entry.pause.get_or_insert(PutPause { id, until_ms });
+        pause.until_ms = pause.until_ms.max(until_ms);
+        Some(pause.id)
     }
 
-    /// Returns true if a lease still has this fence. It then refuses all puts, however long its
+    /// Returns true if a lease still has this pause. It then refuses all puts, however long its
     /// revocation takes to commit.
-    pub(super) fn keep_fence(&mut self, lease: LeaseId, id: u64) -> bool {
-        match self.entries.get_mut(&lease).map(|entry| &mut entry.fence) {
-            Some(Some(fence)) if fence.id == id => {
-                fence.until_ms = u64::MAX;
+    pub(super) fn keep_pause(&mut self, lease: LeaseId, id: u64) -> bool {
+        match self.entries.get_mut(&lease).map(|entry| &mut entry.pause) {
+            Some(Some(pause)) if pause.id == id => {
+                pause.until_ms = u64::MAX;
                 true
             }
             _ => false,
@@ -351,7 +351,7 @@ impl LeaseTable {
             has_checkpoint: row.checkpoint_ms.is_some(),
             timer_ms: now_ms,
             offers: 0,
-            fence: None,
+            pause: None,
             row,
         };
         match entry.row.state {

@@ -335,34 +335,34 @@ fn only_an_open_lease_accepts_keys_in_registered_spans() {
 }
 
 #[test]
-fn fenced_revocation_covers_no_later_key() {
+fn paused_revocation_covers_no_later_key() {
     let model = &mut Model::with_lease(60);
     let id = LeaseId(1);
     let attach = |model: &mut Model| {
         let key = Key::new("a").unwrap();
         model.table.check(&LeaseUse { id, key }).is_ok()
     };
-    let revoke = |fence| Op::Revoke(NONCE, Some(fence));
+    let revoke = |pause| Op::Revoke(NONCE, Some(pause));
     model.send(1, register("a")).unwrap();
 
-    // A put waits for a limited time, and then removes the fence.
-    model.table.set_fence(id, 1);
+    // A put waits for a limited time, and then removes the pause.
+    model.table.pause_puts(id, 1);
     assert!(!attach(model));
     model.run(1_000);
     assert!(attach(model));
-    model.table.set_fence(id, 2);
+    model.table.pause_puts(id, 2);
     assert_eq!(model.send(1, revoke(1)), Ok(Open));
 
     model.elect();
     assert_eq!(model.send(1, revoke(2)), Ok(Open));
 
-    // Without a put, a fence stays valid. It also holds while the revocation is in flight.
-    model.table.set_fence(id, 3);
+    // Without a put, a pause stays valid. It also holds while the revocation is in flight.
+    model.table.pause_puts(id, 3);
     model.run(2_000);
     let request = model.request(1, revoke(3));
     let mut batch = batch::evaluate(&mut model.table, [&request], false);
     assert_eq!(batch.results.remove(0).unwrap().state, Revoked);
-    assert_eq!(model.table.set_fence(id, 4), Some(3));
+    assert_eq!(model.table.pause_puts(id, 4), Some(3));
     (0..4).for_each(|_| model.pause(500));
     assert!(!attach(model));
 }
