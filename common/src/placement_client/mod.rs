@@ -72,7 +72,7 @@ impl Error {
     /// state or was bootstrapped again. Its earlier state may yet return.
     pub fn is_state_lost(&self) -> bool {
         match self {
-            Self::WrongCluster(error) => error.is_other_incarnation(),
+            Self::WrongCluster(error) => error.is_other_bootstrap(),
             other => matches!(other, Self::Rejected(PlacementError::StateLost(_))),
         }
     }

@@ -11,7 +11,7 @@ use super::frame::FrameError;
 use crate::types::ids::ClusterId;
 use crate::types::version::VersionError;
 
-const OTHER_INCARNATION: &str = ": they are two incarnations, bootstrapped with the same \
+const OTHER_BOOTSTRAP: &str = ": they were bootstrapped separately with the same \
     certificates; see HoldfastPlacementStateLost in docs/operations/runbook.md";
 
 /// Maximum length of the message in an `Error` frame, in bytes.
@@ -31,7 +31,7 @@ pub enum Error {
     /// The peer belongs to another cluster. Not delivered.
     #[error(
         "the peer belongs to cluster {theirs}, but this process belongs to cluster {ours}{}",
-        if ours.shares_trust_domain(*theirs) { OTHER_INCARNATION } else { "" }
+        if ours.shares_trust_domain(*theirs) { OTHER_BOOTSTRAP } else { "" }
     )]
     WrongCluster {
         /// This process's cluster.
@@ -92,7 +92,7 @@ pub enum Error {
 
 impl Error {
     /// Returns true if the peer belongs to another bootstrap with this process's certificates.
-    pub fn is_other_incarnation(&self) -> bool {
+    pub fn is_other_bootstrap(&self) -> bool {
         matches!(self, Self::WrongCluster { ours, theirs } if ours.shares_trust_domain(*theirs))
     }
 

@@ -3,7 +3,7 @@
 //!
 //! The client sends `Hello`. The server responds with `Welcome`, or sends `Error` and closes the
 //! connection. `Hello` and `Welcome` both use the body encoded here, and their headers carry the
-//! sender's cluster ID. The check includes its incarnation, which a certificate does not fix.
+//! sender's cluster ID. The check includes its bootstrap ID, which a certificate does not fix.
 //!
 //! Every release must read every other's body, so that it can name the release to use. Later ones
 //! may only append fields:

@@ -49,7 +49,8 @@ id!(
     /// Identifies one bootstrap of a cluster, in every message, data directory and backup.
     ///
     /// The low 32 bits are the *trust domain*, which a cluster shares with its certificates. The
-    /// other bits are the *incarnation*, which is random even if the certificates were used before.
+    /// other bits are the *bootstrap ID*, which is random even if the certificates were used
+    /// before.
     ClusterId
 );
 id!(
@@ -89,11 +90,11 @@ id!(
 impl ClusterId {
     const TRUST_DOMAIN_MASK: u64 = 0xffff_ffff;
 
-    /// Returns the ID in the same trust domain whose incarnation is the high half of `random`.
+    /// Returns the ID in the same trust domain whose bootstrap ID is the high half of `random`.
     #[must_use]
-    pub fn with_incarnation(self, random: u64) -> Self {
-        let incarnation = (random & !Self::TRUST_DOMAIN_MASK).max(Self::TRUST_DOMAIN_MASK + 1);
-        Self(incarnation | (self.0 & Self::TRUST_DOMAIN_MASK))
+    pub fn with_bootstrap_id(self, random: u64) -> Self {
+        let bootstrap_id = (random & !Self::TRUST_DOMAIN_MASK).max(Self::TRUST_DOMAIN_MASK + 1);
+        Self(bootstrap_id | (self.0 & Self::TRUST_DOMAIN_MASK))
     }
 
     /// Returns true if a certificate for one of the clusters is valid in the other.

@@ -160,7 +160,7 @@ pub(crate) fn redundancy_warnings(view: &ClusterView<'_>) -> Vec<String> {
 }
 
 fn no_range_map(view: &ClusterView<'_>) -> Option<String> {
-    // A new incarnation that has ranges of its own was bootstrapped on purpose.
+    // A new cluster that has ranges of its own was bootstrapped on purpose.
     let foreign = view.reports.foreign_stores.active(view.now);
     let foreign = foreign.filter(|_| view.state.map.is_empty());
     let unknown = view.reports.unknown_stores.active(view.now).chain(foreign);

@@ -71,7 +71,7 @@ pub struct StoreReports {
     pub(crate) tls: TlsReports,
     /// Stores that are missing from the replicated state.
     pub(crate) unknown_stores: UnknownStores,
-    /// Stores of another incarnation of the cluster that have tried to connect.
+    /// Stores of another bootstrap of the cluster that have tried to connect.
     pub(crate) foreign_stores: UnknownStores,
 }
 

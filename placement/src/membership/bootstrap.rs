@@ -153,7 +153,7 @@ pub struct Bootstrapper<'a> {
     /// Set as soon as the cluster is known.
     pub cluster: &'a ClusterIdCell,
     /// The cluster named in this member's certificate, if any. The member may bootstrap or belong
-    /// to only an incarnation of this cluster.
+    /// to only a cluster in the same trust domain.
     pub cert_cluster: Option<ClusterId>,
 }
 
@@ -430,10 +430,10 @@ impl Bootstrapper<'_> {
         let listed = self.peers.initial_member_id(&self.config.name);
         let member = listed.unwrap_or(MemberId(1));
 
-        // Certificates can outlive a cluster. A new incarnation keeps its remaining processes out.
+        // Certificates can outlive a cluster. A new bootstrap ID keeps its remaining processes out.
         let random = clock::random_id();
         let trust_domain = self.cert_cluster.unwrap_or(ClusterId(random));
-        let cluster = adopted.unwrap_or(trust_domain.with_incarnation(random));
+        let cluster = adopted.unwrap_or(trust_domain.with_bootstrap_id(random));
         let member = match adopted {
             Some(_) => MemberSlot::of(member).member_id(adoption::generation(clock::wall_ms())),
             None => member,

@@ -241,7 +241,7 @@ impl Service for PlacementService {
         }
     }
 
-    fn rejected_incarnation(&self, peer: &PeerInfo) {
+    fn rejected_other_bootstrap(&self, peer: &PeerInfo) {
         if peer.role == Role::Store
             && let Some(member) = self.member.get()
             && let Ok(leader) = member.leader_state()

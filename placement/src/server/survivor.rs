@@ -1,9 +1,9 @@
 //! Recovery of a cluster from one stopped server, like etcd's `--force-new-cluster`
 //! (`docs/operations/unsafe-recovery.md`).
 //!
-//! The server's placement state becomes the first snapshot of a new Raft group in a new incarnation
-//! of the cluster, whose handshakes reject the old servers. After its next start, the member
-//! recovers the ranges.
+//! The server's placement state becomes the first snapshot of a new Raft group with a new bootstrap
+//! ID, so its handshakes reject the old servers. After its next start, the member recovers the
+//! ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -117,7 +117,7 @@ impl Survivor {
             .state
             .cluster
             .unwrap_or_default()
-            .with_incarnation(clock::random_id());
+            .with_bootstrap_id(clock::random_id());
         let member = self
             .state
             .keep_only(self.member, self.store, cluster, clock::wall_ms());

@@ -64,12 +64,12 @@ async fn router_discovers_cluster_and_map_from_the_leader() {
     let redirect = |leader| Err(PlacementError::NotLeader { leader });
     let leader = start_member(CLUSTER, Ok(cluster.map()), &stop).await;
     let follower = start_member(CLUSTER, redirect(Some(leader)), &stop).await;
-    let other_incarnation = start_member(CLUSTER.with_incarnation(0), redirect(None), &stop).await;
+    let other_bootstrap = start_member(CLUSTER.with_bootstrap_id(0), redirect(None), &stop).await;
 
     let unreachable = "127.0.0.1:1".to_owned();
     let config = Config {
         http: "127.0.0.1:0".parse().expect("valid address"),
-        placement: vec![unreachable, other_incarnation, follower],
+        placement: vec![unreachable, other_bootstrap, follower],
         name: "router-1".to_owned(),
         advertise: Some("router:80".to_owned()),
         insecure: false,

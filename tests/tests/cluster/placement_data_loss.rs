@@ -73,7 +73,7 @@ async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result
         let mut routers = logs.iter().filter(|(name, _)| name.starts_with("router"));
         Ok(
             (1..=3).all(|store| reasons.contains(&format!("store-{store} (ID")))
-                && routers.all(|(_, log)| log.contains("two incarnations")),
+                && routers.all(|(_, log)| log.contains("bootstrapped separately")),
         )
     };
     admin

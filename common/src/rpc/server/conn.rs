@@ -166,7 +166,7 @@ fn admit_peer(
 
     if let Err(code) = check_cluster_id(ours, theirs, context.config.accept_unknown_cluster) {
         if ours.shares_trust_domain(theirs) && claim.is_ok() {
-            context.service.rejected_incarnation(&peer);
+            context.service.rejected_other_bootstrap(&peer);
         }
         let message = format!(
             "{role:?} {name:?} belongs to cluster {theirs}, but this process belongs to cluster \

@@ -62,8 +62,8 @@ pub trait Service: Send + Sync + 'static {
     /// it to process those requests as a batch.
     fn flush(&self, _conn: ConnId) {}
 
-    /// Called when the handshake rejects a peer from another incarnation of the cluster.
-    fn rejected_incarnation(&self, _peer: &PeerInfo) {}
+    /// Called when the handshake rejects a peer from another bootstrap of the cluster.
+    fn rejected_other_bootstrap(&self, _peer: &PeerInfo) {}
 
     /// Called once when the connection closes. No more requests arrive on it, and responses to it
     /// are discarded.

@@ -168,7 +168,7 @@ impl CertIdentity {
         uri.parse()
     }
 
-    /// Checks that this identity belongs to any incarnation of cluster `ours`.
+    /// Checks that this identity belongs to the trust domain of cluster `ours`.
     ///
     /// # Errors
     /// Returns [`Error::Cluster`] if it does not.

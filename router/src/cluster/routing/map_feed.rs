@@ -115,7 +115,7 @@ async fn discover_cluster_id(
 }
 
 /// Returns the cluster ID from the handshake with `member`, provided that it serves the range map.
-/// A member that does not lead may remain from an earlier incarnation.
+/// A member that does not lead may remain from an earlier bootstrap of the cluster.
 async fn fetch_cluster_id(client: &Client, member: &str) -> Result<ClusterId, Error> {
     let peer = client.peer(member, Lane::Fast);
     let deadline = clock::now() + MEMBER_TIMEOUT;
