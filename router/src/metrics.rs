@@ -181,7 +181,7 @@ declare_labels! {
         Watches,
         /// Too many cross-range transactions.
         Transactions,
-        /// A limit of the principal.
+        /// A rate limit of the principal, not a storage quota. The name is the value of the label.
         Quota,
         /// A tenant has too many operations or transactions in flight.
         InFlight,

@@ -58,7 +58,7 @@ holdfast_common::problem_codes! {
     Unauthenticated: 401, "unauthenticated", "Authentication required";
     /// The principal is not allowed to perform this request.
     Forbidden: 403, "forbidden", "Permission denied";
-    /// Not applied: the principal has exceeded its quota.
+    /// Not applied: the principal has exceeded a rate limit.
     LimitExceeded: 429, "limit_exceeded", "Rate limit exceeded";
     /// The requested revision is below the compact revision.
     Compacted: 410, "compacted", "Requested history has been compacted";
@@ -212,7 +212,7 @@ impl From<AuthError> for Problem {
             AuthError::Denied(_) | AuthError::RulesNotLoaded | AuthError::RulesStale => {
                 Self::new(ProblemCode::Unavailable, detail)
             }
-            AuthError::QuotaExceeded(exceeded) => Self {
+            AuthError::LimitExceeded(exceeded) => Self {
                 retry_after_seconds: exceeded.retry_after.as_secs().saturating_add(1),
                 ..Self::new(ProblemCode::LimitExceeded, detail)
             },

@@ -43,7 +43,7 @@ use crate::env::tcp::TcpListener;
 use crate::env::workers::Workers;
 use crate::security::conn_limiter::{self, RequestCharge};
 use crate::security::csrf::{self, AllowedHosts};
-use crate::security::quota::QuotaExceeded;
+use crate::security::rate_limit::LimitExceeded;
 use crate::security::tls::{CertIdentity, PeerTrust, Tls};
 use crate::types::principal::PrincipalId;
 
@@ -99,7 +99,7 @@ impl RemotePeer {
     ///
     /// # Errors
     /// The principal has too many connections.
-    pub fn assign(&self, principal: PrincipalId) -> Result<(), QuotaExceeded> {
+    pub fn assign(&self, principal: PrincipalId) -> Result<(), LimitExceeded> {
         let conn_state = self.charge.as_ref().map(|it| &it.conn_state);
         conn_state.map_or(Ok(()), |it| it.assign(principal))
     }

@@ -25,7 +25,7 @@ use super::pace::HeldResource;
 use super::timeout_io::{ConnState, ConnTimeouts, TimeoutSocket};
 use crate::env::clock::{self, Instant};
 use crate::env::workers::Workers;
-use crate::security::conn_quota::{ConnOwner, ConnQuota};
+use crate::security::conn_shares::{ConnOwner, ConnShares};
 use crate::security::tls::socket::set_tcp_options;
 use crate::types::principal::PrincipalId;
 
@@ -98,14 +98,14 @@ pub async fn serve<S: HttpService>(
     shutdown: &CancellationToken,
 ) {
     let abort = CancellationToken::new();
-    let conn_quota = ConnQuota::new(limits.max_connections, (limits.max_connections / 2).max(1));
+    let conn_shares = ConnShares::new(limits.max_connections, (limits.max_connections / 2).max(1));
     let mut http_workers = Vec::new();
     for (index, runtime) in workers.runtimes().enumerate() {
         http_workers.push(HttpWorker {
             runtime,
             connections: TaskTracker::new(),
             service: Arc::new(service_for(index)),
-            conn_quota: conn_quota.clone(),
+            conn_shares: conn_shares.clone(),
             timeouts: ConnTimeouts {
                 idle: limits.idle_timeout,
                 headers: limits.header_timeout,
@@ -154,7 +154,7 @@ struct HttpWorker<S> {
     runtime: Handle,
     connections: TaskTracker,
     service: Arc<S>,
-    conn_quota: Arc<ConnQuota>,
+    conn_shares: Arc<ConnShares>,
     timeouts: ConnTimeouts,
     /// Closes connections gracefully.
     shutdown: CancellationToken,
@@ -192,7 +192,7 @@ fn dispatch_connection<S: HttpService>(
     let abort = worker.abort.child_token();
     let evicted = incoming.slot.evicted().clone();
     let shutdown = worker.shutdown.child_token();
-    let owner = worker.conn_quota.register();
+    let owner = worker.conn_shares.register();
     let serving = serve_connection(incoming, service, owner, worker.timeouts, shutdown);
     let serving = abort.run_until_cancelled_owned(evicted.run_until_cancelled_owned(serving));
     worker.connections.spawn_on(serving, &worker.runtime);

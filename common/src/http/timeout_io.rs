@@ -28,8 +28,8 @@ use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::pace::{HeldResource, Pace};
-use crate::security::conn_quota::ConnOwner;
-use crate::security::quota::QuotaExceeded;
+use crate::security::conn_shares::ConnOwner;
+use crate::security::rate_limit::LimitExceeded;
 use crate::types::principal::PrincipalId;
 
 /// Timeouts of a client connection.
@@ -115,7 +115,7 @@ impl ConnState {
     ///
     /// # Errors
     /// The principal has too many connections.
-    pub fn assign(&self, principal: PrincipalId) -> Result<(), QuotaExceeded> {
+    pub fn assign(&self, principal: PrincipalId) -> Result<(), LimitExceeded> {
         self.owner.assign(principal)?;
         self.slot.assign(principal);
         Ok(())

@@ -2,10 +2,10 @@
 
 pub mod acl;
 pub mod conn_limiter;
-pub mod conn_quota;
+pub mod conn_shares;
 pub mod csrf;
 pub mod login;
 pub mod password;
-pub mod quota;
+pub mod rate_limit;
 pub mod redact;
 pub mod tls;

@@ -9,7 +9,7 @@ use holdfast_common::proto::access::AccessError;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::security::acl::AccessDenied;
 use holdfast_common::security::password::PasswordError;
-use holdfast_common::security::quota::QuotaExceeded;
+use holdfast_common::security::rate_limit::LimitExceeded;
 
 use crate::operator::PlanError;
 
@@ -64,8 +64,8 @@ impl From<AccessError> for Problem {
     }
 }
 
-impl From<QuotaExceeded> for Problem {
-    fn from(exceeded: QuotaExceeded) -> Self {
+impl From<LimitExceeded> for Problem {
+    fn from(exceeded: LimitExceeded) -> Self {
         Self {
             retry_after_seconds: exceeded.retry_after.as_secs().saturating_add(1),
             ..Self::new(ProblemCode::LimitExceeded, exceeded.to_string())

@@ -16,7 +16,7 @@ use holdfast_common::security::acl::AccessDenied;
 use holdfast_common::security::acl::hash_token;
 use holdfast_common::security::acl::{AccessTable, Principal};
 use holdfast_common::security::password::PasswordHasher;
-use holdfast_common::security::quota::Quotas;
+use holdfast_common::security::rate_limit::UserLimiter;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use parking_lot::Mutex;
@@ -44,7 +44,7 @@ pub struct AdminState {
     pub(super) shutdown: CancellationToken,
     pub(super) sessions: Arc<SessionRegistry>,
     /// The use of each user's rate limits on this port. [`Self::access_table`] updates the limits.
-    pub(super) quotas: Arc<Quotas>,
+    pub(super) limiter: Arc<UserLimiter>,
     /// Round-robin position of the router proxy.
     pub(super) next_router: Arc<AtomicUsize>,
     /// Requires credentials even if the replicated access rules do not.
@@ -72,7 +72,7 @@ impl AdminState {
             process,
             shutdown,
             sessions: Arc::default(),
-            quotas: Arc::default(),
+            limiter: Arc::default(),
             next_router: Arc::default(),
             access_table: Arc::default(),
             membership_check: Arc::default(),
@@ -121,7 +121,7 @@ impl AdminState {
                 if let Some(tls) = &self.tls {
                     tls.revoke(&rules.revoked);
                 }
-                self.quotas.update(rules, clock::now());
+                self.limiter.update(rules, clock::now());
                 let fresh = AccessTable::new(rules, require_auth).replacing(previous.as_deref());
                 table.insert(Arc::new(fresh)).clone()
             }

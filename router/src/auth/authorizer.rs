@@ -22,7 +22,7 @@ use http::{HeaderMap, Uri};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-use super::quota::{QuotaExceeded, QuotaGuard, Quotas, RequestClass};
+use super::rate_limit::{LimitExceeded, LimitGuard, RequestClass, UserLimiter};
 use super::revocations::Revocations;
 use super::storage::StorageQuotas;
 use super::usage::{Meter, Usage};
@@ -42,9 +42,9 @@ pub(crate) enum AuthError {
         "access rules are stale: no update from the placement driver within limits.access_stale_ms"
     )]
     RulesStale,
-    /// The principal has exceeded its quota.
+    /// The principal has exceeded a rate limit.
     #[error(transparent)]
-    QuotaExceeded(#[from] QuotaExceeded),
+    LimitExceeded(#[from] LimitExceeded),
 }
 
 /// Authenticates requests and enforces rate limits.
@@ -54,7 +54,7 @@ pub(crate) struct Authorizer {
     table: RwLock<Option<Arc<AccessTable>>>,
     /// Version of the rules in `table`, once there are any.
     version: watch::Sender<Option<u64>>,
-    pub quotas: Quotas,
+    pub limiter: UserLimiter,
     pub storage: StorageQuotas,
     pub usage: Usage,
     pub hasher: PasswordHasher,
@@ -80,7 +80,7 @@ impl Authorizer {
             allows_anonymous: AtomicBool::new(false),
             table: RwLock::default(),
             hasher: PasswordHasher::default(),
-            quotas: Quotas::default(),
+            limiter: UserLimiter::default(),
             storage: StorageQuotas::default(),
             usage: Usage::default(),
             version: watch::Sender::new(None),
@@ -146,7 +146,7 @@ impl Authorizer {
                 "access rules updated"
             );
             METRICS.access_version.set(version as f64);
-            self.quotas.update(&rules, clock::now());
+            self.limiter.update(&rules, clock::now());
             let allows_anonymous = !table.is_required();
             *self.table.write() = Some(table);
             self.allows_anonymous
@@ -203,17 +203,17 @@ impl Authorizer {
             .await;
     }
 
-    /// Authenticates a request and charges it to its principal's usage and quota.
+    /// Authenticates a request and charges it to its principal's usage and rate limits.
     ///
     /// # Errors
-    /// The credential is missing or invalid, the quota is exceeded, or the rules are missing or
+    /// The credential is missing or invalid, a limit is exceeded, or the rules are missing or
     /// stale.
     pub(crate) fn admit(
         &self,
         authorization: Option<&str>,
         identity: Option<&CertIdentity>,
         class: RequestClass,
-    ) -> Result<(Principal, Meter, Option<QuotaGuard>), AuthError> {
+    ) -> Result<(Principal, Meter, Option<LimitGuard>), AuthError> {
         if authorization.is_none() && identity.is_none() && self.allows_anonymous() {
             let meter = self.usage.begin(&Principal::Anonymous);
             return Ok((Principal::Anonymous, meter, None));
@@ -222,12 +222,12 @@ impl Authorizer {
         let principal = table.authenticate(authorization, identity, clock::wall_ms())?;
         let meter = self.usage.begin(&principal);
         let credential = principal.credential().map(|it| it.id);
-        let quota_guard = match principal.usage_id() {
-            Some(user) => self.quotas.begin(user, credential, class, clock::now()),
+        let limit_guard = match principal.usage_id() {
+            Some(user) => self.limiter.begin(user, credential, class, clock::now()),
             None => Ok(None),
         };
-        let quota_guard = quota_guard.inspect_err(|it| meter.add_throttled(it.retry_after))?;
-        Ok((principal, meter, quota_guard))
+        let limit_guard = limit_guard.inspect_err(|it| meter.add_throttled(it.retry_after))?;
+        Ok((principal, meter, limit_guard))
     }
 
     /// Returns the version of the access rules in force.

@@ -18,7 +18,7 @@ use holdfast_common::security::acl::Principal;
 use holdfast_common::telemetry::scoped::GaugeGuard;
 use parking_lot::{Mutex, RwLock};
 
-use super::quota::ThrottleMeter;
+use super::rate_limit::ThrottleMeter;
 use crate::metrics::METRICS;
 
 /// Maximum number of users with their own series.

@@ -13,8 +13,8 @@ use super::http_client::TestResponse;
 use super::mock_cluster::Fault;
 use super::*;
 use crate::api::transport::body::Body;
-use crate::api::transport::throttle::with_quota;
-use crate::auth::quota::{Quotas, RequestClass};
+use crate::api::transport::throttle::with_limits;
+use crate::auth::rate_limit::{RequestClass, UserLimiter};
 
 const TOKENS: [(&str, Access, &[&str]); 7] = [
     ("admin", Access::ReadWrite, &[""]),
@@ -537,14 +537,14 @@ async fn concurrent_uploads_share_the_byte_limit() {
 async fn stream_is_slowed_down_to_the_byte_limit() {
     let mut limited = rules(1);
     limited.credentials[0].limits.bytes_per_second = 1_000;
-    let (quotas, started) = (Quotas::default(), tokio::time::Instant::now());
-    quotas.update(&limited, started);
-    let quota = quotas
+    let (limiter, started) = (UserLimiter::default(), tokio::time::Instant::now());
+    limiter.update(&limited, started);
+    let limit_guard = limiter
         .begin(1, Some(1), RequestClass::Normal, started)
         .unwrap()
         .unwrap();
     let body = Body::stream(futures::stream::iter([Bytes::from(vec![0; 10_000])]));
-    let body = with_quota(body, quota, &Default::default());
+    let body = with_limits(body, limit_guard, &Default::default());
     let sent = body.collect().await.unwrap().to_bytes();
     assert_eq!((sent.len(), started.elapsed().as_secs()), (10_000, 9));
 }

@@ -336,7 +336,7 @@ async fn stalled_streams_do_not_block_the_connection() {
 }
 
 #[tokio::test]
-async fn stream_holds_its_quota_slot_until_its_token_is_revoked() {
+async fn stream_holds_its_concurrency_slot_until_its_token_is_revoked() {
     let limits = Limits {
         idle_timeout_ms: 3_000,
         ..Limits::default()

@@ -31,7 +31,7 @@ use holdfast_common::security::acl::{
 };
 use holdfast_common::security::conn_limiter::{DENIAL_LOG, FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
 use holdfast_common::security::login::LOGIN_PREFIX;
-use holdfast_common::security::quota::{QuotaGuard, RequestClass, ThrottleMeter};
+use holdfast_common::security::rate_limit::{LimitGuard, RequestClass, ThrottleMeter};
 use holdfast_common::security::redact::without_secrets;
 use holdfast_common::security::tls::CertIdentity;
 use holdfast_common::telemetry::LogLimit;
@@ -115,7 +115,7 @@ pub(crate) async fn authorize(
         request.extensions_mut().insert(UnverifiedToken);
         return Ok(next.run(request.map(|()| body)).await);
     };
-    let quota_guard = begin_quota(&admin, &principal)?;
+    let limit_guard = begin_limited(&admin, &principal)?;
     check_rights(&request, &principal, action)?;
     remote.assign(principal.id())?;
 
@@ -124,8 +124,8 @@ pub(crate) async fn authorize(
         (principal, Bytes::new())
     } else {
         let body = receive(body).await?;
-        if let Some(quota_guard) = &quota_guard {
-            quota_guard.charge_body(body.len(), &Unmetered)?;
+        if let Some(limit_guard) = &limit_guard {
+            limit_guard.charge_body(body.len(), &Unmetered)?;
         }
         let principal = identify(&admin, &request, identity.as_ref()).await?;
         let principal = principal.ok_or_else(|| Problem::denied(AccessDenied::Unknown))?;
@@ -157,9 +157,9 @@ pub(crate) async fn authorize(
 
     request.extensions_mut().insert(principal);
     let response = next.run(request.map(|()| Body::from(body))).await;
-    if let Some(quota_guard) = quota_guard {
-        quota_guard.charge_bytes(response.body().size_hint().lower() as usize);
-        remote.hold(quota_guard);
+    if let Some(limit_guard) = limit_guard {
+        limit_guard.charge_bytes(response.body().size_hint().lower() as usize);
+        remote.hold(limit_guard);
     }
     Ok(response)
 }
@@ -204,13 +204,13 @@ async fn identify(
 }
 
 /// Charges a request to the rate limits of its user, if it has one.
-fn begin_quota(admin: &AdminState, principal: &Principal) -> Result<Option<QuotaGuard>, Problem> {
+fn begin_limited(admin: &AdminState, principal: &Principal) -> Result<Option<LimitGuard>, Problem> {
     let Some(user) = principal.usage_id() else {
         return Ok(None);
     };
     let credential = principal.credential().map(|it| it.id);
-    let quotas = &admin.quotas;
-    Ok(quotas.begin(user, credential, RequestClass::Normal, clock::now())?)
+    let limiter = &admin.limiter;
+    Ok(limiter.begin(user, credential, RequestClass::Normal, clock::now())?)
 }
 
 /// Checks that `principal` may perform `action` on the whole cluster. A denial is audited.

@@ -219,12 +219,12 @@ async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Sta
     // Most etcd clients can send a token only as a password.
     let as_token = table.authenticate(Some(&format!("Bearer {password}")), None, clock::wall_ms());
     let service = &call.service;
-    let quotas = &service.authorizer.quotas;
-    let exceeded = |it| call.reject(AuthError::QuotaExceeded(it).into());
+    let limiter = &service.authorizer.limiter;
+    let exceeded = |it| call.reject(AuthError::LimitExceeded(it).into());
     if let Ok(principal) = as_token {
         let credential = principal.credential().map(|it| it.id);
         let token = ready(Ok(password.trim().to_owned()));
-        let limited = quotas.limit_login(principal.usage_id(), credential, token);
+        let limited = limiter.limit_login(principal.usage_id(), credential, token);
         return limited.await.map_err(exceeded)?;
     }
 
@@ -236,7 +236,7 @@ async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Sta
         service.login_ttl,
     );
     let user = table.rules().users.get(name).map(|it| it.id);
-    let checking = quotas.limit_login(user, None, checking);
+    let checking = limiter.limit_login(user, None, checking);
     let result = clock::timeout_at(call.deadline(), checking)
         .await
         .unwrap_or(Ok(Err(PasswordError::Busy)))

@@ -1,4 +1,4 @@
-//! The context of one gRPC call: its principal, deadline, quotas and budgets.
+//! The context of one gRPC call: its principal, deadline, rate limits and budgets.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::api::memory;
 use crate::api::request::{RequestContext, Requester};
 use crate::api::transport::body::SMALL_BYTES;
 use crate::api::transport::timeout_io::ConnState;
-use crate::auth::quota::QuotaGuard;
+use crate::auth::rate_limit::LimitGuard;
 use crate::cluster::probe::{DataPath, Verdict};
 use crate::data::txn::TxnSender;
 use crate::metrics::RequestOp;
@@ -39,14 +39,14 @@ const MAX_MEMORY_WAIT: Duration = Duration::from_secs(300);
 /// Approximate memory of a buffered row beyond its key and value.
 const ROW_OVERHEAD_BYTES: usize = 256;
 
-/// An admitted call. Its quota slot and memory are released with the last clone.
+/// An admitted call. Its concurrency slot and memory are released with the last clone.
 pub(super) type Call = Arc<CallState>;
 
 /// The state of a [`Call`]. Dereferences to its [`Requester`].
 pub(super) struct CallState {
     requester: Requester,
     pub method: &'static Method,
-    pub quota_guard: Option<QuotaGuard>,
+    pub limit_guard: Option<LimitGuard>,
     /// The address under which the client reached this router.
     pub authority: Option<Authority>,
     /// The client's token, unless the call is long-lived.
@@ -86,7 +86,7 @@ impl Deref for CallState {
 }
 
 impl CallState {
-    /// Takes over the principal and the quota slot of an admitted request.
+    /// Takes over the principal and the concurrency slot of an admitted request.
     pub(super) fn new(
         ctx: &mut RequestContext<'_>,
         conn_state: &ConnState,
@@ -117,7 +117,7 @@ impl CallState {
             authority: ctx.head.uri.authority().cloned().or_else(host),
             authorization: authorization.filter(|_| !method.is_long_lived()).cloned(),
             certificate: identity.filter(|_| method.kind == Kind::Public).cloned(),
-            quota_guard: ctx.quota_guard.take(),
+            limit_guard: ctx.limit_guard.take(),
             deadline: ctx.started + timeout.unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE),
             expiry: timeout.and_then(|timeout| ctx.started.checked_add(timeout)),
             protocol,
@@ -181,8 +181,8 @@ impl CallState {
     /// Records that the call waits for another client, which must not count as latency. Releases
     /// its concurrency slot, which the holder of a lock may need to unlock it.
     pub(super) fn mark_waiting(&self) {
-        if let Some(quota_guard) = &self.quota_guard {
-            quota_guard.release_slot();
+        if let Some(limit_guard) = &self.limit_guard {
+            limit_guard.release_slot();
         }
         if let Some(waits) = &self.waits_for_clients {
             waits.store(true, Ordering::Relaxed);
@@ -233,9 +233,9 @@ impl CallState {
     /// Charges one message of a stream as a request. Waits while the principal is over its rate,
     /// because an error would end all the watches or keep-alives on the stream.
     pub(super) async fn throttle(&self) {
-        let charge = QuotaGuard::charge_request;
+        let charge = LimitGuard::charge_request;
         self.meter.add_requests(1);
-        while let Some(Err(exceeded)) = self.quota_guard.as_ref().map(charge) {
+        while let Some(Err(exceeded)) = self.limit_guard.as_ref().map(charge) {
             // The limit may be raised during a long wait.
             let delay = exceeded.retry_after.min(Duration::from_secs(1));
             self.meter.add_throttled(delay);
@@ -243,10 +243,10 @@ impl CallState {
         }
     }
 
-    /// Charges bytes received or sent to the principal's quota.
+    /// Charges bytes received or sent to the principal's rate limits.
     pub(super) fn charge_bytes(&self, bytes: usize) {
-        if let Some(quota_guard) = &self.quota_guard {
-            quota_guard.charge_bytes(bytes);
+        if let Some(limit_guard) = &self.limit_guard {
+            limit_guard.charge_bytes(bytes);
         }
     }
 
@@ -343,7 +343,7 @@ impl CallState {
         slot.map_err(|_| self.too_many_scans().into())
     }
 
-    /// Converts `problem`, and counts it if the memory budget or a quota caused it.
+    /// Converts `problem`, and counts it if the memory budget or a rate limit caused it.
     pub(super) fn reject(&self, problem: Problem) -> Status {
         self.service.record_rejection(&problem);
         problem.into()

@@ -17,7 +17,7 @@ use tonic_prost::ProstDecoder;
 
 use super::streams::Frames;
 use super::{Call, auth, cluster, concurrency, kv, lease, snapshot, watch, wire};
-use crate::auth::quota::RequestClass;
+use crate::auth::rate_limit::RequestClass;
 use crate::metrics::{GrpcMethodMetrics, RequestOp};
 
 /// A response message of any type.

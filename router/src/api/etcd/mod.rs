@@ -303,8 +303,8 @@ async fn read_body(ctx: &mut RequestContext<'_>, call: &Call) -> Result<Received
     }
     let received = ctx.receive(bytes).await;
     let mut received = received.map_err(|problem| call.reject(problem))?;
-    if let Some(quota_guard) = &call.quota_guard {
-        let charged = quota_guard.charge_body(received.bytes.len(), &call.meter);
+    if let Some(limit_guard) = &call.limit_guard {
+        let charged = limit_guard.charge_body(received.bytes.len(), &call.meter);
         charged.map_err(|exceeded| call.reject(AuthError::from(exceeded).into()))?;
     }
     // The headers are not charged, so a call must not keep them while it waits.

@@ -239,15 +239,15 @@ impl ResponseStream {
 
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
         // A lease must not expire because its client's watches use up the byte limit.
-        let quota = self
+        let limit_guard = self
             .call
-            .quota_guard
+            .limit_guard
             .as_ref()
             .filter(|_| self.call.method.op != RequestOp::Lease);
         let next = async {
             let message = self.messages.try_next().await?;
-            if let (Some(quota), Some(_)) = (quota, &message) {
-                quota.wait_for_bytes(&self.call.meter).await;
+            if let (Some(limit_guard), Some(_)) = (limit_guard, &message) {
+                limit_guard.wait_for_bytes(&self.call.meter).await;
             }
             Ok(message)
         };

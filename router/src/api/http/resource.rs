@@ -7,7 +7,7 @@ use super::v1::{holds, kv, leases};
 use super::{compat, health};
 use crate::api::request::RequestContext;
 use crate::api::transport::body::Body;
-use crate::auth::quota::RequestClass;
+use crate::auth::rate_limit::RequestClass;
 use crate::metrics::RequestOp;
 use crate::problem::Problem;
 

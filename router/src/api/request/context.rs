@@ -20,11 +20,11 @@ use super::{Requester, Service};
 use crate::api::memory::ResponseMemory;
 use crate::api::transport::body::{Body, SMALL_BYTES};
 use crate::api::transport::incoming_body::IncomingBody;
-use crate::api::transport::throttle::with_quota;
+use crate::api::transport::throttle::with_limits;
 use crate::api::transport::timeout_io::ConnState;
 use crate::api::transport::upload::{BodyReadLimits, ReceivedBody, Upload};
 use crate::auth::authorizer::AuthError;
-use crate::auth::quota::{QuotaGuard, RequestClass};
+use crate::auth::rate_limit::{LimitGuard, RequestClass};
 use crate::auth::usage::Meter;
 use crate::cluster::diagnostics::Recording;
 use crate::cluster::dispatch::{origin, progress};
@@ -47,7 +47,7 @@ pub(crate) struct RequestContext<'a> {
     pub metrics_guard: RequestMetricsGuard<'a>,
     /// `None` if the request can be neither traced nor logged as slow.
     pub recording: Option<Recording>,
-    pub quota_guard: Option<QuotaGuard>,
+    pub limit_guard: Option<LimitGuard>,
     /// Close the connection after the response.
     close_connection: bool,
 }
@@ -121,13 +121,13 @@ impl<'a> RequestContext<'a> {
             received: Some(started),
             waits_for_clients: None,
             metrics_guard: service.metrics.track_request(started),
-            quota_guard: None,
+            limit_guard: None,
             close_connection: false,
         }
     }
 
-    /// Authenticates the request and applies its quotas. A router that is starting rejects it at
-    /// once, so that the client tries another.
+    /// Authenticates the request and applies its rate limits. A router that is starting rejects it
+    /// at once, so that the client tries another.
     pub(crate) fn admit(
         &mut self,
         conn_state: &ConnState,
@@ -147,14 +147,14 @@ impl<'a> RequestContext<'a> {
         let admitted = self.service.authorizer.admit(header, identity, class);
         if let Some(recording) = &mut self.recording {
             recording.is_authenticated =
-                matches!(admitted, Ok(_) | Err(AuthError::QuotaExceeded(_)));
+                matches!(admitted, Ok(_) | Err(AuthError::LimitExceeded(_)));
         }
 
         match admitted {
-            Ok((principal, meter, quota_guard)) => {
+            Ok((principal, meter, limit_guard)) => {
                 self.requester.meter = meter;
-                self.requester.account = quota_guard.as_ref().map(QuotaGuard::account);
-                self.requester.has_byte_limit = quota_guard
+                self.requester.account = limit_guard.as_ref().map(LimitGuard::account);
+                self.requester.has_byte_limit = limit_guard
                     .as_ref()
                     .is_some_and(|it| it.max_chunk_bytes() < usize::MAX);
                 if let Err(exceeded) = conn_state.assign(principal.id()) {
@@ -162,7 +162,7 @@ impl<'a> RequestContext<'a> {
                     return Err(AuthError::from(exceeded).into());
                 }
                 self.response_memory.assign(principal.id());
-                (self.requester.principal, self.quota_guard) = (principal, quota_guard);
+                (self.requester.principal, self.limit_guard) = (principal, limit_guard);
                 origin::set(self.origin());
                 Ok(())
             }
@@ -230,11 +230,11 @@ impl<'a> RequestContext<'a> {
         self.read_body_up_to(self.service.read_limits.bytes).await
     }
 
-    /// Reads a request body of at most `bytes`, and charges it to the principal's quota.
+    /// Reads a request body of at most `bytes`, and charges it to the principal's rate limits.
     pub(crate) async fn read_body_up_to(&mut self, bytes: usize) -> Result<ReceivedBody, Problem> {
         let received = self.receive(bytes).await?;
-        if let Some(quota_guard) = &self.quota_guard {
-            let charged = quota_guard.charge_body(received.bytes.len(), &self.meter);
+        if let Some(limit_guard) = &self.limit_guard {
+            let charged = limit_guard.charge_body(received.bytes.len(), &self.meter);
             charged.map_err(AuthError::from)?;
         }
 
@@ -243,7 +243,7 @@ impl<'a> RequestContext<'a> {
         Ok(received)
     }
 
-    /// Like [`Self::read_body_up_to`], but the caller must charge the quota and revalidate.
+    /// Like [`Self::read_body_up_to`], but the caller must charge the rate limits and revalidate.
     pub(crate) async fn receive(&mut self, bytes: usize) -> Result<ReceivedBody, Problem> {
         let RequestBody::Unread(body) = &mut self.body else {
             return Ok(ReceivedBody::default());
@@ -339,8 +339,8 @@ impl<'a> RequestContext<'a> {
                 .insert(memory.held_resource(bytes));
             response = response.map(|body| body.with_guard(memory));
         }
-        match self.quota_guard.take() {
-            Some(quota_guard) => response.map(|body| with_quota(body, quota_guard, &self.meter)),
+        match self.limit_guard.take() {
+            Some(limit_guard) => response.map(|body| with_limits(body, limit_guard, &self.meter)),
             None => response,
         }
     }

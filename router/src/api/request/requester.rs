@@ -22,7 +22,7 @@ use super::Service;
 use super::id::RequestId;
 use crate::api::memory::ResponseMemory;
 use crate::auth::authorizer::Authorizer;
-use crate::auth::quota::Account;
+use crate::auth::rate_limit::Account;
 use crate::auth::usage::Meter;
 use crate::data::admission::{Client, Reads};
 use crate::data::txn::TxnSender;

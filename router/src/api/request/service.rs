@@ -147,7 +147,7 @@ impl Service {
         attribution::counted_status(status, allowed, || self.membership.is_probe_failing())
     }
 
-    /// Counts `problem` as a rejection if the memory budget or a quota caused it.
+    /// Counts `problem` as a rejection if the memory budget or a rate limit caused it.
     pub(crate) fn record_rejection(&self, problem: &Problem) {
         if [Problem::memory_exhausted(), Problem::exceeds_memory()].contains(problem) {
             self.metrics.rejections[RejectionReason::Memory].increment(1);

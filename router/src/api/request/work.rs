@@ -5,7 +5,7 @@
 
 use super::Requester;
 use crate::auth::authorizer::AuthError;
-use crate::auth::quota::{Account, QuotaExceeded};
+use crate::auth::rate_limit::{Account, LimitExceeded};
 use crate::problem::Problem;
 
 /// Number of leases whose checks count as one request.
@@ -74,7 +74,7 @@ impl Requester {
 
     fn check_rate(
         &self,
-        check: impl FnOnce(&Account) -> Result<(), QuotaExceeded>,
+        check: impl FnOnce(&Account) -> Result<(), LimitExceeded>,
     ) -> Result<(), Problem> {
         let checked = self.account.as_ref().map_or(Ok(()), check);
         checked.map_err(|exceeded| {

@@ -140,7 +140,7 @@ pub(crate) async fn log_in(
     let user = principal.usage_id().filter(|_| has_token);
     let credential = principal.credential().map(|it| it.id);
     let login = ready(Ok::<_, Problem>(()));
-    admin.quotas.limit_login(user, credential, login).await??;
+    admin.limiter.limit_login(user, credential, login).await??;
     audit(&request, &principal.to_string(), Ok(()));
 
     let id = admin.sessions.open(principal.id(), token, clock::now());
@@ -186,7 +186,7 @@ async fn check_password(
 
     let checking = table.log_in(&admin.hasher, (from, &name), password, SESSION_TTL);
     let user = table.rules().users.get(&name).map(|it| it.id);
-    let checking = admin.quotas.limit_login(user, None, checking);
+    let checking = admin.limiter.limit_login(user, None, checking);
     let result = clock::timeout(DEFAULT_DEADLINE, checking)
         .await
         .unwrap_or(Ok(Err(PasswordError::Busy)))?;

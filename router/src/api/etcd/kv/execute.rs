@@ -398,7 +398,8 @@ async fn commit_locked(
     }
 
     // The closure lives until all writes are applied. It keeps the tenant's transaction slot and
-    // the memory of the writes, but not the call, whose quota slot the client's next request needs.
+    // the memory of the writes, but not the call, whose concurrency slot the client's next request
+    // needs.
     let held = Arc::new((call.reserve_txn()?, Mutex::new(None)));
     let request = Arc::new((call.clone(), txn));
     let weak_request = Arc::downgrade(&request);

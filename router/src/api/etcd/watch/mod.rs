@@ -1,5 +1,5 @@
 //! etcd's Watch service (`docs/internals/watches.md`). The transport revalidates the credential,
-//! applies the quotas and ends the streams at shutdown.
+//! applies the rate limits and ends the streams at shutdown.
 
 mod encoder;
 mod multiplexer;

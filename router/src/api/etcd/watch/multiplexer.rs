@@ -478,11 +478,11 @@ impl Multiplexer {
 
         // The stream waits for the byte limit only when it sends a message.
         self.call.charge_read(totals.filtered_bytes);
-        if let Some(quota) = &self.call.quota_guard
+        if let Some(limit_guard) = &self.call.limit_guard
             && totals.filtered_bytes > 0
             && !is_sent
         {
-            quota.wait_for_bytes(&self.call.meter).await;
+            limit_guard.wait_for_bytes(&self.call.meter).await;
         }
         Ok(())
     }

@@ -10,17 +10,17 @@ use crate::budget::{Budget, Reservation};
 use crate::types::principal::PrincipalId;
 use parking_lot::Mutex;
 
-use super::quota::QuotaExceeded;
+use super::rate_limit::LimitExceeded;
 
 /// The connections of a port, by principal.
 #[derive(Debug)]
-pub struct ConnQuota {
+pub struct ConnShares {
     max_per_principal: usize,
     authenticated: Budget,
 }
 
-impl ConnQuota {
-    /// Creates a quota of `max` connections, with at most `max_per_principal` for each principal.
+impl ConnShares {
+    /// Allows `max` connections, with at most `max_per_principal` for each principal.
     pub fn new(max: usize, max_per_principal: usize) -> Arc<Self> {
         Arc::new(Self {
             max_per_principal,
@@ -31,7 +31,7 @@ impl ConnQuota {
     /// Registers a new connection.
     pub fn register(self: &Arc<Self>) -> ConnOwner {
         ConnOwner {
-            quota: self.clone(),
+            shares: self.clone(),
             charged: Mutex::default(),
         }
     }
@@ -40,7 +40,7 @@ impl ConnQuota {
 /// The principal to which a connection is charged, if any.
 #[derive(Debug)]
 pub struct ConnOwner {
-    quota: Arc<ConnQuota>,
+    shares: Arc<ConnShares>,
     charged: Mutex<Option<(PrincipalId, Reservation)>>,
 }
 
@@ -55,7 +55,7 @@ impl ConnOwner {
     ///
     /// # Errors
     /// The principal is at its limit. The connection stays charged to its previous owner.
-    pub fn assign(&self, principal: PrincipalId) -> Result<(), QuotaExceeded> {
+    pub fn assign(&self, principal: PrincipalId) -> Result<(), LimitExceeded> {
         if principal == PrincipalId::Anonymous {
             return Ok(());
         }
@@ -64,11 +64,11 @@ impl ConnOwner {
             .as_ref()
             .is_none_or(|(owner, _)| *owner != principal)
         {
-            let share = self.quota.authenticated.share(principal);
+            let share = self.shares.authenticated.share(principal);
             let reservation = share
                 .reserve(1)
-                .filter(|_| share.held() <= self.quota.max_per_principal)
-                .ok_or(QuotaExceeded {
+                .filter(|_| share.held() <= self.shares.max_per_principal)
+                .ok_or(LimitExceeded {
                     limit: "connections",
                     retry_after: Duration::from_secs(1),
                 })?;
@@ -84,8 +84,8 @@ mod tests {
 
     #[test]
     fn connection_is_charged_to_its_latest_principal_until_closed() {
-        let quota = ConnQuota::new(100, 2);
-        let owners = [(); 4].map(|()| quota.register());
+        let shares = ConnShares::new(100, 2);
+        let owners = [(); 4].map(|()| shares.register());
         let assign = |conn: usize, id| owners[conn].assign(PrincipalId::Tenant(id)).is_ok();
         assert!(assign(0, 1) && assign(0, 1) && assign(1, 1));
         assert!(!assign(2, 1), "the limit of two is reached");
@@ -93,6 +93,6 @@ mod tests {
         assert!(assign(1, 2));
         assert!(assign(2, 1), "a permit was released");
         drop(owners);
-        assert!(quota.authenticated.has_capacity_for(100));
+        assert!(shares.authenticated.has_capacity_for(100));
     }
 }

@@ -24,7 +24,7 @@ const TOKEN_LIFETIME: Duration = Duration::from_secs(1);
 /// A principal has exceeded one of its limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the user or credential exceeded its limit of {limit}")]
-pub struct QuotaExceeded {
+pub struct LimitExceeded {
     /// Name of the limit.
     pub limit: &'static str,
     /// Time after which the client should retry.
@@ -74,7 +74,7 @@ impl TokenBucket {
         (self.per_second > 0.0).then_some(self.level)
     }
 
-    fn take_request(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
+    fn take_request(&mut self, now: Instant) -> Result<(), LimitExceeded> {
         if self.refill(now).is_some_and(|level| level < 1.0) {
             return Err(self.exceeded("requests per second"));
         }
@@ -89,15 +89,15 @@ impl TokenBucket {
     }
 
     /// Returns the error for `limit`, with the time until the bucket holds a token.
-    fn exceeded(&self, limit: &'static str) -> QuotaExceeded {
+    fn exceeded(&self, limit: &'static str) -> LimitExceeded {
         let seconds = (1.0 - self.level) / self.per_second;
         let retry_after = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::from_secs(60));
-        QuotaExceeded { limit, retry_after }
+        LimitExceeded { limit, retry_after }
     }
 }
 
 #[derive(Debug)]
-struct QuotaUsage {
+struct LimitUsage {
     limits: RateLimits,
     requests: TokenBucket,
     bytes: TokenBucket,
@@ -108,7 +108,7 @@ struct QuotaUsage {
     in_flight: u32,
 }
 
-impl QuotaUsage {
+impl LimitUsage {
     fn new(limits: RateLimits, now: Instant) -> Self {
         Self {
             limits,
@@ -130,10 +130,10 @@ impl QuotaUsage {
         }
     }
 
-    fn begin(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
+    fn begin(&mut self, now: Instant) -> Result<(), LimitExceeded> {
         let max_concurrent = self.limits.concurrent_requests;
         if max_concurrent > 0 && self.in_flight >= max_concurrent {
-            return Err(QuotaExceeded {
+            return Err(LimitExceeded {
                 limit: "concurrent requests",
                 retry_after: Duration::from_secs(1),
             });
@@ -143,7 +143,7 @@ impl QuotaUsage {
         Ok(())
     }
 
-    fn charge(&mut self, class: RequestClass, now: Instant) -> Result<(), QuotaExceeded> {
+    fn charge(&mut self, class: RequestClass, now: Instant) -> Result<(), LimitExceeded> {
         if class == RequestClass::KeepAlive {
             return self.keep_alives.take_request(now);
         }
@@ -151,7 +151,7 @@ impl QuotaUsage {
         self.requests.take_request(now)
     }
 
-    fn check_bytes(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
+    fn check_bytes(&mut self, now: Instant) -> Result<(), LimitExceeded> {
         if self.bytes.refill(now).is_some_and(|level| level <= 0.0) {
             return Err(self.bytes.exceeded("bytes per second"));
         }
@@ -163,26 +163,26 @@ impl QuotaUsage {
 type Owner = (u64, Option<u64>);
 
 #[derive(Debug, Default)]
-struct QuotaTable {
+struct LimitTable {
     /// Every user has an entry, so that new limits reach the streams that are already open.
-    usage: HashMap<Owner, Arc<Mutex<QuotaUsage>>>,
+    usage: HashMap<Owner, Arc<Mutex<LimitUsage>>>,
     /// The users whose limits replace those of their credentials.
     limited_users: HashSet<u64>,
 }
 
-impl QuotaTable {
-    fn find(&self, user: u64, credential: Option<u64>) -> Option<&Arc<Mutex<QuotaUsage>>> {
+impl LimitTable {
+    fn find(&self, user: u64, credential: Option<u64>) -> Option<&Arc<Mutex<LimitUsage>>> {
         let credential = credential.filter(|_| !self.limited_users.contains(&user));
         let own = self.usage.get(&(user, credential));
         own.or_else(|| self.usage.get(&(user, None)))
     }
 }
 
-/// The quota usage of all users.
+/// The rate limits of all users, and their use.
 #[derive(Debug, Default)]
-pub struct Quotas(RwLock<QuotaTable>);
+pub struct UserLimiter(RwLock<LimitTable>);
 
-impl Quotas {
+impl UserLimiter {
     /// Charges a new request to `user` or its `credential`. Returns `None` for an unknown user.
     ///
     /// # Errors
@@ -193,7 +193,7 @@ impl Quotas {
         credential: Option<u64>,
         class: RequestClass,
         now: Instant,
-    ) -> Result<Option<QuotaGuard>, QuotaExceeded> {
+    ) -> Result<Option<LimitGuard>, LimitExceeded> {
         let table = self.0.read();
         let Some(usage) = table.find(user, credential) else {
             return Ok(None);
@@ -202,7 +202,7 @@ impl Quotas {
             RequestClass::Normal => usage.lock().begin(now)?,
             RequestClass::Waiting | RequestClass::KeepAlive => usage.lock().charge(class, now)?,
         }
-        Ok(Some(QuotaGuard::new(usage.clone(), class)))
+        Ok(Some(LimitGuard::new(usage.clone(), class)))
     }
 
     /// Runs a `login` of `user`, if that user exists, within its request rate. Only a successful
@@ -215,7 +215,7 @@ impl Quotas {
         user: Option<u64>,
         credential: Option<u64>,
         login: impl Future<Output = Result<T, E>>,
-    ) -> Result<Result<T, E>, QuotaExceeded> {
+    ) -> Result<Result<T, E>, LimitExceeded> {
         let usage = user.and_then(|user| self.0.read().find(user, credential).cloned());
         if let Some(usage) = &usage {
             let logins = &mut usage.lock().logins;
@@ -249,12 +249,12 @@ impl Quotas {
 
         let previous = self.0.read();
         let usage = of_users.chain(of_credentials).map(|(owner, limits)| {
-            let new = || Arc::new(Mutex::new(QuotaUsage::new(limits, now)));
+            let new = || Arc::new(Mutex::new(LimitUsage::new(limits, now)));
             let usage = previous.usage.get(&owner).cloned().unwrap_or_else(new);
             usage.lock().set_limits(limits, now);
             (owner, usage)
         });
-        let table = QuotaTable {
+        let table = LimitTable {
             usage: usage.collect(),
             limited_users: users.filter_map(|it| it.limits.map(|_| it.id)).collect(),
         };
@@ -265,11 +265,11 @@ impl Quotas {
 
 /// The rates of a user, for work that neither a request nor its response shows.
 #[derive(Clone, Debug)]
-pub struct Account(Arc<Mutex<QuotaUsage>>);
+pub struct Account(Arc<Mutex<LimitUsage>>);
 
 impl Account {
     /// Checks that the byte rate allows more work.
-    pub fn check_bytes(&self) -> Result<(), QuotaExceeded> {
+    pub fn check_bytes(&self) -> Result<(), LimitExceeded> {
         self.0.lock().check_bytes(clock::now())
     }
 
@@ -286,7 +286,7 @@ impl Account {
     ///
     /// # Errors
     /// Another batch has used up the request rate since this one was admitted.
-    pub fn begin_operations(&self, count: usize) -> Result<(), QuotaExceeded> {
+    pub fn begin_operations(&self, count: usize) -> Result<(), LimitExceeded> {
         // Refill first, or the time that the body took to arrive would cancel the debt.
         let requests = &mut self.0.lock().requests;
         if requests.refill(clock::now()).is_some_and(|it| it < 0.0) {
@@ -299,15 +299,15 @@ impl Account {
 
 /// An in-flight request of a user. Releases its concurrency slot, if any, on drop.
 #[derive(Debug)]
-pub struct QuotaGuard {
-    usage: Arc<Mutex<QuotaUsage>>,
+pub struct LimitGuard {
+    usage: Arc<Mutex<LimitUsage>>,
     class: RequestClass,
     has_slot: AtomicBool,
     admitted_at: Instant,
 }
 
-impl QuotaGuard {
-    fn new(usage: Arc<Mutex<QuotaUsage>>, class: RequestClass) -> Self {
+impl LimitGuard {
+    fn new(usage: Arc<Mutex<LimitUsage>>, class: RequestClass) -> Self {
         Self {
             usage,
             class,
@@ -328,7 +328,7 @@ impl QuotaGuard {
     ///
     /// # Errors
     /// The request or byte rate is exceeded.
-    pub fn charge_request(&self) -> Result<(), QuotaExceeded> {
+    pub fn charge_request(&self) -> Result<(), LimitExceeded> {
         self.usage.lock().charge(self.class, clock::now())
     }
 
@@ -365,7 +365,7 @@ impl QuotaGuard {
         &self,
         bytes: usize,
         meter: &impl ThrottleMeter,
-    ) -> Result<(), QuotaExceeded> {
+    ) -> Result<(), LimitExceeded> {
         let mut usage = self.usage.lock();
         if self.class != RequestClass::KeepAlive {
             let now = clock::now();
@@ -387,7 +387,7 @@ impl QuotaGuard {
     }
 }
 
-impl Drop for QuotaGuard {
+impl Drop for LimitGuard {
     fn drop(&mut self) {
         self.release_slot();
     }
@@ -401,8 +401,8 @@ mod tests {
     use super::*;
     use crate::proto::access::{Authenticator, Credential};
 
-    fn usage_with(limits: RateLimits) -> QuotaUsage {
-        QuotaUsage::new(limits, clock::now())
+    fn usage_with(limits: RateLimits) -> LimitUsage {
+        LimitUsage::new(limits, clock::now())
     }
 
     #[tokio::test(start_paused = true)]
@@ -426,7 +426,7 @@ mod tests {
             requests_per_second: 2,
             ..RateLimits::default()
         });
-        let guard = QuotaGuard::new(Arc::new(Mutex::new(usage)), Normal);
+        let guard = LimitGuard::new(Arc::new(Mutex::new(usage)), Normal);
         clock::sleep(Duration::from_secs(100)).await;
         guard.account().begin_operations(100).unwrap();
         assert!(guard.charge_request().is_err());
@@ -445,9 +445,9 @@ mod tests {
             requests_per_second: 2,
             ..RateLimits::default()
         })));
-        let guards = [(); 9].map(|()| QuotaGuard::new(usage.clone(), Waiting));
+        let guards = [(); 9].map(|()| LimitGuard::new(usage.clone(), Waiting));
         clock::sleep(Duration::from_secs(100)).await;
-        let starts = |guard: &&QuotaGuard| guard.charge_body(1, &Unmetered).is_ok();
+        let starts = |guard: &&LimitGuard| guard.charge_body(1, &Unmetered).is_ok();
         assert_eq!(guards.iter().filter(starts).count(), 2);
     }
 
@@ -472,78 +472,78 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn new_limit_applies_to_bytes_of_a_request_in_flight() {
-        let (quotas, start) = (Quotas::default(), clock::now());
-        quotas.update(&rules(None), start);
-        let stream = quotas.begin(1, None, Normal, start).unwrap().unwrap();
+        let (limiter, start) = (UserLimiter::default(), clock::now());
+        limiter.update(&rules(None), start);
+        let stream = limiter.begin(1, None, Normal, start).unwrap().unwrap();
         stream.charge_bytes(1 << 30);
 
         let limited = rules(Some(RateLimits {
             bytes_per_second: 100,
             ..RateLimits::default()
         }));
-        quotas.update(&limited, start);
+        limiter.update(&limited, start);
         stream.charge_bytes(1_000);
         // Another change to the rules must not refill the bucket.
-        quotas.update(&limited, start);
-        let rejected = quotas.begin(1, Some(1), Normal, start).unwrap_err();
+        limiter.update(&limited, start);
+        let rejected = limiter.begin(1, Some(1), Normal, start).unwrap_err();
         assert_eq!(rejected.retry_after.as_secs(), 9);
-        assert!(quotas.begin(2, Some(2), Normal, start).is_ok());
+        assert!(limiter.begin(2, Some(2), Normal, start).is_ok());
         assert!(
-            quotas
+            limiter
                 .begin(1, None, Normal, start + Duration::from_secs(10))
                 .is_ok()
         );
 
-        quotas.update(&AccessRules::default(), start);
-        assert!(quotas.0.read().usage.is_empty());
+        limiter.update(&AccessRules::default(), start);
+        assert!(limiter.0.read().usage.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn limits_of_a_user_replace_those_of_its_credentials() {
-        let (quotas, now) = (Quotas::default(), clock::now());
-        quotas.update(&rules(None), now);
-        let _in_flight = quotas.begin(1, Some(1), Normal, now).unwrap();
-        assert!(quotas.begin(1, Some(1), Normal, now).is_err());
-        assert!(quotas.begin(1, None, Normal, now).is_ok());
+        let (limiter, now) = (UserLimiter::default(), clock::now());
+        limiter.update(&rules(None), now);
+        let _in_flight = limiter.begin(1, Some(1), Normal, now).unwrap();
+        assert!(limiter.begin(1, Some(1), Normal, now).is_err());
+        assert!(limiter.begin(1, None, Normal, now).is_ok());
 
         let limits = RateLimits {
             requests_per_second: 9,
             ..RateLimits::default()
         };
-        quotas.update(&rules(Some(limits)), now);
-        assert!(quotas.begin(1, Some(1), Normal, now).is_ok());
-        quotas.update(&rules(None), now);
-        assert!(quotas.begin(1, Some(1), Normal, now).is_err());
+        limiter.update(&rules(Some(limits)), now);
+        assert!(limiter.begin(1, Some(1), Normal, now).is_ok());
+        limiter.update(&rules(None), now);
+        assert!(limiter.begin(1, Some(1), Normal, now).is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_successful_logins_use_the_rate() {
-        let quotas = Quotas::default();
+        let limiter = UserLimiter::default();
         let limits = RateLimits {
             requests_per_second: 1,
             ..RateLimits::default()
         };
-        quotas.update(&rules(Some(limits)), clock::now());
-        let log_in = |result: Result<(), ()>| quotas.limit_login(Some(1), None, ready(result));
+        limiter.update(&rules(Some(limits)), clock::now());
+        let log_in = |result: Result<(), ()>| limiter.limit_login(Some(1), None, ready(result));
 
         assert_eq!(log_in(Err(())).await, Ok(Err(())));
         assert_eq!(log_in(Ok(())).await, Ok(Ok(())));
         assert!(log_in(Ok(())).await.is_err());
-        assert!(quotas.begin(1, None, Normal, clock::now()).is_ok());
+        assert!(limiter.begin(1, None, Normal, clock::now()).is_ok());
         clock::sleep(Duration::from_secs(1)).await;
         assert_eq!(log_in(Ok(())).await, Ok(Ok(())));
     }
 
     #[tokio::test(start_paused = true)]
     async fn waiters_take_no_slot_and_keep_alives_have_their_own_rate() {
-        let (quotas, now) = (Quotas::default(), clock::now());
+        let (limiter, now) = (UserLimiter::default(), clock::now());
         let limits = RateLimits {
             requests_per_second: 3,
             bytes_per_second: 0,
             concurrent_requests: 1,
         };
-        quotas.update(&rules(Some(limits)), now);
-        let begin = |class| quotas.begin(1, None, class, now);
+        limiter.update(&rules(Some(limits)), now);
+        let begin = |class| limiter.begin(1, None, class, now);
 
         let watch = begin(Waiting).unwrap();
         let contender = begin(Normal).unwrap().unwrap();
