@@ -1,8 +1,26 @@
-//! History GC: follows the cluster's retained revision, measures the history that remains, and asks
-//! the sequencer to compact when that exceeds `history_retention_bytes` or fills the disk.
+//! History GC: keeps old versions of keys from filling the disk.
 //!
-//! The worker deletes only old value rows, and wakes no range. Compactions drop the other rows
-//! below the GC revision, and [reclamation](super::reclaim) those that they do not reach.
+//! Every overwrite or delete leaves the old version on disk, for watches and for reads at a past
+//! revision. This *history* would grow without limit. But a store cannot drop it on its own,
+//! because a read at a revision must succeed in every range. The sequencer therefore keeps one
+//! *retained revision* for the cluster, and each store follows it with its *GC revision*, below
+//! which it may drop rows:
+//!
+//! ```text
+//!   dropped ──┼─────────────┼──────── readable ────────┼──▶ revisions
+//!        GC revision     retained                   current
+//! ```
+//!
+//! Each store also asks the sequencer to advance the retained revision, in two cases:
+//!
+//! * **Expiry.** Its history exceeds `history_retention_bytes`. The sequencer then gives up only
+//!   revisions that are older than the retention time.
+//! * **Early compaction.** Its history is filling its disk, so puts would fail. The sequencer then
+//!   also gives up younger revisions. That affects all clients, so the conditions are strict
+//!   ([`early_compaction`]).
+//!
+//! The worker itself deletes only the rows of replaced large values, and wakes no range. SST
+//! compactions drop the other rows, and [reclamation](super::reclaim) those that they do not reach.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -49,19 +67,22 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
     let sequencer = &host.ctx.sequencer;
     let mut retained = Revision::ZERO;
     let mut size = HistorySize::default();
-    let mut measured = None;
+    let mut measured_state = None;
     let mut next_measurement = clock::now();
     let mut had_space_at = clock::now();
     loop {
-        // This revision is one round old, so reads that were admitted just above it can finish.
+        // Follow the retained revision, one round late. A read that was admitted just before the
+        // revision advanced would otherwise lose its rows.
         engine.advance_gc_revision(retained).await?;
         engine.collect_values().await?;
 
-        let state = Some((engine.gc_revision(), engine.stats().entries));
+        // Measuring reads all size samples, so skip it if the engine has not changed, and pause
+        // longer after a slow measurement.
+        let engine_state = Some((engine.gc_revision(), engine.stats().entries));
         let started = clock::now();
-        if state != measured && started >= next_measurement {
+        if engine_state != measured_state && started >= next_measurement {
             size = measure(host).await?;
-            measured = state;
+            measured_state = engine_state;
             next_measurement =
                 started + (MEASUREMENT_PAUSE_FACTOR * started.elapsed()).min(30 * INTERVAL);
         }
@@ -75,6 +96,8 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
         // While the sequencer is unavailable, nothing is written and the history is kept.
         if let Ok(bounds) = sequencer.current(clock::now() + INTERVAL).await {
             retained = bounds.retained;
+
+            // Ask for expiry if the history is over its budget.
             let budget = host.ctx.retention_bytes.load(Ordering::Relaxed);
             if let Some(target) = expiry_target(bounds, &size, budget) {
                 // The next round repeats a failed request.
@@ -83,6 +106,8 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
                     .await;
             }
 
+            // Publish whether the history fills this disk. The other stores need that for
+            // `quorum_needs_space`.
             let disk = &host.ctx.disk;
             let space = Space {
                 history_bytes: size.total(),
@@ -94,7 +119,10 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
             host.ctx
                 .statuses
                 .update_local(|status| status.has_excess_history = space.is_excess());
-            if state == measured
+
+            // An outdated size may include history that is already gone, so act only on a fresh
+            // one.
+            if engine_state == measured_state
                 && let Some(target) = early_compaction(bounds, space, || quorum_needs_space(host))
             {
                 compact_early(host, bounds, target).await;
@@ -113,8 +141,9 @@ async fn compact_early(host: &Host, bounds: RevisionBounds, target: Revision) {
     };
     METRICS.early_compactions.increment(1);
 
-    // A hold can last for hours. If the store has dropped all other history and still rejects puts,
-    // the held history must go too. A backup then continues with a differential one.
+    // A hold, such as that of a backup, stops the compaction and can last for hours. The store
+    // would reject puts for that long. So if the request gained nothing and the store has already
+    // dropped all that it may, end the holds. A backup then continues with a differential one.
     let has_dropped_the_rest =
         compacted.retained == bounds.retained && ctx.engine.gc_revision() >= bounds.retained;
     if has_dropped_the_rest
@@ -125,7 +154,7 @@ async fn compact_early(host: &Host, bounds: RevisionBounds, target: Revision) {
     }
 }
 
-/// Updates the history size of every replica.
+/// Measures the history of all user ranges, and records each replica's part for its reports.
 async fn measure(host: &Host) -> Result<HistorySize, Error> {
     let mut replicas: Vec<_> = host
         .replicas()
@@ -134,10 +163,12 @@ async fn measure(host: &Host) -> Result<HistorySize, Error> {
         .filter(|(range, _)| !range.span.is_system())
         .collect();
     replicas.sort_by(|a, b| a.0.span.start().cmp(b.0.span.start()));
+
     let spans = Vec::from_iter(replicas.iter().map(|(range, _)| range.span.clone()));
     let engine = &host.ctx.engine;
     let sizes = engine.read(move |view| HistorySize::measure(view, &spans));
     let sizes = sizes.await?;
+
     for ((range, state), bytes) in replicas.iter().zip(&sizes.by_span) {
         state.set_history_bytes(range, *bytes);
     }
@@ -147,7 +178,8 @@ async fn measure(host: &Host) -> Result<HistorySize, Error> {
 /// Returns the revision below which history should be discarded once it is older than the retention
 /// time. The history may outgrow its `budget` by a quarter, so that compactions are infrequent.
 fn expiry_target(bounds: RevisionBounds, size: &HistorySize, budget: u64) -> Option<Revision> {
-    // A small history has no samples, so its size cannot show that it is empty.
+    // The size is estimated from samples, and a small history has none. It would seem to fit a
+    // budget of 0, so that budget always expires everything.
     let target = match budget {
         0 => bounds.current,
         _ if size.oldest_within(budget.saturating_add(budget / 4)) <= bounds.retained => {
@@ -175,10 +207,12 @@ struct Space {
 impl Space {
     /// Returns true if the store is short of space because of its history.
     ///
-    /// The history must exceed the available bytes, because a compaction could then no longer copy
-    /// it. If another program has filled the disk, dropping the history would gain little. So it
-    /// must also account for the shortfall, in which it counts four times because it is in the WALs
-    /// and in an SST. While deletes wait for space, any gain is worth it.
+    /// If another program has filled the disk, dropping the history would hurt clients and gain
+    /// little. So the history must exceed both of these:
+    ///
+    /// * The available bytes. An SST compaction could then no longer copy it.
+    /// * A quarter of the shortfall. Dropping history frees up to four times its size, because it
+    ///   is in the WALs and in an SST. While deletes wait for space, any gain is worth it.
     fn is_excess(self) -> bool {
         let shortfall = if self.delays_writes {
             0
@@ -217,10 +251,13 @@ pub(crate) fn quorum_needs_space(host: &Host) -> bool {
     })
 }
 
-/// Returns the revision to compact to, if the history is in the way.
+/// Returns the target of an early compaction, if one is needed.
 ///
-/// A compaction affects the whole cluster. So a store asks for one only if the quorum of a range
-/// needs its space, or if it keeps rejecting puts and the compaction would end that.
+/// One store with a small disk must not shorten the history of the whole cluster, because its
+/// ranges can usually continue without it. So a store with excess history asks only in two cases:
+///
+/// * A range has no quorum without stores that are short of space.
+/// * The store has rejected puts for [`LOW_SPACE_DELAY`], and dropping its history would end that.
 ///
 /// Each step drops a quarter of the revisions, or all of them if there is no room for puts.
 fn early_compaction(

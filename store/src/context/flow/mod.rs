@@ -1,10 +1,19 @@
 //! Admission control: when a store is the bottleneck, the writes that cause the backlog wait.
 //!
-//! Backpressure is applied before the Raft log, where a write can still be rejected and delays only
-//! its own connection. A write stall after the log would also block reads and whole ranges. The
-//! [`queue`] divides the capacity among clients and incoming snapshots, and the [`controller`]
-//! limits the rate while flushes or compactions fall behind
-//! ([ADR 17](../../../../docs/adr/0017-write-flow-control.md)).
+//! If clients write faster than the store can apply and flush, the backlog has to wait somewhere.
+//! Behind the Raft log it would stall whole ranges, including their reads, and a committed write
+//! can no longer be rejected. So writes wait before the log, where each delays only its own
+//! connection ([ADR 17](../../../../docs/adr/0017-write-flow-control.md)).
+//!
+//! A write must pass three limits, and holds a [`WritePermit`] until its response:
+//!
+//! 1. **Memory** bounds the bytes of all pending writes, admitted or waiting. A write that does not
+//!    fit is rejected.
+//! 2. The **window** bounds the *cost* of the admitted writes, which is their size plus
+//!    [`KEY_COST`] for each key. Other writes wait in the [`queue`], which divides the window among
+//!    clients and incoming snapshots.
+//! 3. The **rate limit** delays admitted writes. The [`controller`] sets it only while flushes or
+//!    compactions fall behind.
 
 mod controller;
 mod queue;
@@ -54,6 +63,7 @@ struct FlowState {
 pub(crate) struct WritePermit {
     flow: FlowControl,
     bytes: usize,
+    /// `Ok` once the write is admitted. Until then, the channel on which its ticket will arrive.
     ticket: Result<Ticket, oneshot::Receiver<Ticket>>,
 }
 
@@ -76,17 +86,23 @@ impl FlowControl {
     /// the last tick.
     pub(crate) fn tick(&self, pressure: &EnginePressure, now: Instant) {
         let mut state = self.0.lock();
+
+        // Give the controller the writes since the last tick.
         let stats = WriteStats {
             bytes: mem::take(&mut state.queue.admitted),
             elapsed: now.saturating_duration_since(mem::replace(&mut state.last_tick, now)),
             throttled: mem::take(&mut state.queue.throttled),
         };
         let limit = state.controller.update(pressure, stats);
+
+        // Apply the new limit, which may admit waiting writes. During a stall the queue admits no
+        // write in its turn, so it would not record that the limit has delayed any.
         let before = mem::replace(&mut state.queue.limit, limit);
         state.queue.throttled = limit == WriteLimit::Stopped;
         state.queue.tick(now);
         drop(state);
 
+        // Report a stall once, when it begins.
         if limit == WriteLimit::Stopped && before != limit {
             for cause in controller::stall_causes(pressure) {
                 METRICS.write_stalls[cause].increment(1);
@@ -108,9 +124,7 @@ impl FlowControl {
 
     /// Admits or queues a write of `bytes` to `keys` keys. `origin` is `None` for background work.
     ///
-    /// Returns `None` if there is no memory for it. The last quarter of the memory is for light
-    /// clients and for users who have no part in the backlog. A write of any size fits while no
-    /// other is pending.
+    /// Returns `None` if there is no memory for it.
     pub(crate) fn offer(
         &self,
         origin: Option<Origin>,
@@ -123,11 +137,17 @@ impl FlowControl {
 
         // Background work has its own bounds on memory.
         let bytes = origin.map_or(0, |_| bytes);
+
+        // One client's backlog could take all the memory, and every other write would be rejected.
+        // So the last quarter is for light writes, and for users who have no part in the backlog.
         let is_favored =
             state.queue.is_light(origin, cost) || state.queue.is_behind_other_users(origin);
-        let quarters = 3 + usize::from(is_favored);
-        if bytes > 0 && state.memory > 0 && state.memory + bytes > state.memory_limit / 4 * quarters
-        {
+        let quarter = state.memory_limit / 4;
+        let limit = if is_favored { 4 * quarter } else { 3 * quarter };
+
+        // A write that is larger than the limit would never succeed, so any size fits while no
+        // other write is pending.
+        if bytes > 0 && state.memory > 0 && state.memory + bytes > limit {
             return None;
         }
 
@@ -148,11 +168,14 @@ impl WritePermit {
 
     /// Waits until the write may proceed. Returns false if that is not before `deadline`.
     pub(crate) async fn wait(&mut self, deadline: Instant) -> bool {
+        // Wait for room in the window.
         if let Err(receiver) = &mut self.ticket
             && let Ok(Ok(ticket)) = clock::timeout_at(deadline, receiver).await
         {
             self.ticket = Ok(ticket);
         }
+
+        // Wait for the rate limit. If that would pass the deadline, fail at once.
         match self.ticket.as_ref().map(|ticket| ticket.not_before) {
             Ok(None) => true,
             Ok(Some(time)) if time <= deadline => {
@@ -163,7 +186,8 @@ impl WritePermit {
         }
     }
 
-    /// Releases the write's part of the window early, because it waits for something else.
+    /// Releases the write's part of the window early, because it waits for something else, such as
+    /// a lock. It could otherwise keep out the very write that it waits for.
     pub(crate) fn leave_window(&mut self) {
         if let Ok(ticket) = &mut self.ticket {
             self.flow.0.lock().queue.release(ticket, clock::now());
