@@ -1,8 +1,22 @@
 //! Reads from a pinned set of memtables and SSTs, like RocksDB's `SuperVersion`.
 //!
-//! fjall's own reads take a lock that flushes and compactions hold across several fsyncs, and one
-//! of its snapshots pins every memtable and SST created after it. A [`Version`] holds direct
-//! references instead. It needs no lock, and the library is free to discard all history.
+//! fjall's own reads have two problems. They take a lock that flushes and compactions hold across
+//! several fsyncs, so a read can wait for the disk although its data is in memory. And a fjall
+//! snapshot pins every memtable and SST that is created after it, so a long scan uses more and more
+//! memory and disk space.
+//!
+//! Readers therefore use a [`Version`], which holds direct references to the memtables and files of
+//! one point in time. It needs no lock, and pins nothing newer. The keyspace captures a new one
+//! after each change to its memtables or files.
+//!
+//! A version is searched from the newest data to the oldest:
+//!
+//! ```text
+//! active memtable → sealed memtable → runs of level 0 → level 1 → … → last level
+//! ```
+//!
+//! A *run* is a list of SSTs that do not overlap, so at most one of them can hold a key. Each entry
+//! has a *sequence number*, and a reader ignores the entries at or above its own ([`VersionAt`]).
 
 use std::collections::HashMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -41,11 +55,20 @@ impl Run {
 
     /// Returns the entries in `range`, including tombstones and overwritten values.
     pub(super) fn read(&self, range: &OwnedRange) -> Option<BoxedIterator<'static>> {
-        let [first, last] = [(&range.0, &[][..]), (&range.1, SENTINEL)].map(|bound| match bound {
-            (Included(key) | Excluded(key), _) => &key[..],
-            (Unbounded, limit) => limit,
-        });
-        let positions = Some(self.overlapping(first, last)).filter(|it| !it.is_empty())?;
+        // Treating an excluded bound as included only selects an SST too many.
+        let first = match &range.0 {
+            Included(key) | Excluded(key) => &key[..],
+            Unbounded => &[][..],
+        };
+        let last = match &range.1 {
+            Included(key) | Excluded(key) => &key[..],
+            Unbounded => SENTINEL,
+        };
+        let positions = self.overlapping(first, last);
+        if positions.is_empty() {
+            return None;
+        }
+
         let ssts = Arc::clone(&self.ssts);
         let range = range.clone();
         Some(Box::new(
@@ -80,10 +103,11 @@ pub(super) struct Version {
     pub(super) bytes: u64,
     pub(super) sst_entries: u64,
     pub(super) l0_runs: usize,
-    /// A closure, because lsm-tree does not export the type that it holds. That pins the blob
-    /// files.
+    /// Iterates over lsm-tree's own view of this version, which also keeps the blob files from
+    /// being deleted. It is a closure because lsm-tree does not export the type of that view.
     read_entries: Box<ReadEntries>,
-    /// Keeps the directory locked: dropping the last reference to an obsolete SST deletes its file.
+    /// Keeps the directory locked. Dropping the last reference to an obsolete SST deletes its file,
+    /// which must not happen after another database has opened the directory.
     keyspace: fjall::Keyspace,
 }
 
@@ -98,6 +122,9 @@ impl Version {
         known: &HashMap<u64, BlobFile>,
     ) -> Result<Self> {
         let tree = &keyspace.tree;
+
+        // lsm-tree has no call that returns its files and memtables together. If a flush or a
+        // compaction finishes between the calls, their results do not match, so try again.
         let (files, is_flushing, latest) = loop {
             let files = tree.current_version();
             let is_flushing = tree.sealed_memtable_count() > 0;
@@ -105,12 +132,12 @@ impl Version {
             history.maintenance(keyspace.path(), SeqNo::MAX)?;
             let latest = history.latest_version();
             drop(history);
-            // Otherwise a flush or a compaction finished between the calls.
             if tree.current_version().id() == files.id() {
                 break (files, is_flushing, latest);
             }
         };
 
+        // List the runs from the top level down, which is newest first.
         let mut runs = Vec::new();
         for (level, level_runs) in files.iter_levels().enumerate() {
             let lists = level_runs.iter().map(|run| run.iter().cloned().collect());
@@ -118,6 +145,7 @@ impl Version {
         }
         let shape = measure(&runs, memtable_bytes);
 
+        // Find the size of each blob file, and how much of it no SST refers to anymore.
         let dead_blobs = parse_dead_blobs(&files.gc_stats().encode_into_vec());
         let mut blob_files = HashMap::new();
         for file in files.blob_files.iter() {
@@ -127,6 +155,7 @@ impl Version {
                 None => file.path().metadata()?.len(),
             };
             let dead_bytes = match dead_blobs.get(&id) {
+                // All blobs are dead, so the file's metadata is too.
                 Some((count, _)) if *count == file.len() => bytes,
                 Some((count, stored)) => bytes.min(stored + count * blob::HEADER_BYTES as u64),
                 None => 0,
@@ -200,6 +229,7 @@ impl Version {
     }
 }
 
+/// Returns the sizes from which compactions are planned.
 fn measure(runs: &[Run], memtable_bytes: u64) -> Shape {
     let bytes = |ssts: &[Table]| ssts.iter().map(|sst| sst.metadata.file_size).sum::<u64>();
     let mut shape = Shape {
@@ -210,6 +240,8 @@ fn measure(runs: &[Run], memtable_bytes: u64) -> Shape {
         let size = &mut shape.levels[run.level];
         size.ssts += run.ssts.len();
         size.bytes += bytes(&run.ssts);
+
+        // An SST records only the number of its tombstones, so assume the average entry size.
         for sst in run.ssts.iter() {
             let entry_bytes = sst
                 .metadata
@@ -218,6 +250,8 @@ fn measure(runs: &[Run], memtable_bytes: u64) -> Shape {
             size.largest_sst_bytes = size.largest_sst_bytes.max(sst.metadata.file_size);
             size.tombstone_bytes += entry_bytes * sst.tombstone_count();
         }
+
+        // The overlap is the part of the next level that a compaction of this run would rewrite.
         if let Some(next) = runs.iter().find(|next| next.level == run.level + 1) {
             let [first, last] = [0, run.ssts.len() - 1].map(|at| &run.ssts[at].metadata.key_range);
             size.overlap = bytes(&next.ssts[next.overlapping(first.min(), last.max())]);
@@ -238,7 +272,7 @@ fn parse_dead_blobs(mut encoded: &[u8]) -> HashMap<u64, (u64, u64)> {
     files.collect()
 }
 
-/// Ends a range before the reserved keys.
+/// Ends a range before [`SENTINEL`], so that readers never see the rows that this crate adds.
 fn visible((start, end): KeyRange<'_>) -> KeyRange<'_> {
     match end {
         Included(key) | Excluded(key) if key < SENTINEL => (start, end),
@@ -246,7 +280,10 @@ fn visible((start, end): KeyRange<'_>) -> KeyRange<'_> {
     }
 }
 
-/// A version, and the sequence number below which its entries belong to complete batches.
+/// A snapshot: a version, and the sequence number below which its entries are visible.
+///
+/// The active memtable keeps receiving writes. Without the sequence number, a reader would see
+/// later batches, or a part of one.
 #[derive(Clone)]
 pub(super) struct VersionAt {
     pub(super) version: Arc<Version>,
