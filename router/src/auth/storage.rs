@@ -1,5 +1,13 @@
-//! The placement driver's decisions on storage quotas, and the pacing of prefixes that have too
-//! much history. They stay in force without the placement driver. Performs no I/O.
+//! The router's side of storage quotas. Performs no I/O.
+//!
+//! Only the placement driver knows how much is stored under a prefix, so it sends two lists to the
+//! routers. Both stay in force while it is unavailable.
+//!
+//! * The prefixes that have reached their quota. Puts that would add data under them are rejected.
+//! * The prefixes that have too much history. A client that overwrites the same keys never reaches
+//!   its quota, but the old versions would fill the disks. Each such prefix has a *history limit*
+//!   in bytes per second, and its puts are *paced*: delayed until that rate has covered the earlier
+//!   ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,6 +22,10 @@ const BURST: Duration = Duration::from_secs(30);
 /// Requests that put at most this many bytes have their own allowance, so that large values do not
 /// block the locks and elections under the same prefix.
 const SMALL_WRITE_BYTES: usize = 4096;
+
+/// Positions of the two classes of requests.
+const SMALL: usize = 0;
+const LARGE: usize = 1;
 
 /// A write would have to wait too long for a history limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +42,7 @@ pub(crate) struct Throttled {
 #[derive(Debug)]
 struct PacedPrefix {
     limit: HistoryLimit,
-    /// When the rate will have covered the small writes so far, and the large ones.
+    /// When the rate will have covered the writes so far, at the positions [`SMALL`] and [`LARGE`].
     covered_at: Mutex<[Option<Instant>; 2]>,
 }
 
@@ -88,6 +100,8 @@ impl StorageQuotas {
         if paced.is_empty() {
             return Ok(Duration::ZERO);
         }
+
+        // Add up the request's bytes under each paced prefix.
         let mut totals = BTreeMap::<_, usize>::new();
         for (key, bytes) in puts {
             for (index, prefix) in paced.iter().enumerate() {
@@ -97,12 +111,18 @@ impl StorageQuotas {
             }
         }
 
-        // All requests take the locks in the same order.
+        // Find the longest delay. Keep the locks, so that all prefixes are charged or none. All
+        // requests take them in the same order, so they cannot deadlock.
         let mut delay = Duration::ZERO;
         let mut charges = Vec::new();
         for (index, bytes) in totals {
             let PacedPrefix { limit, covered_at } = &paced[index];
-            let (covered_at, class) = (covered_at.lock(), usize::from(bytes > SMALL_WRITE_BYTES));
+            let covered_at = covered_at.lock();
+            let class = if bytes > SMALL_WRITE_BYTES {
+                LARGE
+            } else {
+                SMALL
+            };
             let start = covered_at[class].map_or(now, |it| it.max(now));
             delay = delay.max((start - now).saturating_sub(BURST));
             if delay > max_delay {
@@ -112,6 +132,8 @@ impl StorageQuotas {
             let seconds = bytes as f64 / limit.bytes_per_second.max(1) as f64;
             charges.push((covered_at, class, start + Duration::from_secs_f64(seconds)));
         }
+
+        // The request's own bytes delay only the requests after it.
         for (mut covered_at, class, end) in charges {
             covered_at[class] = Some(end);
         }

@@ -1,9 +1,15 @@
 //! Usage by user: requests, bytes and throttled time. Performs no I/O.
 //!
-//! A request adds to the atomic counters of its user, through a [`Meter`]. Once a second,
-//! [`Usage::publish`] empties them into the metrics. The [`MAX_LISTED`] users with the largest
-//! recent share of any measure have their own series, and the rest are added to `other`. A heavy
-//! user therefore gets its series within seconds, however many users came before it.
+//! An operator needs to see which user causes a load. But a metric series for each of thousands of
+//! users would overload Prometheus, and series for only the first users would miss a heavy one that
+//! comes later. So only the [`MAX_LISTED`] heaviest users are *listed*, which means that they have
+//! their own series. The usage of the rest is added to the series `other`.
+//!
+//! 1. A request adds to the atomic counters of its user, through a [`Meter`]. There is a counter
+//!    for each of four *measures*: requests, bytes received, bytes sent and throttled time.
+//! 2. Once a second, [`Usage::publish`] empties the counters, and ranks the users by their largest
+//!    share of any measure in the recent past. A user with 1% of the requests and 40% of the bytes
+//!    sent has a share of 40%.
 //!
 //! `/metrics` needs no credential, and a user's name is not public. The series are therefore
 //! labeled with IDs, and [`Usage::with_names`] adds the names for an authorized client.
@@ -79,6 +85,8 @@ impl Meter {
         let Some(counters) = &self.0 else {
             return;
         };
+
+        // Count only the part of the wait that is after the end of the previous one.
         let now = clock::now();
         let mut until = counters.throttled_until.lock();
         let start = until.map_or(now, |until| until.max(now));
@@ -139,6 +147,22 @@ struct UserUsage {
     series: Option<Box<Series>>,
 }
 
+impl UserUsage {
+    /// Returns the value by which users are ranked. `sums` is the recent usage of all users.
+    fn score(&self, sums: Amounts<f64>) -> f64 {
+        // The only user of a measure would keep a share of 100% long after its last request,
+        // because its usage and the sum decay together. Dividing by at least 1 lets that share
+        // decay too.
+        let shares = self.recent.iter().zip(sums);
+        let share = shares.fold(0.0, |max, (it, sum)| f64::max(max, it / sum.max(1.0)));
+        if self.series.is_some() {
+            share * HYSTERESIS
+        } else {
+            share
+        }
+    }
+}
+
 /// The usage of the users that are listed or were recently active.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
@@ -155,6 +179,7 @@ impl Usage {
         meter
     }
 
+    /// Returns the meter of a user. Only a user that is not in the table takes the write lock.
     fn meter(&self, id: Option<u64>, name: Option<&str>) -> Meter {
         let known = self.users.read().get(&id).map(|user| user.counters.clone());
         Meter(Some(known.unwrap_or_else(|| {
@@ -176,30 +201,33 @@ impl Usage {
     /// Selects the listed users, and adds the usage since the last call to the metrics.
     fn publish(&self) {
         let mut users = self.users.write();
+
+        // Empty each user's counters into its recent usage, and forget the users that are idle.
         let mut sums = Amounts::<f64>::default();
         users.retain(|_, user| {
-            // Test this first: a request that ends later may still add to the counters.
-            let is_in_use = Arc::get_mut(&mut user.counters).is_none();
+            // Check for meters before emptying the counters. In the other order, a request could
+            // add to them and end in between, and its usage would be dropped with the user.
+            let has_meters = Arc::get_mut(&mut user.counters).is_none();
             let amounts = user.counters.amounts.each_ref();
             user.latest = amounts.map(|amount| amount.swap(0, Ordering::Relaxed));
             for ((recent, sum), latest) in user.recent.iter_mut().zip(&mut sums).zip(user.latest) {
                 *recent = *recent * DECAY + latest as f64;
                 *sum += *recent;
             }
-            is_in_use || user.series.is_some() || user.recent.iter().any(|it| *it >= 1.0)
+            has_meters || user.series.is_some() || user.recent.iter().any(|it| *it >= 1.0)
         });
 
-        // Dividing by at least 1 lets the share of an idle user decay, even if it was the only one.
-        let mut ranked = Vec::from_iter(users.iter_mut().map(|(id, user)| {
-            let shares = user.recent.iter().zip(sums);
-            let share = shares.fold(0.0, |max, (it, sum)| f64::max(max, it / sum.max(1.0)));
-            let weight = user.series.as_ref().map_or(1.0, |_| HYSTERESIS);
-            (share * weight, id, user)
-        }));
+        // Move the heaviest users to the front.
+        let mut ranked = Vec::from_iter(
+            users
+                .iter_mut()
+                .map(|(id, user)| (user.score(sums), id, user)),
+        );
         if ranked.len() > MAX_LISTED {
             ranked.select_nth_unstable_by(MAX_LISTED, |a, b| b.0.total_cmp(&a.0));
         }
 
+        // Add the last interval to each user's own series, or to `other`.
         let mut other = self.other.lock();
         for (rank, (_, id, user)) in ranked.into_iter().enumerate() {
             if rank >= MAX_LISTED {
@@ -216,6 +244,7 @@ impl Usage {
 
     /// Returns the exposition `text` with a `user_name` label on the series of each user.
     pub(crate) fn with_names(&self, text: &str) -> String {
+        // Returns `None` for other metrics, and for `other`, `anonymous` and forgotten users.
         let add_name = |line: &str| {
             let line = Some(line).filter(|it| it.starts_with("holdfast_router_user_"))?;
             let (metric, rest) = line.split_once("{user=\"")?;
@@ -232,6 +261,7 @@ impl Usage {
                 "{metric}{{user=\"{id}\",user_name=\"{name}\"{rest}"
             ))
         };
+
         let mut named = String::with_capacity(text.len());
         for line in text.split_inclusive('\n') {
             named += add_name(line).as_deref().unwrap_or(line);

@@ -1,10 +1,13 @@
-//! Allocates transaction IDs. Each has a later start timestamp than all that this router has issued
-//! or observed. Performs no I/O.
+//! Allocates transaction IDs. Performs no I/O.
 //!
-//! The wall clock only provides the initial value. From then on timestamps follow the monotonic
-//! clock, so a step of the wall clock has no effect. A router that started with a clock far ahead
-//! can raise an abort floor. The other routers then restart an attempt, continue from that floor,
-//! and keep advancing at the same rate.
+//! An ID contains a start timestamp. A range aborts an abandoned transaction by raising its *abort
+//! floor* to that timestamp, and from then on rejects every transaction that started at or before
+//! it. If timestamps came from the wall clock, a router whose clock is behind, or was set back,
+//! would have all its transactions rejected until the clock had passed the floor.
+//!
+//! So the wall clock provides only the initial value, and timestamps then follow the monotonic
+//! clock. A router whose attempt is rejected moves its clock past the floor and tries again. Each
+//! ID is later than all timestamps that this router has issued or observed.
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
@@ -54,6 +57,8 @@ impl TxnClock {
 
     /// Ensures that all later IDs start after `floor`.
     pub(super) fn advance_to(&self, floor: TxnTimestamp, now: Instant) {
+        // Move the origin too. Otherwise timestamps would grow only by 1 µs per transaction, and
+        // would soon be below the next floor from the router whose clock is ahead.
         let origin_us = floor.0.saturating_sub(self.elapsed_us(now));
         let mut state = self.state.lock();
         state.origin_us = state.origin_us.max(origin_us);

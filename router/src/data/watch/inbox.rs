@@ -1,4 +1,22 @@
-//! A bounded queue of batches from a feed to one watcher. The feed never waits for a watcher.
+//! A bounded queue of changes from a feed to one watcher.
+//!
+//! A feed reads each page of changes once, and pushes it as a [`Batch`] to all its watchers. If it
+//! waited for a slow watcher, one stalled client would stop the others. If it queued without a
+//! limit, that client would use up the router's memory. So a full inbox drops its batches. No
+//! change is lost: the watcher finds a *gap* between its cursor and the next batch, and reads those
+//! changes from the stores itself.
+//!
+//! ```text
+//! watcher's cursor: 10      inbox: (40, 50] (50, 60]      the watcher reads (10, 40] itself
+//! ```
+//!
+//! Batches are charged to a memory budget. How they are kept depends on how much of it is free:
+//!
+//! * With three quarters free, a new batch is *retainable*: it may stay for as long as a client
+//!   stalls. Stalled clients thus hold at most a quarter, and leave memory for reading new pages.
+//! * Otherwise an inbox keeps the batch only within a small *allowance*, which the inboxes of one
+//!   client stream share. A client that keeps up needs no more than that.
+//! * The last half is never reserved for batches. It is for the large values that pages omit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,14 +39,14 @@ const MAX_INBOX_BYTES: usize = 8 * 1024 * 1024;
 /// Number of batches that an inbox can list without a memory reservation.
 const UNRESERVED_ENTRIES: usize = 16;
 
-/// Reserves `bytes` only if half of the budget then remains. That half is for omitted values.
+/// Reserves `bytes` only if half of the budget then remains.
 pub(super) fn reserve_spare(budget: &Budget, bytes: usize) -> Option<Reservation> {
     let is_spare = budget.has_capacity_for(bytes + budget.limit() / 2);
     is_spare.then(|| budget.reserve(bytes))?
 }
 
-/// Returns true if slow watchers may keep what `budget` holds. They may use only a quarter of it,
-/// so that they leave memory for reading new pages.
+/// Returns true if three quarters of `budget` are free, so that slow watchers may keep what it
+/// holds.
 fn may_retain(budget: &Budget) -> bool {
     budget.has_capacity_for(budget.limit() / 4 * 3)
 }
@@ -71,7 +89,8 @@ impl Batch {
         }
     }
 
-    /// Returns a batch that makes a watcher read the changes up to `end` itself.
+    /// Returns a batch that makes a watcher read the changes up to `end` itself. It starts at
+    /// `end`, so it leaves a gap before it.
     pub(super) fn gap(end: FeedCursor) -> Self {
         Self::empty(end.clone(), end)
     }
@@ -90,6 +109,7 @@ pub(super) struct Inbox {
     allowance: Budget,
 }
 
+/// A batch, and its part of the allowance if it is not retainable.
 type Entry = (Arc<Batch>, Option<Reservation>);
 
 #[derive(Default)]
@@ -101,9 +121,11 @@ struct Queue {
 }
 
 impl Queue {
-    /// Drops the changes. A leading interval without changes stays: it can be much longer than the
-    /// retained history, so the watcher could not read it.
-    fn shed(&mut self) {
+    /// Drops all batches, except a first one without changes.
+    ///
+    /// That batch can cover hours in which the watched keys did not change. If it became a gap, the
+    /// watcher would read from a revision that is already compacted, and fail.
+    fn drop_changes(&mut self) {
         let first = self
             .batches
             .pop_front()
@@ -113,13 +135,17 @@ impl Queue {
         self.memory = None;
     }
 
-    /// Returns false if there is no memory for another entry. A batch is charged only once, but
-    /// every watcher of its feed has an entry for it.
+    /// Reserves memory for another entry of the queue itself. Returns false if there is none.
+    ///
+    /// A batch is charged only once, but every watcher of its feed has an entry for it. With
+    /// thousands of stalled watchers, the entries would take more memory than the batches.
     fn make_room(&mut self, budget: &Budget) -> bool {
         let len = self.batches.len();
         if len < self.batches.capacity().max(UNRESERVED_ENTRIES) {
             return true;
         }
+
+        // The next push doubles the capacity.
         self.memory = reserve_spare(budget, 2 * len * size_of::<Entry>());
         self.memory.is_some() && may_retain(budget)
     }
@@ -139,7 +165,9 @@ impl Inbox {
     /// Appends a batch. If the inbox is full, drops the earlier changes, or all of them.
     pub(super) fn push(&self, mut batch: Arc<Batch>) {
         let mut queue = self.queue.lock();
-        let mut memory = None;
+
+        // An idle feed reports its progress with empty batches. Join them, so that they cannot fill
+        // the inbox.
         if let Some((last, _)) = queue.batches.back_mut()
             && last.is_empty()
             && batch.is_empty()
@@ -149,24 +177,30 @@ impl Inbox {
             return;
         }
 
+        // Make room, if the inbox is at its size limit or cannot grow.
         if queue.bytes + batch.bytes > table_limit(MAX_INBOX_BYTES, 1_024)
             || !queue.make_room(&self.budget)
         {
-            queue.shed();
+            queue.drop_changes();
         }
+
+        // Charge a batch that is not retainable to the allowance. If other inboxes of the stream
+        // hold too much of that, leave a gap instead.
+        let mut memory = None;
         if !batch.is_retainable && !batch.is_empty() {
             let reserve = || {
                 self.allowance
                     .reserve(batch.bytes.min(self.allowance.limit()))
             };
             memory = reserve().or_else(|| {
-                queue.shed();
+                queue.drop_changes();
                 reserve()
             });
             if memory.is_none() {
                 batch = Arc::new(Batch::gap(batch.page.end.clone()));
             }
         }
+
         queue.bytes += batch.bytes;
         queue.batches.push_back((batch, memory));
         self.pushed.notify_one();
@@ -188,15 +222,20 @@ impl Inbox {
     fn try_next(&self, cursor: &FeedCursor) -> Option<Result<Arc<Batch>, FeedCursor>> {
         let mut queue = self.queue.lock();
         loop {
+            // A first batch that starts after the cursor means a gap. It stays in the queue.
             let start = &queue.batches.front()?.0.start;
             if start > cursor {
                 return Some(Err(start.clone()));
             }
+
+            // Take the batch, and free a large queue once it is empty.
             let (batch, _) = queue.batches.pop_front()?;
             queue.bytes -= batch.bytes;
             if queue.batches.is_empty() && queue.memory.is_some() {
                 *queue = Queue::default();
             }
+
+            // Skip a batch whose changes the watcher has already passed.
             if batch.page.end > *cursor {
                 return Some(Ok(batch));
             }
