@@ -1,4 +1,12 @@
 //! Decides when a store that has started is ready, so that the next one may stop. Performs no I/O.
+//!
+//! A rolling restart stops the next store as soon as the previous one is ready. If that one's
+//! replicas were still behind, their ranges would have to wait for them to reach a quorum. So a
+//! store is ready only when no range *waits for* it: its voters have caught up, and no range lacks
+//! a voter that the store could provide.
+//!
+//! A range that has no quorum even with this store does not wait for it. The store would otherwise
+//! stay out of service for as long as an unrelated outage lasts.
 
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
@@ -15,17 +23,21 @@ pub(crate) fn has_caught_up(id: StoreId, uptime: Millis, view: &ClusterView<'_>)
     let Some(store) = view.state.stores.get(&id) else {
         return true;
     };
-    let mut ranges = view.state.map.iter_with_system();
+
+    // The reports must be complete, and come from the new process.
+    let has_reported =
+        view.heartbeat_age(id) < uptime && !view.awaits_report(id) && !view.is_unresponsive(id);
+
+    // A new cluster has no range yet that could wait.
     let mut operators = view.state.operators.running();
-    view.heartbeat_age(id) < uptime
-        && !operators.any(|it| matches!(it.intent.kind, OperatorKind::CreateFirst { .. }))
-        && !view.awaits_report(id)
-        && !view.is_unresponsive(id)
-        && !ranges.any(|range| waits_for(range, store, uptime, view))
+    let is_founding =
+        operators.any(|it| matches!(it.intent.kind, OperatorKind::CreateFirst { .. }));
+
+    let mut ranges = view.state.map.iter_with_system();
+    has_reported && !is_founding && !ranges.any(|range| waits_for(range, store, uptime, view))
 }
 
 /// Returns true if the store's voter is behind, or if the range lacks a voter that it can provide.
-/// A range that lacks a quorum even with this store must not keep it out of service.
 fn waits_for(
     range: &Descriptor,
     store: &StoreRecord,
@@ -33,9 +45,12 @@ fn waits_for(
     view: &ClusterView<'_>,
 ) -> bool {
     let Some(voter) = range.voters().find(|voter| voter.store == store.id) else {
+        // The store has no voter. The range waits if repair is about to give it one.
         let voters = range.staying_voters();
         let intact = voters.filter(|voter| !view.is_replica_lost(range.id, voter));
-        // Readiness is final, so a short outage of another store must not end the wait.
+
+        // A store that is ready stays ready. So only stores that are down count against the quorum
+        // here, or a short outage of another store would end the wait too early.
         return intact.count() < view.target_voters(range)
             && !view.lacks_quorum(range.id, |it| {
                 view.store_health(it.store) == StoreHealth::Down
@@ -44,7 +59,8 @@ fn waits_for(
             && (range.replica_on(store.id).is_some() || view.is_valid_target(store, range));
     };
 
-    // A report from before the start describes the previous process.
+    // The store has a voter, and the leader reports its progress. A report from before the start
+    // describes the previous process, and would show the voter as caught up.
     let leader = view.leader(range.id);
     let leader = leader.filter(|leader| view.heartbeat_age(leader.store) < uptime);
     let is_current = leader.is_some_and(|leader| {

@@ -1,8 +1,11 @@
 //! Reassembly of store heartbeats that are too large for one message. Performs no I/O.
 //!
-//! Each chunk is a heartbeat with the next sequence number. The store's previous report stays in
-//! effect until the last chunk arrives, so replicas in later chunks do not appear to be gone. A
-//! lost chunk leaves a gap in the sequence, and the placement driver then requests a full
+//! A *full* heartbeat lists all replicas of a store, and replaces its previous report. If its
+//! chunks took effect one by one, the replicas in the later chunks would appear to be gone. So the
+//! chunks are buffered, and the previous report stays in effect until the last one arrives.
+//!
+//! Each chunk is a heartbeat with the next sequence number, and only the first has `full` set. A
+//! lost chunk leaves a gap in the sequence, and the placement driver then requests a new full
 //! heartbeat.
 
 use std::collections::HashMap;
@@ -28,6 +31,8 @@ impl HeartbeatChunks {
         if chunks.last().is_some_and(|last| is_duplicate(&chunk, last)) {
             return Ok(());
         }
+
+        // After a gap or a restart of the store, the buffered chunks can never be completed.
         let continues = chunks.last().is_some_and(|last| is_next(&chunk, last));
         if !continues {
             chunks.clear();
@@ -37,6 +42,8 @@ impl HeartbeatChunks {
                 "heartbeat too large: more than {MAX_CHUNKS} chunks before the final one"
             )));
         }
+
+        // A chunk whose predecessors are missing is useless, unless it starts a new heartbeat.
         if continues || chunk.full {
             chunks.push(chunk);
         }

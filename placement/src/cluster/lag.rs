@@ -1,8 +1,14 @@
 //! Detects voters that do not keep up with their leaders, and lasting holes in the range map.
 //! Performs no I/O.
 //!
-//! Lag is measured in time. A healthy follower of a busy range is always some entries behind, while
-//! a follower of a quiet range can be stuck only one entry behind.
+//! A limit on the number of entries by which a voter is behind would be wrong in both directions. A
+//! healthy follower of a busy range is always many entries behind, while a follower of a quiet
+//! range can be stuck only one entry behind. So lag is measured in time: the tracker notes the
+//! leader's last index as the voter's *target*, and the voter is *late* if it takes longer than a
+//! timeout to reach it. It then gets the next target.
+//!
+//! A *hole* is a span that no range in the map covers. One appears briefly when only one half of a
+//! split has been reported, so holes get the same timeout.
 
 use std::collections::HashMap;
 
@@ -49,6 +55,7 @@ impl LagTracker {
                 }
             }
         }
+
         let has_holes = !view.state.map.holes().is_empty();
         Self {
             voters,
@@ -97,11 +104,14 @@ fn advance(
     let is_late = now.saturating_sub(before.since) >= timeout;
     match progress.and_then(|peer| Some((peer.match_index, peer.lag_entries?))) {
         Some((_, 0)) => None,
+        // It has reached its target, and gets a new one. If it was too slow, it stays late until it
+        // reaches a target in time. A voter that is always slow would otherwise look healthy.
         Some((index, lag)) if index >= before.target_index => Some(CatchUp {
             target_index: index.saturating_add(lag),
             since: now,
             is_late,
         }),
+        // It is short of its target, or its progress is unknown.
         _ => Some(CatchUp {
             is_late: is_late || before.is_late,
             ..before

@@ -1,10 +1,16 @@
 //! The recent past that load decisions depend on, and the choice between gathering and spreading
 //! leaders. Performs no I/O.
 //!
-//! A cluster starts to spread its load once a store has been *saturated* for `split_load_after_ms`:
-//! it is busy, and another store has clearly more headroom. Stores that exhaust one shared machine
-//! never qualify, because they all report its utilization. The cluster stops spreading once all
-//! stores have been quiet for a hold time, which grows if the load keeps returning.
+//! Under a light load, writes are cheapest if their leaders are *gathered* on the sequencer's
+//! store. Under a heavy load that store is the bottleneck, and leaders must be *spread*. If the
+//! choice followed the present utilization, every burst would move leaders back and forth. So the
+//! cluster is in one of two modes, and changes it only after a delay:
+//!
+//! * It starts to spread once a store has been *saturated* for `split_load_after_ms`: the store is
+//!   busy, and another store has clearly more headroom. Stores that exhaust one shared machine
+//!   never qualify, because they all report its utilization, and moving leaders would not help.
+//! * It gathers again once all stores have been quiet for the *hold time*. If the load returns
+//!   after a pause, the hold time becomes twice that pause, so a periodic load stays spread.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -73,10 +79,14 @@ impl LoadHistory {
     pub(crate) fn observe(view: &ClusterView<'_>, wall_ms: u64) -> Self {
         let old = &view.reports.history;
         let now = view.now;
+
+        // Keep the time since which the sequencer is on its store, unless it has moved.
         let sequencer = view.sequencer_store().map(|store| {
             let unchanged = old.sequencer.filter(|(previous, _)| *previous == store);
             unchanged.unwrap_or((store, now))
         });
+
+        // Extend each range's period of writes, and forget periods that ended long ago.
         let written = view.state.map.iter().filter_map(|range| {
             let mut times = old.written.get(&range.id).copied();
             let stats = view.reports.leader_stats(range.id);
@@ -85,6 +95,7 @@ impl LoadHistory {
             }
             Some((range.id, times.filter(|(_, last)| now < last + WRITTEN_MS)?))
         });
+
         let mut new = Self {
             wall_ms,
             observed_at: now,
@@ -94,8 +105,9 @@ impl LoadHistory {
             ..*old
         };
 
-        // A new placement leader continues in the direction of its predecessor's last operator. It
-        // does not know the hold time, so it assumes that the load may be periodic.
+        // A new placement leader has no history, and would gather the leaders that its predecessor
+        // has just spread. So it takes the mode from the last such operator. It does not know the
+        // hold time, and assumes that the load may be periodic.
         if old.wall_ms == 0 {
             let finished = view.state.operators.finished();
             let mut sources = finished.map(|operator| operator.intent.source.as_str());
@@ -110,6 +122,7 @@ impl LoadHistory {
         new
     }
 
+    /// Returns the next history of each store that is up.
     fn observe_stores(&self, view: &ClusterView<'_>) -> BTreeMap<StoreId, StoreHistory> {
         let stores = view.state.stores.keys().copied();
         let up = stores.filter(|store| view.store_health(*store) == StoreHealth::Up);
@@ -118,6 +131,9 @@ impl LoadHistory {
             let old = self.stores.get(&store).map_or(0.0, |it| it.peak_percent);
             view.reports.utilization(store).own().max(old - decay)
         };
+
+        // A store is saturated only if its load has somewhere to go. So the threshold is well above
+        // the least utilized store that could take load. Without such a store, none is saturated.
         let targets = up.clone().filter(|store| view.can_take_load(*store));
         let totals = targets.map(|store| view.reports.utilization(store).total().max(peak(store)));
         let threshold = BUSY_PERCENT.max(totals.fold(f64::MAX, f64::min) + HEADROOM_PERCENT);
@@ -142,6 +158,7 @@ impl LoadHistory {
         up.map(observe).collect()
     }
 
+    /// Switches between gathering and spreading.
     fn update_spreading(&mut self, view: &ClusterView<'_>) {
         let pause = self
             .loaded_at
@@ -157,8 +174,10 @@ impl LoadHistory {
                 };
             }
         } else if stores.any(|store| view.reports.utilization(*store).own() >= QUIET_PERCENT) {
+            // The load continues, so the hold time starts again.
             self.loaded_at = Some(view.now);
         } else {
+            // All stores are quiet.
             self.is_spreading = pause < self.hold_ms;
         }
     }

@@ -1,12 +1,14 @@
 //! Derives the use of storage quotas from the sizes that range leaders report. Performs no I/O.
 //!
 //! Ranges are split at the bounds of every rule, so the size under a prefix is a sum of range
-//! sizes. While a size is missing, the sum is a lower bound. Puts then resume only if the missing
-//! ranges could not fill the quota. Waiting for all sizes could take as long as the merges that
-//! follow a large delete.
+//! sizes. Some sizes may be unknown, for example during an election, and the sum is then too low. A
+//! full prefix would accept puts again at each election. But waiting for all sizes could reject
+//! puts for as long as the merges after a large delete take. So a quota becomes exceeded by the
+//! known sizes alone, and stays exceeded while the unknown ranges could still fill it.
 //!
-//! Overwrites add no live bytes, but their history could fill the disks. A prefix may therefore
-//! have [`HISTORY_FACTOR`] times its quota in recent history, and routers slow its puts above that.
+//! Overwrites add no live bytes, but their history could fill the disks. A prefix therefore has an
+//! *allowance* of [`HISTORY_FACTOR`] times its quota in recent history, and routers slow its puts
+//! above that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,12 +67,13 @@ fn usage(span: &Span, view: &ClusterView<'_>) -> Usage {
     let (mut bytes, mut unknown_ranges, mut end) = (0_u64, 0, None);
     let (mut has_start, mut history_bytes) = (false, 0_u64);
     for range in ranges.take_while(|range| span.covers(&range.span)) {
-        // A gap is a range that crosses a bound, or whose split the map has only in part.
+        // Count a gap before this range as one unknown range. Either a range crosses the start of
+        // the span, or only one half of a split has been reported.
         unknown_ranges += u64::from(range.span.start() != end.unwrap_or(span.start()));
         end = Some(range.span.end());
         has_start |= range.span.start() == span.start();
 
-        // A new leader may not have applied its whole log yet.
+        // A new leader may not have applied its whole log yet, so its size can be too low.
         let stats = leader_stats(range, view);
         unknown_ranges += u64::from(stats.is_none_or(|stats| !stats.is_measured));
         bytes = bytes.saturating_add(stats.map_or(0, |stats| stats.size_bytes));
@@ -95,7 +98,8 @@ fn leader_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a Le
 
 /// Returns the rules whose quotas are exceeded, if that differs from the replicated state.
 pub(crate) fn next_exceeded(view: &ClusterView<'_>) -> Option<BTreeSet<String>> {
-    // Ranges can outgrow `split_bytes` without limit while there is no placement leader.
+    // Assume that an unknown range has up to twice the split size. But no range is split while
+    // there is no placement leader, so assume no bound until a new leader has all reports.
     let max_range_bytes = match view.has_all_reports() {
         true => view.state.settings.split_bytes.saturating_mul(2),
         false => u64::MAX,
@@ -157,6 +161,7 @@ impl HistoryTracker {
         for rule in view.state.rules.iter() {
             let Some(quota) = rule.quota else { continue };
             let (usage, prefix) = (usage(&rule.span, view), rule.span.start());
+
             let allowance = quota.max_bytes.saturating_mul(HISTORY_FACTOR);
             let allowance = allowance.max(MIN_HISTORY_BYTES);
             let recent = self.recent.get(prefix).copied().unwrap_or_default();
@@ -164,7 +169,8 @@ impl HistoryTracker {
             let recent = recent.update(usage.history_bytes, allowance, retention_ms, view.now);
             next.recent.insert(prefix.clone(), recent);
 
-            // Live records beyond the quota use up the allowance too.
+            // Slow the prefix if its recent history exceeds the allowance, or if its live records
+            // exceed the quota by as much. Each router gets an equal part of the rate.
             let excess = usage.bytes.saturating_sub(quota.max_bytes);
             if excess.max(recent.bytes as u64) > allowance {
                 next.limits.push(HistoryLimit {

@@ -1,7 +1,9 @@
 //! Finds the Raft groups that would lose their quorum with one zone. Performs no I/O.
 //!
-//! With one or two zones, some zone always has half of the voters. A group is therefore expected to
-//! survive the loss of a zone only if it may use three. A store without a `zone` label is in none.
+//! If one zone has half or more of a group's voters, an outage of that zone stops the group. That
+//! is worth reporting only if it can be avoided. With one or two zones, some zone always has half
+//! of the voters. A group is therefore expected to survive the loss of a zone only if it may use
+//! three. A store without a `zone` label is in no zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +26,7 @@ impl<'a> ClusterView<'a> {
     /// Returns the zones with a responding store that `rule` allows and that is not leaving. A zone
     /// that is down does not count, because its stores are reported instead.
     pub(crate) fn usable_zones(&self, rule: Option<&Rule>) -> &BTreeSet<String> {
+        // Every range needs this, so compute it once per view, for all rules.
         let zones = self.usable_zones.get_or_init(|| {
             let is_usable = |store: &&StoreRecord| store.is_staying() && !self.is_absent(store.id);
             let zones = |rule: Option<&Rule>| {
@@ -37,6 +40,7 @@ impl<'a> ClusterView<'a> {
                 by_rule: rules.map(|it| (it.name.clone(), zones(Some(it)))).collect(),
             }
         });
+
         let own = rule.and_then(|rule| zones.by_rule.get(&rule.name));
         own.unwrap_or(&zones.without_rule)
     }

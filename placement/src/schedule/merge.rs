@@ -1,9 +1,13 @@
-//! The `merge` scheduler: merges small, cold ranges with a neighbor. Every range costs its stores
-//! tasks, memory and heartbeats, whatever its size.
+//! The `merge` scheduler: merges small, cold ranges with a neighbor.
 //!
-//! Two ranges are merged if one of them is small, their combined size is well below the split
-//! threshold, no load needs them apart, and their bounds have not changed for a while. The delay
-//! gives a pre-split, empty key space time to fill.
+//! Every range costs its stores tasks, memory and heartbeats, whatever its size, and deletes can
+//! leave thousands of empty ones. But a merge must not undo a split that is still useful, or the
+//! two schedulers would alternate. So two ranges are merged only if all of these hold:
+//!
+//! * One of them is small, and together they are below half of the split thresholds.
+//! * Both are *cold*: they have too little load to be split by load again.
+//! * Their bounds have not changed for `merge_after_ms`, so a pre-split key space has time to fill.
+//! * No placement rule starts or ends between them.
 
 use holdfast_common::proto::placement::LeaderStats;
 use holdfast_common::types::range::Descriptor;
@@ -23,6 +27,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         return Vec::new();
     }
 
+    // Pair neighbors from left to right. A range takes part in at most one pair.
     let mut proposals = Vec::new();
     let mut actionable = 0;
     // The previous range, if it is eligible and not yet part of a pair.
@@ -60,6 +65,7 @@ fn merge_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a Lea
     if view.has_operator(range.id) || range.is_joint() || !is_replicated || !all_up {
         return None;
     }
+
     let store = view.leader(range.id)?.store;
     let (bounds, since) = view.reports.bounds_version(range.id)?;
     let age = view.now.saturating_sub(since);
@@ -68,7 +74,8 @@ fn merge_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a Lea
     }
     let stats = view.reports.leader_stats(range.id)?;
 
-    // While load is spread, a range that was written recently may be between two bursts.
+    // While load is spread, a range that is idle but was written recently may be between two
+    // bursts. Otherwise any range on a store with little load is cold.
     let history = &view.reports.history;
     let is_idle = stats.load().operations() <= IDLE_OPS_PER_SECOND;
     let is_cold = match history.is_spreading() {
@@ -94,8 +101,11 @@ fn merge_reason(
         < settings.merge_bytes
         && bytes < settings.split_bytes / 2
         && left_stats.keys.saturating_add(right_stats.keys) < super::split::max_keys(settings) / 2;
+
+    // One range applies its entries in one task, which must have time for the load of both.
     let apply_percent = f64::from(left_stats.apply_percent) + f64::from(right_stats.apply_percent);
     let is_cold = apply_percent < QUIET_PERCENT;
+
     let has_one_rule = !view.state.rules.has_bound_in(&left.span.join(&right.span)?);
     let same_replica_count = left.replicas.len() == right.replicas.len();
     (has_one_rule && is_small && is_cold && same_replica_count && can_colocate(left, right, view))

@@ -1,5 +1,10 @@
 //! The part of the `repair` scheduler that removes [stuck](crate::cluster::space) replicas from
 //! full stores, so that they can be rebuilt.
+//!
+//! A full store receives no entries, so it also misses the deletes that would free its disk, and it
+//! has no room for a snapshot. It would stay full forever. Removing one of its replicas frees
+//! space, and repair later adds a new one. Meanwhile the range has one copy fewer, so a store loses
+//! only one replica at a time, and only if the other voters are a healthy quorum.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +24,7 @@ const MAX_LAG: u64 = 1_024;
 /// The smallest range goes first. It is the cheapest to rebuild, and the most likely to have been
 /// deleted.
 pub(super) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
+    // Find the smallest stuck voter of each store that its range can do without.
     let mut smallest = BTreeMap::new();
     for range in view.idle_ranges() {
         let is_stuck = |voter: &&Replica| view.reports.space.is_stuck(range, voter, view);
@@ -33,6 +39,7 @@ pub(super) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         }
     }
 
+    // Skip a store that is about to lose a replica, because that may free enough.
     let running = view.state.operators.running();
     for step in running.flat_map(|operator| &operator.steps) {
         if let OperatorStep::DestroyReplica { replica } = step {
