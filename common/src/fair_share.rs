@@ -1,5 +1,9 @@
 //! Rules for dividing a bounded resource among principals. Performs no I/O.
 //!
+//! If a resource such as memory went to the first client that asks, one client could take all of
+//! it, and even an admin could not get in to stop that client. Fixed parts would waste the resource
+//! while most clients are idle. So a principal's share depends on how much the others use.
+//!
 //! A *tenant* is a credential without the admin role. A resource that rejects requests when it is
 //! full uses [`available`], and one that evicts entries uses [`eviction_victim`].
 //! `docs/operations/security.md` lists the resources.
@@ -25,8 +29,12 @@ pub fn available(principal: PrincipalId, limit: usize, used: usize, held: usize)
     if !principal.is_tenant() {
         return limit.saturating_sub(used);
     }
+
+    // For example, with a limit of 1,200, a tenant gets 600 alone, and 400 if others hold 300.
     let left_by_others = (limit - limit / 4).saturating_sub(used.saturating_sub(held));
     let share = (left_by_others - left_by_others.div_ceil(3)).max(limit.div_ceil(256));
+
+    // No share extends into the part for admins.
     let free = (limit - admin_reserve(limit)).saturating_sub(used);
     share.saturating_sub(held).min(free)
 }
@@ -42,6 +50,8 @@ pub fn eviction_victim<E: Copy + Ord>(
     entries: impl IntoIterator<Item = (PrincipalId, E)>,
 ) -> Option<E> {
     let is_admin = |principal: &PrincipalId| matches!(principal, PrincipalId::Admin(_));
+
+    // Find each principal's number of entries, and its oldest one.
     let mut owners = BTreeMap::new();
     let mut total = 0;
     let mut of_admins = 0;
@@ -52,6 +62,8 @@ pub fn eviction_victim<E: Copy + Ord>(
         total += 1;
         of_admins += usize::from(is_admin(&principal));
     }
+
+    // Among the principals with the most entries, the one with the oldest entry loses it.
     owners.retain(|principal, _| !is_admin(principal) || of_admins > admin_reserve(total));
     let largest = owners
         .into_values()

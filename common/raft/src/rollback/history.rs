@@ -1,4 +1,16 @@
 //! The rules of rollback detection. Performs no I/O.
+//!
+//! A peer remembers the number of a WAL batch that this process has synced. Comparing that number
+//! with the end of the local WAL is not enough: after a rollback the process writes the same
+//! numbers again, and soon passes the recorded one. So a *position* also names the *incarnation*
+//! that wrote the batch, which is a random number that a process chooses at each start.
+//!
+//! ```text
+//! incarnation 7:  1 ── … ── 50 ── … ── 80      a peer records (7, 80)
+//! incarnation 9:            └─ 51 ── … ── 90   started from a copy of the disk at batch 50
+//! ```
+//!
+//! The local batch 80 is from incarnation 9, so the WAL lacks the position (7, 80).
 
 use holdfast_common::proto::raft::{WalPosition, WalPositionReport};
 use serde::{Deserialize, Serialize};
@@ -7,9 +19,7 @@ use serde::{Deserialize, Serialize};
 const MAX_INCARNATIONS: usize = 1_024;
 
 /// The first WAL batch that each incarnation of a process wrote, oldest first.
-///
-/// A batch number alone does not identify a batch, because a process that was rolled back writes
-/// the same numbers again. Incarnations tell the two apart, like timelines in PostgreSQL.
+/// Incarnations are like timelines in PostgreSQL.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct WalHistory(Vec<WalPosition>);
 
@@ -31,9 +41,10 @@ impl WalHistory {
     }
 }
 
-/// Returns true if `report` may replace the position recorded for its sender. A new incarnation
-/// must first confirm that it has the recorded batch, or it could erase the evidence of its
-/// rollback.
+/// Returns true if `report` may replace the position recorded for its sender.
+///
+/// The record is the only evidence of a rollback, and the first report of a process that was rolled
+/// back would overwrite it. So a new incarnation must first confirm that it has the recorded batch.
 pub(super) fn supersedes(report: &WalPositionReport, recorded: WalPosition) -> bool {
     let current = report.position;
     report.verified == Some(recorded)
