@@ -2,7 +2,15 @@
 //!
 //! Two followers can commit without the leader's disk, so clients don't notice a slow leader at
 //! first. But its unwritten log entries accumulate, and once that buffer is full, every range that
-//! it leads stalls.
+//! it leads stalls. Leaders must therefore leave a slow disk early, but not at every brief stall.
+//!
+//! The measure is the *log delay*: the age of the oldest log write that is still pending. There are
+//! two steps:
+//!
+//! 1. The disk is *marked slow* as soon as the delay reaches [`SLOW_THRESHOLD`]. The store reports
+//!    that to its peers.
+//! 2. Its leaders are *evicted* if the delay reaches [`EVICT_THRESHOLD`], or keeps returning to the
+//!    first threshold for [`MAX_SLOW_PERIOD`].
 
 use std::time::Duration;
 
@@ -10,11 +18,13 @@ use holdfast_common::env::clock::Instant;
 
 /// A disk is slow once a log write has been pending for this long.
 const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
-/// `(factor, [min, max])`: the disk stays marked slow for `factor` times the duration of the slow
-/// period, within these bounds. A brief stall clears quickly. A persistently slow disk must stay
-/// marked, because it catches up whenever it receives snapshots instead of entries, without being
-/// any faster.
-const COOLDOWN: (u32, [Duration; 2]) = (4, [Duration::from_secs(1), Duration::from_secs(60)]);
+
+/// The disk stays marked slow for this multiple of the slow period, within the bounds below. A
+/// brief stall clears quickly. A persistently slow disk must stay marked, because it catches up
+/// whenever it receives snapshots instead of entries, without being any faster.
+const COOLDOWN_FACTOR: u32 = 4;
+const MIN_COOLDOWN: Duration = Duration::from_secs(1);
+const MAX_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// Leaders are evicted while a log write has been pending for this long.
 const EVICT_THRESHOLD: Duration = Duration::from_secs(2);
@@ -47,10 +57,10 @@ impl SlowDiskDetector {
             });
         }
 
-        let (factor, [min, max]) = COOLDOWN;
+        // End the period once the disk has been fast for the cooldown.
         self.0.take_if(|period| {
-            let cooldown = factor * (period.last_slow - period.started);
-            now >= period.last_slow + cooldown.clamp(min, max)
+            let cooldown = COOLDOWN_FACTOR * (period.last_slow - period.started);
+            now >= period.last_slow + cooldown.clamp(MIN_COOLDOWN, MAX_COOLDOWN)
         });
     }
 
@@ -62,7 +72,8 @@ impl SlowDiskDetector {
     pub(super) fn should_evict(&self, log_delay: Duration, now: Instant) -> bool {
         self.0.as_ref().is_some_and(|period| {
             let is_stalled = log_delay >= EVICT_THRESHOLD && period.started + EVICT_DELAY <= now;
-            is_stalled || (period.last_slow == now && period.started + MAX_SLOW_PERIOD <= now)
+            let stays_slow = period.last_slow == now && period.started + MAX_SLOW_PERIOD <= now;
+            is_stalled || stays_slow
         })
     }
 }

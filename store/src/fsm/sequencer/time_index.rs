@@ -1,4 +1,14 @@
 //! A bounded index from time to revision, for retention and for reads at a time.
+//!
+//! A revision does not show when it was written, so the sequencer records *samples* of its current
+//! revision. Each has the time on two clocks, because neither is enough:
+//!
+//! * The *wall clock* is what clients ask by. But a leader's may be wrong, and retention by it
+//!   could discard all history at once.
+//! * The *sequencer clock* does not jump forward, so retention uses it. But it stops while the
+//!   sequencer is down, and so falls behind real time.
+//!
+//! A sample's *offset* is its wall clock time minus its sequencer clock time.
 
 use holdfast_common::types::revision::Revision;
 use serde::{Deserialize, Serialize};
@@ -46,6 +56,8 @@ impl TimeIndex {
             return;
         }
         self.0.push(sample);
+
+        // The first and the last sample always stay. The ratio is a fixed-point number.
         if self.0.len() > MAX_SAMPLES {
             let relative_gap = |index: &usize| {
                 let (before, after) = (self.0[index - 1].clock_ms, self.0[index + 1].clock_ms);
@@ -84,9 +96,12 @@ impl TimeIndex {
         let mut offset = None;
         let mut found = None;
         for sample in self.0.iter().chain([latest]) {
+            // Keep the highest plausible offset so far.
             if sample.clock_offset() <= present + MAX_SKEW_MS {
                 offset = offset.max(Some(sample.clock_offset().min(present)));
             }
+
+            // Convert the sample's time with that offset, not with its own.
             if i128::from(sample.clock_ms) + offset.unwrap_or(present) <= i128::from(unix_ms) {
                 found = Some(sample.revision);
             }

@@ -1,8 +1,13 @@
 //! The timelines of the sequencer's log, which reveal a rollback of all its replicas
 //! (`docs/internals/disk-rollback.md`).
 //!
-//! Each leader starts a timeline with a random ID. After a rollback to the snapshot below, the log
-//! includes the marks A1 and A2, but neither A3 nor B4, however far it grows:
+//! If all disks return to snapshots, no replica remembers the lost writes, and the sequencer
+//! allocates their revisions again. A backup or a watch that continued by revision would then mix
+//! two different histories. So it keeps a *mark*, and asks whether the log still includes it.
+//!
+//! Each leader starts a *timeline* with a random ID. A mark is a timeline's ID and a count of
+//! commands. After a rollback to the snapshot below, the log includes the marks A1 and A2, but
+//! neither A3 nor B4, however far it grows:
 //!
 //! ```text
 //! A1 ── A2 ── snapshot ── A3 ── B4
@@ -54,6 +59,8 @@ impl Timelines {
             return Ok(());
         }
 
+        // A missing mark proves a rollback only if its timeline would still be listed. An older one
+        // may have been evicted, and one of another generation is from across an unsafe recovery.
         let generation = |mark: Mark| generation_of(Revision(mark.index));
         match self.0.first() {
             Some(&oldest)

@@ -1,6 +1,10 @@
 //! Keeps the leases of recently written hibernated leaders valid, so that their next write takes
-//! one round trip. openraft appends only under a lease from the group's own messages, which store
-//! support cannot replace.
+//! one round trip.
+//!
+//! A hibernated leader sends no heartbeats, so its lease expires. openraft appends only under a
+//! lease from the group's own messages, which store support cannot replace. The next write would
+//! therefore first wait for a round of heartbeats. Renewing every lease would undo the savings of
+//! hibernation, so the store renews only those of the ranges that were written last.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -28,6 +32,7 @@ pub(super) async fn run(host: &Host) {
         newest_by_pass: VecDeque::new(),
     };
     loop {
+        // Choose the leaders. That visits every replica, so it is done less often than renewals.
         let replicas = host.replicas();
         let leaders = replicas
             .iter()
@@ -36,6 +41,7 @@ pub(super) async fn run(host: &Host) {
         let ranges = selector.select(leaders.collect());
         drop(replicas);
 
+        // Renew their leases at each heartbeat interval until the next pass.
         let selected_at = clock::now();
         while selected_at.elapsed() < SELECT_INTERVAL {
             ticks.tick().await;
@@ -63,6 +69,9 @@ impl Selector {
     /// Makes a pass over the store's leaders, each with the revision of its last write.
     fn select(&mut self, mut leaders: Vec<(Revision, RangeId)>) -> Vec<RangeId> {
         leaders.sort_unstable_by_key(|(revision, range)| (Reverse(*revision), *range));
+
+        // A replica knows the revision of its last write, but not its time. So remember the highest
+        // revision at each pass.
         let newest = leaders.first().map(|(revision, _)| *revision);
         if let Some(newest) = newest.max(self.newest_by_pass.back().copied()) {
             self.newest_by_pass.push_back(newest);
@@ -71,6 +80,7 @@ impl Selector {
             self.newest_by_pass.pop_front();
         }
 
+        // A write is recent if its revision is above that of the oldest remembered pass.
         let old = self.newest_by_pass.front();
         let recent = leaders.partition_point(|(revision, _)| Some(revision) > old);
         leaders.truncate(recent.min(self.if_recent).max(self.always));

@@ -80,12 +80,16 @@ fn top_key(sample: &[KeyBounds]) -> Option<(Bytes, usize)> {
     Some((top.0.clone(), top.1))
 }
 
+/// Returns the split that most relieves the busier half, if it is worthwhile. `top` is the key with
+/// the most point requests.
 fn best_split(
     sample: &[KeyBounds],
     top: Option<&Bytes>,
     span: &Span,
     shares: usize,
 ) -> Option<LoadSplit> {
+    // Sort the first and the last keys of the requests, so that a binary search can count the
+    // requests on each side of a key.
     let mut firsts: Vec<&[u8]> = sample.iter().map(|(first, _)| first.as_ref()).collect();
     let mut lasts: Vec<&[u8]> = sample.iter().map(|(_, last)| last.as_ref()).collect();
     firsts.sort_unstable();
@@ -97,6 +101,7 @@ fn best_split(
     candidates.dedup();
     candidates.extend(after_top.as_deref());
 
+    // Rate each candidate by the load of the busier range.
     let inside = |candidate: &&[u8]| *candidate > span.start().as_ref() && span.contains(candidate);
     let splits = candidates.into_iter().filter(inside).map(|candidate| {
         let left = lasts.partition_point(|last| *last < candidate);
@@ -115,8 +120,12 @@ fn best_split(
 
     let (busier, _, candidate, left, right) = splits.min()?;
     let is_worth_it = percent(busier, sample.len()) <= MAX_BUSIER_PERCENT;
-    (is_worth_it && divides_both_halves(sample, &[candidate])).then_some(())?;
+    if !is_worth_it || !divides_both_halves(sample, &[candidate]) {
+        return None;
+    }
 
+    // A range with the load of several stores would need several rounds of splits in two. So also
+    // offer keys that divide it into that many equal parts at once.
     let parts = shares.min(MAX_PARTS).min(sample.len() / MIN_PART_SAMPLES);
     let mut quantiles = Vec::from_iter((1..parts).map(|part| firsts[part * firsts.len() / parts]));
     quantiles.dedup();
@@ -125,6 +134,8 @@ fn best_split(
         quantiles.clear();
     }
 
+    // A long split key could make the split's log entry too large. Replace it with the shortest key
+    // that divides the sample in the same way.
     let split_key = |candidate: &[u8]| {
         let at = Key::new(Bytes::copy_from_slice(candidate)).ok()?;
         if candidate.len() <= MAX_AUTO_SPLIT_KEY_BYTES {

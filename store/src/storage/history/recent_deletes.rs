@@ -1,7 +1,12 @@
 //! The keys that a store deleted last. Performs no I/O.
 //!
-//! A scan at a revision must find the keys that were deleted since. For a recent revision it gets
-//! them here, and need not visit the undo rows of all keys that were deleted earlier.
+//! A scan at a revision must return the keys that were deleted since, and those exist only in the
+//! history. Searching it means visiting the undo rows of every key in the span that was deleted
+//! within the retention time, even if the revision is only a millisecond old. So the store lists
+//! its latest deletes in memory, and a scan at a recent revision looks up only those keys.
+//!
+//! The list may contain extra keys, but a missing one would drop a row from the scan. So it records
+//! how far back it is complete, and a scan at an older revision searches the history.
 
 use std::collections::VecDeque;
 
@@ -35,6 +40,7 @@ impl RecentDeletes {
             .map_or(revision, |last| last.0.max(revision));
         self.bytes += ENTRY_BYTES + key.len();
         self.entries.push_back((highest, key));
+
         while self.bytes > MAX_BYTES
             && let Some((revision, key)) = self.entries.pop_front()
         {
