@@ -86,9 +86,10 @@ impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let quote = |prefix: &Bytes| format!("\"{}\"", escape::field(prefix));
         let list = |prefixes: &[Bytes]| Vec::from_iter(prefixes.iter().map(quote)).join(" or ");
-        match self.include.is_empty() {
-            true => f.write_str("all keys")?,
-            false => write!(f, "only keys with prefix {}", list(&self.include))?,
+        if self.include.is_empty() {
+            f.write_str("all keys")?
+        } else {
+            write!(f, "only keys with prefix {}", list(&self.include))?
         }
         if !self.exclude.is_empty() {
             write!(f, " except those with prefix {}", list(&self.exclude))?;

@@ -286,9 +286,10 @@ async fn rejected_batch_is_repeated_only_while_others_succeed() -> Result {
             while others.get() < 3 {
                 succeeded.notified().await;
             }
-            match attempts.get() > rejections {
-                true => restored(&rows),
-                false => Err(Error::Unavailable("overloaded".into())),
+            if attempts.get() > rejections {
+                restored(&rows)
+            } else {
+                Err(Error::Unavailable("overloaded".into()))
             }
         };
         let progress = Progress::new(Box::new(|_, _| {}), 0);

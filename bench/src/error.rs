@@ -67,9 +67,10 @@ impl From<h2::Error> for Failure {
 
 impl From<hyper::Error> for Failure {
     fn from(error: hyper::Error) -> Self {
-        match error.is_parse() {
-            true => Self::Malformed,
-            false => Self::Closed,
+        if error.is_parse() {
+            Self::Malformed
+        } else {
+            Self::Closed
         }
     }
 }

@@ -208,9 +208,10 @@ mod tests {
         );
         let client = Client::with_options(&address, options).expect("create the client");
         let request_task = tokio::spawn(async move {
-            match use_watch {
-                true => client.watch(Scan::all()).await.map(drop),
-                false => client.get("k").await.map(drop),
+            if use_watch {
+                client.watch(Scan::all()).await.map(drop)
+            } else {
+                client.get("k").await.map(drop)
             }
         });
         let (mut socket, _) = listener.accept().await.expect("accept a connection");

@@ -319,9 +319,10 @@ fn parse_event(name: &str, data: &[u8]) -> Result<Option<Change>, Error> {
         "progress" => Ok(None),
         "end" => {
             let problem: Problem = encoding::json(data)?;
-            Err(match retry::is_retryable(problem.status) {
-                true => Error::Unavailable(problem.detail),
-                false => Error::Rejected(problem),
+            Err(if retry::is_retryable(problem.status) {
+                Error::Unavailable(problem.detail)
+            } else {
+                Error::Rejected(problem)
             })
         }
         _ => Change::parse(name, &encoding::json(data)?).map(Some),

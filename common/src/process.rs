@@ -57,9 +57,10 @@ impl Process {
 
     /// Records whether the Raft replicas of `role` are still behind after its start.
     pub fn set_catching_up(&self, role: Role, is_behind: bool) {
-        match is_behind {
-            true => self.catching_up.lock().insert(role),
-            false => self.catching_up.lock().remove(&role),
+        if is_behind {
+            self.catching_up.lock().insert(role)
+        } else {
+            self.catching_up.lock().remove(&role)
         };
     }
 

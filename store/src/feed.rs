@@ -179,9 +179,10 @@ async fn collect(
     on_disk.sort_by_key(|range| range.span.start());
     let deadline = clock::now() + DISK_READ_TIME;
     for range in on_disk {
-        let page = match clock::now() < deadline {
-            true => range.read_history(request, &response.page.end).await,
-            false => Err(Error::Busy { retry_after_ms: 0 }),
+        let page = if clock::now() < deadline {
+            range.read_history(request, &response.page.end).await
+        } else {
+            Err(Error::Busy { retry_after_ms: 0 })
         };
         match page {
             Ok(page) => response.page.merge(page, max_bytes),

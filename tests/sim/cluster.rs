@@ -346,9 +346,10 @@ fn router(machine: &Machine, placement: &[String], process: Process) -> ProcessF
 /// Runs all roles, as `holdfast server` does. The first three servers found the cluster.
 /// After a wipe, the first has no seeds and must rejoin by invitation.
 fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) -> ProcessFuture {
-    let (seeds, founding) = match is_wiped && machine.name == "s1" {
-        true => (Vec::new(), Founding::OnRequest),
-        false => (store.placement[..3].to_vec(), Founding::IfFirst),
+    let (seeds, founding) = if is_wiped && machine.name == "s1" {
+        (Vec::new(), Founding::OnRequest)
+    } else {
+        (store.placement[..3].to_vec(), Founding::IfFirst)
     };
     let member = holdfast_placement::Config {
         name: machine.name.clone(),
@@ -380,12 +381,13 @@ fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) 
     };
     Box::pin(async {
         tokio::select! {
-            biased;
-            exit = member => exit.map_err(|error| match error.can_rejoin() {
-                true => MUST_REJOIN.to_owned(),
-                false => error.to_string(),
-            }),
-            exit = other_roles => exit,
-        }
+                    biased;
+                    exit = member => exit.map_err(|error| if error.can_rejoin() {
+        MUST_REJOIN.to_owned()
+        } else {
+        error.to_string()
+        }),
+                    exit = other_roles => exit,
+                }
     })
 }

@@ -98,16 +98,18 @@ impl Machine {
     }
 
     pub(crate) fn store_dir(&self) -> PathBuf {
-        match self.is_server {
-            true => self.dir.join("store"),
-            false => self.dir.clone(),
+        if self.is_server {
+            self.dir.join("store")
+        } else {
+            self.dir.clone()
         }
     }
 
     pub(crate) fn member_dir(&self) -> PathBuf {
-        match self.is_server {
-            true => self.dir.join("placement"),
-            false => self.dir.clone(),
+        if self.is_server {
+            self.dir.join("placement")
+        } else {
+            self.dir.clone()
         }
     }
 

@@ -298,9 +298,10 @@ impl Scenario {
         let replicated = liveness::wait_replicated(&admins[0]).await;
         let saved = snapshots_task.await?;
         let bank = bank.close().await;
-        let ingested = match writable.is_ok() {
-            true => ingest_task.await?.and(ingest::verify(layout, mark).await),
-            false => Ok(()),
+        let ingested = if writable.is_ok() {
+            ingest_task.await?.and(ingest::verify(layout, mark).await)
+        } else {
+            Ok(())
         };
         let mut results = self.results.lock();
         results.changes = changes;

@@ -270,9 +270,10 @@ impl Upgrade<'_> {
     }
 
     fn restart(&mut self, machine: usize, versions: SupportedVersions, downtime_ms: u64) {
-        let crash = match self.rng.random_bool(0.3) {
-            true => CrashKind::PowerLoss,
-            false => CrashKind::Process,
+        let crash = if self.rng.random_bool(0.3) {
+            CrashKind::PowerLoss
+        } else {
+            CrashKind::Process
         };
         self.log.push(format!(
             "{} ms: {} changes to release {} after {downtime_ms} ms ({crash:?})",

@@ -133,9 +133,10 @@ struct Backup<'a> {
 
 impl Backup<'_> {
     async fn run_with_retries(&self) -> Result {
-        let limit = match self.options.follow {
-            true => self.options.resume_window,
-            false => self.cluster.timeout,
+        let limit = if self.options.follow {
+            self.options.resume_window
+        } else {
+            self.cluster.timeout
         };
         loop {
             let error = match self.attempt().await {
@@ -261,9 +262,10 @@ impl Backup<'_> {
                 end.revision
             ));
         }
-        Ok(Some(match self.is_full_due(writer, end) {
-            true => (Kind::Full, end),
-            false => (Kind::Differential, end),
+        Ok(Some(if self.is_full_due(writer, end) {
+            (Kind::Full, end)
+        } else {
+            (Kind::Differential, end)
         }))
     }
 
@@ -700,8 +702,9 @@ impl SpanWatch {
 /// Converts an error from creating a history hold. `compacted` is transient here: an explicit
 /// compaction can pass even a revision that was just read, and the retry uses a newer one.
 fn hold_error(error: holdfast_client::Error) -> Error {
-    match error.is_compacted() {
-        true => Error::Unavailable(error.to_string()),
-        false => error.into(),
+    if error.is_compacted() {
+        Error::Unavailable(error.to_string())
+    } else {
+        error.into()
     }
 }

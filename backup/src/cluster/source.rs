@@ -100,9 +100,10 @@ impl<'a> Source<'a> {
             // discards the history.
             (Continuity::Extends, Some((_, origin))) => {
                 let running = self.store_incarnations().await;
-                match running.iter().any(|store| origin.stores.contains(store)) {
-                    true => Lineage::Intact,
-                    false => Lineage::Unverified,
+                if running.iter().any(|store| origin.stores.contains(store)) {
+                    Lineage::Intact
+                } else {
+                    Lineage::Unverified
                 }
             }
             (Continuity::RolledBack, Some((previous, _))) => self.on_rollback(previous).await?,

@@ -159,9 +159,10 @@ async fn print(admin: &AdminArgs, ranges: &[Range]) -> CliResult {
 }
 
 fn row(range: &Range, names: &StoreNames) -> Vec<String> {
-    let (start, end) = match range.span.system {
-        true => ("(sequencer)".to_owned(), String::new()),
-        false => print::bounds(&range.span),
+    let (start, end) = if range.span.system {
+        ("(sequencer)".to_owned(), String::new())
+    } else {
+        print::bounds(&range.span)
     };
     let replicas = range.replicas.iter().map(|replica| match replica.role {
         ReplicaRole::Voter => names.name(replica.store_id),

@@ -149,9 +149,10 @@ async fn set(args: SetArgs) -> CliResult {
     let stored = stored.map(|rule| &rule.spec);
     let mut change = args.rule.to_change(stored)?;
     complete_for_0_4(&api, &mut change, &stored).await?;
-    let mut rule = match args.dry_run {
-        true => api.check_rule(&args.name, &change).await?,
-        false => api.set_rule(&args.name, &change, args.force).await?,
+    let mut rule = if args.dry_run {
+        api.check_rule(&args.name, &change).await?
+    } else {
+        api.set_rule(&args.name, &change, args.force).await?
     };
 
     let waits = !args.dry_run && !args.change.no_wait;

@@ -294,9 +294,10 @@ fn describe_ranges(cluster: &Cluster) -> String {
     let problems = problems.iter().filter(|(count, _)| *count > 0);
     let problems = Vec::from_iter(problems.map(|(count, label)| format!("{count} {label}")));
     let total = cluster.counts.ranges;
-    match problems.is_empty() {
-        true => format!("{total}, of which 0 under-replicated"),
-        false => format!("{total}, of which {}", problems.join(", ")),
+    if problems.is_empty() {
+        format!("{total}, of which 0 under-replicated")
+    } else {
+        format!("{total}, of which {}", problems.join(", "))
     }
 }
 

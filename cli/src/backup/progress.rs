@@ -35,9 +35,10 @@ impl Observer for Stderr {
             if let Some(left) = time_left(elapsed, rows, total) {
                 text += &format!(", about {} left", HumanDuration(left));
             }
-            match is_terminal {
-                true => spinner.set_message(text),
-                false => output::note(text),
+            if is_terminal {
+                spinner.set_message(text)
+            } else {
+                output::note(text)
             }
         })
     }

@@ -175,9 +175,10 @@ enum ExportWriter {
 impl ExportWriter {
     fn create(file: &Path, gzip: bool) -> io::Result<Self> {
         let file = BufWriter::new(File::create(file)?);
-        Ok(match gzip {
-            true => Self::Gzip(GzEncoder::new(file, Compression::default()).into()),
-            false => Self::Plain(file),
+        Ok(if gzip {
+            Self::Gzip(GzEncoder::new(file, Compression::default()).into())
+        } else {
+            Self::Plain(file)
         })
     }
 

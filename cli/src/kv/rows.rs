@@ -120,9 +120,10 @@ impl JsonRow {
 
 /// Encodes a record as a scan item of the API.
 pub(super) fn record_json(key: &[u8], record: &Record, keys_only: bool) -> Value {
-    let row = match keys_only {
-        true => JsonRow::key(key.to_vec()),
-        false => JsonRow::new(key.to_vec(), record.value.to_vec()),
+    let row = if keys_only {
+        JsonRow::key(key.to_vec())
+    } else {
+        JsonRow::new(key.to_vec(), record.value.to_vec())
     };
     let mut item = json!(row.with_lifetime(record.expires_ms, record.lease));
     item["revision"] = record.revision.to_string().into();

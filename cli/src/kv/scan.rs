@@ -81,9 +81,10 @@ pub(crate) async fn count(args: CountArgs) -> CliResult {
 /// Formats a row as TSV that `kv import` can read. Control characters are escaped.
 fn to_text(row: &ScanItem, keys_only: bool) -> String {
     let key = escape::field(&row.key);
-    match keys_only {
-        true => key,
-        false => format!("{key}\t{}", escape::field(&row.record.value)),
+    if keys_only {
+        key
+    } else {
+        format!("{key}\t{}", escape::field(&row.record.value))
     }
 }
 

@@ -132,9 +132,10 @@ fn exit_for(error: &(dyn std::error::Error + Send + Sync + 'static)) -> ExitKind
         || error
             .downcast_ref()
             .is_some_and(PlacementError::is_corruption);
-    match is_corrupt {
-        true => ExitKind::Corrupt,
-        false => ExitKind::Other,
+    if is_corrupt {
+        ExitKind::Corrupt
+    } else {
+        ExitKind::Other
     }
 }
 

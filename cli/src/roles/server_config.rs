@@ -194,9 +194,10 @@ impl Config {
     ) -> anyhow::Result<ServerMember> {
         // A configuration is used again after the loss of a disk. Where other hosts can join, it
         // founds a cluster only if another server confirms that there is none.
-        let alone = match advertise.is(IpAddr::is_loopback) || advertise.host == "localhost" {
-            true => Founding::Alone,
-            false => Founding::OnRequest,
+        let alone = if advertise.is(IpAddr::is_loopback) || advertise.host == "localhost" {
+            Founding::Alone
+        } else {
+            Founding::OnRequest
         };
         let (setting, list, founding) = match (&self.join[..], &self.initial_cluster[..]) {
             ([], []) => ("", &Vec::new(), alone),

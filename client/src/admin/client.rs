@@ -272,9 +272,12 @@ impl AdminClient {
     ) -> Result<Bytes, Error> {
         // A read has no side effects, so its outcome is never unknown. A change is known not to
         // have been applied only if the connection was never established.
-        let lost = |error: reqwest::Error| match is_read || error.is_connect() {
-            true => Error::Unavailable(describe_error(base, &error)),
-            false => Error::OutcomeUnknown(describe_error(base, &error)),
+        let lost = |error: reqwest::Error| {
+            if is_read || error.is_connect() {
+                Error::Unavailable(describe_error(base, &error))
+            } else {
+                Error::OutcomeUnknown(describe_error(base, &error))
+            }
         };
 
         if let Some(Token(value)) = &self.token {

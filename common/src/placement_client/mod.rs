@@ -203,9 +203,10 @@ impl PlacementClient {
                 // One member that belongs to another cluster must not stop this process.
                 Err(error @ rpc::Error::WrongCluster { .. }) => {
                     foreign.insert(target.clone());
-                    match self.0.seeds.iter().all(|seed| foreign.contains(seed)) {
-                        true => self.on_rpc_error(&target, error),
-                        false => self.on_failure(&target, format!("{target}: {error}")),
+                    if self.0.seeds.iter().all(|seed| foreign.contains(seed)) {
+                        self.on_rpc_error(&target, error)
+                    } else {
+                        self.on_failure(&target, format!("{target}: {error}"))
                     }
                 }
                 Err(error) => self.on_rpc_error(&target, error),

@@ -130,9 +130,10 @@ impl FeedCursor {
 
     /// Returns the last revision that is at least partly before the cursor.
     pub fn last_started(&self) -> Revision {
-        match self.position == 0 && self.key.is_empty() {
-            true => self.last_whole(),
-            false => self.revision,
+        if self.position == 0 && self.key.is_empty() {
+            self.last_whole()
+        } else {
+            self.revision
         }
     }
 

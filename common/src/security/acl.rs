@@ -181,13 +181,14 @@ impl Rights {
             let permissions = rules.permissions(user).filter(|it| it.access != access);
             permissions.filter_map(|it| it.keys.span()).collect()
         };
-        match user.roles.contains(ROOT) {
-            true => ALL_RIGHTS.clone(),
-            false => Arc::new(Self {
+        if user.roles.contains(ROOT) {
+            ALL_RIGHTS.clone()
+        } else {
+            Arc::new(Self {
                 is_admin: false,
                 read: except(Access::Write),
                 write: except(Access::Read),
-            }),
+            })
         }
     }
 
@@ -400,9 +401,10 @@ impl AccessTable {
     /// Returns the principal of a login attempt for the audit log. An unknown name is omitted,
     /// because it may be a password.
     pub fn describe_login(&self, name: &str) -> String {
-        match self.rules.users.contains_key(name) {
-            true => format!("user:{name}"),
-            false => "unknown".to_owned(),
+        if self.rules.users.contains_key(name) {
+            format!("user:{name}")
+        } else {
+            "unknown".to_owned()
         }
     }
 
@@ -537,9 +539,10 @@ impl AccessTable {
         let (user, (name, rights)) = found.ok_or(AccessDenied::NoGrant)?;
         let rights = rights.get_or_init(|| Rights::of(user, &self.rules));
         Ok(Principal::Authenticated(Arc::new(Authenticated {
-            id: match rights.is_admin {
-                true => PrincipalId::Admin(user.id),
-                false => PrincipalId::Tenant(user.id),
+            id: if rights.is_admin {
+                PrincipalId::Admin(user.id)
+            } else {
+                PrincipalId::Tenant(user.id)
             },
             usage_id: user.id,
             name: name.clone(),

@@ -369,9 +369,10 @@ impl LimitGuard {
         let mut usage = self.usage.lock();
         if self.class != RequestClass::KeepAlive {
             let now = clock::now();
-            let checked = match now - self.admitted_at > TOKEN_LIFETIME {
-                true => usage.charge(self.class, now),
-                false => usage.check_bytes(now),
+            let checked = if now - self.admitted_at > TOKEN_LIFETIME {
+                usage.charge(self.class, now)
+            } else {
+                usage.check_bytes(now)
             };
             checked.inspect_err(|exceeded| meter.add_throttled(exceeded.retry_after))?;
         }

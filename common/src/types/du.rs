@@ -259,9 +259,10 @@ impl Tally {
             is_large[at] = name_bytes <= MAX_NAME_BYTES;
         }
         for (at, child) in children.into_iter().enumerate() {
-            match is_large[at] || at == 0 || at == count - 1 {
-                true => self.sum.children.push(child),
-                false => self.sum.other += child.1,
+            if is_large[at] || at == 0 || at == count - 1 {
+                self.sum.children.push(child)
+            } else {
+                self.sum.other += child.1;
             }
         }
         self.kept = self.sum.children.len();

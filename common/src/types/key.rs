@@ -271,9 +271,10 @@ impl Span {
     /// Returns the smallest span that covers two user spans.
     #[must_use]
     pub fn covering(&self, other: &Span) -> Span {
-        let end = match end_at_or_before(&self.end, &other.end) {
-            true => &other.end,
-            false => &self.end,
+        let end = if end_at_or_before(&self.end, &other.end) {
+            &other.end
+        } else {
+            &self.end
         };
         Self::user((&self.start).min(&other.start).clone(), end.clone())
     }

@@ -132,9 +132,12 @@ pub(crate) fn check<M: Machine>(name: &str, generate: fn(&mut Log<M>)) {
 
         let mut machine = M::initial();
         let mut coverage = Coverage::default();
-        let today = Vec::from_iter(cases.iter().map(|case| match case.is_undone {
-            true => replay(&mut machine.clone(), case, &mut coverage),
-            false => replay(&mut machine, case, &mut coverage),
+        let today = Vec::from_iter(cases.iter().map(|case| {
+            if case.is_undone {
+                replay(&mut machine.clone(), case, &mut coverage)
+            } else {
+                replay(&mut machine, case, &mut coverage)
+            }
         }));
 
         let text_file = format!("{name}.txt");

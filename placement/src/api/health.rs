@@ -56,9 +56,10 @@ pub(super) async fn metrics(
     let reader = table.metrics_reader(authorization, remote.identity.as_ref(), clock::wall_ms());
 
     // Only the leader reports these series, and its rules and revocations are current.
-    let audience = match reader.is_some() && admin.is_leader() && !remote.trust.has_ended() {
-        true => Audience::Trusted,
-        false => Audience::Public,
+    let audience = if reader.is_some() && admin.is_leader() && !remote.trust.has_ended() {
+        Audience::Trusted
+    } else {
+        Audience::Public
     };
     let headers = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
     (headers, admin.process.render_metrics(audience))

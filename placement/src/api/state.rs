@@ -158,9 +158,10 @@ impl AdminState {
 
         // Building the table applies its revocations.
         self.access_table();
-        match client.trust.has_ended() {
-            true => Err(Problem::denied(AccessDenied::RevokedCertificate)),
-            false => Ok(()),
+        if client.trust.has_ended() {
+            Err(Problem::denied(AccessDenied::RevokedCertificate))
+        } else {
+            Ok(())
         }
     }
 
@@ -171,11 +172,12 @@ impl AdminState {
         principal: Option<&Principal>,
     ) -> Result<(), Problem> {
         let is_anonymous = matches!(principal, Some(Principal::Anonymous));
-        match self.member()?.has_stale_access_rules(is_anonymous).await {
-            true => Err(Problem::unavailable(
+        if self.member()?.has_stale_access_rules(is_anonymous).await {
+            Err(Problem::unavailable(
                 "this member's access rules are stale: ask another member",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

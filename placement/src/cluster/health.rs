@@ -447,9 +447,10 @@ fn no_redundancy(view: &ClusterView<'_>) -> Option<String> {
         return None;
     }
     let degree = if stores < 3 { "no" } else { "reduced" };
-    let (kind, how) = match view.state.members.values().any(|it| it.is_server) {
-        true => ("servers", " with `holdfast server --join`"),
-        false => ("stores", ", or lower replication_factor"),
+    let (kind, how) = if view.state.members.values().any(|it| it.is_server) {
+        ("servers", " with `holdfast server --join`")
+    } else {
+        ("stores", ", or lower replication_factor")
     };
     let missing = factor - stores;
     Some(format!(

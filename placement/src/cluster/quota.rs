@@ -41,9 +41,10 @@ struct Usage {
 impl Usage {
     /// Returns true if puts must be rejected, given that no range exceeds `max_range_bytes`.
     fn exceeds(self, quota: Quota, max_range_bytes: u64) -> bool {
-        let omitted = match quota.is_exceeded {
-            true => self.unknown_ranges.saturating_mul(max_range_bytes),
-            false => 0,
+        let omitted = if quota.is_exceeded {
+            self.unknown_ranges.saturating_mul(max_range_bytes)
+        } else {
+            0
         };
         self.bytes.saturating_add(omitted) >= quota.max_bytes
     }
@@ -100,9 +101,10 @@ fn leader_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a Le
 pub(crate) fn next_exceeded(view: &ClusterView<'_>) -> Option<BTreeSet<String>> {
     // Assume that an unknown range has up to twice the split size. But no range is split while
     // there is no placement leader, so assume no bound until a new leader has all reports.
-    let max_range_bytes = match view.has_all_reports() {
-        true => view.state.settings.split_bytes.saturating_mul(2),
-        false => u64::MAX,
+    let max_range_bytes = if view.has_all_reports() {
+        view.state.settings.split_bytes.saturating_mul(2)
+    } else {
+        u64::MAX
     };
 
     let (mut names, mut has_changed) = (BTreeSet::new(), false);

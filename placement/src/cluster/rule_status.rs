@@ -132,9 +132,10 @@ impl<'a> RuleStatus<'a> {
             .count();
 
         // The sequencer may have optional voters.
-        let wanted = match range.span.is_system() {
-            true => sequencer::required_voters(self.replicas).max(allowed),
-            false => self.replicas,
+        let wanted = if range.span.is_system() {
+            sequencer::required_voters(self.replicas).max(allowed)
+        } else {
+            self.replicas
         };
 
         let is_misplaced = needs_split || allowed < voters.len();

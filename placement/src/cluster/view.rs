@@ -284,9 +284,10 @@ impl<'a> ClusterView<'a> {
     /// Returns the placement rule that applies to a range.
     pub fn rule(&self, range: &Descriptor) -> Option<&'a Rule> {
         let rules = &self.state.rules;
-        match range.span.is_system() {
-            true => rules.for_sequencer(self.state.settings.replication_factor),
-            false => rules.for_span(&range.span),
+        if range.span.is_system() {
+            rules.for_sequencer(self.state.settings.replication_factor)
+        } else {
+            rules.for_span(&range.span)
         }
     }
 

@@ -176,9 +176,10 @@ impl Group {
             self.admitted.len() > 2 || chosen.iter().any(|it| it.1.record.is_server);
         let chosen = BTreeSet::from_iter(chosen.into_iter().map(|(id, _)| *id));
         let adds_second = self.voters.len() == 1 && chosen.len() == 2;
-        match adds_second && expects_third && chosen.contains(&self.leader) {
-            true => self.voters.clone(),
-            false => chosen,
+        if adds_second && expects_third && chosen.contains(&self.leader) {
+            self.voters.clone()
+        } else {
+            chosen
         }
     }
 }

@@ -222,9 +222,10 @@ fn operators_do_not_wait_for_stopped_stores() {
         let id = cluster.start(1, kind).unwrap();
         let started = cluster.now;
         for store in stores {
-            match is_killed {
-                true => cluster.stores.stop(StoreId(*store)),
-                false => shut_down(&mut cluster, *store),
+            if is_killed {
+                cluster.stores.stop(StoreId(*store))
+            } else {
+                shut_down(&mut cluster, *store)
             }
         }
         for _ in 0..if is_killed { 5 } else { 2 } {

@@ -428,9 +428,10 @@ impl AccessControl {
         // A certificate is valid for as long as its user exists.
         let is_unused = revoked.user.starts_with(TOKEN_NAME_PREFIX)
             && !credentials.iter().any(|it| it.user == revoked.user);
-        match is_unused || !is_token(&revoked) {
-            true => self.delete_user(&revoked.user),
-            false => Ok(()),
+        if is_unused || !is_token(&revoked) {
+            self.delete_user(&revoked.user)
+        } else {
+            Ok(())
         }
     }
 

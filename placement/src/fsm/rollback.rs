@@ -87,9 +87,10 @@ impl ClusterState {
         self.removed_members.extend(old_members.into_keys());
         self.routers.clear();
         for store in self.stores.values_mut().filter(|store| store.is_alive()) {
-            store.intent = match store.id == survivor {
-                true => StoreIntent::Active,
-                false => StoreIntent::Lost,
+            store.intent = if store.id == survivor {
+                StoreIntent::Active
+            } else {
+                StoreIntent::Lost
             };
         }
 

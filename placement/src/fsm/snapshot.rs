@@ -119,9 +119,10 @@ impl StateSnapshot {
             users: self.state.access.rules.user_limits(),
         };
         // No command adds to the section before version 0.4 is active.
-        let (layout, body) = match limits == LimitsSection::default() {
-            true => (ClusterVersion::V0_3, proto::ROW.encode(self)),
-            false => (ClusterVersion::V0_4, proto::ROW.encode(&(self, limits))),
+        let (layout, body) = if limits == LimitsSection::default() {
+            (ClusterVersion::V0_3, proto::ROW.encode(self))
+        } else {
+            (ClusterVersion::V0_4, proto::ROW.encode(&(self, limits)))
         };
 
         let body = [&[layout.0, layout.1], &body[..]].concat();
@@ -267,12 +268,13 @@ pub(super) fn too_old(required: ClusterVersion) -> VersionError {
 
 fn io_error(path: &Path, source: io::Error) -> Error {
     let path = path.to_owned();
-    match data_dir::is_damage_at(&path, &source) {
-        true => Error::Corrupt {
+    if data_dir::is_damage_at(&path, &source) {
+        Error::Corrupt {
             path,
             reason: source.to_string(),
-        },
-        false => Error::Io { path, source },
+        }
+    } else {
+        Error::Io { path, source }
     }
 }
 

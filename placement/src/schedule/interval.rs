@@ -24,9 +24,10 @@ const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns the interval after a pass that took `pass_duration`. The cluster is idle if no operator
 /// is running and none was proposed.
 pub fn next_interval(pass_duration: Duration, is_idle: bool) -> Duration {
-    let floor = match is_idle {
-        true => (pass_duration * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_IDLE_INTERVAL),
-        false => MIN_INTERVAL,
+    let floor = if is_idle {
+        (pass_duration * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_IDLE_INTERVAL)
+    } else {
+        MIN_INTERVAL
     };
     (pass_duration * BUSY_FACTOR).clamp(floor, MAX_INTERVAL)
 }

@@ -78,9 +78,10 @@ fn merge_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a Lea
     // bursts. Otherwise any range on a store with little load is cold.
     let history = &view.reports.history;
     let is_idle = stats.load().operations() <= IDLE_OPS_PER_SECOND;
-    let is_cold = match history.is_spreading() {
-        true => is_idle && !history.is_written(range.id),
-        false => is_idle || view.reports.utilization(store).own() < QUIET_PERCENT / 2.0,
+    let is_cold = if history.is_spreading() {
+        is_idle && !history.is_written(range.id)
+    } else {
+        is_idle || view.reports.utilization(store).own() < QUIET_PERCENT / 2.0
     };
     is_cold.then_some(stats)
 }

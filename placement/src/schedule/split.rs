@@ -19,9 +19,10 @@ pub(super) fn max_keys(settings: &Settings) -> u64 {
 /// Returns the keys of `range` that count toward [`max_keys`]. Before version 0.5, stores do not
 /// report which keys are indexed, so all of them count.
 fn counted_keys(view: &ClusterView<'_>, range: &Descriptor, stats: &LeaderStats) -> u64 {
-    match view.state.version.active >= ClusterVersion::V0_5 {
-        true => view.reports.indexed_keys(range).unwrap_or(0),
-        false => stats.keys,
+    if view.state.version.active >= ClusterVersion::V0_5 {
+        view.reports.indexed_keys(range).unwrap_or(0)
+    } else {
+        stats.keys
     }
 }
 
@@ -41,9 +42,10 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     let proposals = oversized.into_iter().map(|(range, stats)| {
         let size = stats.replica_bytes();
         let keys = counted_keys(view, range, stats);
-        let reason = match size > limit {
-            true => format!("size of {size} bytes exceeds split_bytes ({limit})"),
-            false => format!("{keys} keys that may expire exceed the limit of {max_keys}"),
+        let reason = if size > limit {
+            format!("size of {size} bytes exceeds split_bytes ({limit})")
+        } else {
+            format!("{keys} keys that may expire exceed the limit of {max_keys}")
         };
         Proposal::new(
             range,

@@ -84,9 +84,10 @@ fn targets(view: &ClusterView<'_>) -> Vec<(ScrapeTarget, String)> {
     let routers =
         routers.map(|(address, _)| (ScrapeTarget::Router(address.clone()), address.clone()));
     let stores = view.state.live_stores().map(|store| {
-        let target = match servers.contains(&store.name) {
-            true => ScrapeTarget::Server(store.name.clone(), store.id),
-            false => ScrapeTarget::Store(store.name.clone(), store.id),
+        let target = if servers.contains(&store.name) {
+            ScrapeTarget::Server(store.name.clone(), store.id)
+        } else {
+            ScrapeTarget::Store(store.name.clone(), store.id)
         };
         (target, store.http_address.clone())
     });

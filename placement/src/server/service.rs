@@ -210,9 +210,12 @@ impl PlacementService {
 
 impl Service for PlacementService {
     fn call(&self, request: Request, reply: Reply) {
-        let not_running = || match self.status.has_cluster() {
-            true => Error::Unavailable("the placement member is still starting".to_owned()),
-            false => Error::NotBootstrapped,
+        let not_running = || {
+            if self.status.has_cluster() {
+                Error::Unavailable("the placement member is still starting".to_owned())
+            } else {
+                Error::NotBootstrapped
+            }
         };
         match (request.method, self.member.get()) {
             (method, _) if is_raft(method) => self.inbound.handle(request, reply),

@@ -336,9 +336,10 @@ async fn compacted_history_ends_watch_with_410() {
         cluster.set_leader(0, None);
         cluster.write("a", "");
         let compact = Revision(cluster.write("b", "").1);
-        match is_recovery {
-            true => cluster.state.lock().sequencer.compact = compact,
-            false => cluster.state.lock().feeds.compacted = compact,
+        if is_recovery {
+            cluster.state.lock().sequencer.compact = compact
+        } else {
+            cluster.state.lock().feeds.compacted = compact
         }
         cluster.set_leader(0, Some(2));
         let end = watcher.event().await;
@@ -397,9 +398,10 @@ async fn rollback_ends_watch_before_any_event_or_progress() {
         {
             let mut state = cluster.state.lock();
             state.feeds.process = 3;
-            match loses_mark {
-                true => state.sequencer.mark.timeline += 1,
-                false => state.history[1].key = Key::new("other").unwrap(),
+            if loses_mark {
+                state.sequencer.mark.timeline += 1;
+            } else {
+                state.history[1].key = Key::new("other").unwrap();
             }
         }
         let end = watcher.next().await.unwrap();

@@ -274,9 +274,10 @@ impl Subscriptions {
                 subscriber.signal.notify_one();
 
                 // Half of the memory is reserved for buffers within their equal share.
-                let limit = match buffer.bytes + change.size() <= equal_share {
-                    true => self.max_bytes,
-                    false => self.max_bytes / 2,
+                let limit = if buffer.bytes + change.size() <= equal_share {
+                    self.max_bytes
+                } else {
+                    self.max_bytes / 2
                 };
                 if self.bytes + change.size() > limit {
                     self.bytes -= buffer.discard(&FeedCursor::after(change.revision));

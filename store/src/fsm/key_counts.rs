@@ -197,9 +197,10 @@ mod tests {
     /// Returns the rows of a creation or a delete.
     fn change(key: u8, revision: u64, creates: bool) -> WriteBatch {
         let mut rows = WriteBatch::default();
-        let kind = match creates {
-            true => UndoKind::Put,
-            false => UndoKind::Delete,
+        let kind = if creates {
+            UndoKind::Put
+        } else {
+            UndoKind::Delete
         };
         let name = Key::new(vec![key]).unwrap();
         history::record_change(&mut rows, &name, Revision(revision), 0, kind, None);

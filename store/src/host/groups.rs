@@ -146,9 +146,10 @@ impl RaftGroups<RangeStateMachine> for Host {
         if let Some(other) = self.db.local_state.overlapping_intent(span) {
             return Err(overlap_error(other, span));
         }
-        let space = match span.is_system() {
-            true => None,
-            false => Some(self.reserve_install_space(range, replica, span, file)?),
+        let space = if span.is_system() {
+            None
+        } else {
+            Some(self.reserve_install_space(range, replica, span, file)?)
         };
 
         let displaced = self.displaced_ranges(replica, &header);

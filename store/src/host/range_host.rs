@@ -143,9 +143,10 @@ impl RangeHost for HostHandle {
             // Hold only the budget, not the host, because stopping the host waits for apply.
             let budget = self.upgrade()?.ctx.engine.disk_budget().clone();
             let _ = clock::timeout(STOP_CHECK_INTERVAL, budget.updated()).await;
-            match self.machine.task_tracker().is_closed() {
-                true => Err(io::Error::other("the replica is stopping")),
-                false => Ok(()),
+            if self.machine.task_tracker().is_closed() {
+                Err(io::Error::other("the replica is stopping"))
+            } else {
+                Ok(())
             }
         }
         .boxed()

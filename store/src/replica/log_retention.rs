@@ -216,21 +216,20 @@ impl LogRetention {
         // A follower without a match index, such as the old leader, may need all that its leader
         // had not released. One that needs purged entries gets a snapshot, so waiting gains
         // nothing.
-        let slowest = match log.is_leader {
-            true => {
-                let known = matched.iter().map(|it| {
-                    if *it == 0 {
-                        log.released.max(log.purged)
-                    } else {
-                        *it
-                    }
-                });
-                known
-                    .filter(|it| *it >= log.purged)
-                    .min()
-                    .unwrap_or(log.applied)
-            }
-            false => log.released,
+        let slowest = if log.is_leader {
+            let known = matched.iter().map(|it| {
+                if *it == 0 {
+                    log.released.max(log.purged)
+                } else {
+                    *it
+                }
+            });
+            known
+                .filter(|it| *it >= log.purged)
+                .min()
+                .unwrap_or(log.applied)
+        } else {
+            log.released
         };
         let factor = (log.range_bytes / LAG_RANGE_BYTES).clamp(1, MAX_LAG_FACTOR);
         let by_entries = log.applied.saturating_sub(factor * LAG_ENTRIES.get());

@@ -55,9 +55,12 @@ impl Replica {
             > 2 * self.ctx.hibernation.heartbeat_interval;
         // The system range writes little, and needs all its followers for a quick failover.
         let applies = self.is_leader() && knows_progress && !self.is_system();
-        let pause = |stores: &BTreeSet<StoreId>| match applies {
-            true => self.followers_to_pause(stores, now),
-            false => Some(Vec::new()),
+        let pause = |stores: &BTreeSet<StoreId>| {
+            if applies {
+                self.followers_to_pause(stores, now)
+            } else {
+                Some(Vec::new())
+            }
         };
 
         // If the quorum cannot do without all of them, full disks take precedence.

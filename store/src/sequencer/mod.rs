@@ -189,9 +189,10 @@ impl Sequencer {
             Request::CheckCompaction => {
                 let requested = leader.with_counter(|_, state| state.requested_compact)?;
                 let bounds = leader.bounds()?;
-                return match bounds.compact < requested {
-                    true => Err(Error::Compacted(bounds.compact).into()),
-                    false => Ok(bounds),
+                return if bounds.compact < requested {
+                    Err(Error::Compacted(bounds.compact).into())
+                } else {
+                    Ok(bounds)
                 };
             }
             Request::Hold(hold) => {

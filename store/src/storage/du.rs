@@ -23,9 +23,10 @@ pub(crate) fn measure(
 ) -> Result<Breakdown, Error> {
     let parts = parts(&request.span, bounds);
     let budget = (request.blocks as usize).min(du::MAX_BLOCKS) / bounds.stride;
-    let required = match parts.len() > budget {
-        true => parts_with_value_rows(view, &request.span, &parts, budget / 2)?,
-        false => Vec::new(),
+    let required = if parts.len() > budget {
+        parts_with_value_rows(view, &request.span, &parts, budget / 2)?
+    } else {
+        Vec::new()
     };
 
     let new_tally = || Tally::new(request.prefix.clone(), request.limit);

@@ -289,9 +289,10 @@ pub fn lease(id: LeaseId) -> Bytes {
 
 /// Returns the interval of all rows of the lease service. It is empty for a user range.
 pub fn lease_rows(span: &Span) -> Interval {
-    let end = match span.is_system() {
-        true => LEASE + 1,
-        false => LEASE_COUNTERS,
+    let end = if span.is_system() {
+        LEASE + 1
+    } else {
+        LEASE_COUNTERS
     };
     Interval {
         start: tagged(LEASE_COUNTERS, &[]),

@@ -64,9 +64,10 @@ impl RecordIndex {
     /// Returns the interval of the rows with this field value and a user key in `span`.
     pub(crate) fn rows(self, field: u64, span: &Span) -> Interval {
         let bound = |user_key: &[u8]| Bytes::copy_from_slice(&self.key(field, user_key));
-        let end = match span.end().is_empty() {
-            true => Span::prefix(bound(&[])).end().clone(),
-            false => bound(span.end()),
+        let end = if span.end().is_empty() {
+            Span::prefix(bound(&[])).end().clone()
+        } else {
+            bound(span.end())
         };
         Interval {
             start: bound(span.start()),

@@ -156,13 +156,14 @@ async fn run_rounds(host: &Host) {
         }
         if advance_manual(CompactionState::Queued, CompactionState::Running) {
             let state = tokio::select! {
-                biased;
-                is_erased = erase(host) => match is_erased {
-                    true => CompactionState::Succeeded,
-                    false => CompactionState::Failed,
-                },
-                () = wait_for_lasting_delay(&host.ctx.disk) => CompactionState::Failed,
-            };
+                            biased;
+                            is_erased = erase(host) => if is_erased {
+            CompactionState::Succeeded
+            } else {
+            CompactionState::Failed
+            },
+                            () = wait_for_lasting_delay(&host.ctx.disk) => CompactionState::Failed,
+                        };
             advance_manual(CompactionState::Running, state);
             continue;
         }
@@ -219,9 +220,10 @@ async fn drop_compacted_history(host: &Host) -> Result<bool, engine::Error> {
 /// Returns the compact revision, and true if it has reached the one that clients have asked for.
 async fn wait_for_compact_revision(host: &Host) -> (Revision, bool) {
     let (sequencer, deadline) = (&host.ctx.sequencer, clock::now() + HISTORY_TIMEOUT);
-    let request = match host.ctx.versions.active() >= ClusterVersion::V0_5 {
-        true => Request::CheckCompaction,
-        false => Request::Current,
+    let request = if host.ctx.versions.active() >= ClusterVersion::V0_5 {
+        Request::CheckCompaction
+    } else {
+        Request::Current
     };
     let mut compact = Revision::ZERO;
     while clock::now() < deadline {

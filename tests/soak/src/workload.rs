@@ -117,9 +117,10 @@ impl Workload {
 
     /// Returns the prefixes that are written. On etcd, a watcher of any other would seem stuck.
     pub(crate) fn resources(&self) -> &'static [&'static str] {
-        match self.config_maps.is_empty() {
-            true => &RESOURCES[..RESOURCES.len() - 1],
-            false => &RESOURCES,
+        if self.config_maps.is_empty() {
+            &RESOURCES[..RESOURCES.len() - 1]
+        } else {
+            &RESOURCES
         }
     }
 

@@ -158,9 +158,10 @@ async fn change_set(client: &mut CoordinationClient, rng: &mut StdRng) -> Option
     };
     let delete = async {
         pause(5).await;
-        match rng.random_bool(0.5) {
-            true => client.delete_set().await,
-            false => client.delete_set_if_older(revision + 1).await,
+        if rng.random_bool(0.5) {
+            client.delete_set().await
+        } else {
+            client.delete_set_if_older(revision + 1).await
         }
     };
     tokio::join!(biased; insert, delete).1
@@ -190,9 +191,10 @@ async fn use_lease(client: &mut CoordinationClient, rng: &mut StdRng) -> Option<
     let is_txn = rng.random_bool(0.3);
     let put = async {
         pause(delay).await;
-        match is_txn {
-            true => other.put_both(number, [0, lease]).await,
-            false => other.put(prefix, number, lease).await,
+        if is_txn {
+            other.put_both(number, [0, lease]).await
+        } else {
+            other.put(prefix, number, lease).await
         }
     };
     let revoke = async {

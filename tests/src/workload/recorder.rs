@@ -513,9 +513,10 @@ impl Recorder {
         let outcome = match (write.single_key(), response.status) {
             (None, _) => parse::txn(&response, write.gets.len()).map(|txn| {
                 self.record_gets(start, txn.revision, true, &write.gets, &txn.reads);
-                match txn.succeeded {
-                    true => Outcome::Applied(txn.revision),
-                    false => Outcome::ElseBranch(txn.revision),
+                if txn.succeeded {
+                    Outcome::Applied(txn.revision)
+                } else {
+                    Outcome::ElseBranch(txn.revision)
                 }
             }),
             (_, 412) => Some(Outcome::ConditionFailed(response.revision)),

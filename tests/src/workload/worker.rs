@@ -138,9 +138,10 @@ impl Worker {
         let (checked, _) = self.choose_key();
         let condition = self.condition(&checked).await;
         let put = Mutation::Put(self.recorder.unique_value(), None);
-        let other = match is_removable && self.rng.random_bool(0.5) {
-            true => Mutation::Delete,
-            false => put.clone(),
+        let other = if is_removable && self.rng.random_bool(0.5) {
+            Mutation::Delete
+        } else {
+            put.clone()
         };
         let get = self.rng.random_bool(0.5).then_some(third);
         self.write(condition, vec![(first, put), (second, other)], get)

@@ -39,9 +39,10 @@ impl Samples {
     fn total(&self, pointer: &str) -> usize {
         let amounts = self.received.iter().filter_map(|sample| {
             let value = sample.pointer(pointer)?.as_f64()?;
-            match pointer.ends_with("/count") {
-                true => Some(value),
-                false => Some(value * sample["seconds"].as_f64()?),
+            if pointer.ends_with("/count") {
+                Some(value)
+            } else {
+                Some(value * sample["seconds"].as_f64()?)
             }
         });
         amounts.sum::<f64>().round() as usize

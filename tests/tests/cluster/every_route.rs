@@ -239,9 +239,10 @@ impl Target {
 
 /// Adds a body that never arrives to a request that can have one.
 fn stalled(request: RequestBuilder, route: &Route) -> RequestBuilder {
-    match route.method.is_safe() {
-        true => request,
-        false => request.body(Body::wrap_stream(stream::pending::<Result<Vec<u8>>>())),
+    if route.method.is_safe() {
+        request
+    } else {
+        request.body(Body::wrap_stream(stream::pending::<Result<Vec<u8>>>()))
     }
 }
 
@@ -296,9 +297,10 @@ async fn every_route_withstands_anonymous_denied_and_stalled_requests() -> Resul
         }
 
         let request = target.request(&client, route, tenant)?;
-        let request = match route.is_admin {
-            true => stalled(request, route),
-            false => request.body(route.body.clone()),
+        let request = if route.is_admin {
+            stalled(request, route)
+        } else {
+            request.body(route.body.clone())
         };
         let response = request.timeout(TIMEOUT).send().await;
         match status(&response.with_context(|| route.request_id(tenant))?) {
@@ -319,9 +321,12 @@ async fn every_route_withstands_anonymous_denied_and_stalled_requests() -> Resul
     let mut connections = 0;
     for token in [None, tenant] {
         for is_admin in [true, false] {
-            let copies = |route: &Route| match route.is_in(&["/assets/", "/router/"]) {
-                true => 400,
-                false => 4,
+            let copies = |route: &Route| {
+                if route.is_in(&["/assets/", "/router/"]) {
+                    400
+                } else {
+                    4
+                }
             };
             let of_port = routes.iter().filter(|it| it.is_admin == is_admin);
             let all = Vec::from_iter(of_port.flat_map(|it| vec![it; copies(it)]));

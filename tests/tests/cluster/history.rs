@@ -27,12 +27,13 @@ impl Model {
     /// Commits a transaction that deletes one key and writes the others.
     async fn write(&mut self, client: &Client, value: &'static str) -> Result<()> {
         let deleted = KEYS[self.snapshots.len() % KEYS.len()];
-        let txn = KEYS
-            .into_iter()
-            .fold(Txn::new(), |txn, key| match key == deleted {
-                true => txn.then(Operation::delete(key)),
-                false => txn.then(Operation::put(key, value)),
-            });
+        let txn = KEYS.into_iter().fold(Txn::new(), |txn, key| {
+            if key == deleted {
+                txn.then(Operation::delete(key))
+            } else {
+                txn.then(Operation::put(key, value))
+            }
+        });
         let revision = client.txn(&txn).await?.revision;
         let mut state = self
             .snapshots

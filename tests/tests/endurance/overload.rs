@@ -32,10 +32,10 @@ struct CgroupLimit(PathBuf);
 
 impl CgroupLimit {
     fn apply(name: &str, pid: u32) -> anyhow::Result<Self> {
-        let (root, limit) = match Path::new("/sys/fs/cgroup/memory/memory.limit_in_bytes").exists()
-        {
-            true => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            false => ("/sys/fs/cgroup", "memory.max"),
+        let (root, limit) = if Path::new("/sys/fs/cgroup/memory/memory.limit_in_bytes").exists() {
+            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+        } else {
+            ("/sys/fs/cgroup", "memory.max")
         };
         let group = Path::new(root).join(format!("holdfast-{name}-{pid}"));
         fs::create_dir(&group).with_context(|| {

@@ -207,9 +207,10 @@ mod tests {
     #[tokio::test]
     async fn auth_is_enabled_even_if_no_admin_token_was_restored() -> Result {
         let enable = |headers: HeaderMap| async move {
-            match headers.contains_key("authorization") {
-                true => (StatusCode::OK, r#"{"required":true}"#),
-                false => (StatusCode::CONFLICT, "{}"),
+            if headers.contains_key("authorization") {
+                (StatusCode::OK, r#"{"required":true}"#)
+            } else {
+                (StatusCode::CONFLICT, "{}")
             }
         };
         let routes = Router::new()

@@ -90,13 +90,14 @@ impl<'a> Access<'a> {
     /// users and roles that differ.
     pub(super) async fn copy(&mut self) -> CliResult<Vec<String>> {
         let mut wanted = read(&self.source.conn).await.map_err(|status| {
-            match is_denial(&status) {
-                true => CliError::new(
+            if is_denial(&status) {
+                CliError::new(
                     ExitKind::PreconditionFailed,
                     "cannot list etcd's users: connect as a user with etcd's root role, or pass \
                  --skip-users",
-                ),
-                false => failure("request to etcd", &status),
+                )
+            } else {
+                failure("request to etcd", &status)
             }
         })?;
         let skipped = wanted.restrict(&self.source.span);

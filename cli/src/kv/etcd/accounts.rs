@@ -196,9 +196,10 @@ pub(super) fn plan(
         );
     }
 
-    match conflicts.is_empty() {
-        true => Ok(revokes.into_iter().rev().chain(grants).collect()),
-        false => Err(conflicts),
+    if conflicts.is_empty() {
+        Ok(revokes.into_iter().rev().chain(grants).collect())
+    } else {
+        Err(conflicts)
     }
 }
 

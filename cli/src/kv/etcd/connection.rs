@@ -164,9 +164,10 @@ pub(super) fn is_transient(status: &Status) -> bool {
 
 /// Describes the failure of `action`.
 pub(super) fn failure(action: &str, status: &Status) -> CliError {
-    let kind = match is_transient(status) {
-        true => ExitKind::Unavailable,
-        false => ExitKind::Other,
+    let kind = if is_transient(status) {
+        ExitKind::Unavailable
+    } else {
+        ExitKind::Other
     };
     let causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
     let cause = causes

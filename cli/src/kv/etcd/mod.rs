@@ -113,9 +113,10 @@ impl From<CliError> for PassError {
 
 impl From<holdfast_client::Error> for PassError {
     fn from(error: holdfast_client::Error) -> Self {
-        match error.is_lease_not_found() {
-            true => Self::LeaseLost,
-            false => Self::Fatal(error.into()),
+        if error.is_lease_not_found() {
+            Self::LeaseLost
+        } else {
+            Self::Fatal(error.into())
         }
     }
 }

@@ -211,9 +211,10 @@ impl Source {
 
 /// Encodes a bound of a span. In etcd, a zero byte stands for either end of the key space.
 pub(super) fn bound(key: &Bytes) -> Bytes {
-    match key.is_empty() {
-        true => Bytes::from_static(&[0]),
-        false => key.clone(),
+    if key.is_empty() {
+        Bytes::from_static(&[0])
+    } else {
+        key.clone()
     }
 }
 

@@ -82,13 +82,13 @@ pub(super) struct Columns {
 impl Columns {
     /// Finds `fields` in the first record. If it is not a header, the columns are numbered from 1.
     pub(super) fn new(fields: Fields<'_>, first: &ByteRecord, is_header: bool) -> Result<Self> {
-        let names = first
-            .iter()
-            .zip(1u64..)
-            .map(|(name, number)| match is_header {
-                true => String::from_utf8_lossy(name).into_owned(),
-                false => number.to_string(),
-            });
+        let names = first.iter().zip(1u64..).map(|(name, number)| {
+            if is_header {
+                String::from_utf8_lossy(name).into_owned()
+            } else {
+                number.to_string()
+            }
+        });
         let names: Vec<String> = names.collect();
         let mut seen = HashSet::new();
         for name in &names {

@@ -41,9 +41,10 @@ impl KeyOrder {
     pub(super) fn parts(&self, Totals { rows, keys }: Totals) -> u64 {
         // In a random order, half of the keys ascend.
         let is_sorted = self.ascending.abs_diff(rows / 2) > rows / 4;
-        match is_sorted && rows == keys {
-            true => (self.bytes / PART_BYTES).clamp(1, MAX_PARTS.min(rows)),
-            false => 1,
+        if is_sorted && rows == keys {
+            (self.bytes / PART_BYTES).clamp(1, MAX_PARTS.min(rows))
+        } else {
+            1
         }
     }
 }
@@ -58,18 +59,20 @@ pub(super) fn read_all(
 ) -> CliResult<bool> {
     let read_part = |part: u64| {
         let start = rows * part / parts;
-        let end = match part + 1 < parts {
-            true => rows * (part + 1) / parts,
-            false => u64::MAX,
+        let end = if part + 1 < parts {
+            rows * (part + 1) / parts
+        } else {
+            u64::MAX
         };
         let mut count = 0;
         let result = read(&mut |position, row| {
             // Only an error stops the parser.
             count += 1;
             ensure!(count <= end, "the part has ended");
-            match count > start {
-                true => sink(position, row),
-                false => Ok(()),
+            if count > start {
+                sink(position, row)
+            } else {
+                Ok(())
             }
         });
         if count > end { Ok(false) } else { result }

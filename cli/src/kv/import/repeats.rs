@@ -43,9 +43,10 @@ impl SeenKeys {
         let mut entries = self.entries.finish()?;
         let mut superseded = Sorter::default();
         while let Some([hash @ .., row]) = entries.pop()? {
-            match entries.peek().is_some_and(|next| next.starts_with(&hash)) {
-                true => superseded.push([row])?,
-                false => keys += 1,
+            if entries.peek().is_some_and(|next| next.starts_with(&hash)) {
+                superseded.push([row])?
+            } else {
+                keys += 1;
             }
         }
         let indexes = superseded.finish()?;

@@ -70,9 +70,10 @@ impl Reservation {
     /// known how many of them are still to come.
     pub(super) fn has_space(&self, value_bytes: u64) -> bool {
         let control = &self.control;
-        let needed = match value_bytes <= self.bytes - self.tombstone_bytes {
-            true => 0,
-            false => self.tombstone_bytes + (control.reserved_bytes() - self.bytes),
+        let needed = if value_bytes <= self.bytes - self.tombstone_bytes {
+            0
+        } else {
+            self.tombstone_bytes + (control.reserved_bytes() - self.bytes)
         };
         control.free_above(control.min_free()) >= Some(needed)
     }
@@ -333,9 +334,10 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
         let was_reserved = shared.control.reserved_bytes() > 0;
         let may_fit =
             is_worth_trying || bytes < CHECK_BYTES as u64 || shared.control.has_space(bytes);
-        let result = match may_fit {
-            true => compact(shared, keyspace, compaction, shape_guard, None)?,
-            false => Outcome::NoSpace,
+        let result = if may_fit {
+            compact(shared, keyspace, compaction, shape_guard, None)?
+        } else {
+            Outcome::NoSpace
         };
         if result == Outcome::Changed {
             return Ok(result);

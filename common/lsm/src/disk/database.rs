@@ -125,9 +125,10 @@ impl BackgroundSignals {
 impl FjallDatabase {
     pub(crate) fn open(dir: &Path, options: &Options) -> Result<Self> {
         let control = Arc::new(CompactionControl::new(dir));
-        let compression = match options.compression {
-            true => CompressionType::Lz4,
-            false => CompressionType::None,
+        let compression = if options.compression {
+            CompressionType::Lz4
+        } else {
+            CompressionType::None
         };
         let max_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let db = fjall::Database::builder(dir)

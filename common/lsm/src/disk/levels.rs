@@ -209,9 +209,10 @@ impl Shape {
             _ => compaction.levels(),
         };
         let levels = &self.levels[range.clone()];
-        let tombstones = match range.contains(&LAST_LEVEL) {
-            true => 0,
-            false => levels.iter().map(|level| level.tombstone_bytes).sum(),
+        let tombstones = if range.contains(&LAST_LEVEL) {
+            0
+        } else {
+            levels.iter().map(|level| level.tombstone_bytes).sum()
         };
         let bytes = match compaction {
             Compaction::Move { .. } => 0,

@@ -45,8 +45,9 @@ pub(super) fn check(path: &Path) -> io::Result<()> {
     let length = length.filter(|length| *length <= MAX_TABLE_BYTES);
     let mut table = vec![0; length.ok_or_else(|| invalid("invalid trailer"))? as usize];
     file.read_exact_at(&mut table, offset)?;
-    match xxh3_128(&table) == checksum {
-        true => Ok(()),
-        false => Err(invalid("checksum mismatch in the table of contents")),
+    if xxh3_128(&table) == checksum {
+        Ok(())
+    } else {
+        Err(invalid("checksum mismatch in the table of contents"))
     }
 }

@@ -69,9 +69,10 @@ impl Error {
 
 impl From<fjall::Error> for Error {
     fn from(error: fjall::Error) -> Self {
-        match wal::is_corruption(&error) {
-            true => Self::CorruptDatabase(error.to_string()),
-            false => Self::Failed(error.to_string()),
+        if wal::is_corruption(&error) {
+            Self::CorruptDatabase(error.to_string())
+        } else {
+            Self::Failed(error.to_string())
         }
     }
 }

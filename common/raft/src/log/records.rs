@@ -257,9 +257,10 @@ mod tests {
 
     fn votes() -> impl Strategy<Value = Vote> {
         (any::<u64>(), any::<u64>(), any::<bool>()).prop_map(|(term, replica, committed)| {
-            match committed {
-                true => Vote::new_committed(term, ReplicaId(replica)),
-                false => Vote::new(term, ReplicaId(replica)),
+            if committed {
+                Vote::new_committed(term, ReplicaId(replica))
+            } else {
+                Vote::new(term, ReplicaId(replica))
             }
         })
     }

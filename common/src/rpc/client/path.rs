@@ -167,9 +167,10 @@ impl Path {
     /// responds to pings, so nothing else would close it.
     async fn redial_when_dns_changes(&self, conn: &ClientConn, link: &PeerLink) -> DialedConn {
         // A name that rotates among processes must not interrupt calls every few seconds.
-        let mut interval = match self.follows_dns_change {
-            true => MAX_LOOKUP_INTERVAL,
-            false => MIN_LOOKUP_INTERVAL,
+        let mut interval = if self.follows_dns_change {
+            MAX_LOOKUP_INTERVAL
+        } else {
+            MIN_LOOKUP_INTERVAL
         };
         loop {
             clock::sleep(interval).await;

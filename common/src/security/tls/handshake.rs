@@ -163,9 +163,10 @@ impl ClientCertVerifier for Handshake {
         let schemes = PROVIDER.signature_verification_algorithms.mapping.iter();
         let schemes = schemes.filter(|(scheme, _)| *scheme == dss.scheme);
         let mut algorithms = schemes.flat_map(|(_, algorithms)| *algorithms);
-        match algorithms.any(|it| key.verify_signature(*it, message, dss.signature()).is_ok()) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
+        if algorithms.any(|it| key.verify_signature(*it, message, dss.signature()).is_ok()) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
         }
     }
 

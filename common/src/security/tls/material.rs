@@ -170,12 +170,13 @@ impl TlsMaterial {
             return as_member(self.verify_member(chain, side, now)?);
         }
 
-        let member_error = match claimed.is_ok() {
-            true => match self.verify_member(chain, Side::Client, now) {
+        let member_error = if claimed.is_ok() {
+            match self.verify_member(chain, Side::Client, now) {
                 Ok(path) => return as_member(path),
                 Err(error) => Some(error),
-            },
-            false => None,
+            }
+        } else {
+            None
         };
 
         // Only the common name of any other certificate counts.

@@ -207,9 +207,12 @@ impl SimNetwork {
 
     /// Resets the connections that `server` has accepted.
     fn reset_inbound(&mut self, server: IpAddr) {
-        self.reset_where(|pipe| match pipe.is_from_client() {
-            true => pipe.to == server,
-            false => pipe.from == server,
+        self.reset_where(|pipe| {
+            if pipe.is_from_client() {
+                pipe.to == server
+            } else {
+                pipe.from == server
+            }
         });
     }
 

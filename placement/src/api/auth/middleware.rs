@@ -179,9 +179,10 @@ async fn identify(
     let table = admin.access_table();
     let header = request.headers().get(header::AUTHORIZATION);
     let header = header.map(|value| value.to_str().unwrap_or_default());
-    let authenticated = match header.is_some_and(|it| admin.is_adoption_token(it)) {
-        true => table.resolve(Proof::AdminCertificate("adoption".into()), clock::wall_ms()),
-        false => table.authenticate(header, identity, clock::wall_ms()),
+    let authenticated = if header.is_some_and(|it| admin.is_adoption_token(it)) {
+        table.resolve(Proof::AdminCertificate("adoption".into()), clock::wall_ms())
+    } else {
+        table.authenticate(header, identity, clock::wall_ms())
     };
 
     // While authentication is off, a leader that requires no credential ignores logins.
@@ -233,9 +234,10 @@ fn check_rights(
 /// Reads a whole body, within the size limit.
 async fn receive(body: Body) -> Result<Bytes, Problem> {
     to_bytes(body, MAX_BODY_BYTES).await.map_err(|error| {
-        match error.source().is_some_and(|it| it.is::<LengthLimitError>()) {
-            true => Problem::too_large(),
-            false => Problem::invalid(format!("cannot read the request body: {error}")),
+        if error.source().is_some_and(|it| it.is::<LengthLimitError>()) {
+            Problem::too_large()
+        } else {
+            Problem::invalid(format!("cannot read the request body: {error}"))
         }
     })
 }

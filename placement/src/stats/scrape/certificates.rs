@@ -42,9 +42,10 @@ impl CertificateExpiries {
                 ScrapeTarget::Placement(name) => format!("placement member {name}"),
                 ScrapeTarget::Server(name, _) => format!("server {name}"),
             };
-            let verb = match expiry_ms < now_ms {
-                true => "expired",
-                false => "expires",
+            let verb = if expiry_ms < now_ms {
+                "expired"
+            } else {
+                "expires"
             };
             let time = rfc3339::format_ms(expiry_ms);
             format!("a certificate or CA of {process} {verb} at {time}: renew it")

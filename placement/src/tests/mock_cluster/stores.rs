@@ -122,9 +122,10 @@ impl MockStores {
                 .size_bytes
                 .checked_div(self.record_bytes)
                 .unwrap_or(0),
-            reads_per_second: match mock_range.descriptor.span.is_system() {
-                true => self.traffic.sequencer_calls,
-                false => self.traffic.reads_of(mock_range),
+            reads_per_second: if mock_range.descriptor.span.is_system() {
+                self.traffic.sequencer_calls
+            } else {
+                self.traffic.reads_of(mock_range)
             },
             writes_per_second: self.traffic.reads_of(mock_range) * self.traffic.writes_per_read,
             peers: self.peers(mock_range, replica),

@@ -71,9 +71,10 @@ pub(super) async fn user_add(call: &Call, request: pb::AuthUserAddRequest) -> Ch
         return Err(status::user_empty());
     }
     let no_password = request.options.is_some_and(|it| it.no_password);
-    let password = match no_password {
-        true => None,
-        false => hash(call, request.password, &request.hashed_password).await?,
+    let password = if no_password {
+        None
+    } else {
+        hash(call, request.password, &request.hashed_password).await?
     };
     commit(call, Change::AddUser(request.name, password, no_password)).await
 }

@@ -140,9 +140,10 @@ impl CallState {
     /// Returns the deadline for an operation that starts now. In a stream or a call that waits for
     /// a lock, each operation gets the default timeout.
     pub(super) fn deadline(&self) -> Instant {
-        match self.method.is_long_lived() {
-            true => clock::now() + DEFAULT_DEADLINE,
-            false => self.deadline,
+        if self.method.is_long_lived() {
+            clock::now() + DEFAULT_DEADLINE
+        } else {
+            self.deadline
         }
     }
 
@@ -192,9 +193,10 @@ impl CallState {
     /// Fails if the client requires a leader and the readiness probe fails.
     pub(super) fn check_leader(&self) -> Result<(), Status> {
         let data_path = &self.service.membership.data_path;
-        match self.requires_leader && self.lacks_leader(&data_path.borrow()) {
-            true => Err(status::no_leader()),
-            false => Ok(()),
+        if self.requires_leader && self.lacks_leader(&data_path.borrow()) {
+            Err(status::no_leader())
+        } else {
+            Ok(())
         }
     }
 

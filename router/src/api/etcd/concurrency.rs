@@ -76,9 +76,10 @@ pub(super) async fn proclaim(
     let op = Op::RequestPut(put(&leader.key, request.value, leader.lease));
     let response = kv::txn(call, if_leader(leader, op)).await?;
     let header = response.header;
-    match response.succeeded {
-        true => Ok(ProclaimResponse { header }),
-        false => Err(Status::unknown("election: not leader")),
+    if response.succeeded {
+        Ok(ProclaimResponse { header })
+    } else {
+        Err(Status::unknown("election: not leader"))
     }
 }
 
@@ -191,9 +192,10 @@ async fn acquire(
     };
 
     contender.deletes_on_drop = false;
-    match is_held {
-        true => Ok((queue.header, leader)),
-        false => Err(Status::unknown("mutex: session is expired")),
+    if is_held {
+        Ok((queue.header, leader))
+    } else {
+        Err(Status::unknown("mutex: session is expired"))
     }
 }
 

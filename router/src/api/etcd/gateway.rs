@@ -129,9 +129,10 @@ pub(super) async fn write_response(method: &'static Method, frame: Bytes) -> Res
         let output = method.descriptor()?.output();
         let message = DynamicMessage::decode(output, frame.slice(wire::PREFIX_BYTES..))
             .map_err(|error| Status::unknown(error.to_string()))?;
-        let (start, end) = match method.is_stream() {
-            true => ("{\"result\":", "}\n"),
-            false => ("", ""),
+        let (start, end) = if method.is_stream() {
+            ("{\"result\":", "}\n")
+        } else {
+            ("", "")
         };
         let mut json = Vec::from(start);
         let options = SerializeOptions::new().use_proto_field_name(true);

@@ -156,9 +156,10 @@ async fn forward_frames(
         }
     }
 
-    match backlog.is_empty() {
-        true => Ok(()),
-        false => Err(wire::malformed("truncated message")),
+    if backlog.is_empty() {
+        Ok(())
+    } else {
+        Err(wire::malformed("truncated message"))
     }
 }
 
@@ -193,12 +194,13 @@ impl ResponseStream {
         outcome: Outcome,
     ) -> Self {
         let owner = call.clone();
-        let messages = match call.method.is_long_lived() {
-            true => replies
+        let messages = if call.method.is_long_lived() {
+            replies
                 .and_then(move |reply| encode(owner.clone(), reply))
-                .boxed(),
+                .boxed()
+        } else {
             // The handler of a read has charged its rows.
-            false => replies.map_ok(Reply::into_frame).boxed(),
+            replies.map_ok(Reply::into_frame).boxed()
         };
         Self {
             call,

@@ -101,9 +101,10 @@ pub(super) fn version() -> Response<Body> {
 
 /// Readiness probe: succeeds if the router can serve data requests, and its server has caught up.
 pub(super) fn ready(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    let reason = match has_parameter(ctx, "exclude=linearizable_read") {
-        true => ctx.service.membership.rejection_reason(),
-        false => ctx.service.membership.not_ready_reason(),
+    let reason = if has_parameter(ctx, "exclude=linearizable_read") {
+        ctx.service.membership.rejection_reason()
+    } else {
+        ctx.service.membership.not_ready_reason()
     };
     match reason.or_else(|| catch_up_reason(ctx.service)) {
         Some(reason) => Err(Problem::new(ProblemCode::Unavailable, reason)),

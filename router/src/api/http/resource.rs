@@ -103,9 +103,10 @@ impl Resource {
     /// Rejects a method that the resource does not allow.
     pub(super) fn check_method(&self, method: &Method) -> Result<(), Problem> {
         let allow = self.allow().ok_or_else(Problem::unknown_path)?;
-        match allow.split(',').any(|name| method == name.trim_start()) {
-            true => Ok(()),
-            false => Err(Problem::method_not_allowed(allow)),
+        if allow.split(',').any(|name| method == name.trim_start()) {
+            Ok(())
+        } else {
+            Err(Problem::method_not_allowed(allow))
         }
     }
 

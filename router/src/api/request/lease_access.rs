@@ -179,9 +179,10 @@ impl Requester {
             .await?;
         let _slot = self.reserve_txn()?;
 
-        let deleted = match self.is_restricted(AccessAction::Write) {
-            true => self.revoke_restricted(id, deadline).await?,
-            false => self.leases(deadline).revoke(id).await?,
+        let deleted = if self.is_restricted(AccessAction::Write) {
+            self.revoke_restricted(id, deadline).await?
+        } else {
+            self.leases(deadline).revoke(id).await?
         };
         self.charge_deletes(deleted.keys as usize);
         Ok(deleted.revision)
@@ -240,9 +241,10 @@ impl Requester {
         limit: u32,
         deadline: Instant,
     ) -> Result<(Vec<Lease>, Option<LeaseId>), RequestError> {
-        let fetched = match self.is_restricted(AccessAction::Read) {
-            true => limit.max(MIN_FETCHED),
-            false => limit,
+        let fetched = if self.is_restricted(AccessAction::Read) {
+            limit.max(MIN_FETCHED)
+        } else {
+            limit
         };
         let mut visible = Vec::new();
         loop {

@@ -67,9 +67,10 @@ pub(crate) struct PageSizer {
 impl PageSizer {
     /// Returns the number of bytes to request for the next page.
     pub(crate) fn next_page_bytes(&self, load: &ForegroundLoad, now: Instant) -> usize {
-        match self.has_fast_page && load.is_active(now) {
-            true => SMALL_PAGE_BYTES,
-            false => LARGE_PAGE_BYTES,
+        if self.has_fast_page && load.is_active(now) {
+            SMALL_PAGE_BYTES
+        } else {
+            LARGE_PAGE_BYTES
         }
     }
 

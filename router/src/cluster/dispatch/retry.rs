@@ -388,13 +388,17 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         !may_be_applied && time_left <= 2 * remaining_delay + time * 5 / 4 + REJECTION_MARGIN
     });
 
-    let fail = RetryDecision::Fail(match may_be_applied {
-        true => ProblemCode::OutcomeUnknown,
-        false => rejection_code(failure),
+    let fail = RetryDecision::Fail(if may_be_applied {
+        ProblemCode::OutcomeUnknown
+    } else {
+        rejection_code(failure)
     });
-    let retry = |backoff, action| match backoff < time_left {
-        true => RetryDecision::Retry { backoff, action },
-        false => fail,
+    let retry = |backoff, action| {
+        if backoff < time_left {
+            RetryDecision::Retry { backoff, action }
+        } else {
+            fail
+        }
     };
     match failure {
         // Resending the same request does not help. The caller or the client decides what follows.

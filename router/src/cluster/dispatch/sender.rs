@@ -471,9 +471,10 @@ impl RequestSender {
         }
 
         // An operation that no caller awaits is treated as if its deadline had passed.
-        let time_left = match operation.is_awaited() {
-            true => deadline.saturating_duration_since(clock::now()),
-            false => Duration::ZERO,
+        let time_left = if operation.is_awaited() {
+            deadline.saturating_duration_since(clock::now())
+        } else {
+            Duration::ZERO
         };
         let context = RetryContext {
             attempts: retry_state.attempts,

@@ -258,9 +258,10 @@ impl RoutingTable {
         let mut parts = Vec::new();
         let mut remaining = Some(span.clone());
         while let Some(span_left) = remaining.filter(|_| parts.len() < max_parts) {
-            let route_key = match reverse {
-                false => RouteKey::At(span_left.start()),
-                true => RouteKey::Before(span_left.end()),
+            let route_key = if reverse {
+                RouteKey::Before(span_left.end())
+            } else {
+                RouteKey::At(span_left.start())
             };
             let route = state.route(route_key);
             let Some(part) = route.and_then(|route| span_left.intersection(&route.span)) else {
@@ -558,8 +559,9 @@ fn candidates(
 
 /// Returns the rest of `span` after `part` in scan order, or `None` if `part` reaches the end.
 pub(crate) fn remaining_span(span: &Span, part: &Span, reverse: bool) -> Option<Span> {
-    match reverse {
-        false => span.after(part),
-        true => span.before(part.start()),
+    if reverse {
+        span.before(part.start())
+    } else {
+        span.after(part)
     }
 }

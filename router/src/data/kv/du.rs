@@ -69,9 +69,12 @@ impl Du<'_> {
         blocks: usize,
     ) -> Result<(Breakdown, usize), RequestError> {
         let mut results = stream::iter(0..ranges.len())
-            .map(|at| match self.is_mixed(&ranges[at]) {
-                true => self.measure(ranges[at].clone(), blocks),
-                false => self.measure(ranges[at].clone(), share(ranges.len())),
+            .map(|at| {
+                if self.is_mixed(&ranges[at]) {
+                    self.measure(ranges[at].clone(), blocks)
+                } else {
+                    self.measure(ranges[at].clone(), share(ranges.len()))
+                }
             })
             .buffered(MAX_CONCURRENT_RANGES)
             .enumerate();

@@ -182,9 +182,10 @@ impl<'a> Leases<'a> {
         let lease = async { self.require_open(lease?).await }.await;
         let lease = lease.map_err(outcome_unknown_if_unavailable)?;
 
-        let revoked = match lease.nonce == generated_nonce(id) {
-            true => revoked,
-            false => call.send(Op::Revoke(lease.nonce, None)).await,
+        let revoked = if lease.nonce == generated_nonce(id) {
+            revoked
+        } else {
+            call.send(Op::Revoke(lease.nonce, None)).await
         };
         Ok(self.finish_revoke(id, revoked).await?.unwrap_or_default())
     }

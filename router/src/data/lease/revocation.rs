@@ -368,9 +368,10 @@ async fn delete_in_one_entry(
 /// Fails with "not found" if another router has finished first. The ID, and the keys that name it,
 /// may then belong to a new lease.
 async fn check_same_grant(call: LeaseCall<'_>, lease: Lease) -> Result<(), RequestError> {
-    match call.lease(Op::Get).await?.nonce == lease.nonce {
-        true => Ok(()),
-        false => Err(AttemptFailure::LeaseNotFound(lease.id).into()),
+    if call.lease(Op::Get).await?.nonce == lease.nonce {
+        Ok(())
+    } else {
+        Err(AttemptFailure::LeaseNotFound(lease.id).into())
     }
 }
 

@@ -212,9 +212,10 @@ impl<'a> TxnAttempt<'a> {
     fn lock_deadline(&self) -> Instant {
         let now = clock::now();
         let deadline = self.ctx.deadline;
-        match self.fail_fast {
-            true => now + FAIL_FAST_LOCK_TIMEOUT.min(deadline.saturating_duration_since(now) / 2),
-            false => deadline,
+        if self.fail_fast {
+            now + FAIL_FAST_LOCK_TIMEOUT.min(deadline.saturating_duration_since(now) / 2)
+        } else {
+            deadline
         }
     }
 

@@ -93,9 +93,10 @@ impl Unfinished {
 
     /// Finishes all ranges. Returns false if a key may still be locked.
     pub(super) async fn finish(&self, sender: &RequestSender, anchor: &Key) -> bool {
-        let concurrency = match self.span_deletes.is_empty() {
-            true => MAX_CONCURRENT_RANGES,
-            false => MAX_CONCURRENT_LISTINGS,
+        let concurrency = if self.span_deletes.is_empty() {
+            MAX_CONCURRENT_RANGES
+        } else {
+            MAX_CONCURRENT_LISTINGS
         };
         let parts = stream::iter(self.parts(sender)).map(|part| self.finish_part(sender, part));
         let results: Vec<_> = parts.buffer_unordered(concurrency).collect().await;
@@ -177,9 +178,10 @@ impl Unfinished {
                 requested: span.clone(),
                 lane: Lane::Fast,
             };
-            let timeout = match self.span_deletes.is_empty() {
-                true => CLEANUP_TIMEOUT,
-                false => SPAN_DELETE_TIMEOUT,
+            let timeout = if self.span_deletes.is_empty() {
+                CLEANUP_TIMEOUT
+            } else {
+                SPAN_DELETE_TIMEOUT
             };
             send_despite_overload(sender, &mut op, clock::now() + timeout).await?;
             rest = span.after(&op.requested);

@@ -141,10 +141,11 @@ impl Operation for LockOp<'_> {
 
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         let start = route.span.start();
-        self.first_requested = match self.wait_on_conflict {
-            true => self.keys.partition_point(|key| key.as_bytes() < start),
+        self.first_requested = if self.wait_on_conflict {
+            self.keys.partition_point(|key| key.as_bytes() < start)
+        } else {
             // Request all keys. If the range has split, it rejects the request.
-            false => 0,
+            0
         };
         let keys = &self.keys[self.first_requested..];
         let mut lock = lock_keys(self.ctx, self.id, keys, self.wait_on_conflict);
@@ -155,9 +156,10 @@ impl Operation for LockOp<'_> {
         let is_put = |it: &&Action| matches!(it.kind, ActionKind::Put { .. });
         let mut puts = self.ctx.txn.actions().filter(is_put);
         let has_puts = puts.any(|put| keys.binary_search(&put.key).is_ok());
-        let step = match has_puts || self.version < ClusterVersion::V0_5 {
-            true => TxnStep::Lock(Box::new(lock)),
-            false => TxnStep::LockToDelete(Box::new(lock)),
+        let step = if has_puts || self.version < ClusterVersion::V0_5 {
+            TxnStep::Lock(Box::new(lock))
+        } else {
+            TxnStep::LockToDelete(Box::new(lock))
         };
 
         let request = proto::encode(&sessionless_request(route, self.last, step));

@@ -195,9 +195,10 @@ impl Feeds {
         revision: Revision,
     ) -> watch::Receiver<()> {
         // A few reads are faster than a poll, which is paced and covers all watched ranges.
-        match handles.len() <= READ_SLOTS {
-            true => self.advance(&mut self.table.lock(), handles.map(|it| (it.id, revision))),
-            false => self.refresh.notify_one(),
+        if handles.len() <= READ_SLOTS {
+            self.advance(&mut self.table.lock(), handles.map(|it| (it.id, revision)))
+        } else {
+            self.refresh.notify_one()
         }
         self.polled.subscribe()
     }

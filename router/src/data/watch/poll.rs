@@ -93,9 +93,10 @@ impl Poller {
                     self.busy.swap_remove(index);
                 }
                 for (part, has_failed) in parts {
-                    match has_failed {
-                        true => self.failed.insert(part.span.start().clone(), part),
-                        false => self.failed.remove(part.span.start()),
+                    if has_failed {
+                        self.failed.insert(part.span.start().clone(), part)
+                    } else {
+                        self.failed.remove(part.span.start())
                     };
                 }
             }

@@ -36,9 +36,10 @@ impl<T: Copy + Ord + Default> SpanMap<T> {
 
         let mut previous = self.last(Bound::Excluded(start));
         for (key, value) in entries {
-            match value == previous {
-                true => self.0.remove(&key),
-                false => self.0.insert(key, value),
+            if value == previous {
+                self.0.remove(&key)
+            } else {
+                self.0.insert(key, value)
             };
             previous = value;
         }

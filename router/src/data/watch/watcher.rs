@@ -195,9 +195,10 @@ impl Watcher {
     /// # Errors
     /// The next changes are no longer retained, or the sequencer is unavailable for a minute.
     pub(crate) async fn ready(&mut self) -> Result<(), RequestError> {
-        match self.has_changes() {
-            true => Ok(()),
-            false => self.next_batch(true).await,
+        if self.has_changes() {
+            Ok(())
+        } else {
+            self.next_batch(true).await
         }
     }
 
@@ -215,9 +216,10 @@ impl Watcher {
     }
 
     async fn read_gap(&mut self, end: FeedCursor, needs_slot: bool) -> Result<Batch, RequestError> {
-        let slot = match needs_slot {
-            true => self.consumer.read_slots.acquire().await.ok(),
-            false => None,
+        let slot = if needs_slot {
+            self.consumer.read_slots.acquire().await.ok()
+        } else {
+            None
         };
         let reader = self
             .reader

@@ -92,9 +92,10 @@ impl FlowController {
 
     /// Updates the recent rate and returns the new limit.
     pub(crate) fn update(&mut self, pressure: &EnginePressure, stats: WriteStats) -> WriteLimit {
-        let window = match self.is_limited {
-            true => RATE_WINDOW_MEMTABLES * self.memtable_bytes / self.rate.max(MIN_BASE_RATE),
-            false => RATE_WINDOW_SECONDS,
+        let window = if self.is_limited {
+            RATE_WINDOW_MEMTABLES * self.memtable_bytes / self.rate.max(MIN_BASE_RATE)
+        } else {
+            RATE_WINDOW_SECONDS
         };
         self.rate =
             (self.rate * window + stats.bytes as f64) / (window + stats.elapsed.as_secs_f64());

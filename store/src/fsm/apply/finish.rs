@@ -42,9 +42,10 @@ impl ApplyContext<'_> {
         let finished = chunk
             .map(|chunk| self.apply_chunk(state, chunk, writes.revision))
             .transpose()?;
-        Ok(match finished.as_ref() == Some(span) {
-            true => Ok(WriteOutcome::WasAbsent),
-            false => Err(kv::Error::Deferred(Vec::new())),
+        Ok(if finished.as_ref() == Some(span) {
+            Ok(WriteOutcome::WasAbsent)
+        } else {
+            Err(kv::Error::Deferred(Vec::new()))
         })
     }
 

@@ -107,9 +107,10 @@ fn is_span_commit(write: &Write, txn: &Txn) -> bool {
 fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
     let items = txn.conditions.len() + txn.then.len() + txn.otherwise.len();
     let has_span_locks = is_span_commit(write, txn);
-    let (max_items, has_anchor) = match has_span_locks {
-        true => (MAX_SPAN_TXN_WRITES, true),
-        false => (MAX_TXN_ITEMS, txn.keys().any(|key| *key == write.key)),
+    let (max_items, has_anchor) = if has_span_locks {
+        (MAX_SPAN_TXN_WRITES, true)
+    } else {
+        (MAX_TXN_ITEMS, txn.keys().any(|key| *key == write.key))
     };
     if items > max_items {
         return Err(format!(

@@ -67,9 +67,12 @@ pub(super) fn run_pass(host: &Host, campaign_limit: usize, now: Instant) -> usiz
         let key = tasks.sort_key(replica.range, replica.campaign_attempts());
         (!replica.is_system(), key)
     });
-    tasks.retain(|(_, tasks)| match tasks.can_wait() {
-        true => wake_budget.next().is_some(),
-        false => campaign_budget.next().is_some(),
+    tasks.retain(|(_, tasks)| {
+        if tasks.can_wait() {
+            wake_budget.next().is_some()
+        } else {
+            campaign_budget.next().is_some()
+        }
     });
     tasks.truncate(MAX_WAKES_PER_PASS * threads);
     tasks

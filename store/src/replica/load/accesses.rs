@@ -23,9 +23,10 @@ impl LoadTotals {
                     }
                 }
                 for action in txn.local_actions(&write.condition, committed.conditions_met) {
-                    match action.kind.is_write() {
-                        true => totals.add_writes([action]),
-                        false => totals.add_read(&action.key),
+                    if action.kind.is_write() {
+                        totals.add_writes([action])
+                    } else {
+                        totals.add_read(&action.key)
                     }
                 }
                 if let Some(finished) = &committed.finished {

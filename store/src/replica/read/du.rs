@@ -59,18 +59,20 @@ async fn measure(
         }
 
         // An index partition has under 128 blocks, so a full range reads only the top level.
-        let stride = match is_coarse {
-            true => (key_count / 4_096).clamp(1, 128) as usize,
-            false => 1,
+        let stride = if is_coarse {
+            (key_count / 4_096).clamp(1, 128) as usize
+        } else {
+            1
         };
         let bounds = match view.block_bounds(&keys::records(&request.span), stride) {
             Ok(bounds) => bounds,
             // This opens files, and a lack of file descriptors must not stop the store.
             Err(error) => return Ok(Err(Error::NotReady(error.to_string()))),
         };
-        let mut found = match is_coarse {
-            true => du::apportion(&request, &bounds, total()?),
-            false => du::measure(view, &request, &bounds)?,
+        let mut found = if is_coarse {
+            du::apportion(&request, &bounds, total()?)
+        } else {
+            du::measure(view, &request, &bounds)?
         };
         if is_coarse || (is_whole_range && found.total().estimated) {
             found.fit(total()?);

@@ -86,11 +86,14 @@ pub(super) fn record_if_unchanged(
 
     // The two lookups are not atomic: a commit or an ingestion may have been adding or deleting
     // both rows. Only a second failure between two reads of the same record is corruption.
-    let check_unchanged = || match get()? == Some(stored.disk_form()) {
-        true => Ok(()),
-        false => Err(Error::NotReady(
-            "the record changed during the read".to_owned(),
-        )),
+    let check_unchanged = || {
+        if get()? == Some(stored.disk_form()) {
+            Ok(())
+        } else {
+            Err(Error::NotReady(
+                "the record changed during the read".to_owned(),
+            ))
+        }
     };
     check_unchanged()?;
     let record = load();

@@ -96,9 +96,10 @@ fn read_page(
     span: &Span,
     lease: LeaseId,
 ) -> Result<KeysResponse, ReadError> {
-    let interval = match lease.is_some() {
-        true => LEASE_INDEX.rows(lease.0, span),
-        false => keys::records(span),
+    let interval = if lease.is_some() {
+        LEASE_INDEX.rows(lease.0, span)
+    } else {
+        keys::records(span)
     };
     let prefix_len = interval.start.len() - span.start().len();
     let max_keys = table_limit(MAX_ENTRY_WRITES, 2);

@@ -121,9 +121,12 @@ impl Replica {
             }
         };
         let caught_up = clock::timeout(CATCH_UP_TIMEOUT, catch_up).await;
-        caught_up.unwrap_or_else(|_| match self.is_leader() {
-            true => Err(Error::NotReady("earlier writes are unfinished".to_owned())),
-            false => Err(self.not_leader()),
+        caught_up.unwrap_or_else(|_| {
+            if self.is_leader() {
+                Err(Error::NotReady("earlier writes are unfinished".to_owned()))
+            } else {
+                Err(self.not_leader())
+            }
         })
     }
 
@@ -149,9 +152,10 @@ impl Replica {
             ));
         }
 
-        let applied = match resolved.bounds == target.bounds {
-            true => state.last_revision.max(resolved.revision),
-            false => state.last_revision,
+        let applied = if resolved.bounds == target.bounds {
+            state.last_revision.max(resolved.revision)
+        } else {
+            state.last_revision
         };
         let locks = state
             .locks

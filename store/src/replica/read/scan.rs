@@ -181,9 +181,10 @@ async fn scan_snapshot(
     let mut has_waited = false;
     while let Some((key, lock)) = replica.first_lock_before(span, revision, reverse) {
         let locked = lock.extent(&key);
-        let end = match reverse {
-            true => locked.end().clone(),
-            false => locked.start().clone(),
+        let end = if reverse {
+            locked.end().clone()
+        } else {
+            locked.start().clone()
         };
         if !end.is_empty()
             && let Some(unlocked) = span_before(span, &end, reverse)

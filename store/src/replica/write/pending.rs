@@ -161,9 +161,10 @@ impl PendingWrite {
         tokio::spawn(async move {
             reply.wait_for_capacity().await;
             // After the deadline the router has retried, and the retry gets the outcome.
-            let result = match deadline.is_some_and(|deadline| deadline <= clock::now()) {
-                true => Err(Error::OutcomeUnknown),
-                false => result,
+            let result = if deadline.is_some_and(|deadline| deadline <= clock::now()) {
+                Err(Error::OutcomeUnknown)
+            } else {
+                result
             };
             failpoint::send_response(reply, timing.encode_after(&result));
             drop(reservation);

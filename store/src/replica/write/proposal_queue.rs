@@ -141,9 +141,10 @@ impl<T> ProposalQueue<T> {
             .take_if(|(fastest, at)| latency <= *fastest || now >= *at + LATENCY_WINDOW);
         let (fastest, _) = self.fastest.get_or_insert((latency, now));
         let wanted = fastest.div_duration_f32(LATENCY_PER_ENTRY) as u8;
-        self.depth = match is_saturated {
-            true => MIN_DEPTH,
-            false => wanted.clamp(MIN_DEPTH, MAX_DEPTH),
+        self.depth = if is_saturated {
+            MIN_DEPTH
+        } else {
+            wanted.clamp(MIN_DEPTH, MAX_DEPTH)
         };
     }
 

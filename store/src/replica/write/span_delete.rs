@@ -213,9 +213,10 @@ impl Replica {
 
     fn check_owns(&self, target: TargetRange, span: &Span) -> Result<(), Error> {
         self.admit_key(target, span.start())?;
-        match self.descriptor().is_some_and(|it| it.span.covers(span)) {
-            true => Ok(()),
-            false => Err(Error::NeedsSpanLocks),
+        if self.descriptor().is_some_and(|it| it.span.covers(span)) {
+            Ok(())
+        } else {
+            Err(Error::NeedsSpanLocks)
         }
     }
 }

@@ -180,9 +180,10 @@ impl Batch<'_> {
         // A version above the current one is from before an unsafe recovery.
         let current = self.table.committed.version;
         let is_new = |known| known <= current && !self.table.removals.may_include(nonce, known);
-        match exists || known_version.is_some_and(is_new) {
-            true => Ok(()),
-            false => Err(Error::StaleGrant(current)),
+        if exists || known_version.is_some_and(is_new) {
+            Ok(())
+        } else {
+            Err(Error::StaleGrant(current))
         }
     }
 

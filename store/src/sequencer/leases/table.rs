@@ -85,9 +85,10 @@ impl Entry {
         self.deadline_ms = now_ms.saturating_add(ttl_ms).saturating_add(1);
         // Clients renew after a third or half of the TTL.
         let overdue_ms = (ttl_ms / 3 * 2).clamp(MIN_OVERDUE_MS, MAX_OVERDUE_MS);
-        self.timer_ms = match overdue_ms < ttl_ms {
-            true => now_ms + overdue_ms,
-            false => self.deadline_ms,
+        self.timer_ms = if overdue_ms < ttl_ms {
+            now_ms + overdue_ms
+        } else {
+            self.deadline_ms
         };
     }
 

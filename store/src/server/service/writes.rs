@@ -187,9 +187,10 @@ fn admit(
         available.map_err(|error| Error::NotReady(error.to_string()))?;
     }
 
-    let origin = match validation::releases_locks(write) {
-        true => Origin::System,
-        false => origin,
+    let origin = if validation::releases_locks(write) {
+        Origin::System
+    } else {
+        origin
     };
     if origin != Origin::System && replica.is_quorum_stalled() {
         return Err(BUSY);
@@ -215,9 +216,10 @@ fn find_proposer(
     }
     validation::check(write).map_err(Error::Invalid)?;
     if kind == WriteKind::Put && replica.is_disk_full() {
-        return Err(match replica.expects_fitter_leader() {
-            true => Error::NotReady("the leader's disk is low".to_owned()),
-            false => Error::DiskFull,
+        return Err(if replica.expects_fitter_leader() {
+            Error::NotReady("the leader's disk is low".to_owned())
+        } else {
+            Error::DiskFull
         });
     }
     Ok(replica)

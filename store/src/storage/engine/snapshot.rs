@@ -96,9 +96,10 @@ impl EngineSnapshot {
         keys_only: bool,
     ) -> Result<Record, Error> {
         let stored = StoredRecord::decode(stored)?;
-        match keys_only {
-            true => Ok(stored.without_value()),
-            false => stored.load(user_key, |key| self.get(key)),
+        if keys_only {
+            Ok(stored.without_value())
+        } else {
+            stored.load(user_key, |key| self.get(key))
         }
     }
 

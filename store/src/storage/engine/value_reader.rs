@@ -59,9 +59,10 @@ impl ValueReader {
         self.lookups = if is_restarted { 0 } else { self.lookups + 1 };
 
         if self.lookups == LOOKUPS_PER_SEEK {
-            match self.reverse {
-                true => self.interval.end = Bytes::copy_from_slice(key),
-                false => self.interval.start = keys::successor(key),
+            if self.reverse {
+                self.interval.end = Bytes::copy_from_slice(key);
+            } else {
+                self.interval.start = keys::successor(key);
             }
             self.rows = Some(self.view.scan(&self.interval, self.reverse));
         }

@@ -140,9 +140,10 @@ impl Estimator {
                     }
 
                     // Compactions do not apply the garbage filter to tombstones.
-                    let is_dropped = match sample.is_tombstone {
-                        true => run.level == LAST_LEVEL,
-                        false => keyspace.kind.is_garbage(key),
+                    let is_dropped = if sample.is_tombstone {
+                        run.level == LAST_LEVEL
+                    } else {
+                        keyspace.kind.is_garbage(key)
                     };
                     sample.is_dead = sample.is_dead
                         || is_dropped

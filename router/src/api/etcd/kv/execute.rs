@@ -362,9 +362,10 @@ async fn commit_locked(
 
     // Range reads run after the commit, but an invalid revision must prevent it.
     let has_revisions = txn.all_ops().find_map(explicit_revision).is_some();
-    let bounds = match has_revisions {
-        true => Some(sender.revision_bounds(deadline).await?),
-        false => None,
+    let bounds = if has_revisions {
+        Some(sender.revision_bounds(deadline).await?)
+    } else {
+        None
     };
 
     // The branch is not known until the locks are held, so lock what any branch compares or writes.

@@ -471,9 +471,10 @@ impl Multiplexer {
             self.responses.push_back(head.clone());
         }
 
-        match is_sent && head.fragment {
-            true => self.fragmenting = Some((id, watcher)),
-            false => self.wait(id, watcher),
+        if is_sent && head.fragment {
+            self.fragmenting = Some((id, watcher));
+        } else {
+            self.wait(id, watcher)
         }
 
         // The stream waits for the byte limit only when it sends a message.

@@ -170,9 +170,10 @@ impl BatchExecutor<'_> {
                 outcome
             };
 
-            match is_write {
-                true => self.record(OperationKind::Write, &outcome),
-                false => self.record(OperationKind::Read, &outcome),
+            if is_write {
+                self.record(OperationKind::Write, &outcome)
+            } else {
+                self.record(OperationKind::Read, &outcome)
             }
             outcomes.push((index, outcome));
         }

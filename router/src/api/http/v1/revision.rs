@@ -83,9 +83,10 @@ async fn advance(
         "revision advance"
     );
     let sequencer = &ctx.service.sender.sequencer;
-    let advance = match discard_history {
-        true => sequencer::Request::DiscardHistory(revision),
-        false => sequencer::Request::AdvanceTo(revision),
+    let advance = if discard_history {
+        sequencer::Request::DiscardHistory(revision)
+    } else {
+        sequencer::Request::AdvanceTo(revision)
     };
     let advanced = sequencer.call(advance, deadline).await;
     advanced.map_err(|error| match error {

@@ -69,9 +69,10 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let ndjson = accepts_ndjson(&head.headers);
     let query = Query::parse(head.uri.query(), &PARAMETERS)?;
     let count = query.flag("count")?;
-    let (format, default_limit) = match ndjson {
-        true => (ListingFormat::Ndjson, MAX_SCAN_LIMIT),
-        false => (ListingFormat::Json, DEFAULT_SCAN_LIMIT),
+    let (format, default_limit) = if ndjson {
+        (ListingFormat::Ndjson, MAX_SCAN_LIMIT)
+    } else {
+        (ListingFormat::Json, DEFAULT_SCAN_LIMIT)
     };
     let default_limit = if count { usize::MAX } else { default_limit };
     let (mut options, point) = parse_options(&query, default_limit)?;
@@ -101,9 +102,10 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     }
 
     let scan = ScanResponder::new(ctx, options, format, timeout, ctx.reserve_scan()?)?;
-    match ndjson {
-        true => scan.respond_streamed().await,
-        false => scan.respond_buffered(ctx.started + timeout).await,
+    if ndjson {
+        scan.respond_streamed().await
+    } else {
+        scan.respond_buffered(ctx.started + timeout).await
     }
 }
 

@@ -187,9 +187,10 @@ fn validate_branch(name: &str, operations: Vec<Operation>) -> Result<Vec<Action>
                 "operations in a transaction cannot have conditions: use the top-level \"if\"",
             ));
         }
-        match keys.insert(action.key.clone()) {
-            true => Ok(action),
-            false => Err(invalid("duplicate key in this branch")),
+        if keys.insert(action.key.clone()) {
+            Ok(action)
+        } else {
+            Err(invalid("duplicate key in this branch"))
         }
     })
 }

@@ -181,9 +181,10 @@ impl WatchResponder {
         }
 
         let interval = self.progress_interval();
-        match out.is_empty() {
-            true => out.extend_from_slice(sse::KEEPALIVE),
-            false => self.next_progress_at = now + PROGRESS_DELAY.min(interval),
+        if out.is_empty() {
+            out.extend_from_slice(sse::KEEPALIVE)
+        } else {
+            self.next_progress_at = now + PROGRESS_DELAY.min(interval);
         }
         self.next_keepalive_at = now + self.requester.service.keepalive_interval;
         self.next_check_at = now + interval;
@@ -195,9 +196,10 @@ impl WatchResponder {
     /// or until a progress event or a keepalive is due.
     async fn fill(&mut self) -> Result<(), Problem> {
         while !self.output.fill(PIECE_BYTES).await? {
-            let event = match self.output.end().is_empty() {
-                true => self.wait_for_event().await,
-                false => self.watch.next().now_or_never().flatten(),
+            let event = if self.output.end().is_empty() {
+                self.wait_for_event().await
+            } else {
+                self.watch.next().now_or_never().flatten()
             };
             match event.transpose()? {
                 Some(WatchEvent::Change {
