@@ -104,8 +104,10 @@ impl AdminClient {
                     return Ok(());
                 }
                 self.finish(self.split_at(key).await?, wait).await?;
-                let is_done = !wait || self.starts_range(key).await?;
-                is_done.then_some(()).ok_or_else(unknown)
+                if wait && !self.starts_range(key).await? {
+                    return Err(unknown());
+                }
+                Ok(())
             }
             Step::Scatter(key) => {
                 let range = self.range_of(key).await?.ok_or_else(unknown)?;

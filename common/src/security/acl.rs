@@ -249,7 +249,10 @@ impl Principal {
                 (_, AccessTarget::Key(key)) => rights.keys(action).contains(key),
                 (_, AccessTarget::Span(span)) => rights.keys(action).covers(span),
             };
-        is_allowed.then_some(()).ok_or(AccessDenied::Forbidden)
+        if !is_allowed {
+            return Err(AccessDenied::Forbidden);
+        }
+        Ok(())
     }
 
     /// Returns the principal's rights.

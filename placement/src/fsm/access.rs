@@ -254,7 +254,9 @@ impl AccessControl {
     }
 
     fn set_required(&mut self, required: bool) {
-        self.rules.times_enabled += u64::from(required && !self.rules.auth_required);
+        if required && !self.rules.auth_required {
+            self.rules.times_enabled += 1;
+        }
         self.rules.auth_required = required;
     }
 
@@ -525,9 +527,10 @@ fn renew(user: &mut User, (time_ms, nonce): Generation) {
 }
 
 fn check(is_valid: bool, message: &str) -> Result {
-    is_valid
-        .then_some(())
-        .ok_or_else(|| AccessError::Invalid(message.to_owned()))
+    if !is_valid {
+        return Err(AccessError::Invalid(message.to_owned()));
+    }
+    Ok(())
 }
 
 fn check_name(name: &str) -> Result {

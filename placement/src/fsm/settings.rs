@@ -145,9 +145,10 @@ fn with_setting(
 /// Returns the first setting that is not.
 fn validate(settings: &Settings) -> Result<(), SettingsError> {
     let check = |is_valid: bool, rule| {
-        is_valid
-            .then_some(())
-            .ok_or(SettingsError::OutOfRange(rule))
+        if !is_valid {
+            return Err(SettingsError::OutOfRange(rule));
+        }
+        Ok(())
     };
 
     check(

@@ -363,8 +363,10 @@ impl ClusterState {
     #[cfg(any(test, debug_assertions))]
     fn validate_counters(&self) -> Result<(), StateInvariantError> {
         let check = |kind: &str, id: u64, next: u64| {
-            let error = || StateInvariantError::UnallocatedId(format!("{kind} {id}"));
-            (id < next).then_some(()).ok_or_else(error)
+            if id >= next {
+                return Err(StateInvariantError::UnallocatedId(format!("{kind} {id}")));
+            }
+            Ok(())
         };
 
         for id in self.stores.keys() {

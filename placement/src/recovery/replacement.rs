@@ -169,7 +169,10 @@ fn check_is_down(
     }
     let is_down = view.store_health(old.id) == StoreHealth::Down
         || (has_same_address && view.is_unresponsive(old.id));
-    is_down.then_some(()).ok_or_else(|| not_down_yet(&old.name))
+    if !is_down {
+        return Err(not_down_yet(&old.name));
+    }
+    Ok(())
 }
 
 fn still_running(name: &str, address: &str) -> Error {

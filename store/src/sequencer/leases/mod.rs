@@ -146,7 +146,10 @@ impl Leadership {
             .confirm_leadership()
             .await
             .map_err(unavailable)?;
-        self.is_current().then_some(()).ok_or_else(not_leader)
+        if !self.is_current() {
+            return Err(not_leader());
+        }
+        Ok(())
     }
 
     /// Proposes `command` in this term and waits until it is applied.
@@ -159,7 +162,10 @@ impl Leadership {
         let command = Command::Leases(LeaseCommand { term, ..command });
         let proposal = self.replica.propose_in_term(term, &command, || ());
         let (_, is_applied): (_, bool) = proposal.await.map_err(unavailable)?;
-        is_applied.then_some(()).ok_or_else(not_leader)
+        if !is_applied {
+            return Err(not_leader());
+        }
+        Ok(())
     }
 
     fn read_failed(&self, error: engine::Error) -> Error {
