@@ -202,7 +202,12 @@ async fn add_processes(
     let auth = &admin.auth.without_token();
     let requests = processes.iter().flat_map(|(address, &role)| {
         let dir = address.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
-        let count = PROCESS_FILES.len() - usize::from(matches!(role, "placement" | "router"));
+        // The last file lists the ranges of a store.
+        let count = if matches!(role, "placement" | "router") {
+            PROCESS_FILES.len() - 1
+        } else {
+            PROCESS_FILES.len()
+        };
         PROCESS_FILES
             .into_iter()
             .take(count)
@@ -254,10 +259,13 @@ pub(crate) fn tail(path: &Path, max_bytes: u64) -> io::Result<String> {
     file.seek(SeekFrom::Start(start))?;
     file.take(max_bytes).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
-    Ok(text
-        .split_inclusive('\n')
-        .skip(usize::from(start > 0))
-        .collect())
+
+    let mut lines = text.split_inclusive('\n');
+    if start > 0 {
+        // The first line is probably incomplete.
+        lines.next();
+    }
+    Ok(lines.collect())
 }
 
 /// Removes tokens, private keys in PEM format, and lines that set the OTLP headers.

@@ -8,8 +8,14 @@ use holdfast_lsm::IoDelta;
 
 /// Returns the metrics of the placement member or of the store. The first call creates the series.
 pub(crate) fn of(role: Role) -> &'static RaftMetrics {
-    static METRICS: [OnceLock<RaftMetrics>; 2] = [const { OnceLock::new() }; 2];
-    METRICS[usize::from(role == Role::Placement)].get_or_init(|| RaftMetrics::register(role))
+    static PLACEMENT: OnceLock<RaftMetrics> = OnceLock::new();
+    static STORE: OnceLock<RaftMetrics> = OnceLock::new();
+    let metrics = if role == Role::Placement {
+        &PLACEMENT
+    } else {
+        &STORE
+    };
+    metrics.get_or_init(|| RaftMetrics::register(role))
 }
 
 /// Creates the series of `role`. Call it after the recorder is installed.

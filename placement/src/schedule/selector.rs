@@ -44,7 +44,11 @@ pub(super) fn rank_stores<'a>(
     ranked(stores.map(|store| {
         let zone_peers = count_zone_peers(range, leaving, store.id, view);
         let score = target_score(zone_peers, view.replica_count(store.id));
-        let penalty = f64::from(view.is_penalized(store.id)) * PENALTY_COST;
+        let penalty = if view.is_penalized(store.id) {
+            PENALTY_COST
+        } else {
+            0.0
+        };
         (store.id, penalty + score)
     }))
 }

@@ -54,7 +54,11 @@ async fn call_store(
     });
     let address = address.ok_or_else(|| Problem::not_found(format!("store {name} not found")))?;
 
-    let timeout = STORE_TIMEOUT + MAX_WAIT * u32::from(request.wait);
+    let timeout = if request.wait {
+        STORE_TIMEOUT + MAX_WAIT
+    } else {
+        STORE_TIMEOUT
+    };
     let member = &ctx.member;
     let method = method::STORE_COMPACT;
     let addressed = (id, &request);

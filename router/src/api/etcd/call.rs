@@ -274,8 +274,11 @@ impl CallState {
     /// Reserves memory for an open stream. A quarter of that pool is left for lease keep-alives.
     pub(super) fn reserve_stream_memory(&self, bytes: usize) -> Result<Reservation, Status> {
         let pool = self.share(&self.service.memory.streams);
-        let quarters = usize::from(self.method.op != RequestOp::Lease);
-        memory::reserve_leaving(&pool, bytes, quarters).map_err(|problem| self.reject(problem))
+        let quarters_left = match self.method.op {
+            RequestOp::Lease => 0,
+            _ => 1,
+        };
+        memory::reserve_leaving(&pool, bytes, quarters_left).map_err(|problem| self.reject(problem))
     }
 
     /// Like [`Self::reserve_stream_memory`], until the call ends. Up to [`SMALL_BYTES`] are free.

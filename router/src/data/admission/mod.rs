@@ -151,7 +151,8 @@ impl AdmittedWrite<'_> {
 /// the revision and the number of keys, or `None` if nothing was deleted and locks are needed.
 ///
 /// The store continues if the client cancels its request. So does the router, which passes the
-/// number of keys to `charge` in any case. `charge` must hold one of the client's transaction slots.
+/// number of keys to `charge` in any case. `charge` must hold one of the client's transaction
+/// slots.
 ///
 /// # Errors
 /// Nothing was applied, unless the code is `OutcomeUnknown`.
@@ -321,16 +322,16 @@ impl AdmittedTxn<'_> {
     ) -> Result<TxnResult, E> {
         let reservation = Arc::new(reservation);
         let mut guards = &self.guards[..];
-        let mut refusals = self.exceeded.clone();
+        let [mut then_refusal, otherwise_refusal] = self.exceeded.clone();
         loop {
             // A refused branch is emptied, so that taking it changes nothing. `otherwise` must not
             // run either if only a guard has failed.
             let mut txn = self.txn.clone();
             txn.conditions.extend_from_slice(guards);
-            if refusals[0].is_some() {
+            if then_refusal.is_some() {
                 txn.then.clear();
             }
-            if refusals[1].is_some() || !guards.is_empty() {
+            if otherwise_refusal.is_some() || !guards.is_empty() {
                 txn.otherwise.clear();
             }
 
@@ -338,7 +339,12 @@ impl AdmittedTxn<'_> {
             let (held, reads) = (reservation.clone(), reserve_reads.clone());
             let result = txn::execute(self.sender, txn, key, deadline, held, reads).await?;
             if result.succeeded || guards.is_empty() {
-                if let Some(refusal) = refusals[usize::from(!result.succeeded)].take() {
+                let refusal = if result.succeeded {
+                    then_refusal
+                } else {
+                    otherwise_refusal
+                };
+                if let Some(refusal) = refusal {
                     return Err(refusal.into());
                 }
                 wait(self.delay).await;
@@ -351,7 +357,7 @@ impl AdmittedTxn<'_> {
             if self.txn.conditions.is_empty() {
                 return Err(changed.into());
             }
-            (guards, refusals[0]) = (&[], Some(changed));
+            (guards, then_refusal) = (&[], Some(changed));
         }
     }
 }

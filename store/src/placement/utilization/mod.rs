@@ -116,7 +116,7 @@ impl UtilizationMeter {
         let writers = std::iter::zip(new.writer_seconds, old.writer_seconds);
         let busiest = writers.map(|(new, old)| new - old).fold(workers, f64::max);
         add(&mut self.cpu, busiest.max((process - other_roles) / cores));
-        add(&mut self.disk, f64::from(new.is_disk_busy) * seconds);
+        add(&mut self.disk, if new.is_disk_busy { seconds } else { 0.0 });
 
         // The process may have been moved to another pool.
         let pools = old.pool.zip(new.pool).filter(|(old, new)| old.id == new.id);

@@ -94,7 +94,9 @@ impl ReadPool {
     fn next(&self) -> Option<PrefetchTask> {
         let mut queue = self.0.lock();
         let next = queue.waiting.pop_front();
-        queue.threads -= usize::from(next.is_none());
+        if next.is_none() {
+            queue.threads -= 1;
+        }
         next
     }
 }

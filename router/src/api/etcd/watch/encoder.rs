@@ -171,7 +171,9 @@ impl Fields {
     fn len(&self) -> usize {
         let kvs = self.kvs.iter().flatten();
         let kvs = kvs.map(|(_, kv, omitted)| field_len(kv.encoded_len() + field_len(*omitted)));
-        2 * usize::from(self.is_delete) + kvs.sum::<usize>()
+        // The type of a put is the default value, which protobuf omits.
+        let type_len = if self.is_delete { 2 } else { 0 };
+        type_len + kvs.sum::<usize>()
     }
 }
 
