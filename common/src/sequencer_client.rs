@@ -27,7 +27,7 @@ use crate::types::revision::Revision;
 use crate::{proto, rpc};
 
 /// Time after which a batch fails.
-const BATCH_TIMEOUT: Duration = Duration::from_millis(500);
+pub const BATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Size in bytes from which a batch takes no more callers. See [`Caller::size`].
 const MAX_BATCH_BYTES: usize = 1 << 20;

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::{ATTEMPT_TIMEOUT, MAX_BACKOFF, PlacementClient, PlacementRetryAction, RetryPacer};
 use crate::env::clock::{self, Instant};
-use crate::proto::access::{AccessUpdate, WatchAccessRequest};
+use crate::proto::access::{AccessUpdate, KEEPALIVE_INTERVAL, WatchAccessRequest};
 use crate::proto::placement::{
     Error as PlacementError, MapEvent, MapVersion, StoreRoute, WatchMapRequest,
 };
@@ -23,6 +23,9 @@ const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without an access update after which another member is tried. The placement driver sends
 /// one every second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+// Otherwise one late update would make a router leave a healthy member.
+const _: () = assert!(IDLE_TIMEOUT.as_millis() > 2 * KEEPALIVE_INTERVAL.as_millis());
 
 impl PlacementClient {
     /// Returns a stream of range map updates, starting with the full map. The stream never ends: if

@@ -5,12 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::revocation::RevokedCerts;
 use crate::types::key::Span;
+
+/// Interval at which the placement driver sends an [`AccessUpdate`] even if nothing has changed.
+pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The name of the role with all rights, and of the user that etcd's `AuthEnable` requires.
 pub const ROOT: &str = "root";

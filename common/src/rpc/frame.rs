@@ -11,7 +11,12 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::proto::feed::MAX_FEED_PAGE_BYTES;
+use crate::proto::raft::MAX_CHUNK_BYTES;
 use crate::types::ids::ClusterId;
+use crate::types::limits::{
+    MAX_ENTRY_BYTES, MAX_KEY_BYTES, MAX_SCAN_PAGE_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES,
+};
 
 /// Version of the header layout, sent as the first byte of every frame.
 pub const FRAME_VERSION: u8 = 1;
@@ -22,6 +27,17 @@ pub const HEADER_LEN: usize = 28;
 /// Maximum size of a frame body, in bytes. It fits one value of up to 8 MiB with its envelope, or
 /// many small ones.
 pub const MAX_BODY_BYTES: usize = 16 * 1024 * 1024;
+
+// A message that exceeds a frame can never be sent, however often it is retried. So the largest
+// write, transaction, page and snapshot chunk must each fit with its envelope.
+const _: () = {
+    const ROOM: usize = MAX_BODY_BYTES - 4096;
+    assert!(MAX_ENTRY_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES < ROOM);
+    assert!(MAX_ENTRY_BYTES + MAX_TXN_BYTES < ROOM);
+    assert!(MAX_SCAN_PAGE_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES < ROOM);
+    assert!(MAX_FEED_PAGE_BYTES < ROOM);
+    assert!(MAX_CHUNK_BYTES < ROOM);
+};
 
 /// Maximum size of a frame, in bytes.
 #[cfg(test)]

@@ -60,8 +60,9 @@ pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
 /// Timeout of an operation if the client sets none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 
-// A value, its key and their envelope must fit in one frame and one Raft entry.
-const _: () = assert!(MAX_VALUE_BYTES + MAX_KEY_BYTES + 4096 < 16 * 1024 * 1024);
+/// Default of a store's maximum election timeout, which is also its leader lease. A range is
+/// without a leader for up to about twice as long: one lease, and then one election.
+pub const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// Defines a threshold counted in log entries, with a separate value for simulation runs, which are
 /// short.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_common::proto::relay::REPORT_INTERVAL;
 use holdfast_common::types::ids::{MemberId, StoreId};
 use holdfast_common::types::role::Role;
 
@@ -10,6 +11,9 @@ use crate::fsm::state::ClusterState;
 
 /// Time for which a link counts as broken after its last report.
 const BROKEN_TTL_MS: Millis = 3_000;
+
+// Otherwise one lost report would make a broken link look repaired.
+const _: () = assert!(BROKEN_TTL_MS as u128 > 2 * REPORT_INTERVAL.as_millis());
 
 /// Time for which a report keeps leaders away. It is long, so that an intermittent fault does not
 /// move them back and forth.

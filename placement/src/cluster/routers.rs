@@ -4,13 +4,16 @@
 //! Their heartbeats are kept only in the leader's memory.
 
 use holdfast_api::cluster as api;
-use holdfast_common::proto::router::RouterHeartbeat;
+use holdfast_common::proto::router::{HEARTBEAT_INTERVAL, RouterHeartbeat};
 
 use super::reports::StoreReports;
 use super::view::{ClusterView, Millis};
 
 /// Time without a heartbeat after which a router is down.
 const DOWN_AFTER_MS: Millis = 5_000;
+
+// Otherwise one lost heartbeat would mark a router as down.
+const _: () = assert!(DOWN_AFTER_MS as u128 > 2 * HEARTBEAT_INTERVAL.as_millis());
 
 /// State of a registered router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,6 +12,7 @@ use holdfast_common::proto::access::{
     Access, AccessChange, AccessError, AccessRole, AccessRules, Authenticator, Credential,
     Generation, Permission, ROOT, RateLimits, TOKEN_NAME_PREFIX, User,
 };
+use holdfast_common::rpc::MAX_BODY_BYTES;
 use holdfast_common::security::redact::without_secrets;
 use holdfast_common::types::limits::MAX_KEY_BYTES;
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,9 @@ use super::rollback::MAX_SEEN_ID;
 
 /// Maximum encoded size of the rules. Routers receive them in one message.
 const MAX_RULES_BYTES: usize = 8 << 20;
+
+// Otherwise routers could no longer receive the rules.
+const _: () = assert!(MAX_RULES_BYTES < MAX_BODY_BYTES);
 
 /// Part of [`MAX_RULES_BYTES`] that lists of revoked certificates leave to users and tokens.
 const SPARE_RULES_BYTES: usize = 1 << 20;

@@ -4,11 +4,9 @@
 //! keepalive every second. Prompt revocation of tokens depends on it, so a member sends only after
 //! confirming its leadership.
 
-use std::time::Duration;
-
 use holdfast_common::env::clock;
 use holdfast_common::proto;
-use holdfast_common::proto::access::{AccessRules, AccessUpdate};
+use holdfast_common::proto::access::{AccessRules, AccessUpdate, KEEPALIVE_INTERVAL};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::rpc::StreamReply;
 use holdfast_common::types::version::ClusterVersion;
@@ -17,9 +15,6 @@ use crate::cluster::view::ClusterView;
 use crate::coordinator::access::AWAITS_REVOCATIONS;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
-
-/// Interval between keepalives.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Streams the rules until the router disconnects (returns `None`) or this member loses leadership
 /// (returns the error to send).

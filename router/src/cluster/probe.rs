@@ -16,6 +16,7 @@ use futures::stream::FuturesUnordered;
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv::RangeProbe;
 use holdfast_common::proto::{self, method};
+use holdfast_common::types::limits::DEFAULT_ELECTION_TIMEOUT;
 use tokio::sync::watch;
 
 use crate::cluster::dispatch::sender::{Operation, RequestSender};
@@ -33,6 +34,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Ticks without a response after which a target fails. This outlasts an election. The probe counts
 /// ticks and not time, so that a pause of the router itself is not taken for an outage.
 const FAIL_AFTER_TICKS: u32 = 7;
+
+// Otherwise an ordinary failover would fail the probe of every router at once.
+const _: () = assert!(
+    FAIL_AFTER_TICKS as u128 * TICK_INTERVAL.as_millis() > 2 * DEFAULT_ELECTION_TIMEOUT.as_millis()
+);
 
 /// Ticks without a response from the chosen range after which the router also tries others.
 const SEARCH_AFTER_TICKS: u32 = 2;

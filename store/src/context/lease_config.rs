@@ -2,6 +2,15 @@
 
 use std::time::Duration;
 
+use crate::hibernation::state::suspend;
+
+/// Smallest safety margin of a lease.
+const MIN_MARGIN: Duration = Duration::from_millis(20);
+
+// A suspend within the tolerance goes unnoticed. If it exceeded the margin, a leader could serve a
+// stale read after its followers have elected another.
+const _: () = assert!(MIN_MARGIN.as_micros() > suspend::TOLERANCE_US as u128);
+
 /// Lease duration and safety margin.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaseConfig {
@@ -18,7 +27,7 @@ impl LeaseConfig {
     pub(crate) fn for_election_timeout(longest: Duration) -> Self {
         Self {
             duration: longest,
-            margin: (longest / 20).max(Duration::from_millis(20)),
+            margin: (longest / 20).max(MIN_MARGIN),
         }
     }
 

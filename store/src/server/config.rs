@@ -9,6 +9,7 @@ use holdfast_common::env::tcp::is_exposed;
 use holdfast_common::proto::placement::RegisterRequest;
 use holdfast_common::security::tls::TlsFiles;
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_common::types::limits::DEFAULT_ELECTION_TIMEOUT;
 use holdfast_common::types::version::SupportedVersions;
 use holdfast_raft::network::RaftTimings;
 use serde::{Deserialize, Serialize};
@@ -23,7 +24,7 @@ use crate::placement::utilization;
 /// A flush and a compaction take most of a small CPU quota, whatever the threads' priorities. Raft
 /// messages then wait so long that a busy store would lose all its leases at once.
 fn default_election_max_ms(cores: f64) -> u64 {
-    (750.0 * (0.25 / cores).clamp(1.0, 4.0)) as u64
+    (DEFAULT_ELECTION_TIMEOUT.as_millis() as f64 * (0.25 / cores).clamp(1.0, 4.0)) as u64
 }
 
 /// Store settings. Unknown settings are rejected; omitted settings take their defaults.

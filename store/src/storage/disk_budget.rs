@@ -34,9 +34,12 @@ use tokio::sync::Notify;
 /// Free bytes that new log entries must leave.
 pub(crate) const MIN_FREE_BYTES: u64 = 18 << 20;
 
-/// Free bytes that all other charged writes must leave. It is lower, so that a store that accepts
-/// no more entries can still apply those that it has, and destroy replicas.
+/// Free bytes that all other charged writes must leave.
 const MIN_FREE_BYTES_TO_FINISH: u64 = 8 << 20;
+
+// Otherwise a store that accepts no more entries could neither apply those that it has nor destroy
+// replicas, and would never free space.
+const _: () = assert!(MIN_FREE_BYTES_TO_FINISH < MIN_FREE_BYTES);
 
 /// The allowance for one second is the free space divided by this. History can be dropped after
 /// about 15 s, by when the allowance has used at most a fifth of the space.

@@ -11,7 +11,7 @@ use holdfast_common::telemetry::scoped::GaugeGuard;
 use holdfast_common::types::ids::StoreId;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::flow::STOP_L0_RUNS;
+use crate::context::flow::{self, STOP_L0_RUNS};
 use crate::health::HealthMonitor;
 use crate::hibernation::state::liveness::LivenessStatus;
 use crate::host::Host;
@@ -22,6 +22,10 @@ use crate::replica::read::lease::VoterStatus;
 
 /// Time between ticks.
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
+
+// Otherwise the writes that one tick schedules could run out before the next, and a store would
+// stay below its write limit.
+const _: () = assert!(TICK_INTERVAL.as_millis() < flow::MAX_DELAY.as_millis());
 
 /// Ticks between full scans. Other ticks skip replicas that were hibernated and idle at the
 /// previous tick, because there may be thousands of them.

@@ -15,7 +15,7 @@ use crate::file::{BLOB_DIR, SST_DIR, remove_if_exists};
 use crate::{IoDelta, KeyspaceKind, Stats};
 
 /// fjall blocks a commit, with no way to fail, while level 0 has this many runs.
-const STALL_RUNS: usize = 30;
+pub const STALL_RUNS: usize = 30;
 
 /// SSTs in level 0 at which writes stall, well below the 255 at which fjall's worker would compact.
 pub(super) const STALL_SSTS: usize = 128;

@@ -21,6 +21,7 @@ mod version;
 pub(crate) mod wal_files;
 
 pub(crate) use self::database::FjallDatabase;
+pub use self::keyspace::STALL_RUNS;
 
 /// The key of a row that readers do not see, and that a batch adds to each keyspace that it writes.
 ///

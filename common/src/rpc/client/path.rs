@@ -21,10 +21,14 @@ use crate::env::clock::Instant;
 use crate::rpc::error::{CloseReason, Error};
 use crate::rpc::frame::FrameKind;
 use crate::rpc::handshake::PeerInfo;
+use crate::types::limits::DEFAULT_ELECTION_TIMEOUT;
 
 /// Interval between checks of a connection with pending calls. A stall is detected within three
 /// intervals, which is less than a Raft election timeout.
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);
+
+// Otherwise a broken link would cause an election before a relay replaces it.
+const _: () = assert!(3 * CHECK_INTERVAL.as_millis() < DEFAULT_ELECTION_TIMEOUT.as_millis());
 
 /// Interval between checks of other connections.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::sequencer::{Error, Hold, MIN_RETENTION_SECONDS};
+use holdfast_common::proto::sequencer::{Error, Hold, MAX_HOLD_TTL_MS, MIN_RETENTION_SECONDS};
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
@@ -20,6 +20,10 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Minimum time for which a hold outlasts an interrupted export, so that the client can resume it.
 const RESUME_WINDOW: Duration = Duration::from_secs(60);
+
+// Otherwise the sequencer would shorten the hold, and it would end within the window.
+const _: () =
+    assert!(RENEWAL_INTERVAL.as_millis() + RESUME_WINDOW.as_millis() <= MAX_HOLD_TTL_MS as u128);
 
 /// A hold that is renewed until it is dropped. It then lasts for at least [`RESUME_WINDOW`].
 pub(crate) struct HistoryHold {

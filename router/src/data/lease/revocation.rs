@@ -10,7 +10,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{
     Action, ActionKind, Condition, KeysResponse, Mutation, Origin, Txn, WriteOutcome,
 };
-use holdfast_common::proto::lease::{Lease, LeaseState, Op};
+use holdfast_common::proto::lease::{CLAIM_WAIT, Lease, LeaseState, Op};
 use holdfast_common::proto::txn::AttachedLeases;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
@@ -35,6 +35,9 @@ const MAX_CONCURRENT_LEASES: usize = 128;
 
 /// Timeout of a request for ended leases, which waits at the leader for up to a second.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
+
+// Otherwise the leader could hand ended leases to a request that has already timed out.
+const _: () = assert!(CLAIM_TIMEOUT.as_millis() > CLAIM_WAIT.as_millis());
 
 /// Time for which a background task waits for the first page of a range. It is short, so that
 /// leases with keys in an unavailable range do not keep the other leases waiting for a task.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::proto::feed::{PollRequest, PollResponse};
+use holdfast_common::proto::sequencer::MIN_RETENTION_SECONDS;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
@@ -24,9 +25,11 @@ use super::subscriber::subscribed;
 use crate::cluster::dispatch::retry::{AttemptFailure, restart_backoff};
 use crate::cluster::dispatch::sender::transport_failure;
 
-/// Maximum interval between polls while the revision advances. It must stay well below the minimum
-/// history retention, or the position of an idle watch could be compacted.
+/// Maximum interval between polls while the revision advances.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+// Otherwise a few failed polls would let the position of an idle watch be compacted.
+const _: () = assert!(5 * POLL_INTERVAL.as_millis() <= MIN_RETENTION_SECONDS as u128 * 1_000);
 
 /// Minimum interval between two requests for the current revision. Each new feed asks for one.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(10);

@@ -27,6 +27,11 @@ const RAMP_DOWN_L0_RUNS: usize = 22;
 /// commits stall at 30.
 pub(crate) const STOP_L0_RUNS: usize = 26;
 
+// Writes must slow down and then stop before the engine blocks a commit, which would stall all
+// ranges.
+const _: () = assert!(SLOWDOWN_L0_RUNS < RAMP_DOWN_L0_RUNS && RAMP_DOWN_L0_RUNS < STOP_L0_RUNS);
+const _: () = assert!(STOP_L0_RUNS < holdfast_lsm::STALL_RUNS);
+
 /// Limit as a multiple of the recent rate once no compaction is pending. With no limit, the waiting
 /// writers would immediately fill more memtables than the next compaction can handle, and then wait
 /// even longer for it.

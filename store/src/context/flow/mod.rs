@@ -30,6 +30,7 @@ use tokio::sync::oneshot;
 
 use self::controller::{FlowController, WriteStats};
 pub(crate) use self::controller::{STOP_L0_RUNS, WriteLimit};
+pub(crate) use self::queue::MAX_DELAY;
 use self::queue::{AdmissionQueue, Ticket};
 use crate::metrics::METRICS;
 use crate::storage::engine::EnginePressure;

@@ -35,8 +35,8 @@ const CLIENT_WEIGHT: usize = 4;
 /// quorum would stop the others.
 const GENERATION: Duration = Duration::from_millis(500);
 
-/// Under a rate limit, writes are scheduled at most this far ahead. It exceeds the store's tick.
-const MAX_DELAY: Duration = Duration::from_millis(300);
+/// Under a rate limit, writes are scheduled at most this far ahead.
+pub(crate) const MAX_DELAY: Duration = Duration::from_millis(300);
 
 /// Maximum time that one write, however large, delays the next.
 const MAX_WRITE_TIME: Duration = Duration::from_secs(1);

@@ -34,6 +34,7 @@ use format::{decode_row, encode_row};
 use holdfast_common::env::table_limit;
 use holdfast_common::proto::kv::WriteOutcome;
 use holdfast_common::types::ids::SessionId;
+use holdfast_common::types::limits::MAX_DEADLINE;
 use holdfast_common::types::revision::Revision;
 use outcome_index::OutcomeIndex;
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,9 @@ pub const MAX_OUTCOMES: usize = 16_384;
 pub const MAX_SESSIONS: usize = 256;
 /// Time without writes after which a session is idle, in milliseconds.
 pub const SESSION_IDLE_MS: u64 = 60 * 60 * 1000;
+
+// Otherwise a session could be evicted as idle while a router still retries one of its writes.
+const _: () = assert!(SESSION_IDLE_MS as u128 > MAX_DEADLINE.as_millis());
 
 fn max_sessions() -> usize {
     table_limit(MAX_SESSIONS, 1)

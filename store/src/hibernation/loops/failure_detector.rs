@@ -22,11 +22,15 @@ use holdfast_raft::log::LogEngine;
 use super::stall_guard::StallGuard;
 use super::{store_support, wake_queue};
 use crate::hibernation::state::decode_incarnation;
-use crate::hibernation::state::liveness::LivenessStatus;
+use crate::hibernation::state::liveness::{LivenessStatus, WATCH_TTL};
 use crate::host::Host;
 
 /// Interval between passes over all replicas while nothing changes.
 const IDLE_PASS_INTERVAL: Duration = Duration::from_secs(1);
+
+// Each pass renews the watches. If one expired in between, the failure of that store would go
+// unnoticed by its hibernated followers.
+const _: () = assert!(2 * IDLE_PASS_INTERVAL.as_millis() < WATCH_TTL.as_millis());
 
 /// Time after a change during which a pass runs on every tick.
 const ALERT_PERIOD: Duration = Duration::from_secs(5);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use holdfast_common::proto::hibernation::ExpectedLeader;
 use holdfast_common::proto::raft::{LogId, Vote};
 use holdfast_common::types::ids::{IdHash, RangeId, ReplicaId, StoreId};
+use holdfast_common::types::limits::DEFAULT_ELECTION_TIMEOUT;
 
 use crate::hibernation::state::liveness::LivenessStatus;
 use crate::metrics::WakeCause;
@@ -14,6 +15,9 @@ use crate::metrics::WakeCause;
 /// Time after a failed store's leases expire during which its former ranges use fast failover. By
 /// then openraft's own election timers have fired.
 const FAST_FAILOVER_WINDOW: Duration = Duration::from_secs(2);
+
+// Otherwise fast failover could end before openraft's timers take over.
+const _: () = assert!(FAST_FAILOVER_WINDOW.as_millis() > DEFAULT_ELECTION_TIMEOUT.as_millis());
 
 /// The leader's view of another replica in its group.
 #[derive(Clone, Copy, Debug)]

@@ -13,7 +13,7 @@ use holdfast_common::types::ids::StoreId;
 use parking_lot::Mutex;
 
 /// Time for which a store stays watched after its status was last needed.
-const WATCH_TTL: Duration = Duration::from_secs(10);
+pub(crate) const WATCH_TTL: Duration = Duration::from_secs(10);
 
 /// Liveness of one store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

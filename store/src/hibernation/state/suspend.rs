@@ -9,7 +9,7 @@ use holdfast_common::env::clock::{self, Instant};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Growth of the offset that is ignored, in microseconds. The margin of a lease covers it.
-const TOLERANCE_US: i64 = 2_000;
+pub(crate) const TOLERANCE_US: i64 = 2_000;
 
 /// Measures times that include no suspend. A measurement reads two clocks and takes no lock.
 pub(crate) struct SuspendDetector {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::{self, method};
+use holdfast_common::types::limits::DEFAULT_ELECTION_TIMEOUT;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -27,6 +28,9 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time for which a replica serves recent reads while its refreshes fail. It outlasts an election.
 const MAX_FAILING_TIME: Duration = Duration::from_secs(3);
+
+// Otherwise these reads would fail during an ordinary failover.
+const _: () = assert!(MAX_FAILING_TIME.as_millis() > 2 * DEFAULT_ELECTION_TIMEOUT.as_millis());
 
 /// Staleness of a replica that was never known to be up to date, and of a key that a transaction
 /// may have changed long ago.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{Error, TargetRange};
 use holdfast_common::proto::txn::LockInfo;
+use holdfast_common::sequencer_client::BATCH_TIMEOUT;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 
@@ -18,9 +19,12 @@ use crate::replica::Replica;
 use crate::replica::write::lock_queue::MAX_LOCK_WAIT;
 use crate::replica::write::stopping_error;
 
-/// Maximum wait for sealed batches. It exceeds the timeout of revision allocation, so that reads
-/// succeed while the sequencer is unavailable.
+/// Maximum wait for sealed batches.
 const MAX_BATCH_WAIT: Duration = Duration::from_millis(900);
+
+// While the sequencer is unavailable, a sealed batch ends only when its allocation times out. A
+// read that gave up sooner would fail too.
+const _: () = assert!(MAX_BATCH_WAIT.as_millis() > BATCH_TIMEOUT.as_millis());
 
 impl Replica {
     /// Waits until every change to `span` up to `revision` is applied. The sequencer must have

@@ -36,6 +36,9 @@ use crate::storage::keys;
 /// Interval at which the leader checks its timers, and other replicas check if they lead.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
+// Otherwise the lease clock of a healthy leader would run slow, and leases would expire late.
+const _: () = assert!(TICK_INTERVAL.as_millis() < table::MAX_CLOCK_STEP.as_millis());
+
 /// Maximum time for which a request waits. The router then sends it again.
 const TIMEOUT: Duration = Duration::from_secs(5);
 

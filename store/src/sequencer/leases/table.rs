@@ -21,7 +21,7 @@ use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow, PAUSED};
 
 /// The longest gap between two leadership checks that counts in full. During a longer one the
 /// leader was paused or had no quorum, so clients could not renew.
-const MAX_CLOCK_STEP: Duration = Duration::from_millis(500);
+pub(super) const MAX_CLOCK_STEP: Duration = Duration::from_millis(500);
 
 /// Bounds of the interval at which the clock is logged while any lease has a checkpoint.
 const MIN_CLOCK_INTERVAL_MS: u64 = 40;

@@ -13,11 +13,15 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::RaftGroups;
 use super::snapshot_transfer::{IncomingTransfer, ReceiveSlot};
 use crate::network::SnapshotStaging;
+use crate::network::outbound::MAX_CHUNKS_IN_FLIGHT;
 use crate::types::StateMachine;
 
 /// Capacity of a transfer's request queue. It exceeds the number of requests that a sender keeps in
 /// flight.
 const MAX_QUEUED_REQUESTS: usize = 16;
+
+// Otherwise a sender that keeps to its window could overflow the queue.
+const _: () = assert!(MAX_QUEUED_REQUESTS > MAX_CHUNKS_IN_FLIGHT);
 
 /// All incoming transfers, at most one per replica.
 pub(super) struct SnapshotReceiver<SM: StateMachine> {

@@ -29,6 +29,7 @@ pub use self::paused::PausedFollowers;
 pub use self::peer::PeerReplica;
 use self::per_store::PerStore;
 pub use self::purge_watermark::PurgeWatermark;
+pub(super) use self::snapshot::MAX_CHUNKS_IN_FLIGHT;
 use crate::log::LogActivity;
 use holdfast_common::proto::raft::Route;
 use holdfast_common::rpc;

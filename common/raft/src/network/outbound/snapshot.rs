@@ -14,7 +14,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::raft::{
-    RaftRejection, Route, SnapshotAck, SnapshotChunk, SnapshotHeader, SnapshotMessage,
+    MAX_CHUNK_BYTES, RaftRejection, Route, SnapshotAck, SnapshotChunk, SnapshotHeader,
+    SnapshotMessage,
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Call, Lane, Peer};
@@ -31,8 +32,11 @@ use crate::types::{Snapshot, SnapshotData, SnapshotParts, TypeConfig, Vote};
 /// Chunk size in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
 
+// The receiver rejects a larger chunk, so no snapshot could be sent.
+const _: () = assert!(CHUNK_BYTES <= MAX_CHUNK_BYTES);
+
 /// Maximum number of unacknowledged chunks.
-const MAX_CHUNKS_IN_FLIGHT: usize = 4;
+pub(crate) const MAX_CHUNKS_IN_FLIGHT: usize = 4;
 
 /// Number of consecutive attempts without progress after which a transfer fails.
 const MAX_STALLED_ATTEMPTS: u32 = 8;
