@@ -93,7 +93,8 @@ impl RecountWorker {
         replica.descriptor().is_some_and(|range| {
             let is_exact = self.exact.get(&replica.id) == Some(&range.epoch.bounds);
             let is_scanned = replica.shared.indexed_keys().is_scanned(range.epoch.bounds);
-            !(is_exact && is_scanned)
+            let is_counted = is_exact && is_scanned;
+            !is_counted
                 && !range.span.is_system()
                 && !self.busy.contains(&replica.id)
                 && replica.is_leader()
