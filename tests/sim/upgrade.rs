@@ -40,7 +40,7 @@ pub(crate) const STEPS: [CrashPoint; 6] = [
     CrashPoint::UpgradeRequired,
     CrashPoint::UpgradeLearned,
     CrashPoint::UpgradeSynced,
-    CrashPoint::UpgradeFenced,
+    CrashPoint::UpgradeAllSynced,
     CrashPoint::UpgradeActivated,
 ];
 

@@ -109,7 +109,7 @@ crash_points! {
     /// A member or store has synced a later version state, but has not reported it.
     UpgradeSynced = "upgrade-synced",
     /// All members and stores have synced the required version, but it is not proposed as active.
-    UpgradeFenced = "upgrade-fenced",
+    UpgradeAllSynced = "upgrade-all-synced",
     /// The new version is committed as active, but not all members and stores have synced that.
     UpgradeActivated = "upgrade-activated",
 }

@@ -314,7 +314,7 @@ async fn advance_upgrade(member: &Member, leader: &LeaderState) -> Result<(), Er
     let Some(next) = member.with_view(leader, |view| upgrade::next_state(view, supported)) else {
         return Ok(());
     };
-    failpoint::reached(failpoint::CrashPoint::UpgradeFenced);
+    failpoint::reached(failpoint::CrashPoint::UpgradeAllSynced);
     member.group.propose(&Command::RaiseVersion(next)).await?;
     failpoint::reached(failpoint::CrashPoint::UpgradeActivated);
     tracing::info!(%next.active, %next.required, "committed a later cluster version");

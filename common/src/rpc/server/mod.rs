@@ -27,7 +27,7 @@ use crate::security::conn_limiter::ConnLimiter;
 use crate::security::tls::Tls;
 use crate::types::role::Role;
 
-/// Default limit on open streams per connection. A router opens one for each watched span.
+/// Default limit on open streams per connection. A router needs one for each worker.
 pub const MAX_STREAMS: usize = 16_384;
 
 /// Identifies a connection within a server. Never reused by that server.

@@ -6,7 +6,6 @@ pub(crate) mod lease_call;
 pub(crate) mod origin;
 pub(crate) mod progress;
 pub(crate) mod retry;
-#[allow(clippy::match_bool)]
 pub(crate) mod revisions;
 pub(crate) mod sender;
 pub(crate) mod sessions;

@@ -237,10 +237,10 @@ impl RequestSender {
 
     /// Fails if this router knows that the changes after `revision` are no longer retained.
     pub(crate) fn check_retained(&self, revision: Revision) -> Result<(), RequestError> {
-        match revision.next() < self.known_retained() {
-            true => Err(AttemptFailure::Compacted(self.known_revisions.bounds().compact).into()),
-            false => Ok(()),
+        if revision.next() < self.known_retained() {
+            return Err(AttemptFailure::Compacted(self.known_revisions.bounds().compact).into());
         }
+        Ok(())
     }
 
     /// Returns the version of the leases that this router's last rejected grant received.
