@@ -72,7 +72,7 @@ pub(crate) fn check_names() -> impl Iterator<Item = &'static str> {
 /// The state of the placement driver's Raft group.
 #[derive(Default)]
 pub(crate) struct GroupStatus {
-    /// The names of the voters. A joint configuration has two sets.
+    /// The names of the voters. There are several sets while the membership changes.
     pub(crate) voters: Vec<Vec<String>>,
     pub(crate) problems: Vec<MemberProblem>,
 }

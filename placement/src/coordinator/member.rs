@@ -232,7 +232,12 @@ impl Member {
         let list = self.group.member_list();
         let responsive = self.responsive_members();
         let metrics = self.group.raft().metrics().borrow_watched().clone();
-        let configs = metrics.membership_config.membership().get_joint_config();
+
+        // The leader uses a new membership as soon as it is in its log. If the leader stopped now,
+        // the others might still use the previous one, so a voter must be in both.
+        let applied = self.group.shared().membership();
+        let memberships = [applied.membership(), metrics.membership_config.membership()];
+        let configs = Vec::from_iter(memberships.iter().flat_map(|it| it.get_joint_config()));
         let lag = |id| {
             let matched = metrics.replication.as_ref()?.get(&id)?.as_ref();
             metrics
@@ -279,7 +284,7 @@ impl Member {
             members.map(|(_, member)| member.name.clone()).collect()
         };
         GroupStatus {
-            voters: configs.iter().map(names).collect(),
+            voters: configs.iter().copied().map(names).collect(),
             problems: problems.collect(),
         }
     }
