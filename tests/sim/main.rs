@@ -40,7 +40,9 @@ use parking_lot::Mutex;
 use crate::fault_schedule::FaultOptions;
 use crate::layout::Layout;
 
-const DEFAULT_TIMEOUT_SECONDS: u64 = 360;
+/// The longest runs wait a minute for the stores to be fit to lead after the faults, and again
+/// before each of four broken links. They take about 400 simulated seconds.
+const DEFAULT_TIMEOUT_SECONDS: u64 = 480;
 
 /// The think time under `cargo test`. The cost of a run grows with the number of requests.
 const LIGHT_LOAD_THINK_MS: u64 = 80;
