@@ -64,7 +64,7 @@ nightly-static: (keep-going "lint-features" "docs" "msrv")
 # Run the nightly checks of the release binary
 [group("suites")]
 nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "compat" \
-    "deploy-test")
+    "'compat differential --delay-ms 2 --requests 30000'" "deploy-test")
 
 # Run the nightly simulations and fault tests
 [group("suites")]

@@ -8,6 +8,7 @@ import collections
 import difflib
 import random
 
+import zones
 from aetcd import rpc
 from harness import log
 from launcher import Etcd, Holdfast
@@ -24,12 +25,15 @@ EXPIRING_LEASE = 1000
 def add_arguments(parser):
     parser.add_argument("--requests", type=int, help="differential: requests (default 100,000)")
     parser.add_argument("--seed", type=int, help="differential: seed (default random)")
+    delay = "differential: one-way latency between Holdfast's servers (default none; needs root)"
+    parser.add_argument("--delay-ms", type=float, help=delay)
 
 
 def run(sandbox, options):
     requests = options.requests or (3_000 if options.short else 100_000)
     seed = options.seed or (1 if options.short else random.randrange(1, 10**6))
-    etcd, holdfast = Etcd(sandbox, "--unsafe-no-fsync", "--max-txn-ops=1024"), Holdfast(sandbox)
+    holdfast = start_in_zones(sandbox, options.delay_ms) if options.delay_ms else Holdfast(sandbox)
+    etcd = Etcd(sandbox, "--unsafe-no-fsync", "--max-txn-ops=1024")
     holdfast.split(*SPLIT_KEYS)
     log(f"etcd {etcd.version}; repeat with --seed {seed} --requests {requests}")
     pairs = [
@@ -46,6 +50,16 @@ def run(sandbox, options):
         log(f"{test.results.total()} requests and {test.events} watch events match")
     for (method, result), count in sorted(test.results.items()):
         log(f"{count:7} {method}: {result}")
+
+
+def start_in_zones(sandbox, delay_ms):
+    """Starts Holdfast with a delay between its servers, but none between them and this test.
+
+    A request can then reach a follower before the commit of the previous one does.
+    """
+    wrappers = zones.create(sandbox, 2 * delay_ms)
+    zones.enter_clients(sandbox, wrappers)
+    return Holdfast(sandbox, hosts=zones.HOSTS, wrapper=lambda _, number: wrappers[number - 1])
 
 
 class Comparison:
