@@ -125,9 +125,7 @@ pub(crate) async fn run(
                 let schedule = schedules.revoke_during_transaction(detaches, is_spread);
                 schedule.await?;
             }
-            for number in [8, 9] {
-                schedules.clean_up_late(number, is_spread).await?;
-            }
+            schedules.clean_up_late(8, is_spread).await?;
         }
         schedules.revoke_with_stalled_range().await?;
         return schedules.insert_under_span_lock().await;
@@ -433,13 +431,17 @@ impl Schedules<'_> {
     }
 
     /// A router's listing is delayed until another has removed the lease and its ID is reused.
-    /// It must not delete the new lease's key. The routers swap these roles with each call.
+    /// It must not delete the new lease's key.
     async fn clean_up_late(&mut self, number: u64, is_spread: bool) -> anyhow::Result<()> {
         let (store, prefix) = match self.admin.system_range().await?.leader_store {
             Some(leader) if leader == self.left.id => (self.right, LEASED[1]),
             _ => (self.left, LEASED[0]),
         };
         let id = self.lease_in_range(prefix, number, is_spread).await?;
+
+        // The second router must send all other requests. If one of them waited for the partition
+        // too, the first router would have time to find a relay around it.
+        self.client.use_router(0);
         self.world
             .network()
             .partition(SimCluster::router_ip(0), store.ip);

@@ -40,6 +40,11 @@ impl CoordinationClient {
         clone
     }
 
+    /// Switches to the router with this index.
+    pub fn use_router(&mut self, index: usize) {
+        self.recorder.use_router(index);
+    }
+
     /// Returns everything that the workload has recorded so far.
     pub fn history(&self) -> CoordinationHistory {
         let mut history = self.history.lock().clone();

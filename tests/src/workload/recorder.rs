@@ -119,8 +119,12 @@ impl Recorder {
     }
 
     pub(crate) fn next_router(&mut self) -> &Client {
-        self.router = (self.router + 1) % self.routers.len();
+        self.use_router(self.router + 1);
         &self.routers[self.router]
+    }
+
+    pub(crate) fn use_router(&mut self, index: usize) {
+        self.router = index % self.routers.len();
     }
 
     /// Returns a string that is unique within the history.
