@@ -1,4 +1,15 @@
 //! Startup, main task and shutdown of a placement member process.
+//!
+//! A member that votes with a directory that is not current could elect a second leader, or help to
+//! overwrite committed entries. It therefore starts Raft last, after these steps:
+//!
+//! 1. Lock the data directory, and quarantine it if it is corrupt.
+//! 2. Listen, so that other members can probe this one while it starts.
+//! 3. Found a cluster or join one, unless the directory already belongs to one.
+//! 4. Ask the other members whether they have seen a newer state of this directory. If so, return
+//!    to step 3, and join under a new member ID.
+//!
+//! It then runs Raft and its background tasks until shutdown, or until one of them fails.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -167,7 +178,8 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
     let versions = dir.versions().clone();
 
     let mut revocations = RevocationSync::open(tls.clone(), Some(&config.data_dir));
-    // The member's own copy is lost with its data, as in an adoption.
+    // A member that has lost its data has also lost its list of revoked certificates, and would
+    // admit them again. The store of the same server has another copy.
     let store_dir = config.server.as_ref().and_then(|it| it.store_dir.as_ref());
     if let (Some(tls), Some(store_dir)) = (&tls, store_dir) {
         apply_copy(tls, store_dir);
@@ -189,7 +201,8 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         tls: tls.clone(),
         ..ClientConfig::default()
     };
-    // Probes must reach other clusters at any version, or two copies of a cluster could serve.
+    // Probes detect a second copy of this cluster, which has another ID and may have another
+    // version. The ordinary handshake would refuse it, and both copies would keep serving.
     let prober = Client::new(
         client_config.clone(),
         ClusterIdCell::default(),
@@ -228,7 +241,8 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         ..ServerConfig::new(identity, cluster.clone())
     };
 
-    // The first probe response must already be correct, so record `--bootstrap` before listening.
+    // Other members decide from a probe whether a cluster is being founded. The directory must
+    // therefore record `--bootstrap` before this member responds to one.
     let bootstrapper = Bootstrapper {
         config: &config,
         peers: &peers,
@@ -279,7 +293,8 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         }
 
         let (cluster, member_id) = tokio::select! {
-            // A member that refuses this release looks down, which would let an adoption proceed.
+            // If a member refuses this release, it seems to be down, and an adoption could go ahead
+            // beside the running cluster. So check for a refusal first.
             biased;
             error = versions.refused() => break Err(error.into()),
             joined = bootstrapper.bootstrap_or_join(&mut dir) => joined?,
@@ -383,7 +398,8 @@ impl Storage {
         let machine = PlacementStateMachine::open(snapshots.clone());
         let machine = machine.map_err(|error| classify(error.into()))?;
 
-        // Only a survivor's snapshot, which has the term 0, can precede the log.
+        // A snapshot is taken from the log, so one without a log means that the log was lost. The
+        // exception is the snapshot that `server recover` writes, which has the term 0.
         let applied = machine.shared().applied();
         if applied.is_some_and(|id| id.leader_id.term > 0)
             && data_dir::is_missing_or_empty(&dir.raft_dir())
@@ -392,7 +408,8 @@ impl Storage {
         }
         let log = open_log(dir.raft_dir()).await.map_err(classify)?;
 
-        // The log is purged only up to a snapshot that was saved.
+        // The log is purged only after a snapshot was saved. A gap between the two therefore means
+        // that the newest snapshot was lost.
         let bounds = log.log_bounds(PLACEMENT_GROUP_ID, replica_id(&member));
         let purged = bounds.map_err(group_error)?.purged.map(|id| id.index);
         if purged > applied.map(|id| id.index) {
@@ -477,6 +494,8 @@ impl MemberParts<'_> {
         let mut seeds = self.config.seeds();
         seeds.retain(|seed| *seed != self.config.rpc_address());
 
+        // A founder's disk may be restored to the time when it was the only member. Its log then
+        // names no peer that could reveal this, so it asks those in its configuration.
         let must_ask = is_sole_voter
             && self.config.server.is_some()
             && matches!(dir.phase(), JoinPhase::Admitted { .. });
@@ -529,7 +548,9 @@ impl MemberParts<'_> {
 
         let resolve = Arc::new(resolver.clone());
         let outbound = Outbound::new(self.client.clone(), resolve, self.staging.clone(), timings);
-        // A survivor starts after a position that no leader wrote.
+
+        // `server recover` starts a new group from a snapshot and an empty log. It gives the
+        // snapshot the term 0, which no leader uses, and the log must continue after its index.
         let origin = shared
             .applied()
             .filter(|applied| applied.leader_id.term == 0);
@@ -574,7 +595,8 @@ impl MemberParts<'_> {
             let coordinator = tokio::spawn(event_loop::run(member.clone(), stop_tasks.clone()));
             let syncing = tokio::spawn(dir.sync_versions(stop_tasks.clone()));
 
-            // A founder that has rejoined has no configured seeds, and no log until it announces.
+            // A founder's configuration names no peers. If it has rejoined, its log is empty too
+            // until it has announced itself, so it also needs the peers that its directory saved.
             let nonce = dir.nonce();
             let seeds = [&self.config.seeds(), dir.peers()].concat();
             let probes = group.probe_addresses(&self.client, seeds.clone(), || member.is_cut_off());
@@ -754,8 +776,10 @@ impl MemberParts<'_> {
         let local = (member.cluster, member.id);
         let joined = announce(self.config, &self.peers, placement, nonce, Some(local)).await?;
         let actual = (joined.cluster, joined.member);
-        let mismatch = bootstrap::Error::IdentityMismatch { local, actual };
-        (local == actual).then_some(()).ok_or(mismatch)
+        if local != actual {
+            return Err(bootstrap::Error::IdentityMismatch { local, actual });
+        }
+        Ok(())
     }
 }
 
