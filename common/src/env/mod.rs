@@ -5,6 +5,7 @@ pub mod blocking;
 pub mod clock;
 pub mod data_dir;
 pub mod identity;
+pub mod io_thread;
 pub mod resources;
 pub mod shared_call;
 pub mod tcp;

@@ -14,12 +14,13 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
 
+use futures::FutureExt;
 use holdfast_common::env::clock;
+use holdfast_common::env::io_thread::{self, IoThread};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_lsm::wal::{AckFile, MARKER_KEY, SequenceMarker};
@@ -33,10 +34,6 @@ use super::health::LogHealth;
 use super::keys::GroupId;
 use super::queue::{LogWrite, LogWriteQueue, TakeResult};
 use crate::metrics::{DiskIoKind, RaftMetrics};
-
-/// Minimum fsync latency of a simulated disk. The maximum is twice as long.
-#[cfg(feature = "simulation")]
-const SIMULATED_SYNC_LATENCY: std::time::Duration = std::time::Duration::from_millis(1);
 
 /// A batch that has been written but is not durable yet.
 struct WrittenBatch {
@@ -97,61 +94,47 @@ pub(super) struct LogCommitter {
 }
 
 impl LogCommitter {
-    /// Commits batches until the queue is closed and empty, or an error occurs.
-    fn run(&mut self) {
+    /// Starts the committer on its own thread.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be spawned.
+    pub(super) fn start(mut self) -> io::Result<IoThread> {
         // Some callbacks run on this thread, so it must enter the runtime.
-        let runtime = self.runtime.clone();
-        let _entered = runtime.as_ref().map(Handle::enter);
-
-        let mut writes = Vec::new();
-        let mut rows = Vec::new();
-        while self.queue.take(&mut writes, true) != TakeResult::Closed {
-            self.mark_batch_start(&writes);
-            let result = self
-                .commit(&mut writes, &mut rows)
-                .and_then(|batch| self.persist(&batch));
-            self.health.stall_monitor.end();
-
-            // Waiters are notified only now, because Raft counts a completed append toward the
-            // quorum.
-            if let Err(error) = result {
-                return self.fail_all(error, writes);
+        IoThread::spawn("raft-log", self.runtime.clone(), async move {
+            // The waiters of queued writes would hang forever if a panic did not fail the log.
+            if AssertUnwindSafe(self.run()).catch_unwind().await.is_err() {
+                let error = Error::Failed("the committer panicked".to_owned());
+                self.fail_all(error, Vec::new());
             }
-            self.complete_writes(&mut writes);
-        }
-
-        if let Err(error) = self.database.sync() {
-            self.fail_all(error, writes);
-        }
+        })
     }
 
-    /// Like [`run`](Self::run), but as a task on a simulated machine, with simulated fsync latency.
-    #[cfg(feature = "simulation")]
-    async fn run_simulated(mut self) {
+    /// Commits batches until the queue is closed and empty, or an error occurs.
+    async fn run(&mut self) {
         let mut writes = Vec::new();
         let mut rows = Vec::new();
         loop {
-            match self.queue.take(&mut writes, false) {
-                TakeResult::Closed => break,
+            match self.queue.take(&mut writes) {
+                TakeResult::Writes => {}
                 TakeResult::Empty => {
                     self.queue.wait_for_writes().await;
                     continue;
                 }
-                TakeResult::Writes => {}
+                TakeResult::Closed => break,
             }
 
             self.mark_batch_start(&writes);
             let result = match self.commit(&mut writes, &mut rows) {
                 Ok(batch) => {
-                    let delay = holdfast_common::testing::simulation::disk().sync_delay;
-                    let delay = delay * u32::from(batch.needs_sync);
-                    clock::sleep(delay + clock::jittered(SIMULATED_SYNC_LATENCY)).await;
+                    io_thread::disk_latency(batch.needs_sync).await;
                     self.persist(&batch)
                 }
                 Err(error) => Err(error),
             };
-
             self.health.stall_monitor.end();
+
+            // Waiters are notified only now, because Raft counts a completed append toward the
+            // quorum.
             if let Err(error) = result {
                 return self.fail_all(error, writes);
             }
@@ -286,61 +269,4 @@ fn dedup_keeping_last(rows: &mut Vec<LogRow>) {
     rows.reverse();
     rows.sort_by(|a, b| (a.keyspace, &a.key).cmp(&(b.keyspace, &b.key)));
     rows.dedup_by(|later, first| (later.keyspace, &later.key) == (first.keyspace, &first.key));
-}
-
-/// Join handle of the running committer.
-pub(super) enum CommitterThread {
-    /// A dedicated thread.
-    Thread(JoinHandle<()>),
-    /// A task on a simulated machine.
-    #[cfg(feature = "simulation")]
-    Task(tokio::task::JoinHandle<()>),
-}
-
-impl CommitterThread {
-    /// Starts the committer.
-    ///
-    /// # Errors
-    /// Fails if the thread cannot be spawned.
-    pub(super) fn start(mut committer: LogCommitter) -> io::Result<Self> {
-        #[cfg(feature = "simulation")]
-        if holdfast_common::testing::simulation::is_active() {
-            return Ok(Self::Task(tokio::spawn(committer.run_simulated())));
-        }
-        let thread = thread::Builder::new().name("raft-log".to_owned());
-        let run = move || {
-            // The waiters of queued writes would hang forever if a panic did not fail the log.
-            if catch_unwind(AssertUnwindSafe(|| committer.run())).is_err() {
-                let error = Error::Failed("the committer panicked".to_owned());
-                committer.fail_all(error, Vec::new());
-            }
-        };
-        Ok(Self::Thread(thread.spawn(run)?))
-    }
-
-    /// Waits for the committer to exit. The queue must already be closed. A panic is ignored here,
-    /// because it has been reported as a log failure.
-    pub(super) async fn join_async(self) {
-        match self {
-            Self::Thread(thread) => {
-                let _ = tokio::task::spawn_blocking(move || thread.join()).await;
-            }
-            #[cfg(feature = "simulation")]
-            Self::Task(task) => drop(task.await),
-        }
-    }
-
-    /// Blocking version of [`join_async`](Self::join_async).
-    pub(super) fn join(self) {
-        match self {
-            // A callback may drop the last handle on the committer thread, which cannot join
-            // itself.
-            Self::Thread(thread) if thread.thread().id() != thread::current().id() => {
-                let _ = thread.join();
-            }
-            Self::Thread(_) => {}
-            #[cfg(feature = "simulation")]
-            Self::Task(_) => {}
-        }
-    }
 }

@@ -56,7 +56,6 @@ use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 pub use self::activity::LogActivity;
 use self::cache::CacheBudget;
-use self::committer::CommitterThread;
 use self::compaction_filter::PurgeFilterUpdate;
 use self::database::{LogDatabase, LogRow};
 pub use self::error::Error;
@@ -65,6 +64,7 @@ pub use self::group::GroupLog;
 pub use self::health::DiskStallMonitor;
 use self::health::LogHealth;
 pub use self::keys::GroupId;
+use holdfast_common::env::io_thread::IoThread;
 use holdfast_common::env::{blocking, data_dir};
 use holdfast_common::proto;
 use holdfast_common::types::role::Role;
@@ -144,7 +144,7 @@ pub struct LogEngine {
 /// the thread itself reference only `LogShared`.
 struct CommitterHandle {
     queue: Arc<LogWriteQueue>,
-    worker: Mutex<Option<CommitterThread>>,
+    worker: Mutex<Option<IoThread>>,
 }
 
 /// State shared by the engine and its groups.
@@ -178,8 +178,9 @@ impl LogEngine {
     /// in the context of the calling Tokio runtime, if there is one. Blocks while the WAL is read.
     pub fn open(dir: &Path, options: LogOptions) -> Result<Self, OpenError> {
         let (shared, committer) = recovery::open(dir, options)?;
-        let worker =
-            CommitterThread::start(committer).map_err(|error| OpenError::io(dir, error))?;
+        let worker = committer
+            .start()
+            .map_err(|error| OpenError::io(dir, error))?;
         let committer_handle = CommitterHandle {
             queue: Arc::clone(&shared.queue),
             worker: Mutex::new(Some(worker)),

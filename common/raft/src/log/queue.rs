@@ -1,15 +1,15 @@
 //! The write queue that feeds the committer.
 //!
-//! The committer is a plain thread, so the queue is a vector behind a mutex and a condition
-//! variable, and it is swapped out as a whole. Writes that arrive during an fsync form the next
-//! batch.
+//! The committer is a plain thread, so the queue is a vector behind a mutex, and it is swapped out
+//! as a whole. Writes that arrive during an fsync form the next batch.
 
 use std::mem;
 use std::sync::Arc;
 
 use holdfast_common::env::clock::Instant;
+use holdfast_common::env::io_thread::Parker;
 use openraft::storage::IOFlushed;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 
@@ -145,7 +145,7 @@ impl WriteCompletion {
 pub(super) enum TakeResult {
     /// A batch of writes was taken.
     Writes,
-    /// The queue is empty, and the caller chose not to wait.
+    /// The queue is empty and open.
     Empty,
     /// The queue is empty and closed.
     Closed,
@@ -163,18 +163,14 @@ struct LogQueueState {
 #[derive(Default)]
 pub(super) struct LogWriteQueue {
     pending: Mutex<LogQueueState>,
-    not_empty: Condvar,
+    not_empty: Parker,
     drained: Notify,
-    /// Replaces `not_empty` for a simulated committer, which is a task.
-    first_write: Notify,
 }
 
 impl LogWriteQueue {
-    /// Waits until the committer may have work. An async alternative to blocking in
-    /// [`take`](Self::take).
-    #[cfg(feature = "simulation")]
+    /// Blocks the committer until it may have work.
     pub(super) async fn wait_for_writes(&self) {
-        self.first_write.notified().await;
+        self.not_empty.park().await;
     }
 
     /// Waits until the queue has capacity (backpressure). Fails if the queue is closed.
@@ -208,24 +204,19 @@ impl LogWriteQueue {
         pending.writes.push(write);
         drop(pending);
         if was_empty {
-            self.not_empty.notify_one();
-            self.first_write.notify_one();
+            self.not_empty.unpark();
         }
         Ok(())
     }
 
-    /// Moves one batch of the oldest writes into `writes`, which must be empty. If `wait` is set,
-    /// blocks while the queue is empty and open.
-    pub(super) fn take(&self, writes: &mut Vec<LogWrite>, wait: bool) -> TakeResult {
+    /// Moves one batch of the oldest writes into `writes`, which must be empty.
+    pub(super) fn take(&self, writes: &mut Vec<LogWrite>) -> TakeResult {
         let mut pending = self.pending.lock();
-        while pending.writes.is_empty() {
-            if pending.closed.is_some() {
-                return TakeResult::Closed;
-            }
-            if !wait {
-                return TakeResult::Empty;
-            }
-            self.not_empty.wait(&mut pending);
+        if pending.writes.is_empty() {
+            return match pending.closed {
+                Some(_) => TakeResult::Closed,
+                None => TakeResult::Empty,
+            };
         }
 
         if pending.bytes <= MAX_BATCH_BYTES {
@@ -245,8 +236,7 @@ impl LogWriteQueue {
     /// Rejects all later writes with `error`. Queued writes can still be taken.
     pub(super) fn close(&self, error: Error) {
         self.pending.lock().closed.get_or_insert(error);
-        self.not_empty.notify_one();
-        self.first_write.notify_one();
+        self.not_empty.unpark();
         self.drained.notify_waiters();
     }
 
@@ -258,7 +248,6 @@ impl LogWriteQueue {
             pending.bytes = 0;
             mem::take(&mut pending.writes)
         };
-        self.first_write.notify_one();
         self.drained.notify_waiters();
         aborted
             .into_iter()
@@ -324,7 +313,7 @@ mod tests {
     /// Takes the next batch and returns the sizes of its writes.
     fn take_batch(queue: &LogWriteQueue) -> Vec<usize> {
         let mut writes = Vec::new();
-        queue.take(&mut writes, false);
+        queue.take(&mut writes);
         writes
             .iter()
             .map(|write| write.bytes() - WRITE_OVERHEAD_BYTES)
@@ -335,7 +324,7 @@ mod tests {
     fn small_writes_share_one_batch_in_order() {
         let (queue, _receivers) = queue_with(&[1, 2, 3]);
         assert_eq!(take_batch(&queue), [1, 2, 3]);
-        assert_eq!(queue.take(&mut Vec::new(), false), TakeResult::Empty);
+        assert_eq!(queue.take(&mut Vec::new()), TakeResult::Empty);
     }
 
     #[test]
@@ -368,7 +357,7 @@ mod tests {
         );
         assert_eq!(queue.admit().await, Err(Error::Closed));
         assert_eq!(take_batch(&queue), [1]);
-        assert_eq!(queue.take(&mut Vec::new(), true), TakeResult::Closed);
+        assert_eq!(queue.take(&mut Vec::new()), TakeResult::Closed);
     }
 
     #[tokio::test]
@@ -382,6 +371,6 @@ mod tests {
                 Err(error.clone())
             );
         }
-        assert_eq!(queue.take(&mut Vec::new(), true), TakeResult::Closed);
+        assert_eq!(queue.take(&mut Vec::new()), TakeResult::Closed);
     }
 }

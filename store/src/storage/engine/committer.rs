@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
-use std::{io, mem, thread};
+use std::{io, mem};
 
 use bytes::Bytes;
 use fjall::PersistMode;
 use holdfast_common::env::clock;
+use holdfast_common::env::io_thread::{IoThread, Parker};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::role::Role;
@@ -63,6 +63,7 @@ pub(super) struct EngineShared {
     idle: AtomicBool,
     /// The data thread should commit without further delay.
     urgent: AtomicBool,
+    parker: Parker,
     capacity_freed: Notify,
 }
 
@@ -87,7 +88,7 @@ pub(super) enum CommitterRequest {
 }
 
 /// Handle to the data thread.
-pub(super) struct Committer(DataThread);
+pub(super) struct Committer(Mutex<Option<IoThread>>);
 
 impl EngineShared {
     pub(super) fn new(
@@ -109,6 +110,7 @@ impl EngineShared {
             commit_threshold: COMMIT_THRESHOLD_BYTES.min(options.overlay_bytes / 4),
             idle: AtomicBool::new(false),
             urgent: AtomicBool::new(false),
+            parker: Parker::default(),
             capacity_freed: Notify::new(),
         }
     }
@@ -158,7 +160,8 @@ impl Committer {
             durable: commits,
             acknowledged,
         };
-        DataThread::start(worker).map(Self)
+        let thread = IoThread::spawn("holdfast-data", None, worker.run())?;
+        Ok(Self(Mutex::new(Some(thread))))
     }
 
     pub(super) fn write(&self, shared: &EngineShared, batch: WriteBatch) {
@@ -171,7 +174,7 @@ impl Committer {
             bytes > shared.commit_threshold && !shared.urgent.swap(true, Ordering::SeqCst);
         let idle = shared.idle.load(Ordering::SeqCst) && shared.idle.swap(false, Ordering::SeqCst);
         if over_threshold || idle {
-            self.0.wake();
+            shared.parker.unpark();
         }
     }
 
@@ -184,18 +187,20 @@ impl Committer {
         requests.waiting.push((after, request));
         drop(requests);
         shared.urgent.store(true, Ordering::SeqCst);
-        self.0.wake();
+        shared.parker.unpark();
     }
 
     /// Joins the data thread after it has replied to [`CommitterRequest::Close`].
     pub(super) fn join(&self) {
-        self.0.join();
+        if let Some(thread) = self.0.lock().take() {
+            thread.join();
+        }
     }
 
     /// Notifies the data thread that the last handle was dropped.
     pub(super) fn abandon(&self, shared: &EngineShared) {
         shared.requests.lock().abandoned = true;
-        self.0.wake();
+        shared.parker.unpark();
     }
 }
 
@@ -212,8 +217,8 @@ struct CommitWorker {
 }
 
 impl CommitWorker {
-    fn run(mut self) {
-        let result = self.serve();
+    async fn run(mut self) {
+        let result = self.serve().await;
         self.finish(result);
     }
 
@@ -228,8 +233,8 @@ impl CommitWorker {
         self.shared.capacity_freed.notify_waiters();
     }
 
-    fn serve(&mut self) -> Result<(), Error> {
-        while self.wait_for_work() {
+    async fn serve(&mut self) -> Result<(), Error> {
+        while self.wait_for_work().await {
             if self.commit_round()? {
                 break;
             }
@@ -247,7 +252,7 @@ impl CommitWorker {
 
     /// Waits for the first write or request, then for more writes to batch. Returns false if no
     /// more work can arrive.
-    fn wait_for_work(&self) -> bool {
+    async fn wait_for_work(&self) -> bool {
         let shared = &*self.shared;
         while !self.has_work() {
             if shared.requests.lock().abandoned {
@@ -257,7 +262,7 @@ impl CommitWorker {
             // Check again: a write made before the flag was set did not wake this thread. Dropping
             // the last handle always does.
             if !self.has_work() {
-                thread::park();
+                shared.parker.park().await;
             }
             shared.idle.store(false, Ordering::SeqCst);
         }
@@ -267,7 +272,7 @@ impl CommitWorker {
             if remaining.is_zero() {
                 break;
             }
-            thread::park_timeout(remaining);
+            shared.parker.park_timeout(remaining).await;
         }
         // The flag is set only after its request or batch is queued, so this round covers that
         // work.
@@ -433,95 +438,5 @@ impl CommitWorker {
             drop(reply.send(Ok(())));
         }
         Ok(close)
-    }
-}
-
-#[cfg(feature = "simulation")]
-impl CommitWorker {
-    /// Like [`run`](Self::run), but as a task in the simulation.
-    async fn run_simulated(mut self, woken: Arc<Notify>) {
-        let result = self.serve_simulated(&woken).await;
-        self.finish(result);
-    }
-
-    async fn serve_simulated(&mut self, woken: &Notify) -> Result<(), Error> {
-        loop {
-            while !self.has_work() {
-                if self.shared.requests.lock().abandoned {
-                    return Ok(());
-                }
-                self.shared.idle.store(true, Ordering::SeqCst);
-                woken.notified().await;
-            }
-            let shared = self.shared.clone();
-            let batching = async {
-                while shared.can_keep_batching() {
-                    woken.notified().await;
-                }
-            };
-            // A timeout just ends the batch.
-            let _ = clock::timeout(self.commit_delay, batching).await;
-            shared.urgent.store(false, Ordering::SeqCst);
-            if self.commit_round()? {
-                return Ok(());
-            }
-        }
-    }
-}
-
-/// Handle for waking and joining the data thread.
-enum DataThread {
-    /// An OS thread.
-    Thread {
-        thread: thread::Thread,
-        handle: Mutex<Option<JoinHandle<()>>>,
-    },
-    /// A task in the simulation.
-    #[cfg(feature = "simulation")]
-    Task(std::sync::Arc<tokio::sync::Notify>),
-}
-
-impl DataThread {
-    /// Starts the data thread.
-    ///
-    /// # Errors
-    /// Fails if the OS cannot spawn a thread.
-    fn start(worker: CommitWorker) -> io::Result<Self> {
-        #[cfg(feature = "simulation")]
-        if holdfast_common::testing::simulation::is_active() {
-            let woken = std::sync::Arc::<tokio::sync::Notify>::default();
-            tokio::spawn(worker.run_simulated(woken.clone()));
-            return Ok(Self::Task(woken));
-        }
-        let handle = thread::Builder::new()
-            .name("holdfast-data".into())
-            .spawn(move || worker.run())?;
-        Ok(Self::Thread {
-            thread: handle.thread().clone(),
-            handle: Mutex::new(Some(handle)),
-        })
-    }
-
-    /// Wakes the data thread to check for work.
-    fn wake(&self) {
-        match self {
-            Self::Thread { thread, .. } => thread.unpark(),
-            #[cfg(feature = "simulation")]
-            Self::Task(woken) => woken.notify_one(),
-        }
-    }
-
-    /// Waits for the data thread to exit. It must already have been asked to.
-    fn join(&self) {
-        match self {
-            Self::Thread { handle, .. } => {
-                if let Some(handle) = handle.lock().take() {
-                    // The thread has already reported any panic.
-                    let _ = handle.join();
-                }
-            }
-            #[cfg(feature = "simulation")]
-            Self::Task(_) => {}
-        }
     }
 }
