@@ -227,6 +227,7 @@ pub(super) fn range_row() -> RangeRow {
         span: Span::new("a", "n").expect("valid span"),
         last_revision: NOW,
         size_bytes: 1_000,
+        extension: Default::default(),
         keys: 10,
         session_floors: vec![SessionMeta {
             session: SessionId(9),

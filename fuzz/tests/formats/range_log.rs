@@ -736,6 +736,20 @@ fn splits_and_merges(log: &mut Log<Store>, writer: &Writer) {
     };
     log.push("size correction", [correct(1, 9, 9), correct(2, -70, 3)]);
     log.undone("largest size correction", [correct(2, i64::MIN, i64::MAX)]);
+    let recount = |bounds, indexed_keys| {
+        let correction = SizeCorrection {
+            bounds,
+            bytes: 0,
+            keys: 0,
+        };
+        let command = Command::Recount {
+            correction,
+            indexed_keys,
+        };
+        entry(CHILD, &command)
+    };
+    log.push("recount", [recount(1, 0), recount(2, 4)]);
+    log.push("recount without a difference", [recount(2, 0)]);
 
     let freeze = |range, bounds| entry(range, &Command::Freeze { bounds });
     let unfreeze = |bounds| entry(CHILD, &Command::Unfreeze { bounds });

@@ -16,7 +16,7 @@ use holdfast_fuzz::messages::MESSAGES;
 use holdfast_fuzz::schema::Tracer;
 use holdfast_placement::fsm as placement;
 use holdfast_raft::rollback::WalHistory;
-use holdfast_store::fsm::{apply, command, idempotency, range_row, transactions};
+use holdfast_store::fsm::{apply, command, idempotency, range_row, state, transactions};
 use holdfast_store::server::testing;
 use serde::de::DeserializeOwned;
 
@@ -47,6 +47,7 @@ fn other_roots(tracer: &mut Tracer) -> Vec<(&'static str, String)> {
         "merge result": apply::MergeResult,
         "sequencer result": Result<(), sequencer::Error>,
         "range row": range_row::RangeRow,
+        "range row extension": state::Extension,
         "lock row": transactions::Lock,
         "decision row": (bool, Revision, Vec<(u32, kv::Action)>),
         "idempotency row": idempotency::IdempotencyRecord,

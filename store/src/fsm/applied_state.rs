@@ -13,10 +13,9 @@ use holdfast_common::types::version::ClusterVersion;
 use holdfast_raft::types::LogId;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
-use super::indexed_keys::IndexedKeyCount;
 use super::key_counts::KeyCounts;
 use super::sequencer::SequencerState;
-use super::state::{MergeState, RangeState};
+use super::state::{Extension, MergeState, RangeState};
 use super::transactions::LockTable;
 
 /// Shared handle to a replica's [`AppliedState`]. Cheap to clone; all clones see the same state.
@@ -30,7 +29,6 @@ struct Inner {
     log_bytes: AtomicU64,
     /// The version of the bounds for which the history was measured, and its bytes.
     history: RwLock<(u64, u64)>,
-    indexed_keys: Mutex<IndexedKeyCount>,
     snapshot_sent: AtomicU64,
     snapshot_accepted: AtomicU64,
     unpublished_revision: AtomicU64,
@@ -53,6 +51,8 @@ pub struct AppliedState {
     pub size_bytes: u64,
     /// Approximate number of keys.
     pub keys: u64,
+    /// The fields that version 0.5 has added.
+    pub extension: Extension,
     /// Progress of a merge into the left neighbor. A merging range serves no requests.
     pub merge: MergeState,
     /// True if any key is locked. Lets readers skip [`locks`](Self::locks), which are in a separate
@@ -78,6 +78,7 @@ impl AppliedState {
             last_revision: state.last_revision,
             size_bytes: state.size_bytes,
             keys: state.keys,
+            extension: state.extension,
             merge: state.merge,
             sequencer: state.sequencer.clone().map(|state| (state, clock::now())),
             has_locks: !state.transactions.locks().is_empty(),
@@ -104,6 +105,7 @@ impl AppliedState {
         self.last_revision = state.last_revision;
         self.size_bytes = state.size_bytes;
         self.keys = state.keys;
+        self.extension = state.extension;
         self.merge = state.merge;
         if let (Some(published), Some(new)) = (&mut self.sequencer, &state.sequencer)
             && !Arc::ptr_eq(&published.0, new)
@@ -170,11 +172,6 @@ impl SharedAppliedState {
         *self.0.history.write() = (range.epoch.bounds, bytes);
     }
 
-    /// Locks the count of the keys with a TTL or a lease.
-    pub(crate) fn indexed_keys(&self) -> MutexGuard<'_, IndexedKeyCount> {
-        self.0.indexed_keys.lock()
-    }
-
     /// Returns the log index of the newest snapshot taken for another replica, or 0 if there is
     /// none.
     pub(crate) fn snapshot_sent(&self) -> u64 {
@@ -212,7 +209,6 @@ impl SharedAppliedState {
     pub(crate) fn set(&self, state: AppliedState) {
         self.record_unpublished(state.last_revision);
         self.key_counts().reset(state.last_revision);
-        self.indexed_keys().reset();
         *self.0.state.write() = state;
     }
 

@@ -5,7 +5,6 @@ pub mod apply;
 pub(crate) mod change_feed;
 pub mod command;
 pub mod idempotency;
-pub(crate) mod indexed_keys;
 pub(crate) mod key_counts;
 pub mod leases;
 pub mod range_row;

@@ -4,7 +4,8 @@
 //! It is written in the same batch as the rows that it describes, so after any crash the applied
 //! index matches the data.
 //!
-//! The row is a [`RangeRow`] in the [`proto::ROW`] format.
+//! The row is a [`RangeRow`] in the [`proto::ROW`] format. If the range is at version 0.5 or later,
+//! its [`Extension`] follows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use smallvec::SmallVec;
 use super::idempotency::IdempotencyTable;
 use super::sequencer::SequencerState;
 use super::sessions::{MAX_SESSIONS, SessionMeta, SessionTable};
-use super::state::{MergeState, RangeState, ReplicaIdentity};
+use super::state::{Extension, MergeState, RangeState, ReplicaIdentity};
 use super::transactions::{TxnTable, TxnWatermarks};
 use crate::storage::codec;
 use crate::storage::corruption::Corruption;
@@ -70,6 +71,9 @@ pub struct RangeRow {
     pub txn_watermarks: TxnWatermarks,
     /// The sequencer's state. `None` for a user range.
     pub sequencer: Option<Arc<SequencerState>>,
+    /// The fields that version 0.5 has added.
+    #[serde(skip)]
+    pub extension: Extension,
 }
 
 /// Encodes the range row for `state` at log ID `applied` with `membership`.
@@ -79,7 +83,7 @@ pub fn encode(state: &RangeState, applied: Option<LogId>, membership: &StoredMem
 
     // Every entry writes this row, so the fields of `RangeRow` are borrowed instead of cloned.
     let sessions: SmallVec<[_; 16]> = state.sessions.metas().collect();
-    proto::ROW.encode(&(
+    let fields = (
         state.version,
         state.identity.replica,
         applied.map(term_and_index),
@@ -94,13 +98,38 @@ pub fn encode(state: &RangeState, applied: Option<LogId>, membership: &StoredMem
         state.merge,
         state.transactions.watermarks(),
         &state.sequencer,
-    ))
+    );
+    encode_extended(state.version, &fields, state.extension)
+}
+
+/// Encodes the `fields` of a row, followed by `extension` if the row's `version` has one.
+fn encode_extended(
+    version: ClusterVersion,
+    fields: &impl Serialize,
+    extension: Extension,
+) -> Bytes {
+    if version >= ClusterVersion::V0_5 {
+        proto::ROW.encode(&(fields, extension))
+    } else {
+        debug_assert_eq!(extension, Extension::default());
+        proto::ROW.encode(fields)
+    }
 }
 
 impl RangeRow {
     /// Decodes a stored row.
     pub fn decode(row: Bytes) -> Result<Self, Corruption> {
-        let row: Self = codec::decode(&row, OBJECT)?;
+        let row = match proto::ROW.body(&row) {
+            Ok(&[major, minor, ..]) if ClusterVersion(major, minor) >= ClusterVersion::V0_5 => {
+                let (fields, extension) = codec::decode(&row, OBJECT)?;
+                Self {
+                    extension,
+                    ..fields
+                }
+            }
+            _ => codec::decode(&row, OBJECT)?,
+        };
+
         let sessions = row.session_floors.len();
         let reason = if row.bounds > MAX_BOUNDS_VERSION {
             format!("bounds version {} is out of range", row.bounds)
@@ -118,7 +147,7 @@ impl RangeRow {
 
     /// Encodes the row.
     pub fn encode(&self) -> Bytes {
-        proto::ROW.encode(self)
+        encode_extended(self.version, self, self.extension)
     }
 
     /// Builds the range descriptor from this row.
@@ -156,6 +185,7 @@ impl RangeRow {
             last_revision: self.last_revision,
             size_bytes: self.size_bytes,
             keys: self.keys,
+            extension: self.extension,
             sessions,
             merge: self.merge,
             idempotency,
@@ -296,6 +326,10 @@ mod tests {
             merge: MergeState::Normal,
             txn_watermarks: TxnWatermarks::default(),
             sequencer: None,
+            extension: Extension {
+                is_size_exact: true,
+                indexed_keys: 3,
+            },
         }
     }
 

@@ -43,6 +43,8 @@ pub struct RangeState {
     pub size_bytes: u64,
     /// Number of keys. A split estimates it too.
     pub keys: u64,
+    /// The fields that version 0.5 has added.
+    pub extension: Extension,
     /// Outcomes of recent writes, for deduplicating router retries.
     pub sessions: SessionTable,
     /// Progress of a merge into the left neighbor.
@@ -53,6 +55,18 @@ pub struct RangeState {
     pub transactions: TxnTable,
     /// The sequencer's state. `None` for a user range.
     pub sequencer: Option<Arc<SequencerState>>,
+}
+
+/// The part of a range's state that version 0.5 has added. It keeps its default value while the
+/// range is at an earlier version, whose range row has no place for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extension {
+    /// True if a recount has confirmed the size and both key counts. A split resets it.
+    pub is_size_exact: bool,
+    /// Number of the range's rows in the indexes of keys with a TTL or a lease. Installing a
+    /// snapshot sorts them in memory, so a range must split before it has too many. After a split
+    /// it starts at zero, and is a lower bound until the recount.
+    pub indexed_keys: u64,
 }
 
 /// Progress of merging a range into its left neighbor (`docs/internals/split-merge.md`).
@@ -88,6 +102,7 @@ impl RangeState {
             last_revision: Revision::ZERO,
             size_bytes: 0,
             keys: 0,
+            extension: Extension::default(),
             sessions: SessionTable::default(),
             merge: MergeState::Normal,
             idempotency: IdempotencyTable::default(),

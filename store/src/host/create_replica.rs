@@ -10,12 +10,13 @@ use holdfast_common::testing::failpoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica as Member, Role};
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_raft::types::{LogId, StoredMembership};
 
 use super::{Error, Host, RangeGuard};
 use crate::fsm::apply::INITIAL_LOG_INDEX;
 use crate::fsm::range_row;
-use crate::fsm::state::RangeState;
+use crate::fsm::state::{Extension, RangeState};
 use crate::fsm::transactions::TxnTable;
 use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
@@ -163,8 +164,13 @@ impl Host {
             epoch,
             replicas: members,
         };
+        let version = self.ctx.versions.active();
         let state = RangeState {
-            version: self.ctx.versions.active(),
+            version,
+            extension: Extension {
+                is_size_exact: version >= ClusterVersion::V0_5,
+                ..Extension::default()
+            },
             transactions: TxnTable::with_abort_floor(floor),
             ..RangeState::empty(descriptor, replica, store)
         };

@@ -40,6 +40,7 @@ use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::sequencer::SequencerState;
+use crate::fsm::state::Extension;
 use crate::fsm::state::{RangeState, ReplicaIdentity};
 use crate::fsm::state_machine::{RangeHost, RangeStateMachine};
 use crate::fsm::transactions::{TxnTable, TxnWatermarks};
@@ -165,6 +166,7 @@ async fn write_successor_row(
         span,
         size_bytes: survivor.size_bytes.saturating_sub(dropped_bytes),
         keys: survivor.keys.saturating_sub(dropped_keys),
+        extension: Extension::default(),
         txn_watermarks: TxnWatermarks {
             abort_floor: mark.abort_floor.max(mark.max_committed).max(now),
             ..mark

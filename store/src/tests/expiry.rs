@@ -274,9 +274,8 @@ async fn leaders_count_the_keys_with_a_ttl() {
     let await_count = async |range, keys| {
         eventually(&format!("{keys} indexed keys in range {range}"), || async {
             let leader = cluster.store(cluster.leader(range)?).host.replica(range)?;
-            let bounds = leader.descriptor()?.epoch.bounds;
-            let count = leader.shared.indexed_keys();
-            (count.is_scanned(bounds) && count.get(bounds) == keys).then_some(())
+            let extension = leader.shared.read().extension;
+            (extension.is_size_exact && extension.indexed_keys == keys).then_some(())
         })
         .await;
     };

@@ -34,7 +34,8 @@ impl Cluster {
         self.await_leader(right).await;
     }
 
-    /// Waits until every running replica of `range` has `keys` keys, and the size of its records.
+    /// Waits until every running replica of `range` has `keys` keys and the size of its records, and
+    /// has recorded that.
     async fn await_exact_size(&self, range: RangeId, keys: u64) {
         for (_, store) in self.running() {
             eventually("an exact size", || async {
@@ -43,7 +44,8 @@ impl Cluster {
                 let engine = &store.host.ctx.engine;
                 let scanned = engine.read(move |view| split_check::span_size(view, &span));
                 let scanned = scanned.await.unwrap();
-                (state.keys == keys && scanned == (state.size_bytes, keys)).then_some(())
+                let is_exact = state.keys == keys && scanned == (state.size_bytes, keys);
+                (is_exact && state.extension.is_size_exact).then_some(())
             })
             .await;
         }
@@ -66,6 +68,13 @@ async fn sizes_become_exact_after_a_restart_and_after_each_split() {
     cluster.write("y", "after the restart").await;
     cluster.await_exact_size(FIRST, 4).await;
     cluster.await_exact_size(RIGHT, 2).await;
+
+    // A restart does not make a range due again.
+    cluster.stop(leader).await;
+    cluster.start(leader).await;
+    let restarted = cluster.store(leader).host.replica(FIRST).unwrap();
+    assert!(restarted.shared.read().extension.is_size_exact);
+    drop(restarted);
 
     cluster.step_on_leader(RIGHT, merge(2)).await;
     cluster.await_one_range().await;

@@ -3,13 +3,12 @@
 //! Apply keeps both exact, except that a split divides them by an estimate. So the leader compares
 //! them with the records in one engine snapshot, and proposes the difference. Later writes change
 //! both sides equally, unless a size that is too low stops at zero. The leader therefore repeats
-//! this until it finds no difference, and again after the bounds change.
+//! this until it finds no difference.
 //!
-//! Nothing is stored, so a store scans a range once more when it first leads it after a restart.
-//! That covers interrupted recounts and the splits of version 0.3. An exact range is not woken.
+//! That last result is proposed too, and marks the size as exact in the range row. Scanning all
+//! ranges of a large store takes hours, and neither a restart nor a new leader has to repeat it.
 //!
-//! The scan also counts the keys with a TTL or a lease, for the split scheduler. That count is not
-//! replicated, and apply keeps it current.
+//! The scan also counts the keys with a TTL or a lease, for the split scheduler.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +16,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_common::types::version::ClusterVersion;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -37,6 +37,10 @@ const PAUSE_FACTOR: u32 = 20;
 /// Limit of that pause, because the duration includes any stall of the engine.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
+/// Maximum number of ranges in a round. Each proposal wakes a range, and after an upgrade all of
+/// them are due.
+const MAX_RANGES_PER_ROUND: usize = 32;
+
 /// Runs until `shutdown`, or until the engine fails.
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let mut worker = RecountWorker::default();
@@ -55,8 +59,9 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
 
 #[derive(Default)]
 struct RecountWorker {
-    /// The bounds version at which each replica was found to be exact.
-    exact: BTreeMap<ReplicaId, u64>,
+    /// The bounds version at which each replica was found to be exact while the cluster is at
+    /// version 0.4, which cannot record that.
+    exact_in_0_4: BTreeMap<ReplicaId, u64>,
     /// The corrections that may still be applied in the terms of their proposers.
     proposals: JoinSet<ReplicaId>,
     /// The replicas in `proposals`. Another scan would find the same difference again.
@@ -70,11 +75,13 @@ impl RecountWorker {
         }
         let mut due = Vec::from_iter(host.replicas().iter().cloned());
         let present = BTreeSet::from_iter(due.iter().map(|replica| replica.id));
-        self.exact.retain(|replica, _| present.contains(replica));
+        self.exact_in_0_4
+            .retain(|replica, _| present.contains(replica));
 
         // Small ranges go first, so that an emptied prefix does not wait for a backlog.
         due.retain(|replica| self.is_due(replica));
         due.sort_by_cached_key(|replica| replica.shared.read().size_bytes);
+        due.truncate(MAX_RANGES_PER_ROUND);
         let due = Vec::from_iter(due.into_iter().map(|replica| replica.range));
 
         let end = clock::now() + INTERVAL;
@@ -91,25 +98,28 @@ impl RecountWorker {
 
     fn is_due(&self, replica: &Replica) -> bool {
         replica.descriptor().is_some_and(|range| {
-            let is_exact = self.exact.get(&replica.id) == Some(&range.epoch.bounds);
-            let is_scanned = replica.shared.indexed_keys().is_scanned(range.epoch.bounds);
-            let is_counted = is_exact && is_scanned;
-            !is_counted
+            let is_exact = if replica.ctx.versions.active() >= ClusterVersion::V0_5 {
+                replica.shared.read().extension.is_size_exact
+            } else {
+                self.exact_in_0_4.get(&replica.id) == Some(&range.epoch.bounds)
+            };
+            !is_exact
                 && !range.span.is_system()
                 && !self.busy.contains(&replica.id)
                 && replica.is_leader()
+                // The snapshot must include the corrections of all earlier leaders.
+                && replica.applied_term() == replica.leader_status().term
                 && replica.shared.merge_state() == MergeState::Normal
         })
     }
 
     async fn recount(&mut self, replica: Arc<Replica>) -> Result<(), Error> {
-        // The snapshot must include the corrections of all earlier leaders.
+        // The term may have changed since the start of the round.
         let (range, term) = (replica.range, replica.leader_status().term);
         if replica.applied_term() != term {
             return Ok(());
         }
         let engine = &replica.ctx.engine;
-        let scan = replica.shared.indexed_keys().start_scan();
         let measured = engine.read(move |view| measure(view, range)).await?;
         let Some((correction, indexed_keys)) = measured else {
             return Ok(());
@@ -119,19 +129,21 @@ impl RecountWorker {
         if replica.applied_term() != term {
             return Ok(());
         }
-        replica
-            .shared
-            .indexed_keys()
-            .finish_scan(correction.bounds, indexed_keys, scan);
-        if (correction.bytes, correction.keys) == (0, 0) {
-            self.exact.insert(replica.id, correction.bounds);
+        let command = if replica.ctx.versions.active() >= ClusterVersion::V0_5 {
+            Command::Recount {
+                correction,
+                indexed_keys,
+            }
+        } else if (correction.bytes, correction.keys) != (0, 0) {
+            Command::CorrectSize(correction)
+        } else {
+            self.exact_in_0_4.insert(replica.id, correction.bounds);
             return Ok(());
-        }
+        };
 
         // The next scan shows whether the correction was applied.
         self.busy.insert(replica.id);
         self.proposals.spawn(async move {
-            let command = Command::CorrectSize(correction);
             let result = replica.propose_in_term::<bool>(term, &command, || {}).await;
             tracing::debug!(%range, ?correction, ?result, "proposed a size correction");
             replica.id
@@ -140,9 +152,9 @@ impl RecountWorker {
     }
 }
 
-/// Compares a range's records with its range row, if it has one. Also returns its number of indexed
-/// keys. Scans the whole range, except for separate values.
-fn measure(view: &EngineSnapshot, range: RangeId) -> Result<Option<(SizeCorrection, u64)>, Error> {
+/// Compares a range's records with its range row, if it has one. Also returns the difference in
+/// its indexed keys. Scans the whole range, except for separate values.
+fn measure(view: &EngineSnapshot, range: RangeId) -> Result<Option<(SizeCorrection, i64)>, Error> {
     let Some(row) = view.get(&keys::range_row(range))? else {
         return Ok(None);
     };
@@ -153,5 +165,6 @@ fn measure(view: &EngineSnapshot, range: RangeId) -> Result<Option<(SizeCorrecti
         bytes: totals.bytes.wrapping_sub(row.size_bytes).cast_signed(),
         keys: totals.keys.wrapping_sub(row.keys).cast_signed(),
     };
-    Ok(Some((correction, totals.indexed_keys)))
+    let indexed_keys = totals.indexed_keys.wrapping_sub(row.extension.indexed_keys);
+    Ok(Some((correction, indexed_keys.cast_signed())))
 }

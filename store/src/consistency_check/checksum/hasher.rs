@@ -181,6 +181,7 @@ mod tests {
             span: Span::new("b", "m").unwrap(),
             last_revision: Revision(77),
             size_bytes: 5,
+            extension: Default::default(),
             keys: 5,
             session_floors: Vec::new(),
             evicted_revision: Revision::ZERO,

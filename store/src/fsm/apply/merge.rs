@@ -99,6 +99,9 @@ pub(crate) fn commit_merge(
     state.last_revision = state.last_revision.max(source.last_revision);
     state.size_bytes = state.size_bytes.saturating_add(source.size_bytes);
     state.keys = state.keys.saturating_add(source.keys);
+    let (merged, added) = (&mut state.extension, source.extension);
+    merged.is_size_exact &= added.is_size_exact;
+    merged.indexed_keys = merged.indexed_keys.saturating_add(added.indexed_keys);
     state.idempotency.merge(source.idempotency.clone());
     state.transactions.merge(source.transactions.clone());
 

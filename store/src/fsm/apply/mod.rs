@@ -42,7 +42,7 @@ pub use result::{
 pub use split::{INITIAL_LOG_INDEX, SplitChild};
 pub(crate) use writes::returned_bytes;
 
-use super::command::{Command, CommitMerge};
+use super::command::{Command, CommitMerge, SizeCorrection};
 use super::state::{MergeState, RangeState};
 use crate::storage::corruption::Corruption;
 use crate::storage::engine;
@@ -160,16 +160,35 @@ pub(crate) fn apply_with_changes(
             ..CommandResult::ConsistencyCheck.into()
         }),
         Command::CorrectSize(correction) => {
-            // A frozen range must not change, because its replicas are merged at different indexes.
-            let is_valid = state.merge == MergeState::Normal
-                && state.descriptor.epoch.bounds == correction.bounds;
-            if is_valid {
-                state.size_bytes = state.size_bytes.saturating_add_signed(correction.bytes);
-                state.keys = state.keys.saturating_add_signed(correction.keys);
+            Ok(CommandResult::CorrectSize(correct_size(state, correction)).into())
+        }
+        Command::Recount {
+            correction,
+            indexed_keys,
+        } => {
+            let is_applied =
+                state.version >= ClusterVersion::V0_5 && correct_size(state, correction);
+            if is_applied {
+                let extension = &mut state.extension;
+                extension.indexed_keys =
+                    extension.indexed_keys.saturating_add_signed(*indexed_keys);
+                extension.is_size_exact =
+                    (correction.bytes, correction.keys, *indexed_keys) == (0, 0, 0);
             }
-            Ok(CommandResult::CorrectSize(is_valid).into())
+            Ok(CommandResult::CorrectSize(is_applied).into())
         }
     }
+}
+
+/// Adds `correction` to the range's size and key count. Returns false if it is rejected.
+fn correct_size(state: &mut RangeState, correction: &SizeCorrection) -> bool {
+    // A frozen range must not change, because its replicas are merged at different indexes.
+    if state.merge != MergeState::Normal || state.descriptor.epoch.bounds != correction.bounds {
+        return false;
+    }
+    state.size_bytes = state.size_bytes.saturating_add_signed(correction.bytes);
+    state.keys = state.keys.saturating_add_signed(correction.keys);
+    true
 }
 
 /// A local failure, as opposed to a rejected write. The process must exit.

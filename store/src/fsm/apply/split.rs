@@ -17,7 +17,7 @@ use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 
 use super::{ApplyEffect, ApplyOutput, CommandResult, SplitRejection};
 use crate::fsm::command::Split;
-use crate::fsm::state::{MergeState, RangeState, ReplicaIdentity};
+use crate::fsm::state::{Extension, MergeState, RangeState, ReplicaIdentity};
 use crate::storage::engine::WriteBatch;
 
 /// Log index, in term 0, that a newly created range treats as already applied (like TiKV's
@@ -91,6 +91,12 @@ fn try_split(
     let right_size = split.right_size.min(state.size_bytes);
     let right_keys = split.right_keys.min(state.keys);
 
+    // The sizes of the halves are estimates, unless there is nothing to divide.
+    let extension = Extension {
+        is_size_exact: state.extension.is_size_exact && state.keys == 0,
+        indexed_keys: 0,
+    };
+
     // Idempotency keys, locks and decisions follow their user keys. Sessions do not record keys, so
     // both halves keep all outcomes: a retry may arrive at either.
     let idempotency = state
@@ -112,6 +118,7 @@ fn try_split(
             last_revision: state.last_revision,
             size_bytes: right_size,
             keys: right_keys,
+            extension,
             sessions: state.sessions.clone_for_split(INITIAL_LOG_INDEX),
             merge: MergeState::Normal,
             idempotency,
@@ -127,6 +134,7 @@ fn try_split(
     state.descriptor = Arc::new(parent);
     state.size_bytes -= right_size;
     state.keys -= right_keys;
+    state.extension = extension;
     Ok(split_child)
 }
 

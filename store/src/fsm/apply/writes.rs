@@ -25,8 +25,8 @@ use crate::fsm::sessions::{SessionAdmission, WriteId, without_reads};
 use crate::fsm::state::{MergeState, RangeState};
 use crate::storage::engine::WriteBatch;
 use crate::storage::history::UndoKind;
-use crate::storage::keys;
 use crate::storage::record::{Header, StoredRecord};
+use crate::storage::{keys, record_index};
 
 /// Size of an entry's rows and responses at which its remaining writes are deferred to a later
 /// entry. The entry's own size is no bound, because a small write can read a large value.
@@ -92,6 +92,10 @@ pub(super) fn apply(
     // The outcomes go into the same batch as the records. After a crash, a write is either absent
     // or recognized as a duplicate.
     let mut rows = ctx.rows.into_batch();
+    if state.version >= ClusterVersion::V0_5 {
+        let indexed = &mut state.extension.indexed_keys;
+        *indexed = indexed.saturating_add_signed(record_index::net_added(&rows));
+    }
     rows.append(ctx.metadata_rows);
     for released in ctx
         .released

@@ -75,6 +75,14 @@ pub enum Command {
     },
     /// Corrects the range's size and key count. Since 0.4.
     CorrectSize(SizeCorrection),
+    /// Like `CorrectSize`, and also corrects the number of indexed keys. If there is nothing to
+    /// correct, records that the size is exact. Since 0.5.
+    Recount {
+        /// The differences in the size and the key count.
+        correction: SizeCorrection,
+        /// The indexed keys to add.
+        indexed_keys: i64,
+    },
 }
 
 /// The amounts by which a range's records exceed its recorded size and key count.

@@ -330,6 +330,7 @@ mod tests {
             span: Span::everything(),
             last_revision: Revision(99),
             size_bytes: 1_000,
+            extension: Default::default(),
             keys: 10,
             session_floors: Vec::new(),
             evicted_revision: Revision::ZERO,

@@ -50,7 +50,7 @@ use crate::metrics::METRICS;
 use crate::storage::corruption::Corruption;
 use crate::storage::disk_budget::WriteKind;
 use crate::storage::engine::{Engine, EngineSnapshot, IngestRequest, WriteBatch};
-use crate::storage::{codec, keys, record_index};
+use crate::storage::{codec, keys};
 
 /// Number of deletes in one entry above which its records are always prefetched.
 const BULK_DELETE_KEYS: usize = 32;
@@ -385,9 +385,6 @@ impl RangeStateMachine {
         self.shared
             .key_counts()
             .apply(&applied.rows, state.last_revision);
-        let indexed = record_index::net_added(&applied.rows);
-        let bounds = state.descriptor.epoch.bounds;
-        self.shared.indexed_keys().add(bounds, indexed);
 
         // Do this before updating the applied state. Otherwise a watch could resolve these
         // revisions and read a buffer that lacks their changes.

@@ -285,8 +285,8 @@ impl Heartbeater {
             return;
         }
         let ranges = Vec::from_iter(self.host.replicas().iter().filter_map(|replica| {
-            let range = replica.descriptor()?;
-            let keys = replica.shared.indexed_keys().get(range.epoch.bounds);
+            let state = replica.shared.get();
+            let (range, keys) = (state.descriptor?, state.extension.indexed_keys);
             (keys > MAX_INDEXED_KEYS && replica.is_leader()).then_some(IndexedKeys {
                 range: range.id,
                 bounds: range.epoch.bounds,

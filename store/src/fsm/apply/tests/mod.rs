@@ -9,7 +9,7 @@ use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 
 use super::*;
-use crate::fsm::command::{BatchHeader, SizeCorrection, Write};
+use crate::fsm::command::{BatchHeader, Write};
 use crate::fsm::sessions::SessionTable;
 use crate::fsm::transactions::TxnTable;
 use crate::storage::record_index::{EXPIRY_INDEX, keys_for_row};
@@ -609,4 +609,27 @@ fn size_correction_needs_the_scanned_bounds_and_an_unfrozen_range() {
     assert_eq!(correct(&mut range, 3), (70, 12));
     range.state.merge = MergeState::Frozen { freeze_index: 1 };
     assert_eq!(correct(&mut range, 3), (70, 12));
+}
+
+#[test]
+fn size_is_exact_once_a_recount_finds_no_difference() {
+    let mut range = TestRange::new(Span::new("a", "z").unwrap());
+    let mut recount = |bounds, bytes, indexed_keys| {
+        let correction = SizeCorrection {
+            bounds,
+            bytes,
+            keys: 0,
+        };
+        let command = Command::Recount {
+            correction,
+            indexed_keys,
+        };
+        range.apply_stamped(ClusterVersion::V0_5, &command);
+        let extension = range.state.extension;
+        (extension.is_size_exact, extension.indexed_keys)
+    };
+    assert_eq!(recount(3, 70, 0), (false, 0));
+    assert_eq!(recount(3, 0, 2), (false, 2));
+    assert_eq!(recount(2, 0, 0), (false, 2), "other bounds were scanned");
+    assert_eq!(recount(3, 0, 0), (true, 2));
 }
