@@ -134,7 +134,8 @@ pub struct VersionReport {
     pub release: String,
     /// The versions that it supports.
     pub supported: SupportedVersions,
-    /// The state that it uses. A member or store has synced it to `IDENTITY`.
+    /// The state that it uses. A member or store has synced it to `IDENTITY`. Since 0.5, it reports
+    /// a version as active only once it has no replica or log entry of an earlier one.
     pub synced: Option<VersionState>,
 }
 

@@ -16,6 +16,7 @@ use holdfast_common::types::limits::{MAX_ENTRY_WRITES, MAX_KEY_BYTES};
 use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::version::ClusterVersion;
 use holdfast_raft::types::{LogId, StoredMembership};
 use holdfast_store::fsm::apply::{self, ApplyEffect, CommandResult, RowReader};
 use holdfast_store::fsm::command::{
@@ -791,6 +792,9 @@ fn splits_and_merges(log: &mut Log<Store>, writer: &Writer) {
         history_from: Revision(1),
     };
     log.push("consistency check", [entry(FIRST, &check)]);
+    log.push("stamp", [entry(JOINT, &Command::Stamp)]);
+    let late = Command::Stamp.encode(ClusterVersion::V0_4);
+    log.push("earlier stamp", [(JOINT, late)]);
 }
 
 fn system_range(log: &mut Log<Store>) {

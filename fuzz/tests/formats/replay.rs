@@ -120,7 +120,8 @@ impl Coverage {
 
 /// Replays the logs called `name`. `generate` writes that of the newest version.
 pub(crate) fn check<M: Machine>(name: &str, generate: fn(&mut Log<M>)) {
-    // A log can hold entries of any earlier version, because an idle range never truncates it.
+    // Before 0.5, finalizing left idle ranges alone, so a log can hold entries of any earlier
+    // version. The release after 0.5 can drop those of 0.4 and earlier.
     let versions = BTreeSet::from_iter(released(RELEASES).chain(supported()));
     for version in versions.into_iter().rev() {
         let log_file = format!("{name}.log.gz");

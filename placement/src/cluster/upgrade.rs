@@ -105,8 +105,15 @@ pub(crate) fn status(view: &ClusterView<'_>) -> UpgradeStatus {
 
     let blocker = |it: &Participant<'_>| match is_finalizing {
         true if it.lacks(version) || it.is_router_behind(version) => {
-            let waiting = || format!("has not recorded version {} yet", version.required);
-            Some(it.obstacle(version.required).unwrap_or_else(waiting))
+            let required = version.required;
+            let waiting = || {
+                if it.role == UpgradeRole::Store && version.active == required {
+                    format!("is still bringing its replicas to version {required}")
+                } else {
+                    format!("has not recorded version {required} yet")
+                }
+            };
+            Some(it.obstacle(required).unwrap_or_else(waiting))
         }
         false if target > version.active => it.obstacle(target),
         _ => None,

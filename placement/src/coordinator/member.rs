@@ -312,12 +312,30 @@ impl Member {
         response.ok()
     }
 
-    /// Keeps recording the last contact with a leader, and the applied cluster version.
+    /// Keeps passing the applied cluster version to the process, which syncs and then reports it.
+    ///
+    /// The log is truncated before a new active version is passed on. Once every member reports
+    /// that version, none can replay an entry from before it.
+    pub(crate) async fn follow_cluster_version(&self) -> Infallible {
+        let versions = self.client.versions();
+        loop {
+            let applied = {
+                let state = self.state();
+                state.cluster.map(|_| state.version)
+            };
+            if let Some(version) = applied {
+                if version.active > versions.active() {
+                    self.group.truncate_log().await;
+                }
+                versions.learn(version);
+            }
+            clock::sleep(CONFIRM_INTERVAL).await;
+        }
+    }
+
+    /// Keeps recording the last contact with a leader.
     pub(crate) async fn track_leader_contact(&self) -> Infallible {
         loop {
-            if self.state().cluster.is_some() {
-                self.client.versions().learn(self.state().version);
-            }
             if self.confirm_membership().await == Some(true) {
                 *self.confirmed_at.write() = Some(clock::now());
             }

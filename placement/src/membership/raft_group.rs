@@ -44,6 +44,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between probes of a member whose configured and recorded addresses differ.
 const ADDRESS_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Interval at which a truncation of the log checks its progress.
+const TRUNCATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Result of an openraft client write.
 type RaftWriteResult =
     Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
@@ -166,6 +169,27 @@ impl PlacementGroup {
             .await
             .map_err(|_| no_quorum())?
             .map(drop)
+    }
+
+    /// Saves a snapshot, and purges the applied entries from the log. Also returns if Raft stops.
+    pub(crate) async fn truncate_log(&self) {
+        let Some(applied) = self.shared().applied() else {
+            return;
+        };
+        loop {
+            let metrics = self.raft.metrics().borrow_watched().clone();
+            let triggered = if metrics.purged >= Some(applied) {
+                return;
+            } else if metrics.snapshot >= Some(applied) {
+                self.raft.trigger().purge_log(applied.index).await
+            } else {
+                self.raft.trigger().snapshot().await
+            };
+            if triggered.is_err() {
+                return;
+            }
+            clock::sleep(TRUNCATION_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns the last known leader.

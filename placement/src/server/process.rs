@@ -606,6 +606,7 @@ impl MemberParts<'_> {
                 error = wait_for_failure(&log, &raft) => Err(error),
                 rollback = detector.run(peers) => Err(Error::RolledBack(rollback)),
                 never = member.track_leader_contact() => match never {},
+                never = member.follow_cluster_version() => match never {},
                 never = update_log_metrics(&log) => match never {},
                 never = links::report(&member, self.config.rpc_address()) => match never {},
                 never = resign_when_unfit(&member) => match never {},

@@ -329,6 +329,7 @@ mod tests {
             extension: Extension {
                 is_size_exact: true,
                 indexed_keys: 3,
+                version_index: 60,
             },
         }
     }

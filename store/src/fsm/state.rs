@@ -67,6 +67,9 @@ pub struct Extension {
     /// snapshot sorts them in memory, so a range must split before it has too many. After a split
     /// it starts at zero, and is a lower bound until the recount.
     pub indexed_keys: u64,
+    /// Index of the last entry whose stamp differed from the range's version before it. Once the
+    /// log is truncated up to here, nothing of an earlier version remains in it.
+    pub version_index: u64,
 }
 
 /// Progress of merging a range into its left neighbor (`docs/internals/split-merge.md`).
@@ -108,6 +111,13 @@ impl RangeState {
             idempotency: IdempotencyTable::default(),
             transactions: TxnTable::default(),
             sequencer,
+        }
+    }
+
+    /// Sets [`Extension::version_index`], if the range's version has that field.
+    pub(super) fn record_version_change(&mut self, index: u64) {
+        if self.version >= ClusterVersion::V0_5 {
+            self.extension.version_index = index;
         }
     }
 

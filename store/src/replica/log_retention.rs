@@ -28,6 +28,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 
 use super::Replica;
+use crate::metrics::WakeCause;
 
 /// Number of entries applied since the last checkpoint that make the next one due.
 const CHECKPOINT_ENTRIES: LogEntryCount = log_entries(1_000, 20);
@@ -436,6 +437,31 @@ impl Replica {
                 let _ = self.raft.trigger().purge_log(last).await;
             }
             let _ = clock::timeout(FULL_PURGE_INTERVAL, changes.changed()).await;
+        }
+    }
+
+    /// Returns the index of the last entry that was purged from the log, or 0.
+    pub(crate) fn purged_index(&self) -> u64 {
+        let purged = self.metrics.borrow_watched().purged;
+        purged.map_or(0, |id| id.index)
+    }
+
+    /// Takes the next step toward purging the log up to the applied entry `index`: a checkpoint, or
+    /// the purge. A leader waits until its followers have that entry, so that none needs a
+    /// snapshot.
+    pub(crate) async fn purge_up_to(self: &Arc<Self>, index: u64) {
+        let (log, matched) = self.log_state();
+        if log.checkpointed < index {
+            self.checkpoint().await;
+        } else if matched.iter().any(|matched| *matched < index) {
+            self.wake(WakeCause::Step);
+        } else {
+            {
+                let mut retention = self.retention.lock();
+                retention.last_purge = retention.last_purge.max(index);
+            }
+            // The monitor task handles errors.
+            let _ = self.raft.trigger().purge_log(index).await;
         }
     }
 

@@ -56,7 +56,9 @@ use crate::lifecycle::{startup, unsafe_recovery};
 use crate::sequencer::Sequencer;
 use crate::storage::engine;
 use crate::storage::engine::Engine;
-use crate::worker::{early_purge, expiry, history_gc, lost_leases, reclaim, recount, tick};
+use crate::worker::{
+    early_purge, expiry, history_gc, lost_leases, reclaim, recount, tick, upgrade,
+};
 
 /// Failure to start a store.
 #[derive(Debug, thiserror::Error)]
@@ -358,6 +360,7 @@ impl Store {
         self.spawn(lost_leases::run);
         self.spawn(reclaim::run);
         self.spawn(recount::run);
+        self.spawn(upgrade::run);
 
         self.spawn(|host, stop| async move {
             let peers = || host.ctx.addresses.peers_of(host.ctx.store);

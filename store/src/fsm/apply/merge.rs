@@ -93,7 +93,10 @@ pub(crate) fn commit_merge(
     descriptor.span = span;
     descriptor.epoch.bounds = left.epoch.bounds.max(right.epoch.bounds) + 1;
     state.descriptor = Arc::new(descriptor);
-    state.version = state.version.max(source.version);
+    if source.version > state.version {
+        state.version = source.version;
+        state.record_version_change(index);
+    }
 
     // Retries and unfinished transactions for the source's keys now come to this range.
     state.last_revision = state.last_revision.max(source.last_revision);

@@ -118,12 +118,16 @@ pub(crate) fn apply_with_changes(
 ) -> Result<ApplyOutput, ApplyError> {
     // A merge target takes over the source's version from a replica at any index after the freeze,
     // so the version must not change there.
+    let (index, previous) = (log_id.index, state.version);
     if state.merge == MergeState::Normal {
-        state.version = state.version.max(stamp);
+        state.version = previous.max(stamp);
+    }
+    if stamp != previous {
+        state.record_version_change(index);
     }
 
-    let index = log_id.index;
     match command {
+        Command::Stamp => Ok(CommandResult::Stamp.into()),
         Command::Writes { header, writes } => {
             writes::apply(state, log_id, header, writes, reader, changes)
         }

@@ -90,6 +90,8 @@ pub enum CommandResult {
     ConsistencyCheck,
     /// The result of a size correction: true if it was applied.
     CorrectSize(bool),
+    /// The result of a command that only carries a stamp. Encoded as `()`.
+    Stamp,
 }
 
 impl CommandResult {
@@ -109,7 +111,7 @@ impl CommandResult {
             Self::Sequencer(result) => proto::encode(result),
             Self::Leases(result) | Self::CorrectSize(result) => proto::encode(result),
             Self::Merge(result) => proto::encode(result),
-            Self::ConsistencyCheck => proto::encode(&()),
+            Self::ConsistencyCheck | Self::Stamp => proto::encode(&()),
         }
     }
 }

@@ -95,6 +95,7 @@ fn try_split(
     let extension = Extension {
         is_size_exact: state.extension.is_size_exact && state.keys == 0,
         indexed_keys: 0,
+        ..state.extension
     };
 
     // Idempotency keys, locks and decisions follow their user keys. Sessions do not record keys, so
@@ -118,7 +119,11 @@ fn try_split(
             last_revision: state.last_revision,
             size_bytes: right_size,
             keys: right_keys,
-            extension,
+            // The child has a new log.
+            extension: Extension {
+                version_index: 0,
+                ..extension
+            },
             sessions: state.sessions.clone_for_split(INITIAL_LOG_INDEX),
             merge: MergeState::Normal,
             idempotency,

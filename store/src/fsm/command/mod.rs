@@ -83,6 +83,8 @@ pub enum Command {
         /// The indexed keys to add.
         indexed_keys: i64,
     },
+    /// Does nothing but carry its stamp, which brings an idle range to a new version. Since 0.5.
+    Stamp,
 }
 
 /// The amounts by which a range's records exceed its recorded size and key count.

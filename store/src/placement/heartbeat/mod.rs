@@ -28,7 +28,7 @@ use holdfast_common::proto::placement::{
     Error as PlacementError, IndexedKeys, IndexedKeysReport, MAX_INDEXED_KEYS, RegisterRequest,
     RegisterResponse, Step, StepError, StoreHeartbeatResponse,
 };
-use holdfast_common::types::version::ClusterVersion;
+use holdfast_common::types::version::{ClusterVersion, VersionReport};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -38,6 +38,8 @@ use self::retained::RetainedState;
 use super::utilization::UtilizationMeter;
 use crate::host::Host;
 use crate::metrics::METRICS;
+use crate::replica::Replica;
+use crate::worker::upgrade;
 
 /// Minimum time between two heartbeats.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
@@ -88,6 +90,8 @@ pub(crate) struct Heartbeater {
     last_divergence_report: (Vec<CheckReport>, Instant),
     /// True if the placement driver may have a report of indexed keys that lists a range.
     has_reported_indexed_keys: bool,
+    /// The active version, if no replica is outdated at it.
+    upgraded_to: Option<ClusterVersion>,
 }
 
 impl Heartbeater {
@@ -114,6 +118,7 @@ impl Heartbeater {
             failures: 0,
             last_divergence_report: (Vec::new(), clock::now()),
             has_reported_indexed_keys: false,
+            upgraded_to: None,
         }
     }
 
@@ -180,6 +185,7 @@ impl Heartbeater {
         {
             self.last_full_scan = clock::now();
             self.reporter.retain(&all);
+            self.check_upgrade(&all, &all);
             let reports = self.reporter.reports(&all, self.sample_above);
             return self.delta.next(capacity, reports);
         }
@@ -189,8 +195,33 @@ impl Heartbeater {
                 || (is_periodic && self.reporter.may_have_changed(replica))
         });
         let selected: Vec<_> = selected.cloned().collect();
+        self.check_upgrade(&selected, &all);
         let reports = self.reporter.reports(&selected, self.sample_above);
         self.delta.next_partial(capacity, reports)
+    }
+
+    /// Updates `upgraded_to`. Once no replica is outdated, only one that has `changed` can be.
+    fn check_upgrade(&mut self, changed: &[Arc<Replica>], all: &[Arc<Replica>]) {
+        let active = self.host.ctx.versions.active();
+        let suspects = if self.upgraded_to == Some(active) {
+            changed
+        } else {
+            all
+        };
+        let is_done = !suspects.iter().any(|it| upgrade::is_outdated(it, active));
+        self.upgraded_to = is_done.then_some(active);
+    }
+
+    /// Returns the store's versions. While a replica is outdated, the report has the previous
+    /// version as active, so that finalizing does not end.
+    fn version_report(&self) -> VersionReport {
+        let mut report = self.host.ctx.versions.report();
+        if let Some(synced) = &mut report.synced
+            && self.upgraded_to != Some(synced.active)
+        {
+            synced.active = report.supported.oldest;
+        }
+        report
     }
 
     async fn send(&mut self, messages: Vec<HeartbeatMessage>) -> Result<(), CallError> {
@@ -203,7 +234,7 @@ impl Heartbeater {
                 }
                 HeartbeatMessage::Last(mut heartbeat) => {
                     heartbeat.utilization = self.utilization.get();
-                    heartbeat.versions = self.host.ctx.versions.report();
+                    heartbeat.versions = self.version_report();
                     heartbeat.is_slow = self.host.ctx.statuses.local().is_slow;
                     heartbeat.seen = self.retained.summary(&heartbeat.replicas);
                     let response = self.call(method::PLACEMENT_HEARTBEAT, &heartbeat).await?;

@@ -633,3 +633,19 @@ fn size_is_exact_once_a_recount_finds_no_difference() {
     assert_eq!(recount(2, 0, 0), (false, 2), "other bounds were scanned");
     assert_eq!(recount(3, 0, 0), (true, 2));
 }
+
+#[test]
+fn range_remembers_its_last_entry_with_another_stamp() {
+    let mut range = TestRange::new(Span::everything());
+    for (stamp, is_remembered) in [
+        (ClusterVersion::V0_4, false),
+        (ClusterVersion::V0_5, true),
+        (ClusterVersion::V0_5, false),
+        // A new leader has not learned of 0.5 yet.
+        (ClusterVersion::V0_4, true),
+    ] {
+        range.apply_stamped(stamp, &Command::Stamp);
+        let index = range.state.extension.version_index;
+        assert_eq!(index == range.index, is_remembered, "entry {}", range.index);
+    }
+}
