@@ -125,6 +125,7 @@ methods! {
     KV_DELETE_SPAN "delete-span": kv::DeleteSpanRequest => Kv<kv::DeleteSpanResponse>,
     STORE_RESOLVE "resolve": (kv::TargetRange, Revision, u64) => Option<u64>,
     PLACEMENT_REPORT_INDEXED_KEYS "indexed-keys": pd::IndexedKeysReport => Pd<()>,
+    KV_HAS_IDEMPOTENCY_KEY "has-idempotency-key": kv::IdempotencyQuery => Kv<bool>,
 }
 
 const fn message<T: Serialize + DeserializeOwned>(method: u16, name: &'static str) -> Message {

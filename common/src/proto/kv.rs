@@ -377,6 +377,17 @@ pub struct IdempotencyKey {
     pub done_below: u64,
 }
 
+/// Asks a range's leader whether it has recorded the outcome of a write with an idempotency key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdempotencyQuery {
+    /// The range, as the router knows it.
+    pub target: TargetRange,
+    /// The key of the write, or the anchor of the transaction.
+    pub key: Key,
+    /// See [`IdempotencyKey::bytes`].
+    pub idempotency_key: Bytes,
+}
+
 /// A [`WriteRequest`] with an idempotency key. The range returns the original outcome for a retry,
 /// and rejects a different write under the same idempotency key with
 /// [`Error::IdempotencyKeyReused`].

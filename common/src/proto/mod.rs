@@ -77,6 +77,8 @@ pub mod method {
     /// [`super::kv::DeleteSpanRequest`] → `Result<DeleteSpanResponse, kv::Error>`. Since cluster
     /// version 0.5.
     pub const KV_DELETE_SPAN: u16 = 0x0117;
+    /// [`super::kv::IdempotencyQuery`] → `Result<bool, kv::Error>`. Since cluster version 0.5.
+    pub const KV_HAS_IDEMPOTENCY_KEY: u16 = 0x0118;
 
     /// Raft AppendEntries. See [`super::raft`] for the messages between replicas.
     pub const RAFT_APPEND: u16 = 0x0201;

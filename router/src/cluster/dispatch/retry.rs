@@ -111,6 +111,9 @@ pub(crate) enum AttemptFailure {
          wait for keys to expire, or send Idempotency-Done or a shorter Idempotency-Window-Ms"
     )]
     IdempotencyTableFull,
+    /// The write exceeds a storage quota, and is not the retry of one that was applied.
+    #[error("the keys have reached a storage quota: delete some, or raise the quota")]
+    QuotaExceeded,
     /// The disk guard rejects puts. Not applied.
     #[error("the range's disks are almost full")]
     DiskFull,
@@ -475,7 +478,7 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         F::DiskFull | F::InvalidRequest | F::Unsupported if may_be_applied => {
             retry(delay, RetryAction::Reroute)
         }
-        F::DiskFull | F::InvalidRequest | F::Unsupported => fail,
+        F::DiskFull | F::InvalidRequest | F::Unsupported | F::QuotaExceeded => fail,
 
         F::InvalidResponse if attempts >= MAX_INVALID_RESPONSE_ATTEMPTS => fail,
         F::InvalidResponse => retry(delay, RetryAction::Reroute),
@@ -491,6 +494,7 @@ pub(super) fn rejection_code(failure: AttemptFailure) -> ProblemCode {
         | AttemptFailure::IdempotencyTableFull
         | AttemptFailure::RouterOverloaded => ProblemCode::Overloaded,
         AttemptFailure::DiskFull => ProblemCode::DiskFull,
+        AttemptFailure::QuotaExceeded => ProblemCode::QuotaExceeded,
         // The transaction coordinator handles `CrossRange`, so it should never reach a client.
         AttemptFailure::InvalidRequest
         | AttemptFailure::InvalidResponse

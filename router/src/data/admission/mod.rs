@@ -139,8 +139,10 @@ impl AdmittedWrite<'_> {
             delay,
         } = self;
         let mut op = WriteOp::new(sender, write.key, write.condition, write.mutation)
-            .with_idempotency_key(write.idempotency_key);
-        let outcome = sender.send(&mut op, deadline).await?;
+            .with_idempotency_key(write.idempotency_key.clone());
+        let key = write.idempotency_key.as_ref();
+        let result = sender.send(&mut op, deadline).await;
+        let outcome = result.map_err(|error| storage::explain_rejection(error, key))?;
         drop(op);
         wait(delay).await;
         Ok(outcome)
@@ -337,7 +339,9 @@ impl AdmittedTxn<'_> {
 
             let key = self.idempotency_key.clone();
             let (held, reads) = (reservation.clone(), reserve_reads.clone());
-            let result = txn::execute(self.sender, txn, key, deadline, held, reads).await?;
+            let result = txn::execute(self.sender, txn, key, deadline, held, reads).await;
+            let key = self.idempotency_key.as_ref();
+            let result = result.map_err(|error| storage::explain_rejection(error, key))?;
             if result.succeeded || guards.is_empty() {
                 let refusal = if result.succeeded {
                     then_refusal

@@ -9,18 +9,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{
-    Action, ActionKind, Condition, Consistency, IdempotencyKey, Mutation, Txn,
+    Action, ActionKind, Condition, Consistency, IdempotencyKey, IdempotencyQuery,
 };
-use holdfast_common::proto::txn::{PreparedTxn, TxnId, TxnTimestamp};
+use holdfast_common::proto::{self, method};
 use holdfast_common::types::key::Key;
+use holdfast_common::types::version::ClusterVersion;
 
 use super::Client;
 use crate::cluster::dispatch::retry::AttemptFailure;
-use crate::cluster::dispatch::sender::{RequestError, RequestSender};
-use crate::data::kv::point::{GetOp, WriteOp};
+use crate::cluster::dispatch::sender::{Operation, RequestError, RequestSender};
+use crate::cluster::routing::directory::RouteKey;
+use crate::cluster::routing::range_cache::CachedRoute;
+use crate::data::kv::point::GetOp;
 use crate::problem::{Problem, ProblemCode};
 
 /// Approximate size of a record beyond its key and value.
@@ -171,8 +175,12 @@ pub(super) fn pace<'a>(
     })
 }
 
-/// Fails with `exceeded`, unless the range has seen `idempotency_key` for `key`. Then changes it so
-/// that the write, which the caller sends, can only get a recorded outcome.
+/// Admits a write that exceeds a quota if it may be the retry of one that was applied, and
+/// otherwise fails with `exceeded`.
+///
+/// Changes `idempotency_key` so that the write can only get a recorded outcome, because the record
+/// may expire before the write arrives, and a client can arrange that. The caller passes the
+/// write's error through [`explain_rejection`].
 pub(super) async fn admit_retry(
     sender: &RequestSender,
     key: &Key,
@@ -180,34 +188,52 @@ pub(super) async fn admit_retry(
     exceeded: Problem,
     deadline: Instant,
 ) -> Result<(), Problem> {
-    // This commit is never above the abort floor, so the range rejects it and records nothing.
-    // But the range first checks whether another write has used the idempotency key.
-    let aborted = Condition::Prepared(Box::new(PreparedTxn {
-        txn: TxnId {
-            started_at: TxnTimestamp(0),
-            router: 0,
-        },
-        first_locked_key: key.clone(),
-        conditions_met: false,
-    }));
-    let read_only = Mutation::Txn(Box::new(Txn {
-        conditions: vec![(key.clone(), Condition::Exists)],
-        then: Vec::new(),
-        otherwise: Vec::new(),
-    }));
-
-    let mut probe = WriteOp::new(sender, key.clone(), aborted, read_only)
-        .with_idempotency_key(Some(idempotency_key.clone()));
-    let Err(error) = sender.send(&mut probe, deadline).await else {
-        return Err(exceeded);
-    };
-    match error.failure {
-        AttemptFailure::IdempotencyKeyReused => {
-            // The record may expire before the write arrives, and a client can arrange that.
-            idempotency_key.window_ms = 0;
-            Ok(())
+    // The read saves replicating a write that is then rejected. Stores of 0.4 do not serve it.
+    if sender.routing.cluster_version() >= ClusterVersion::V0_5 {
+        let mut read = IsRetryOp {
+            key,
+            idempotency_key,
+        };
+        if !sender.send(&mut read, deadline).await? {
+            return Err(exceeded);
         }
-        AttemptFailure::TxnAborted { .. } | AttemptFailure::IdempotencyTableFull => Err(exceeded),
-        _ => Err(error.into()),
+    }
+    idempotency_key.window_ms = 0;
+    Ok(())
+}
+
+/// Reports the quota as the cause if a write from [`admit_retry`] has found no recorded outcome.
+pub(super) fn explain_rejection(error: RequestError, key: Option<&IdempotencyKey>) -> RequestError {
+    let is_retry_only = key.is_some_and(|key| key.window_ms == 0);
+    match error.failure {
+        AttemptFailure::IdempotencyTableFull
+            if is_retry_only && error.code == ProblemCode::Overloaded =>
+        {
+            AttemptFailure::QuotaExceeded.into()
+        }
+        _ => error,
+    }
+}
+
+/// Asks the range of `key` whether it has recorded a write with `idempotency_key`.
+struct IsRetryOp<'a> {
+    key: &'a Key,
+    idempotency_key: &'a IdempotencyKey,
+}
+
+impl Operation for IsRetryOp<'_> {
+    type Response = bool;
+    const METHOD: u16 = method::KV_HAS_IDEMPOTENCY_KEY;
+
+    fn route_key(&self) -> RouteKey<'_> {
+        RouteKey::At(self.key.as_bytes())
+    }
+
+    fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
+        proto::encode(&IdempotencyQuery {
+            target: route.target(),
+            key: self.key.clone(),
+            idempotency_key: self.idempotency_key.bytes.clone(),
+        })
     }
 }

@@ -16,6 +16,7 @@
 pub(crate) mod count;
 pub(crate) mod du;
 pub(crate) mod history;
+pub(crate) mod idempotency;
 pub(crate) mod key_list;
 pub(crate) mod latest;
 pub(crate) mod lease;

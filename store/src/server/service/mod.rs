@@ -16,8 +16,8 @@ use holdfast_common::proto::consistency_check::ConsistencyCheckRequest;
 use holdfast_common::proto::hibernation::{PingRequest, SupportRequest};
 use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
-    CountRequest, DuRequest, Error, GetRequest, IdempotentWriteRequest, KeysRequest, Origin,
-    RangeProbe, ScanRequest, TargetRange, WriteRequest,
+    CountRequest, DuRequest, Error, GetRequest, IdempotencyQuery, IdempotentWriteRequest,
+    KeysRequest, Origin, RangeProbe, ScanRequest, TargetRange, WriteRequest,
 };
 use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
@@ -37,7 +37,7 @@ use crate::fsm::state_machine::RangeStateMachine;
 use crate::host::Host;
 use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::read::{count, du, history, key_list, scan};
+use crate::replica::read::{count, du, history, idempotency, key_list, scan};
 use crate::sequencer::Sequencer;
 use crate::worker::reclaim;
 
@@ -147,6 +147,15 @@ impl StoreService {
                 self.find_reader(Op::Scan, query.target, query.key.as_ref(), reply)
         {
             history::start(replica, query, reply);
+        }
+    }
+
+    fn has_idempotency_key(&self, request: &Request, reply: Reply) {
+        if let Some((query, reply)) = decode::<IdempotencyQuery>(request, reply)
+            && let Some((replica, reply)) =
+                self.find_reader(Op::Scan, query.target, query.key.as_ref(), reply)
+        {
+            idempotency::start(replica, query, reply);
         }
     }
 
@@ -303,6 +312,7 @@ impl StoreService {
                 },
             ),
             method::KV_HISTORY => self.history(request, reply),
+            method::KV_HAS_IDEMPOTENCY_KEY => self.has_idempotency_key(request, reply),
             method::KV_PROBE => self.spawn(decode(request, reply), probe_range),
             method::LEASE => {
                 if let Some((request, reply)) = decode(request, reply) {
