@@ -11,6 +11,7 @@
 //! * [`budget`] bounds a resource, such as memory, that several principals use.
 //! * [`fair_share`] decides how much of such a resource each principal gets.
 //! * [`process`] holds the state that the roles of one process share.
+//! * [`tasks`] starts and stops the background tasks of a role.
 //! * [`proto`] defines the RPC messages.
 //! * [`telemetry`] sets up logging, and declares and exports Prometheus metrics.
 //! * [`env`](mod@env) gives access to the clock, blocking threads, TCP and data directories.
@@ -31,6 +32,7 @@ pub mod proto;
 pub mod rpc;
 pub mod security;
 pub mod sequencer_client;
+pub mod tasks;
 pub mod telemetry;
 pub mod testing;
 pub mod text;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
+use tokio::sync::watch;
 
 use crate::rpc::ClusterIdCell;
 use crate::telemetry::Audience;
@@ -20,8 +20,8 @@ pub struct Process {
     render_metrics: Arc<dyn Fn(Audience) -> Bytes + Send + Sync>,
     catching_up: Arc<Mutex<HashSet<Role>>>,
     other_members: Arc<Mutex<Vec<Arc<str>>>>,
-    /// Cancelled once the placement member knows its cluster. A server then starts its other roles.
-    pub joined: CancellationToken,
+    is_server: bool,
+    has_joined: watch::Sender<bool>,
     /// The placement member's cluster. It keeps a server's other roles from following a redirect to
     /// an address that another cluster has taken.
     pub cluster: ClusterIdCell,
@@ -34,9 +34,35 @@ impl Process {
             render_metrics: Arc::new(render_metrics),
             catching_up: Arc::default(),
             other_members: Arc::default(),
-            joined: CancellationToken::new(),
+            is_server: false,
+            has_joined: watch::Sender::new(false),
             cluster: ClusterIdCell::default(),
         }
+    }
+
+    /// Makes this the state of a server. The server is not ready until its store has caught up,
+    /// even while that store has not started.
+    #[must_use]
+    pub fn into_server(mut self) -> Self {
+        self.is_server = true;
+        self.set_catching_up(Role::Store, true);
+        self
+    }
+
+    /// Returns true if the process runs all three roles.
+    pub fn is_server(&self) -> bool {
+        self.is_server
+    }
+
+    /// Records that a server's placement member knows its cluster, and that the store may use it.
+    pub fn set_joined(&self) {
+        self.has_joined.send_replace(true);
+    }
+
+    /// Waits for [`Self::set_joined`].
+    pub async fn wait_until_joined(&self) {
+        // The channel stays open, because `self` has a sender.
+        let _ = self.has_joined.subscribe().wait_for(|it| *it).await;
     }
 
     /// Returns the metrics of all roles in the Prometheus text format.

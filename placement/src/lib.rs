@@ -46,4 +46,5 @@ pub mod stats;
 mod tests;
 
 pub use self::config::Config;
-pub use self::server::process::{Error, run};
+pub use self::server::error::Error;
+pub use self::server::process::run;

@@ -8,7 +8,6 @@ use holdfast_common::process::Process;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::volume::CrashKind;
-use holdfast_common::types::role::Role;
 use holdfast_common::types::version::SupportedVersions;
 use holdfast_placement::config::{Founding, ServerMember};
 use rand::Rng;
@@ -367,12 +366,11 @@ fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) 
     };
     store.placement = vec![member.rpc.clone()];
 
-    let process = Process::default();
-    process.set_catching_up(Role::Store, true);
+    let process = Process::default().into_server();
     let member = holdfast_placement::run(member, process.clone(), never_cancelled());
     let router = router(machine, &store.placement, process.clone());
     let other_roles = async move {
-        process.joined.cancelled().await;
+        process.wait_until_joined().await;
         tokio::select! {
             biased;
             exit = process_future(holdfast_store::run(store, process, never_cancelled())) => exit,

@@ -1,7 +1,8 @@
 //! `holdfast server`: runs a placement member, a store and a router in one process.
 //!
-//! The roles call each other over RPC as separate processes do. Each has its own runtime, so that a
-//! busy router cannot delay Raft. See ADR 44.
+//! [`serve`] has the steps of a server's start and stop. The roles call each other over RPC as
+//! separate processes do. Each has its own runtime, so that a busy router cannot delay Raft. See
+//! ADR 44.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -78,6 +79,7 @@ pub(crate) fn run(args: ServerRoleArgs) -> CliResult {
 }
 
 async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult {
+    // A server that joined and then failed would stay in the cluster, so check what can be checked.
     check_can_start(&configs)?;
     drop_empty_labels(&mut configs.store);
     let RoleConfigs {
@@ -86,10 +88,9 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
         router,
         data_dir,
     } = configs;
-    let process = &context.process;
+    let process = context.process.into_server();
     let threads = context.threads;
     let mut roles = RunningRoles::new(process.clone());
-    process.set_catching_up(Role::Store, true);
 
     // The member goes first. It decides whether this server may join, and a rejected server must
     // leave no trace in the cluster.
@@ -103,12 +104,13 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
         Ok(holdfast_placement::run(config, process, stop).await?)
     })?;
     tokio::select! {
-        () = process.joined.cancelled() => {}
+        () = process.wait_until_joined() => {}
         (_, result) = roles.next_exit() => return result,
         () = context.shutdown.cancelled() => return roles.stop().await,
     }
     make_private(&data_dir);
 
+    // The store and the router find the cluster through that member.
     roles.start(Role::Store, threads, async move |process, stop| {
         Ok(holdfast_store::run(store.clone(), process, stop).await?)
     })?;
@@ -118,6 +120,7 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
         Ok(holdfast_router::run(router.clone(), workers, process, stop).await?)
     })?;
 
+    // Run until a signal, or until a role exits. Then stop the others in order.
     let result = tokio::select! {
         () = context.shutdown.cancelled() => Ok(()),
         exit = roles.next_exit() => match exit {

@@ -316,7 +316,7 @@ impl Member {
     ///
     /// The log is truncated before a new active version is passed on. Once every member reports
     /// that version, none can replay an entry from before it.
-    pub(crate) async fn follow_cluster_version(&self) -> Infallible {
+    pub(crate) async fn follow_cluster_version(self: Arc<Self>) -> Infallible {
         let versions = self.client.versions();
         loop {
             let applied = {
@@ -334,7 +334,7 @@ impl Member {
     }
 
     /// Keeps recording the last contact with a leader.
-    pub(crate) async fn track_leader_contact(&self) -> Infallible {
+    pub(crate) async fn track_leader_contact(self: Arc<Self>) -> Infallible {
         loop {
             if self.confirm_membership().await == Some(true) {
                 *self.confirmed_at.write() = Some(clock::now());

@@ -234,6 +234,11 @@ impl PlacementGroup {
         }
     }
 
+    /// See [`MemberResolver::peers_of`].
+    pub fn peers_of(&self, local: MemberId) -> Vec<Arc<str>> {
+        self.resolver.peers_of(local)
+    }
+
     /// Returns the RPC addresses of all members.
     pub fn addresses(&self) -> Vec<String> {
         let addresses = self.resolver.peers_of(MemberId::NONE);

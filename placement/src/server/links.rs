@@ -1,6 +1,7 @@
 //! Broken links on a placement member: it reports its own, and as the leader records all reports.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::Error;
@@ -45,7 +46,7 @@ pub(super) fn record(member: &Member, report: &LinkReport, sender: &PeerInfo) ->
 
 /// Keeps the relays of the member's RPC client current, and reports its broken links. `address` is
 /// the member's advertised RPC address.
-pub(super) async fn report(member: &Member, address: String) -> Infallible {
+pub(super) async fn report(member: Arc<Member>, address: String) -> Infallible {
     let client = &member.client;
     let group = &member.group;
     loop {

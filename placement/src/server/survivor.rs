@@ -12,7 +12,7 @@ use holdfast_common::env::clock;
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use holdfast_raft::types::{LogId, Node, SnapshotMeta, StoredMembership, checked_membership};
 
-use super::process::open_log;
+use super::storage::open_log;
 use crate::fsm::snapshot::{SnapshotStore, StateSnapshot};
 use crate::fsm::state::{ClusterState, MemberRecord};
 use crate::fsm::state_machine::PlacementStateMachine;

@@ -3,6 +3,7 @@
 
 mod handler;
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,9 +25,9 @@ use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
+use holdfast_common::tasks::Tasks;
 use holdfast_common::types::role::Role;
 use holdfast_common::types::version::{VersionCell, VersionError};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::request::Service;
@@ -222,8 +223,8 @@ impl Router {
             authorizer.apply_update(update);
         }
 
-        let mut tasks = JoinSet::new();
-        let mut until_shutdown = JoinSet::new();
+        let mut tasks = Tasks::<Infallible>::default();
+        let mut until_shutdown = Tasks::<Infallible>::default();
         tasks.spawn(authorizer.follow_updates(self.access));
         let authorizer = service.authorizer.clone();
         tasks.spawn(async move { authorizer.usage.run().await });
@@ -233,7 +234,7 @@ impl Router {
         tasks.spawn(async move {
             // The cluster ID is known by then.
             authorizer.wait_for_version(0).await;
-            match self.revocations.run(&placement).await {}
+            self.revocations.run(&placement).await
         });
         if self.sends_own_requests {
             let detector = sender.clone();
@@ -241,7 +242,7 @@ impl Router {
             let result = membership.data_path.clone();
             until_shutdown.spawn(lease::clean_up_ended_leases(sender.clone()));
             until_shutdown.spawn(async move { detector.detect_rollbacks().await });
-            tasks.spawn(async move { match probe::run(&prober, &result).await {} });
+            tasks.spawn(async move { probe::run(&prober, &result).await });
         }
 
         let grace_deadline = async move {
@@ -278,7 +279,7 @@ impl Router {
         }
 
         membership.diagnostics.shutdown().await;
-        drop(tasks);
+        tasks.stop().await;
         self.client.close();
         self.workers.shutdown_and_join();
         tracing::info!("router stopped");

@@ -121,8 +121,7 @@ pub(crate) async fn track_catch_up(
 /// A separate store serves without the placement driver, so it is ready while there is none to ask.
 /// A server is not: an election would let a rolling restart go on before it has its replicas.
 fn record_wait(process: &Process, has_leader: bool) {
-    let is_server = process.joined.is_cancelled();
-    process.set_catching_up(Role::Store, has_leader || is_server);
+    process.set_catching_up(Role::Store, has_leader || process.is_server());
 }
 
 /// Reports the shutdown before the store transfers its leaders away. Otherwise the schedulers would
@@ -158,7 +157,7 @@ mod tests {
         let process = Process::default();
         record_wait(&process, false);
         assert!(!process.is_catching_up());
-        process.joined.cancel();
+        let process = process.into_server();
         record_wait(&process, false);
         assert!(process.is_catching_up());
     }

@@ -14,6 +14,7 @@ use holdfast_common::proto::sequencer::{Request, skip_revisions};
 use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Server, ServerConfig};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::sequencer_client::SequencerClient;
+use holdfast_common::tasks::Tasks;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::role::Role;
 use holdfast_lsm::wal;
@@ -138,10 +139,8 @@ pub(crate) struct Store {
     engine: Engine,
     /// Stops the RPC server.
     stop_rpc: CancellationToken,
-    /// Stops the background tasks.
-    stop_background: CancellationToken,
     service: TaskTracker,
-    tasks: TaskTracker,
+    tasks: Tasks,
     shutdown_grace: Duration,
 }
 
@@ -272,30 +271,20 @@ impl Store {
         let server = server.map_err(io_error(&config.rpc))?;
         let rpc = server.local_addr().map_err(io_error(&config.rpc))?;
 
-        let started = Self {
+        let service = TaskTracker::new();
+        let stop_rpc = CancellationToken::new();
+        service.spawn(server.serve(stop_rpc.clone()));
+        let tasks = start_background_tasks(&host, sequencer, config);
+        Ok(Self {
             host,
             log,
             rpc,
             engine,
-            stop_rpc: CancellationToken::new(),
-            stop_background: CancellationToken::new(),
-            service: TaskTracker::new(),
-            tasks: TaskTracker::new(),
+            stop_rpc,
+            service,
+            tasks,
             shutdown_grace: config.shutdown_grace(),
-        };
-        started
-            .service
-            .spawn(server.serve(started.stop_rpc.clone()));
-        started.spawn(|_, stop| sequencer.run(stop));
-        started.spawn_background_tasks();
-        // This does not depend on a detection, whose evidence an earlier start may have erased.
-        if config.accept_rollback {
-            started.spawn(|host, stop| async move {
-                stop.run_until_cancelled(discard_history(&host.ctx.sequencer))
-                    .await;
-            });
-        }
-        Ok(started)
+        })
     }
 
     /// Returns a corruption report if either database has detected corruption.
@@ -324,73 +313,65 @@ impl Store {
         graceful_shutdown::end(&self.host).await;
 
         // Close the databases last, when no replica or task uses them.
-        self.stop_background.cancel();
+        self.tasks.cancel();
         self.host.stop_all().await;
         self.host.ctx.consistency_checks.stop().await;
-        self.tasks.close();
-        self.tasks.wait().await;
+        self.tasks.stop().await;
         self.engine.close().await;
         self.log.close().await;
     }
+}
 
-    /// Starts a background task. Shutdown cancels its token and waits for it.
-    fn spawn<F>(&self, task: impl FnOnce(Arc<Host>, CancellationToken) -> F)
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        self.tasks
-            .spawn(task(self.host.clone(), self.stop_background.clone()));
+/// Starts the jobs that run for as long as the store does.
+fn start_background_tasks(host: &Arc<Host>, sequencer: Arc<Sequencer>, config: &Config) -> Tasks {
+    let mut tasks = Tasks::default();
+    tasks.spawn_graceful(|stop| sequencer.run(stop));
+    tasks.spawn_graceful(|stop| tick::run(host.clone(), stop));
+    tasks.spawn_graceful(|stop| early_purge::run(host.clone(), stop));
+    tasks.spawn_graceful(|stop| hibernation_loops::run(host.clone(), stop));
+    tasks.spawn_graceful(|stop| check_scheduler::run(host.clone(), stop));
+    tasks.spawn_graceful(|stop| expiry::run(host.clone(), stop));
+    tasks.spawn_graceful(|stop| history_gc::run(host.clone(), stop));
+    tasks.spawn_graceful(|stop| lost_leases::run(host.clone(), stop));
+    tasks.spawn_graceful(|stop| reclaim::run(host.clone(), stop));
+    tasks.spawn_graceful(|stop| recount::run(host.clone(), stop));
+    tasks.spawn(upgrade::run(host.clone()));
+
+    let (ctx, engine, log) = (&host.ctx, &host.db.engine, &host.db.log);
+    tasks.spawn(ctx.disk.clone().run(engine.clone(), log.clone()));
+    let starting = host.clone();
+    tasks.spawn(async move { starting.end_startup_embargo().await });
+
+    // This does not depend on a detection, whose evidence an earlier start may have erased.
+    if config.accept_rollback {
+        tasks.spawn(discard_history(ctx.clone()));
     }
 
-    fn spawn_background_tasks(&self) {
-        self.spawn(tick::run);
-        self.spawn(early_purge::run);
-        self.spawn(hibernation_loops::run);
-        self.spawn(check_scheduler::run);
-        self.spawn(expiry::run);
-        self.spawn(|host, stop| async move {
-            stop.run_until_cancelled(host.end_startup_embargo()).await;
-        });
-        self.spawn(|host, stop| async move {
-            let (engine, log) = (host.db.engine.clone(), host.db.log.clone());
-            stop.run_until_cancelled(host.ctx.disk.clone().run(engine, log))
-                .await;
-        });
-        self.spawn(history_gc::run);
-        self.spawn(lost_leases::run);
-        self.spawn(reclaim::run);
-        self.spawn(recount::run);
-        self.spawn(upgrade::run);
+    // These raise a fatal error, which replicas can also do.
+    tasks.spawn(detect_rollback(host.clone()));
+    tasks.spawn(watch_failure(ctx.clone(), "data engine", engine.failure()));
+    tasks.spawn(watch_failure(ctx.clone(), "Raft log engine", log.failure()));
+    tasks
+}
 
-        self.spawn(|host, stop| async move {
-            let peers = || host.ctx.addresses.peers_of(host.ctx.store);
-            let detection = host.rollback_detector.run(peers);
-            if let Some(rollback) = stop.run_until_cancelled(detection).await {
-                host.ctx.fatal.raise(rollback.to_string());
-            }
-        });
-        self.watch_failure("data engine", self.engine.failure());
-        self.watch_failure("Raft log engine", self.log.failure());
-    }
+/// Raises a fatal error when a peer shows that the data directory was rolled back.
+async fn detect_rollback(host: Arc<Host>) {
+    let peers = || host.ctx.addresses.peers_of(host.ctx.store);
+    let rollback = host.rollback_detector.run(peers).await;
+    host.ctx.fatal.raise(rollback.to_string());
+}
 
-    /// Raises a fatal error when a database fails, because its contents cannot be trusted until it
-    /// is reopened.
-    fn watch_failure<E>(&self, component: &'static str, mut failure: watch::Receiver<Option<E>>)
-    where
-        E: std::fmt::Display + Send + Sync + 'static,
+/// Raises a fatal error when a database fails, because its contents cannot be trusted until it is
+/// reopened.
+async fn watch_failure<E: std::fmt::Display>(
+    ctx: Arc<StoreContext>,
+    component: &'static str,
+    mut failure: watch::Receiver<Option<E>>,
+) {
+    if let Ok(failure) = failure.wait_for(Option::is_some).await
+        && let Some(error) = failure.as_ref()
     {
-        let ctx = self.host.ctx.clone();
-        let stopped = self.stop_background.clone();
-        self.tasks.spawn(async move {
-            let result = stopped
-                .run_until_cancelled(failure.wait_for(Option::is_some))
-                .await;
-            if let Some(Ok(failure)) = result
-                && let Some(error) = failure.as_ref()
-            {
-                ctx.fatal.raise(format!("{component}: {error}"));
-            }
-        });
+        ctx.fatal.raise(format!("{component}: {error}"));
     }
 }
 
@@ -410,7 +391,8 @@ fn corruption(engine: &Engine, log: &LogEngine) -> Option<CorruptionReport> {
 
 /// Discards the cluster's history as soon as the sequencer is available, so that no watch or backup
 /// continues across the writes that this store has lost.
-async fn discard_history(sequencer: &SequencerClient) {
+async fn discard_history(ctx: Arc<StoreContext>) {
+    let sequencer = &ctx.sequencer;
     let interval = Duration::from_secs(5);
     loop {
         let deadline = clock::now() + interval;

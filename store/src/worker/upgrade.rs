@@ -9,6 +9,7 @@
 //! reports the version as active only when no replica [is outdated](is_outdated), so finalizing
 //! waits for that.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,6 @@ use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::version::ClusterVersion;
-use tokio_util::sync::CancellationToken;
 
 use crate::fsm::command::Command;
 use crate::fsm::state::MergeState;
@@ -72,44 +72,41 @@ fn remaining(replica: &Replica, active: ClusterVersion) -> Option<Remaining> {
     }
 }
 
-/// Runs until `shutdown`.
-pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
+/// Keeps upgrading the outdated replicas.
+pub(crate) async fn run(host: Arc<Host>) -> Infallible {
     let mut stamps = RoundRobin::default();
     let mut purges = RoundRobin::default();
     let mut log_at = clock::now();
-    let rounds = async {
-        loop {
-            clock::sleep(INTERVAL).await;
-            let active = host.ctx.versions.active();
-            let replicas = host.replicas();
-            let outdated = replicas
-                .iter()
-                .filter_map(|it| Some((it, remaining(it, active)?)));
-            let outdated = Vec::from_iter(outdated);
-            if !outdated.is_empty() && clock::now() >= log_at {
-                log_at = clock::now() + LOG_INTERVAL;
-                tracing::info!(remaining = outdated.len(), version = %active, "upgrading replicas");
-            }
-
-            // A frozen range ignores stamps. Its merge soon ends, or is rolled back.
-            let (mut to_stamp, mut to_purge) = (Vec::new(), Vec::new());
-            for (replica, remaining) in outdated {
-                let is_frozen = replica.shared.merge_state() != MergeState::Normal;
-                match remaining {
-                    Remaining::Stamp if is_frozen || !replica.is_leader() => {}
-                    Remaining::Stamp => to_stamp.push((replica.range, replica)),
-                    Remaining::Purge(index) => to_purge.push((replica.range, (replica, index))),
-                }
-            }
-
-            let stamping = stamps.take(to_stamp, MAX_STAMPS).map(|it| stamp(it));
-            let purging = purges.take(to_purge, MAX_PURGES);
-            let purging = purging.map(|(replica, index)| replica.purge_up_to(index));
-            let (stamping, purging) = (join_all(stamping), join_all(purging));
-            tokio::join!(stamping, purging);
+    loop {
+        clock::sleep(INTERVAL).await;
+        let active = host.ctx.versions.active();
+        let replicas = host.replicas();
+        let outdated = replicas
+            .iter()
+            .filter_map(|it| Some((it, remaining(it, active)?)));
+        let outdated = Vec::from_iter(outdated);
+        if !outdated.is_empty() && clock::now() >= log_at {
+            log_at = clock::now() + LOG_INTERVAL;
+            tracing::info!(remaining = outdated.len(), version = %active, "upgrading replicas");
         }
-    };
-    shutdown.run_until_cancelled(rounds).await;
+
+        // A frozen range ignores stamps. Its merge soon ends, or is rolled back.
+        let (mut to_stamp, mut to_purge) = (Vec::new(), Vec::new());
+        for (replica, remaining) in outdated {
+            let is_frozen = replica.shared.merge_state() != MergeState::Normal;
+            match remaining {
+                Remaining::Stamp if is_frozen || !replica.is_leader() => {}
+                Remaining::Stamp => to_stamp.push((replica.range, replica)),
+                Remaining::Purge(index) => to_purge.push((replica.range, (replica, index))),
+            }
+        }
+
+        let stamping = stamps.take(to_stamp, MAX_STAMPS).map(|it| stamp(it));
+        let purging = purges.take(to_purge, MAX_PURGES);
+        let purging = purging.map(|(replica, index)| replica.purge_up_to(index));
+        let (stamping, purging) = (join_all(stamping), join_all(purging));
+        tokio::join!(stamping, purging);
+    }
 }
 
 /// Proposes a stamp. If that fails, a later round tries again.

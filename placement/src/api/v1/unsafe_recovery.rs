@@ -75,7 +75,7 @@ pub(crate) async fn recover_all(
 
 /// Recovers the ranges that `holdfast server recover` has left without a quorum. It keeps looking,
 /// because the survivor's logs may hold splits that the range map lacks.
-pub(crate) async fn recover_ranges_of_survivor(member: &Arc<Member>) -> Infallible {
+pub(crate) async fn recover_ranges_of_survivor(member: Arc<Member>) -> Infallible {
     loop {
         clock::sleep(SURVIVOR_INTERVAL).await;
         if !member.state().recovery.survivor.is_some() {
