@@ -218,6 +218,31 @@ pub enum ConfigError {
 }
 
 impl Config {
+    /// Returns the default settings for a router at `http`. They have no placement member yet.
+    pub fn new(http: SocketAddr) -> Self {
+        Self {
+            http,
+            placement: Vec::new(),
+            name: default_name(),
+            advertise: None,
+            insecure: false,
+            auth: false,
+            tls_ca: None,
+            tls_cert: None,
+            tls_key: None,
+            client_ca: None,
+            client_cert_optional: false,
+            client_tls_cert: None,
+            client_tls_key: None,
+            slow_request_ms: default_slow_request_ms(),
+            otlp_endpoint: None,
+            otlp_headers: BTreeMap::new(),
+            trace_sample_ratio: default_trace_sample_ratio(),
+            limits: Limits::default(),
+            versions: SupportedVersions::default(),
+        }
+    }
+
     /// Returns the TLS files, or `None` if TLS is disabled.
     ///
     /// # Errors

@@ -1,26 +1,22 @@
 //! Derives the configurations of a server's three roles from its settings.
 
-use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
+use anyhow::Context;
 use holdfast_common::env::resources;
+use holdfast_common::types::server_address::ServerPort::{
+    Admin, Client, PlacementRpc, StoreHttp, StoreRpc,
+};
+use holdfast_common::types::server_address::{DEFAULT_BASE_PORT, MAX_BASE_PORT, ServerAddress};
 use holdfast_placement::config::{Founding, ServerMember};
-use serde::de::DeserializeOwned;
+use holdfast_router::Limits;
 use serde::{Deserialize, Serialize};
-use toml::Table;
 
 /// Subdirectories of a server's data directory.
 pub(super) const PLACEMENT_DIR: &str = "placement";
 pub(super) const STORE_DIR: &str = "store";
-
-const DEFAULT_BASE_PORT: u16 = 7400;
-
-/// Offsets from the base port.
-const ADMIN_HTTP: u16 = 10;
-const STORE_HTTP: u16 = 20;
-const PLACEMENT_RPC: u16 = 50;
-/// `fencing::removed_servers` in the placement driver relies on this offset.
-const STORE_RPC: u16 = PLACEMENT_RPC + 1;
 
 const MIB: u64 = 1 << 20;
 const MIN_ROLE_BYTES: u64 = 128 * MIB;
@@ -28,20 +24,9 @@ const MIN_ROLE_BYTES: u64 = 128 * MIB;
 const STORE_BYTES: u64 = 1_024 * MIB;
 const ROUTER_BYTES: u64 = 4_096 * MIB;
 
-/// Settings of the roles that a server does not have.
-const ROLE_ONLY_SETTINGS: [&str; 7] = [
-    "http",
-    "rpc",
-    "advertise_http",
-    "placement",
-    "members",
-    "bootstrap",
-    "control",
-];
-
 /// The settings of a server.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, deny_unknown_fields)]
 pub(super) struct Config {
     /// Server name, unique within the cluster.
     pub name: String,
@@ -63,13 +48,39 @@ pub(super) struct Config {
     /// half of the first 2 GiB. The router gets the next 3 GiB, and the store the rest. 0 selects
     /// half of the memory of the cgroup or machine.
     pub memory_bytes: u64,
-    /// The remaining settings. Each goes to every role that has a setting of that name.
-    #[serde(flatten)]
-    shared: Table,
+
+    // Each remaining setting goes to the roles that have one of that name, and is described there.
+    insecure: bool,
+    auth: bool,
+    tls_ca: Option<PathBuf>,
+    tls_cert: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
+    rebuild_corrupt: bool,
+    accept_rollback: bool,
+    raft_election_max_ms: Option<u64>,
+    adopt: Option<String>,
+    labels: BTreeMap<String, String>,
+    disk_reserve_bytes: u64,
+    disk_soft_limit_bytes: u64,
+    consistency_check_interval_ms: u64,
+    consistency_check_bytes_per_second: u64,
+    modeled_capacity: u64,
+    memtable_bytes: u64,
+    client_ca: Option<PathBuf>,
+    client_cert_optional: bool,
+    client_tls_cert: Option<PathBuf>,
+    client_tls_key: Option<PathBuf>,
+    slow_request_ms: u64,
+    otlp_endpoint: Option<String>,
+    otlp_headers: BTreeMap<String, String>,
+    trace_sample_ratio: f64,
+    limits: Limits,
 }
 
 impl Default for Config {
     fn default() -> Self {
+        let store = holdfast_store::Config::default();
+        let router = holdfast_router::Config::new(([127, 0, 0, 1], DEFAULT_BASE_PORT).into());
         Self {
             name: String::new(),
             data_dir: PathBuf::new(),
@@ -79,7 +90,31 @@ impl Default for Config {
             join: Vec::new(),
             initial_cluster: Vec::new(),
             memory_bytes: 0,
-            shared: Table::new(),
+            insecure: false,
+            auth: false,
+            tls_ca: None,
+            tls_cert: None,
+            tls_key: None,
+            rebuild_corrupt: false,
+            accept_rollback: false,
+            raft_election_max_ms: None,
+            adopt: None,
+            labels: BTreeMap::new(),
+            disk_reserve_bytes: store.disk_reserve_bytes,
+            disk_soft_limit_bytes: store.disk_soft_limit_bytes,
+            consistency_check_interval_ms: store.consistency_check_interval_ms,
+            consistency_check_bytes_per_second: store.consistency_check_bytes_per_second,
+            modeled_capacity: store.modeled_capacity,
+            memtable_bytes: store.memtable_bytes,
+            client_ca: None,
+            client_cert_optional: false,
+            client_tls_cert: None,
+            client_tls_key: None,
+            slow_request_ms: router.slow_request_ms,
+            otlp_endpoint: None,
+            otlp_headers: BTreeMap::new(),
+            trace_sample_ratio: router.trace_sample_ratio,
+            limits: router.limits,
         }
     }
 }
@@ -98,50 +133,16 @@ impl TryFrom<Config> for RoleConfigs {
     type Error = anyhow::Error;
 
     fn try_from(config: Config) -> anyhow::Result<Self> {
-        let Config { name, data_dir, .. } = &config;
-        anyhow::ensure!(!name.is_empty(), "name is required");
-        anyhow::ensure!(!data_dir.as_os_str().is_empty(), "data_dir is required");
+        anyhow::ensure!(!config.name.is_empty(), "name is required");
+        anyhow::ensure!(
+            !config.data_dir.as_os_str().is_empty(),
+            "data_dir is required"
+        );
         let (listen, advertise) = config.addresses()?;
+        let placement = config.placement(&listen, &advertise)?;
+        let mut store = config.store(&listen, &advertise);
+        let mut router = config.router(&listen, &advertise)?;
 
-        // The store and the router learn of the other members from the local one.
-        let local_member = vec![advertise.at(PLACEMENT_RPC)];
-        let placement = holdfast_placement::Config {
-            name: name.clone(),
-            data_dir: data_dir.join(PLACEMENT_DIR),
-            http: listen.at(ADMIN_HTTP),
-            rpc: listen.at(PLACEMENT_RPC),
-            advertise: Some(advertise.at(PLACEMENT_RPC)),
-            advertise_http: Some(advertise.at(ADMIN_HTTP)),
-            ..Default::default()
-        };
-        let store = holdfast_store::Config {
-            name: name.clone(),
-            data_dir: data_dir.join(STORE_DIR),
-            http: listen.at(STORE_HTTP),
-            rpc: listen.at(STORE_RPC),
-            advertise: Some(advertise.at(STORE_RPC)),
-            advertise_http: Some(advertise.at(STORE_HTTP)),
-            placement: local_member.clone(),
-            ..Default::default()
-        };
-        let router: holdfast_router::Config = serde_json::from_value(serde_json::json!({
-            "name": name,
-            "http": listen.at(0),
-            "advertise": advertise.at(0),
-            "placement": local_member,
-        }))?;
-
-        let mut unused = config.shared.clone();
-        let mut placement = config.with_shared(&placement, &mut unused)?;
-        let mut store = config.with_shared(&store, &mut unused)?;
-        let mut router = config.with_shared(&router, &mut unused)?;
-        if let Some(setting) = unused.keys().next() {
-            anyhow::bail!(
-                "a server has no setting `{setting}`: see docs/reference/configuration.md"
-            );
-        }
-
-        placement.server = Some(config.member(&listen, &advertise)?);
         let router_bytes = &mut router.limits.max_body_bytes_in_flight;
         (store.memory_bytes, *router_bytes) = divide_memory(config.memory_bytes, *router_bytes)?;
         router.validate()?;
@@ -157,21 +158,115 @@ impl TryFrom<Config> for RoleConfigs {
 }
 
 impl Config {
+    fn placement(
+        &self,
+        listen: &ServerAddress,
+        advertise: &ServerAddress,
+    ) -> anyhow::Result<holdfast_placement::Config> {
+        let defaults = holdfast_placement::Config::default();
+        Ok(holdfast_placement::Config {
+            name: self.name.clone(),
+            data_dir: self.data_dir.join(PLACEMENT_DIR),
+            http: listen.at(Admin),
+            rpc: listen.at(PlacementRpc),
+            advertise: Some(advertise.at(PlacementRpc)),
+            advertise_http: Some(advertise.at(Admin)),
+            server: Some(self.member(listen, advertise)?),
+            insecure: self.insecure,
+            auth: self.auth,
+            tls_ca: self.tls_ca.clone(),
+            tls_cert: self.tls_cert.clone(),
+            tls_key: self.tls_key.clone(),
+            rebuild_corrupt: self.rebuild_corrupt,
+            accept_rollback: self.accept_rollback,
+            raft_election_max_ms: self
+                .raft_election_max_ms
+                .unwrap_or(defaults.raft_election_max_ms),
+            adopt: self.adopt.clone(),
+            ..defaults
+        })
+    }
+
+    /// Like the router, the store learns of the other members from the local one.
+    fn store(&self, listen: &ServerAddress, advertise: &ServerAddress) -> holdfast_store::Config {
+        let defaults = holdfast_store::Config::default();
+        holdfast_store::Config {
+            name: self.name.clone(),
+            data_dir: self.data_dir.join(STORE_DIR),
+            http: listen.at(StoreHttp),
+            rpc: listen.at(StoreRpc),
+            advertise: Some(advertise.at(StoreRpc)),
+            advertise_http: Some(advertise.at(StoreHttp)),
+            placement: vec![advertise.at(PlacementRpc)],
+            insecure: self.insecure,
+            tls_ca: self.tls_ca.clone(),
+            tls_cert: self.tls_cert.clone(),
+            tls_key: self.tls_key.clone(),
+            rebuild_corrupt: self.rebuild_corrupt,
+            accept_rollback: self.accept_rollback,
+            raft_election_max_ms: self
+                .raft_election_max_ms
+                .unwrap_or(defaults.raft_election_max_ms),
+            labels: self.labels.clone(),
+            disk_reserve_bytes: self.disk_reserve_bytes,
+            disk_soft_limit_bytes: self.disk_soft_limit_bytes,
+            consistency_check_interval_ms: self.consistency_check_interval_ms,
+            consistency_check_bytes_per_second: self.consistency_check_bytes_per_second,
+            modeled_capacity: self.modeled_capacity,
+            memtable_bytes: self.memtable_bytes,
+            ..defaults
+        }
+    }
+
+    fn router(
+        &self,
+        listen: &ServerAddress,
+        advertise: &ServerAddress,
+    ) -> anyhow::Result<holdfast_router::Config> {
+        let http = listen
+            .at(Client)
+            .to_socket_addrs()
+            .into_iter()
+            .flatten()
+            .next();
+        let http = http.with_context(|| format!("listen = {:?} does not resolve", self.listen))?;
+        Ok(holdfast_router::Config {
+            name: self.name.clone(),
+            advertise: Some(advertise.at(Client)),
+            placement: vec![advertise.at(PlacementRpc)],
+            insecure: self.insecure,
+            auth: self.auth,
+            tls_ca: self.tls_ca.clone(),
+            tls_cert: self.tls_cert.clone(),
+            tls_key: self.tls_key.clone(),
+            client_ca: self.client_ca.clone(),
+            client_cert_optional: self.client_cert_optional,
+            client_tls_cert: self.client_tls_cert.clone(),
+            client_tls_key: self.client_tls_key.clone(),
+            slow_request_ms: self.slow_request_ms,
+            otlp_endpoint: self.otlp_endpoint.clone(),
+            otlp_headers: self.otlp_headers.clone(),
+            trace_sample_ratio: self.trace_sample_ratio,
+            limits: self.limits.clone(),
+            ..holdfast_router::Config::new(http)
+        })
+    }
+
     /// Returns the addresses to listen on and to advertise.
-    fn addresses(&self) -> anyhow::Result<(BaseAddress, BaseAddress)> {
-        let listen = BaseAddress::parse("listen", &self.listen, self.base_port)?;
+    fn addresses(&self) -> anyhow::Result<(ServerAddress, ServerAddress)> {
+        let listen = parse_address("listen", &self.listen, self.base_port)?;
         anyhow::ensure!(
-            listen.port == self.base_port,
+            listen.base_port() == self.base_port,
             "listen takes only a host: set the port with --base-port"
         );
 
         let advertise = match &self.advertise {
-            Some(address) => BaseAddress::parse("advertise", address, self.base_port)?,
+            Some(address) => parse_address("advertise", address, self.base_port)?,
             None if listen.is(IpAddr::is_unspecified) => {
                 let host = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
-                let address = BaseAddress::parse("advertise", host.trim(), self.base_port)?;
+                let address = parse_address("advertise", host.trim(), self.base_port)?;
                 anyhow::ensure!(
-                    address.at(0).to_socket_addrs().is_ok(),
+                    address.at(Client).to_socket_addrs().is_ok(),
                     "the machine's host name {} does not resolve: set --advertise",
                     address.host
                 );
@@ -189,8 +284,8 @@ impl Config {
     /// Returns how the placement member finds its cluster.
     fn member(
         &self,
-        listen: &BaseAddress,
-        advertise: &BaseAddress,
+        listen: &ServerAddress,
+        advertise: &ServerAddress,
     ) -> anyhow::Result<ServerMember> {
         // A configuration is used again after the loss of a disk. Where other hosts can join, it
         // founds a cluster only if another server confirms that there is none.
@@ -203,8 +298,8 @@ impl Config {
             ([], []) => ("", &Vec::new(), alone),
             (_, []) => ("join", &self.join, Founding::Never),
             ([], [only])
-                if BaseAddress::parse("initial_cluster", only, DEFAULT_BASE_PORT)?.at(0)
-                    == advertise.at(0) =>
+                if parse_address("initial_cluster", only, DEFAULT_BASE_PORT)?.at(Client)
+                    == advertise.at(Client) =>
             {
                 ("", &Vec::new(), alone)
             }
@@ -215,8 +310,8 @@ impl Config {
         let is_local = listen.is(IpAddr::is_loopback) && advertise.is(IpAddr::is_loopback);
         let mut seeds = Vec::new();
         for text in list {
-            let address = BaseAddress::parse(setting, text, DEFAULT_BASE_PORT)?;
-            let seed = address.at(PLACEMENT_RPC);
+            let address = parse_address(setting, text, DEFAULT_BASE_PORT)?;
+            let seed = address.at(PlacementRpc);
             let resolved = || seed.to_socket_addrs().into_iter().flatten();
             anyhow::ensure!(
                 !is_local || resolved().all(|address| address.ip().is_loopback()),
@@ -231,23 +326,6 @@ impl Config {
             store_cluster: None,
             store_dir: None,
         })
-    }
-
-    /// Returns `role` with the shared settings that it has, and removes those from `unused`.
-    fn with_shared<T>(&self, role: &T, unused: &mut Table) -> anyhow::Result<T>
-    where
-        T: Serialize + DeserializeOwned,
-    {
-        // Unlike TOML, JSON includes the settings that are not set.
-        let known = serde_json::to_value(role)?;
-        let mut settings = Table::try_from(role)?;
-        for (name, value) in &self.shared {
-            if known.get(name).is_some() && !ROLE_ONLY_SETTINGS.contains(&name.as_str()) {
-                settings.insert(name.clone(), value.clone());
-                unused.remove(name);
-            }
-        }
-        Ok(settings.try_into()?)
     }
 }
 
@@ -272,39 +350,11 @@ fn divide_memory(total: u64, router: usize) -> anyhow::Result<(u64, usize)> {
     Ok((store, router.try_into()?))
 }
 
-/// A host and a base port. An IPv6 host is in brackets.
-#[derive(Clone)]
-struct BaseAddress {
-    host: String,
-    port: u16,
-}
-
-impl BaseAddress {
-    /// Parses `HOST` or `HOST:P`.
-    fn parse(setting: &str, text: &str, default_port: u16) -> anyhow::Result<Self> {
-        let (host, port) = match text.rsplit_once(':') {
-            _ if text.parse::<Ipv6Addr>().is_ok() => (format!("[{text}]"), default_port),
-            Some((host, port)) if !text.ends_with(']') => (host.into(), port.parse().unwrap_or(0)),
-            _ => (text.to_owned(), default_port),
-        };
-        let max_port = u16::MAX - STORE_RPC;
-        anyhow::ensure!(
-            !host.is_empty() && !host.contains(['/', '=', ' ']) && (1..=max_port).contains(&port),
-            "{setting} = {text:?}: expected a host, and a base port from 1 to {max_port}"
-        );
-        Ok(Self { host, port })
-    }
-
-    /// Returns the address with `offset` added to the port.
-    fn at(&self, offset: u16) -> String {
-        format!("{}:{}", self.host, self.port + offset)
-    }
-
-    /// Returns true if the host is an IP address that satisfies `predicate`.
-    fn is(&self, predicate: fn(&IpAddr) -> bool) -> bool {
-        let ip = self.host.trim_matches(['[', ']']).parse();
-        ip.is_ok_and(|ip| predicate(&ip))
-    }
+/// Parses the value `HOST` or `HOST:P` of a `setting`.
+fn parse_address(setting: &str, text: &str, default_port: u16) -> anyhow::Result<ServerAddress> {
+    ServerAddress::parse(text, default_port).with_context(|| {
+        format!("{setting} = {text:?}: expected a host, and a base port from 1 to {MAX_BASE_PORT}")
+    })
 }
 
 #[cfg(test)]
@@ -337,6 +387,27 @@ mod tests {
     }
 
     #[test]
+    fn server_has_every_setting_of_its_roles_except_their_addresses() {
+        let configs = parse("").unwrap();
+        let server = serde_json::json!(Config::default());
+        let roles = serde_json::json!([configs.placement, configs.store, configs.router]);
+        let roles = roles.as_array().unwrap().iter();
+        let names = roles.flat_map(|role| role.as_object().unwrap().keys());
+        let missing = names.filter(|name| server.get(name).is_none());
+        let missing = std::collections::BTreeSet::from_iter(missing.map(String::as_str));
+        let expected = [
+            "advertise_http",
+            "bootstrap",
+            "control",
+            "http",
+            "members",
+            "placement",
+            "rpc",
+        ];
+        assert_eq!(missing, expected.into());
+    }
+
+    #[test]
     fn systemd_example_is_valid() {
         toml::from_str::<RoleConfigs>(include_str!("../../../deploy/systemd/server.toml")).unwrap();
     }
@@ -345,8 +416,8 @@ mod tests {
     fn invalid_settings_are_rejected() {
         let exposed = "listen = '10.0.0.1'\ninsecure = true\njoin = ['10.0.0.2:7400']";
         for (settings, expected, corrected) in [
-            ("nmae = 'a'", "no setting `nmae`", ""),
-            ("bootstrap = true", "no setting `bootstrap`", ""),
+            ("nmae = 'a'", "unknown field `nmae`", ""),
+            ("bootstrap = true", "unknown field `bootstrap`", ""),
             ("base_port = 65500", "from 1 to 65484", "base_port = 65484"),
             ("listen = '127.0.0.1:1'", "--base-port", "base_port = 1"),
             ("advertise = '::'", "not a wildcard", "advertise = '::1'"),

@@ -186,6 +186,12 @@ fn sections() -> Vec<(&'static str, String)> {
             format!("| `{name}` | {flag} | {help} |\n")
         })
         .collect();
+    // The server's other settings are described with its roles.
+    let servers = fields_of("cli/src/roles/server_config.rs", "Config");
+    let mut server = json!(super::server_config::Config::default());
+    let defaults = server.as_object_mut().expect("a JSON object");
+    defaults.retain(|name, _| servers.iter().any(|field| field.name == *name));
+
     let routers = fields_of("router/src/config.rs", "Config");
     let limits = fields_of("router/src/config.rs", "Limits");
     let live = fields_of("common/api/src/settings.rs", "Settings");
@@ -197,12 +203,7 @@ fn sections() -> Vec<(&'static str, String)> {
         ),
         (
             "server",
-            table(
-                Some(&role_command("server")),
-                "",
-                &fields_of("cli/src/roles/server_config.rs", "Config"),
-                &json!(super::server_config::Config::default()),
-            ),
+            table(Some(&role_command("server")), "", &servers, &server),
         ),
         (
             "placement",

@@ -9,6 +9,7 @@ pub mod principal;
 pub mod range;
 pub mod revision;
 pub mod role;
+pub mod server_address;
 pub mod span_index;
 pub mod span_set;
 pub mod version;

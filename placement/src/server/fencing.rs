@@ -20,6 +20,7 @@ use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::placement::{Invitation, ProbeRequest};
 use holdfast_common::rpc::{Client, Lane};
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
+use holdfast_common::types::server_address::{ServerAddress, ServerPort};
 use holdfast_raft::log::LogEngine;
 use holdfast_raft::rollback::{DiskRollback, RollbackDetector};
 
@@ -57,7 +58,7 @@ pub(super) async fn find_removed(
 }
 
 /// Returns the `seeds` that name a server that was removed or given up, unless another member has
-/// taken its address. Only a removed store keeps its record, and its port follows its member's.
+/// taken its address. A removed member has no record, so this goes by the server's store.
 fn removed_servers(
     mut seeds: Vec<String>,
     state: &ClusterState,
@@ -65,9 +66,8 @@ fn removed_servers(
 ) -> Vec<String> {
     let stores = state.stores.values().filter(|store| !store.is_alive());
     let removed = stores.filter_map(|store| {
-        let (host, port) = store.rpc_address.rsplit_once(':')?;
-        let port = port.parse::<u16>().ok()?.checked_sub(1)?;
-        Some(format!("{host}:{port}"))
+        let server = ServerAddress::from_listener(&store.rpc_address, ServerPort::StoreRpc)?;
+        Some(server.at(ServerPort::PlacementRpc))
     });
     let removed: BTreeSet<_> = removed.flat_map(|it| aliases(&it)).collect();
     if removed.is_empty() {
