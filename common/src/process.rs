@@ -7,9 +7,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::env::blocking;
 use crate::rpc::ClusterIdCell;
-use crate::telemetry::Audience;
+use crate::telemetry::{Audience, stats};
 use crate::types::role::Role;
+use crate::types::stats::ProcessStats;
 
 /// Limits the reports that a store sends to other servers' members.
 const MAX_OTHER_MEMBERS: usize = 4;
@@ -18,6 +20,7 @@ const MAX_OTHER_MEMBERS: usize = 4;
 #[derive(Clone)]
 pub struct Process {
     render_metrics: Arc<dyn Fn(Audience) -> Bytes + Send + Sync>,
+    collect_stats: fn() -> ProcessStats,
     catching_up: Arc<Mutex<HashSet<Role>>>,
     other_members: Arc<Mutex<Vec<Arc<str>>>>,
     is_server: bool,
@@ -32,6 +35,7 @@ impl Process {
     pub fn new(render_metrics: impl Fn(Audience) -> Bytes + Send + Sync + 'static) -> Self {
         Self {
             render_metrics: Arc::new(render_metrics),
+            collect_stats: stats::collect,
             catching_up: Arc::default(),
             other_members: Arc::default(),
             is_server: false,
@@ -70,6 +74,11 @@ impl Process {
         (self.render_metrics)(audience)
     }
 
+    /// Returns the statistics of all roles, or `None` while the process is exiting.
+    pub async fn stats(&self) -> Option<ProcessStats> {
+        blocking::run(self.collect_stats).await.ok()
+    }
+
     /// Returns the RPC addresses of a few placement members on other servers. They can reveal a
     /// disk rollback to a store that predates all other stores.
     pub fn other_members(&self) -> Vec<Arc<str>> {
@@ -98,8 +107,11 @@ impl Process {
 }
 
 impl Default for Process {
-    /// Returns a process without metrics.
+    /// Returns a process without metrics, whose statistics are zero. Tests run many in one process.
     fn default() -> Self {
-        Self::new(|_| Bytes::new())
+        Self {
+            collect_stats: ProcessStats::default,
+            ..Self::new(|_| Bytes::new())
+        }
     }
 }

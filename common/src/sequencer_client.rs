@@ -385,7 +385,7 @@ impl Pipeline {
     /// Runs until all clones of the client are dropped.
     async fn run(mut self) {
         let transport = self.transport.clone();
-        let metrics = SequencerMetrics::register(transport.client.role());
+        let metrics = SequencerMetrics::new(transport.client.role());
         let mut previous = Revision::ZERO;
         while let Some((batch, attempt)) = self.take_oldest().await {
             let is_pipelined = attempt.is_some();

@@ -23,9 +23,8 @@ pub(crate) const CURSOR: u8 = 6;
 pub(crate) const HISTORY: u8 = 7;
 
 pub(crate) const QUERY: u8 = 0;
-pub(crate) const METRICS: u8 = 1;
 /// Selector of the first admin API body. The other bodies have consecutive selectors.
-pub(crate) const BODY: u8 = 2;
+pub(crate) const BODY: u8 = 1;
 
 pub(crate) fn target(data: &[u8]) {
     let mut input = Input::new(data);
@@ -54,7 +53,6 @@ pub(crate) fn admin_target(data: &[u8]) {
     let rest = input.rest();
     match selector {
         QUERY => with_utf8(rest, |query| _ = admin::query(query)),
-        METRICS => with_utf8(rest, admin::metrics),
         body => {
             let (_, parse) = admin::BODY_PARSERS[usize::from(body - BODY)];
             parse(&Bytes::copy_from_slice(rest));

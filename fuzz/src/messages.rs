@@ -126,6 +126,9 @@ methods! {
     STORE_RESOLVE "resolve": (kv::TargetRange, Revision, u64) => Option<u64>,
     PLACEMENT_REPORT_INDEXED_KEYS "indexed-keys": pd::IndexedKeysReport => Pd<()>,
     KV_HAS_IDEMPOTENCY_KEY "has-idempotency-key": kv::IdempotencyQuery => Kv<bool>,
+    PLACEMENT_REPORT_STATS "stats": proto::stats::StatsReport => Pd<u64>,
+    PLACEMENT_COPY_HISTORY "copy-history": proto::stats::HistoryRequest
+        => Pd<Vec<proto::stats::HistoryItem>>,
 }
 
 const fn message<T: Serialize + DeserializeOwned>(method: u16, name: &'static str) -> Message {

@@ -8,13 +8,16 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::telemetry::declare::LabelValue;
+use holdfast_common::telemetry::stats::{mirror_counter, mirror_requests};
+use holdfast_common::types::stats::{Count, RequestClass};
 use holdfast_common::{declare_labels, declare_metrics};
 use http::StatusCode;
 use metrics::{Counter, Gauge, Histogram};
+use strum::VariantArray;
 
 /// Handles for code that has no access to a router's [`RouterMetrics`]. Both record to the same
 /// series, except in tests that give a router its own recorder.
-pub(crate) static METRICS: LazyLock<RouterMetrics> = LazyLock::new(RouterMetrics::register);
+pub(crate) static METRICS: LazyLock<RouterMetrics> = LazyLock::new(RouterMetrics::new);
 
 declare_metrics! {
     pub(crate) struct RouterMetrics {
@@ -236,6 +239,40 @@ impl LabelValue for StatusLabel {
 }
 
 impl RouterMetrics {
+    /// Registers the metrics, and mirrors those that the console charts.
+    pub(crate) fn new() -> Self {
+        let mut metrics = Self::register();
+        for (kind, count) in [
+            (OperationKind::Read, Count::Reads),
+            (OperationKind::Write, Count::Writes),
+            (OperationKind::Scan, Count::Scans),
+        ] {
+            let results = &mut metrics.operations[kind];
+            mirror_counter(&mut results[OperationResult::Ok], count);
+            mirror_counter(&mut results[OperationResult::Failed], Count::Failed);
+        }
+
+        for &op in <RequestOp as VariantArray>::VARIANTS {
+            let class = match op {
+                RequestOp::Get => RequestClass::Read,
+                RequestOp::Put | RequestOp::Delete => RequestClass::Write,
+                RequestOp::Batch | RequestOp::Txn => RequestClass::Batch,
+                RequestOp::Scan => RequestClass::Scan,
+                _ => RequestClass::Other,
+            };
+            for &outcome in <RequestOutcome as VariantArray>::VARIANTS {
+                mirror_requests(&mut metrics.request_duration[op][outcome], class);
+            }
+
+            // Health checks and scrapes are not client traffic.
+            if op != RequestOp::Other {
+                mirror_counter(&mut metrics.request_bytes[op], Count::BytesIn);
+                mirror_counter(&mut metrics.response_bytes[op], Count::BytesOut);
+            }
+        }
+        metrics
+    }
+
     /// Starts tracking a request. It is recorded when the guard is dropped, whatever its outcome.
     pub(crate) fn track_request(&self, started: Instant) -> RequestMetricsGuard<'_> {
         RequestMetricsGuard {

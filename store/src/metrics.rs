@@ -7,10 +7,23 @@ use holdfast_common::proto::kv::Error;
 use holdfast_common::proto::lease;
 use holdfast_common::proto::placement::Capacity;
 use holdfast_common::proto::sequencer::{Rejection, Request, Response, RevisionBounds};
+use holdfast_common::telemetry::stats::{mirror_counter, mirror_stage};
 use holdfast_common::types::role;
+use holdfast_common::types::stats::{Count, Stage};
 use holdfast_common::{declare_labels, declare_metrics};
 
-pub(crate) static METRICS: LazyLock<StoreMetrics> = LazyLock::new(StoreMetrics::register);
+pub(crate) static METRICS: LazyLock<StoreMetrics> = LazyLock::new(|| {
+    // The console charts these too.
+    let mut metrics = StoreMetrics::register();
+    mirror_counter(&mut metrics.key_writes, Count::StoredKeys);
+    mirror_stage(&mut metrics.propose_wait, Stage::ProposeWait);
+    mirror_stage(&mut metrics.commit_duration, Stage::LogCommit);
+    mirror_stage(&mut metrics.apply_wait, Stage::ApplyWait);
+    mirror_stage(&mut metrics.apply_duration, Stage::Apply);
+    mirror_stage(&mut metrics.op_duration[Op::Write], Stage::Write);
+    mirror_stage(&mut metrics.op_duration[Op::Get], Stage::Read);
+    metrics
+});
 
 /// Creates the store's series. Call it after the recorder is installed.
 pub(crate) fn init() {

@@ -26,7 +26,7 @@ pub struct StatsSample {
 pub struct IntervalStats {
     /// Length of the interval.
     pub seconds: f64,
-    /// Number of routers that were scraped.
+    /// Number of routers that have reported.
     pub routers: usize,
     /// Client traffic through all routers.
     pub traffic: Traffic,

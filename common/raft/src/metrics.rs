@@ -2,7 +2,9 @@
 
 use std::sync::OnceLock;
 
+use holdfast_common::telemetry::stats::mirror_stage;
 use holdfast_common::types::role::Role;
+use holdfast_common::types::stats::Stage;
 use holdfast_common::{declare_labels, declare_metrics};
 use holdfast_lsm::IoDelta;
 
@@ -15,7 +17,15 @@ pub(crate) fn of(role: Role) -> &'static RaftMetrics {
     } else {
         &STORE
     };
-    metrics.get_or_init(|| RaftMetrics::register(role))
+    metrics.get_or_init(|| {
+        let mut metrics = RaftMetrics::register(role);
+        if role == Role::Store {
+            mirror_stage(&mut metrics.append_duration, Stage::LogAppend);
+            mirror_stage(&mut metrics.fsync_duration, Stage::Fsync);
+            mirror_stage(&mut metrics.follower_ack, Stage::FollowerAck);
+        }
+        metrics
+    })
 }
 
 /// Creates the series of `role`. Call it after the recorder is installed.

@@ -22,13 +22,15 @@ use serde::de::DeserializeOwned;
 
 use crate::env::clock;
 use crate::env::clock::Instant;
+use crate::process::Process;
 use crate::proto::placement::{CatchUpRequest, Error as PlacementError};
 use crate::proto::relay::{LinkReport, REPORT_INTERVAL};
+use crate::proto::stats::{STATS_INTERVAL, StatsReport};
 use crate::proto::{self, method};
 use crate::rpc;
 use crate::rpc::{Client, Lane};
 use crate::types::ids::ClusterId;
-use crate::types::version::VersionCell;
+use crate::types::version::{ClusterVersion, VersionCell};
 
 /// Timeout for the first attempt, after which the next member is tried. It doubles each time that
 /// it expires, because the leader may only be slow.
@@ -246,6 +248,31 @@ impl PlacementClient {
                 // The next report replaces a lost one.
                 let _ = call.await;
             }
+        }
+    }
+
+    /// Keeps reporting the statistics of `process`. A router passes the address under which it
+    /// registers. Of the roles of a server, only the store calls this.
+    pub async fn report_stats(&self, process: &Process, router: Option<&str>) -> Infallible {
+        loop {
+            let mut delay = STATS_INTERVAL;
+
+            // This does not wait for the upgrade to be finalized, because it changes no state and
+            // the console would be empty until then. A leader of release 0.4 scrapes the metrics.
+            let client = &self.0.client;
+            if client.peer_supports(&self.target(), ClusterVersion::V0_5)
+                && let Some(stats) = process.stats().await
+            {
+                let router = router.map(str::to_owned);
+                let report = StatsReport { router, stats };
+                let deadline = clock::now() + STATS_INTERVAL;
+                // The next report replaces a lost one.
+                let call = self.call(method::PLACEMENT_REPORT_STATS, &report, deadline);
+                if let Ok(delay_ms) = call.await {
+                    delay = Duration::from_millis(delay_ms).clamp(MIN_BACKOFF, STATS_INTERVAL);
+                }
+            }
+            clock::sleep(delay).await;
         }
     }
 

@@ -22,6 +22,7 @@ pub mod revocation;
 pub mod rollback;
 pub mod router;
 pub mod sequencer;
+pub mod stats;
 pub mod store_status;
 pub mod timing;
 pub mod txn;
@@ -162,6 +163,12 @@ pub mod method {
     /// [`super::placement::IndexedKeysReport`] → `Result<(), placement::Error>`, from a store.
     /// Since cluster version 0.5.
     pub const PLACEMENT_REPORT_INDEXED_KEYS: u16 = 0x0336;
+    /// [`super::stats::StatsReport`] → `Result<u64, placement::Error>`, from any process. Since
+    /// release 0.5.
+    pub const PLACEMENT_REPORT_STATS: u16 = 0x0337;
+    /// [`super::stats::HistoryRequest`] → `Result<Vec<HistoryItem>, placement::Error>`, from a
+    /// placement member. Since release 0.5.
+    pub const PLACEMENT_COPY_HISTORY: u16 = 0x0338;
 
     /// `StoreId` and [`super::placement::Step`] → `Result<(), StepError>`, from the placement
     /// driver to a store.
@@ -270,6 +277,8 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         _ if method == method::RELAY_OPEN || method == method::PLACEMENT_REPORT_LINKS => true,
         _ if method == method::PLACEMENT_SYNC_REVOCATIONS => callee == Role::Placement,
         _ if method == method::PLACEMENT_REPORT_TLS_ERROR => callee == Role::Placement,
+        _ if method == method::PLACEMENT_REPORT_STATS => callee == Role::Placement,
+        _ if method == method::PLACEMENT_COPY_HISTORY => caller == Role::Placement,
         _ if from_routers => caller == Role::Router,
         _ if method == method::PLACEMENT_IS_MEMBER => caller == Role::Placement,
         _ if method == method::PLACEMENT_HAS_CAUGHT_UP => caller != Role::Router,

@@ -2,11 +2,7 @@
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 
-/// Bucket upper bounds for `_seconds` histograms: 0.1 ms to 10 s in 16 steps.
-const SECONDS_BUCKETS: [f64; 16] = [
-    0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512,
-    1.0, 3.2, 10.0,
-];
+use crate::types::stats::LATENCY_BOUNDS;
 
 /// Bucket upper bounds for histograms of counts. Zero has its own bucket, because quantiles are
 /// interpolated: the p99 of a series of zeros would otherwise be 0.99.
@@ -34,7 +30,7 @@ const LONG_RUNNING_METRICS: [&str; 2] = [
 pub(super) fn recorder_builder() -> Result<PrometheusBuilder, BuildError> {
     let mut builder = PrometheusBuilder::new()
         .set_buckets(&COUNT_BUCKETS)?
-        .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECONDS_BUCKETS)?
+        .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &LATENCY_BOUNDS)?
         .set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &bytes_buckets())?;
     // A full name takes precedence over a suffix.
     for name in LONG_RUNNING_METRICS {

@@ -32,7 +32,7 @@
 //! is none. Registering again returns handles to the same series and keeps their values.
 
 use std::marker::PhantomData;
-use std::ops::Index;
+use std::ops::{Index, IndexMut};
 
 use metrics::SharedString;
 pub use metrics::{Counter, Gauge, Histogram};
@@ -245,6 +245,12 @@ impl<L: LabelValue, H> Index<L> for Fixed<L, H> {
 
     fn index(&self, value: L) -> &H {
         &self.0[value.position()]
+    }
+}
+
+impl<L: LabelValue, H> IndexMut<L> for Fixed<L, H> {
+    fn index_mut(&mut self, value: L) -> &mut H {
+        &mut self.0[value.position()]
     }
 }
 

@@ -36,6 +36,7 @@ mod render_cache;
 pub mod resources;
 pub mod scoped;
 pub mod sequencer;
+pub mod stats;
 
 pub use log_limit::LogLimit;
 

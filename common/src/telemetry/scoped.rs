@@ -36,6 +36,11 @@ impl ScopedGauge {
         SERIES.lock().entry(key.clone()).or_default().push(value);
         GaugeGuard { key, value }
     }
+
+    /// Returns the exported value, if there is one.
+    pub fn value(&self) -> Option<f64> {
+        SERIES.lock().get(&self.0)?.iter().copied().reduce(f64::min)
+    }
 }
 
 /// An exported value of a [`ScopedGauge`].

@@ -12,4 +12,5 @@ pub mod role;
 pub mod server_address;
 pub mod span_index;
 pub mod span_set;
+pub mod stats;
 pub mod version;

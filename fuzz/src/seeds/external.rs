@@ -71,9 +71,6 @@ fn requests() -> Vec<Seed> {
                 client/7\nidempotency-done: 5\nif-match: \"7\"\ntraceparent: \
                 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\ncookie: a=1; \
                 __Host-holdfast-7410=session";
-    let metrics = "# HELP holdfast_router_requests_total \
-        All.\nholdfast_router_requests_total{op=\"get\",code=\"200\"} \
-        3\nholdfast_wal_fsync_seconds_bucket{le=\"0.001\"} 4\nholdfast_wal_fsync_seconds_sum 0.5\n";
     let span = Span::new("a", "b").expect("valid span");
     vec![
         http("path", http::PATH, "/v1/kv/a%2Fb%00%FF"),
@@ -112,7 +109,6 @@ fn requests() -> Vec<Seed> {
             http::QUERY,
             "key=%FFa+b&limit=7&wait=true&cursor=YWI",
         ),
-        admin("metrics", http::METRICS, metrics),
     ]
 }
 

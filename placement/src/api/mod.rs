@@ -37,7 +37,6 @@ use self::auth::middleware::{UnverifiedToken, authorize};
 use self::auth::session::resolve_session;
 use self::problem::Problem;
 use self::proxy::relay::Proxied;
-pub(crate) use self::proxy::relay::fetch;
 pub use self::state::AdminState;
 use self::state::LeaderContext;
 pub(crate) use self::v1::backup::backup_config_json;

@@ -1,5 +1,5 @@
-//! Entry points for the fuzz targets in `fuzz/`: the parsers for admin API requests and scraped
-//! metrics, callable without a running member.
+//! Entry points for the fuzz targets in `fuzz/`: the parsers for admin API requests, callable
+//! without a running member.
 
 use axum::body::Bytes;
 use axum::http::HeaderMap;
@@ -19,7 +19,6 @@ use super::v1::{roles, tokens, users};
 use crate::api::extract::{decode_cursor, parse_body, parse_key};
 use crate::fsm::rules::Rule;
 use crate::fsm::settings::patched;
-use crate::stats::scrape::sample::ScrapedMetrics;
 
 /// Parses a request body and returns true if it is valid.
 pub type BodyParser = fn(&Bytes) -> bool;
@@ -83,9 +82,4 @@ pub fn query(raw_query: &str) -> bool {
 /// Extracts the session cookie from the headers of a request to `host`.
 pub fn session<'a>(headers: &'a HeaderMap, host: &str) -> Option<&'a str> {
     cookie::read(headers, &cookie::name(host, true))
-}
-
-/// Parses metrics in the Prometheus text format.
-pub fn metrics(text: &str) {
-    drop(ScrapedMetrics::parse(text));
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_common::proto::consistency_check::DivergenceReport;
@@ -28,8 +28,9 @@ use crate::execution::step::next_command;
 use crate::schedule::OperatorController;
 use crate::schedule::decision::DecisionLog;
 use crate::schedule::drain_progress::DrainTracker;
+use crate::stats::certificates::CertificateExpiries;
 use crate::stats::heatmap::Heatmap;
-use crate::stats::scrape::history::StatsHistory;
+use crate::stats::sample::Sampler;
 use crate::stats::slow_requests::SlowRequests;
 
 /// Maximum number of steps in a heartbeat response. Later responses carry the rest.
@@ -62,10 +63,10 @@ pub struct LeaderState {
     /// Queue for large heartbeats and range map pages, which arrive in a burst after a failover.
     pub(crate) bulk_work: WorkQueue,
     wake: Notify,
-    /// True if a client has read the recent statistics since the last scrape.
-    pub(crate) stats_polled: AtomicBool,
-    /// No other lock is taken with this one.
-    pub(crate) stats_history: Mutex<StatsHistory>,
+    /// The reports for the console's statistics. Only the member's history is locked with this.
+    pub(crate) sampler: Mutex<Sampler>,
+    /// No other lock is taken while this one is held.
+    pub(crate) certificates: Mutex<CertificateExpiries>,
     /// The slow-request log. No other lock is taken with this one.
     pub(crate) slow_requests: Mutex<SlowRequests>,
     /// The history under the storage quotas. No other lock is taken with this one.

@@ -14,7 +14,7 @@ use holdfast_common::rpc::{Call, Client, Lane};
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -26,6 +26,7 @@ use crate::fsm::map_watch::WatchHub;
 use crate::fsm::state::ClusterState;
 use crate::membership::bootstrap;
 use crate::membership::raft_group::{PlacementGroup, replica_id};
+use crate::stats::history::History;
 
 /// Time without a leader after which the access rules are stale, as for a router by default.
 const ACCESS_STALE_AFTER: Duration = Duration::from_secs(900);
@@ -61,6 +62,8 @@ pub struct Member {
     pub restore_lock: tokio::sync::Mutex<()>,
     /// Serializes the requests that read a rule or limits, and replace them with a changed copy.
     pub edit_lock: tokio::sync::Mutex<()>,
+    /// The console's statistics. No other lock is taken while this one is held.
+    pub(crate) history: Mutex<History>,
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
     /// The authentication switch according to the stores. See [`Member::record_seen_auth`].
@@ -88,6 +91,7 @@ impl Member {
             client,
             restore_lock: tokio::sync::Mutex::default(),
             edit_lock: tokio::sync::Mutex::default(),
+            history: Mutex::default(),
             state_verified: CancellationToken::new(),
             seen_auth: RwLock::default(),
             started_at: clock::now(),

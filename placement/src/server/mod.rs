@@ -1,4 +1,4 @@
-//! The placement driver process: startup and shutdown, the RPC service and the metrics scraper.
+//! The placement driver process: startup and shutdown, the RPC service and the background tasks.
 
 pub(crate) mod access_watch;
 pub(crate) mod error;
@@ -6,8 +6,8 @@ mod fencing;
 mod links;
 pub(crate) mod process;
 mod routers;
-pub(crate) mod scraper;
 pub mod service;
+mod stats;
 mod storage;
 pub mod survivor;
 mod tasks;

@@ -27,7 +27,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
-use super::{access_watch, links, routers};
+use super::{access_watch, links, routers, stats};
 use crate::api::backup_config_json;
 use crate::cluster::catch_up;
 use crate::cluster::view::{ClusterView, StoreHealth};
@@ -152,6 +152,10 @@ impl PlacementService {
             method::PLACEMENT_MEMBERS => call.respond(Ok(member.group.addresses())),
             method::PLACEMENT_JOIN => call.handle(|member, join| join_member(member, join, sender)),
             method::PLACEMENT_RETIRE_MEMBER => call.handle(replacement::retire_member),
+            method::PLACEMENT_COPY_HISTORY => {
+                let (request, call) = call.decode()?;
+                call.respond(Ok(member.history.lock().respond(&request)));
+            }
             method::PLACEMENT_IS_MEMBER => {
                 let ((id, report), call) = call.decode::<(MemberId, VersionReport)>()?;
                 call.on_leader(|leader| {
@@ -194,6 +198,10 @@ impl PlacementService {
                     let errors = &mut leader.reports.lock().tls.reload_errors;
                     errors.record(&sender.name, &reason, member.now());
                 });
+            }
+            method::PLACEMENT_REPORT_STATS => {
+                let (report, call) = call.decode()?;
+                call.respond(stats::record(&member, report, &sender));
             }
             method::PLACEMENT_HAS_CAUGHT_UP => call.handle(has_caught_up),
             method::PLACEMENT_REPORT_LINKS => {

@@ -21,7 +21,7 @@ use holdfast_raft::types::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::error::{Error, group_error};
-use super::{fencing, links, scraper};
+use super::{fencing, links, stats};
 use crate::api;
 use crate::config::{Config, ConfiguredMembers};
 use crate::coordinator::event_loop;
@@ -69,7 +69,6 @@ impl TaskContext {
 
         // The work of the leader. These tasks are idle on other members.
         tasks.spawn_graceful(|stop| event_loop::run(member(), stop));
-        tasks.spawn(scraper::run(member(), self.tls.clone()));
         tasks.spawn(api::recover_ranges_of_survivor(member()));
         tasks.spawn(resign_when_unfit(member()));
 
@@ -80,6 +79,8 @@ impl TaskContext {
         tasks.spawn(links::report(member(), self.config.rpc_address()));
         tasks.spawn(self.clone().probe_addresses());
         tasks.spawn(self.clone().sync_revocations());
+        tasks.spawn(self.clone().report_stats());
+        tasks.spawn(stats::run(member()));
         tasks.spawn(update_log_metrics(self.log.clone()));
 
         // The reasons for a member to exit.
@@ -109,12 +110,21 @@ impl TaskContext {
             .await
     }
 
-    /// Exchanges revoked certificates with the leader, to which this member redirects the requests.
+    /// Returns a client of the leader, to which this member redirects the requests.
+    fn leader_client(&self) -> PlacementClient {
+        PlacementClient::new(vec![self.config.rpc_address()], self.member.client.clone())
+    }
+
     async fn sync_revocations(self: Arc<Self>) {
         if self.tls.is_some() {
-            let own = vec![self.config.rpc_address()];
-            let placement = PlacementClient::new(own, self.member.client.clone());
-            self.revocations.clone().run(&placement).await;
+            self.revocations.clone().run(&self.leader_client()).await;
+        }
+    }
+
+    /// Keeps reporting the statistics of a separate member. A server's store reports for it.
+    async fn report_stats(self: Arc<Self>) {
+        if self.config.server.is_none() {
+            self.leader_client().report_stats(&self.process, None).await;
         }
     }
 

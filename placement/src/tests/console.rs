@@ -1,5 +1,6 @@
 //! Tests of the endpoints that the console uses: recent statistics and the proxy routes.
 
+use super::fake_store::{FakeStore, SharedMockStores};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -9,20 +10,26 @@ async fn leader_resets_its_state_after_a_long_pause() {
         "heartbeat_interval_ms": 100, "store_suspect_after_ms": 200, "store_down_after_ms": 1_000,
     });
     placement.configure(settings).await;
-    let oldest_sample = async || {
-        let response = placement.request(0, Method::GET, "/v1/stats/recent", None);
-        response.await?.1["items"][0]["at_ms"].as_u64()
+
+    // The leader keeps the last report of a store that has stopped, until it resets its state.
+    let store = FakeStore::start(&placement, &SharedMockStores::default(), 1).await;
+    let has_report = async || {
+        let (_, store) = placement
+            .request(0, Method::GET, "/v1/stores/1", None)
+            .await?;
+        store["id"].as_u64().map(|_| store["capacity"].is_object())
     };
-    wait_until("a sample", async || oldest_sample().await.is_some()).await;
-    let before = oldest_sample().await.unwrap();
+    wait_until("a report", async || has_report().await == Some(true)).await;
+    drop(store);
+    wait_until("the store to be down", async || {
+        placement.get(0, "/v1/stores/1").await["state"] == "down"
+    })
+    .await;
 
     let resume = placement.pause(0).await;
     clock::sleep(Duration::from_millis(1_100)).await;
     drop(resume);
-    wait_until("the samples to start over", async || {
-        oldest_sample().await > Some(before)
-    })
-    .await;
+    wait_until("the reset", async || has_report().await == Some(false)).await;
     placement.wait_until_ready().await;
 }
 

@@ -22,6 +22,8 @@ use std::time::Duration;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::security::acl::Principal;
 use holdfast_common::telemetry::scoped::GaugeGuard;
+use holdfast_common::telemetry::stats;
+use holdfast_common::types::stats::{UsageLabel, UserTotals};
 use parking_lot::{Mutex, RwLock};
 
 use super::rate_limit::ThrottleMeter;
@@ -119,6 +121,15 @@ impl Series {
     fn add(&mut self, amounts: Amounts<u64>) {
         for (total, amount) in self.totals.iter_mut().zip(amounts) {
             *total += amount;
+        }
+    }
+
+    fn user_totals(&self) -> UserTotals {
+        UserTotals {
+            requests: self.totals[REQUESTS],
+            bytes_in: self.totals[RECEIVED],
+            bytes_out: self.totals[SENT],
+            throttled_micros: self.totals[THROTTLED_US],
         }
     }
 
@@ -240,6 +251,17 @@ impl Usage {
             }
         }
         other.export("other");
+
+        // The placement leader gets the same totals, for `holdfast user ls` and the console.
+        let listed = users.iter().filter_map(|(id, user)| {
+            let label = id.map_or(UsageLabel::Anonymous, UsageLabel::Id);
+            Some((label, user.series.as_ref()?.user_totals()))
+        });
+        stats::set_users(
+            listed
+                .chain([(UsageLabel::Other, other.user_totals())])
+                .collect(),
+        );
     }
 
     /// Returns the exposition `text` with a `user_name` label on the series of each user.

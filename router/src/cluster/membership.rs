@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{Error, PlacementClient};
+use holdfast_common::process::Process;
 use holdfast_common::proto::router::{ClusterSummary, HEARTBEAT_INTERVAL, RouterHeartbeat};
 use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::proto::{self, method};
@@ -93,6 +94,14 @@ impl Membership {
             routing,
             authorizer,
             failed_probes: Mutex::default(),
+        }
+    }
+
+    /// Keeps reporting the statistics of a separate router. A server's store reports for it.
+    pub(crate) async fn report_stats(self: Arc<Self>, process: Process) {
+        if !process.is_server() {
+            let address = Some(self.address.as_str());
+            self.placement.report_stats(&process, address).await;
         }
     }
 

@@ -139,7 +139,7 @@ impl Router {
         let listener = TcpListener::bind(config.http).await.map_err(bind_error)?;
         let address = listener.local_addr().map_err(bind_error)?;
 
-        let metrics = Arc::new(RouterMetrics::register());
+        let metrics = Arc::new(RouterMetrics::new());
         let advertise = config.advertise.as_deref();
         let registered_address = membership::registered_address(address, advertise);
         let diagnostics = Diagnostics::start(&config, &registered_address)?;
@@ -240,6 +240,7 @@ impl Router {
             let detector = sender.clone();
             let prober = sender.clone();
             let result = membership.data_path.clone();
+            until_shutdown.spawn(membership.clone().report_stats(service.process.clone()));
             until_shutdown.spawn(lease::clean_up_ended_leases(sender.clone()));
             until_shutdown.spawn(async move { detector.detect_rollbacks().await });
             tasks.spawn(async move { probe::run(&prober, &result).await });

@@ -173,6 +173,7 @@ async fn run_store(
         reason = store.fatal_error() => return Err(handle_fatal_error(&dir, &store, reason)),
         error = versions.refused() => Err(error.into()),
         never = revocations.run_or_use_copy(&placement) => match never {},
+        never = placement.report_stats(&http_state.process, None) => match never {},
         never = track_catch_up(&store.host, &placement, &http_state.process) => match never {},
         exit = placement::client::run(
             &store.host,

@@ -116,7 +116,7 @@ async fn console_statistics_match_a_known_load() -> anyhow::Result<()> {
         newest_ms: 0,
         received: Vec::new(),
     };
-    // An idle cluster sends heartbeats and is scraped, but shows no traffic and no write stages.
+    // An idle cluster sends heartbeats and reports, but shows no traffic and no write stages.
     let is_idle = |sample: &Value| {
         sample["routers"] == 1
             && sample["stores"][2].is_object()
@@ -220,4 +220,31 @@ async fn console_statistics_match_a_known_load() -> anyhow::Result<()> {
             has_key_counts,
         )
         .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn samples_survive_the_loss_of_the_placement_leader() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::servers(3)).await?;
+    let mut samples = Samples {
+        admin: cluster.admin(),
+        newest_ms: 0,
+        received: Vec::new(),
+    };
+    let has_all_servers = |it: &Samples| it.received.last().is_some_and(|it| it["routers"] == 3);
+    samples.until(has_all_servers).await?;
+    cluster.client().put("a", "1").await?;
+    samples.until(|it| it.total("/traffic/writes") == 1).await?;
+
+    // The followers copy a sample within the next interval or two.
+    let copied = samples.received.len() + 3;
+    samples.until(|it| it.received.len() >= copied).await?;
+    let leader = crate::placement_failover::leader(&cluster.admin()).await?;
+    cluster.kill(&leader)?;
+
+    (samples.admin, samples.newest_ms) = (cluster.admin_avoiding(&leader), 0);
+    samples.received.clear();
+    let has_two_servers = |it: &Samples| it.received.last().is_some_and(|it| it["routers"] == 2);
+    samples.until(has_two_servers).await?;
+    ensure!(samples.total("/traffic/writes") == 1);
+    Ok(())
 }

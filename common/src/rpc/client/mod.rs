@@ -35,7 +35,7 @@ use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::security::tls::Tls;
 use crate::types::role::Role;
-use crate::types::version::VersionCell;
+use crate::types::version::{ClusterVersion, VersionCell};
 
 /// Selects which connection to a peer a call uses. Each lane has its own socket, so a snapshot on
 /// one lane cannot delay a heartbeat on the other (head-of-line blocking).
@@ -237,6 +237,12 @@ impl Client {
         open_deadline: Instant,
     ) -> OpenStream {
         stream::open(&self.link(addr, lane), method, body, open_deadline)
+    }
+
+    /// Returns false if the process at `address` is connected, and its release is before `version`.
+    pub fn peer_supports(&self, address: &str, version: ClusterVersion) -> bool {
+        let info = self.peer(address, Lane::Fast).info();
+        info.is_none_or(|peer| peer.versions.supported().newest >= version)
     }
 
     /// Returns a handle to the connection to `addr`, which avoids a pool lookup on every call. Does

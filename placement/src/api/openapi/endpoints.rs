@@ -270,7 +270,7 @@ pub(super) fn all() -> Vec<Endpoint> {
             .page::<StatsSample>()
             .problems(READ_ERRORS),
         Endpoint::new("GET /v1/stats/recent")
-            .summary("Get the newest samples: 2 s apart while this is polled, and otherwise 10 s")
+            .summary("Get the samples of the last 15 minutes, which are 2 s apart")
             .query::<u64>("after_ms", "Return only samples with a greater `at_ms`")
             .page::<StatsSample>()
             .problems(READ_ERRORS),

@@ -46,8 +46,11 @@ pub(crate) async fn show(
         .missing_peers_warning(ctx.state().members.len());
     let exceeded = ctx.state().rules.exceeded();
     let limited = ctx.leader_state.quota_history.lock().clone();
-    let history = ctx.leader_state.stats_history.lock();
-    let expiring = history.certificates.warnings(clock::wall_ms());
+    let expiring = ctx
+        .leader_state
+        .certificates
+        .lock()
+        .warnings(clock::wall_ms());
     cluster.warnings.splice(..0, expiring);
     cluster.warnings.extend(missing_peers);
     cluster.warnings.extend(exceeded.iter().map(|quota| {

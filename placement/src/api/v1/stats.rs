@@ -1,7 +1,6 @@
 //! Handlers for the statistics history, the heatmap and the slow-request log.
 
 use std::convert::Infallible;
-use std::sync::atomic::Ordering;
 
 use axum::Json;
 use axum::body::Body;
@@ -12,12 +11,11 @@ use bytes::Bytes;
 use futures::stream;
 use holdfast_api::Page;
 use holdfast_api::key::{Key, Span};
-use holdfast_api::stats::{
-    Heatmap, HeatmapMetric, RequestLatency, SlowCall, SlowRequest, StatsSample,
-};
+use holdfast_api::stats::{Heatmap, HeatmapMetric, RequestLatency, SlowCall, SlowRequest};
 use holdfast_common::env::clock;
 use holdfast_common::http::query::Query;
 use holdfast_common::proto::router;
+use holdfast_common::proto::stats::HistorySeries;
 
 use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
@@ -40,10 +38,15 @@ pub(crate) async fn list(
     }
 
     let [from_ms, to_ms] = [from, to].map(|seconds| seconds.saturating_mul(1_000));
-    let history = &ctx.leader_state.stats_history;
-    let samples = history.lock().rollups.query(from_ms, to_ms);
-    let body = Body::from_stream(stream::iter(list_parts(samples).map(Ok::<_, Infallible>)));
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    let history = ctx.member.history.lock();
+    let samples = history.list(history.series_covering(from_ms), from_ms..=to_ms);
+    Ok(list_response(samples))
+}
+
+fn list_response(samples: Vec<(u64, Bytes)>) -> Response {
+    let parts = list_parts(samples.into_iter().map(|(_, json)| json).collect());
+    let body = Body::from_stream(stream::iter(parts.map(Ok::<_, Infallible>)));
+    ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
 /// Returns a JSON list in parts, so that concurrent responses share the buffers of the items.
@@ -58,16 +61,21 @@ fn list_parts(items: Vec<Bytes>) -> impl Iterator<Item = Bytes> {
 pub(crate) async fn recent(
     ctx: LeaderContext,
     RawQuery(raw_query): RawQuery,
-) -> Reply<Page<StatsSample>> {
+) -> Result<Response, Problem> {
     let query = Query::parse(raw_query.as_deref(), &["after_ms"])?;
     let after_ms = query.number("after_ms")?.unwrap_or(0);
-    let leader = &ctx.leader_state;
-    leader.stats_polled.store(true, Ordering::Relaxed);
-    let items = leader.stats_history.lock().after(after_ms);
-    Ok(Json(Page {
-        items,
-        next_cursor: None,
-    }))
+    let sampler = ctx.leader_state.sampler.lock();
+    let times = after_ms.saturating_add(1)..=u64::MAX;
+    let mut samples = ctx.member.history.lock().list(HistorySeries::Recent, times);
+
+    // The history lacks `last_minute`, which only the newest sample has.
+    if let Some(newest) = sampler.newest()
+        && let Some((at_ms, json)) = samples.last_mut()
+        && *at_ms == newest.at_ms
+    {
+        *json = serde_json::to_vec(newest).unwrap_or_default().into();
+    }
+    Ok(list_response(samples))
 }
 
 /// `GET /v1/heatmap`

@@ -11,6 +11,7 @@ use holdfast_api::auth::{
 use holdfast_api::backup::{SavedUser, UserRestored};
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::{self, AccessChange, AccessError, AccessRules, Password};
+use holdfast_common::types::stats::UsageLabel;
 use serde_json::Value;
 
 use super::tokens;
@@ -18,11 +19,10 @@ use crate::api::extract::{JsonBody, NoQuery, parse_change};
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
 use crate::api::state::{AdminState, LeaderContext};
-use crate::stats::scrape::sample::UsageLabel;
 
 /// `GET /v1/users`
 pub(crate) async fn list(ctx: LeaderContext, _: NoQuery) -> Json<Users> {
-    let mut rates = ctx.leader_state.stats_history.lock().users.clone();
+    let mut rates = ctx.leader_state.sampler.lock().user_rates();
     let access = &ctx.state().access;
     let mut items = Vec::from_iter(access.rules.users.iter().map(render));
     for user in &mut items {

@@ -1,0 +1,146 @@
+//! The console's statistics on a placement member. The leader receives the reports and takes the
+//! samples, and the other voters copy its history.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_common::env::clock;
+use holdfast_common::proto::placement::Error;
+use holdfast_common::proto::stats::{HistoryItem, STATS_INTERVAL, StatsReport};
+use holdfast_common::proto::{self, method};
+use holdfast_common::rpc::PeerInfo;
+use holdfast_common::types::role::Role;
+use holdfast_common::types::version::ClusterVersion;
+
+use super::routers::qualify;
+use crate::cluster::view::Millis;
+use crate::coordinator::leader_state::LeaderState;
+use crate::coordinator::member::Member;
+use crate::fsm::state::ClusterState;
+use crate::membership::raft_group::replica_id;
+use crate::stats::sample::Source;
+
+const INTERVAL_MS: Millis = STATS_INTERVAL.as_millis() as Millis;
+
+/// Time between the moment at which the reports are due, and the sample.
+const REPORT_GRACE_MS: Millis = INTERVAL_MS / 2;
+
+/// Maximum number of clients in a report. A router sends about half as many.
+const MAX_USERS: usize = 100;
+
+/// Records a report from `sender`, and returns the time until the next one is due. Ignores a
+/// process that is not registered.
+pub(super) fn record(
+    member: &Member,
+    report: StatsReport,
+    sender: &PeerInfo,
+) -> Result<Millis, Error> {
+    let leader = member.leader_state()?;
+    if report.stats.users.len() > MAX_USERS {
+        return Err(Error::Invalid(format!(
+            "a report can list at most {MAX_USERS} clients"
+        )));
+    }
+    let source = identify(&member.state(), report.router.as_deref(), sender);
+    if let Some(source) = source {
+        let expiry_ms = report.stats.certificate_expiry_ms;
+        leader.certificates.lock().record(source.clone(), expiry_ms);
+        leader.sampler.lock().record(source, report.stats);
+    }
+    Ok(until_reports_are_due(member))
+}
+
+/// Returns the time until the next multiple of the interval on the member's clock.
+fn until_reports_are_due(member: &Member) -> Millis {
+    INTERVAL_MS - member.now() % INTERVAL_MS
+}
+
+/// Returns the registered process that has sent a report. A router has sent its `address`.
+fn identify(state: &ClusterState, address: Option<&str>, sender: &PeerInfo) -> Option<Source> {
+    let name = sender.name.clone();
+    let source = match sender.role {
+        Role::Router => Source::Router(qualify(address?, sender.addr)),
+        Role::Store => {
+            let id = state.store_named(&name)?.id;
+            if state.is_server(&name) {
+                Source::Server(name, id)
+            } else {
+                Source::Store(name, id)
+            }
+        }
+        _ => Source::Placement(name),
+    };
+    is_registered(state, &source).then_some(source)
+}
+
+fn is_registered(state: &ClusterState, source: &Source) -> bool {
+    match source {
+        Source::Router(address) => state.routers.contains_key(address),
+        Source::Store(_, id) | Source::Server(_, id) => state.is_live_store(*id),
+        Source::Placement(name) => state.members.values().any(|it| it.name == *name),
+    }
+}
+
+/// Keeps the member's history current.
+pub(super) async fn run(member: Arc<Member>) -> Infallible {
+    loop {
+        let delay_ms = until_reports_are_due(&member) + REPORT_GRACE_MS;
+        clock::sleep(Duration::from_millis(delay_ms)).await;
+        match member.leader_state() {
+            Ok(leader) => sample(&member, &leader),
+            // A new voter may lack a whole day. The rest of it follows in the next interval.
+            Err(_) => {
+                let copy =
+                    async { while copy_history(&member).await.is_some_and(|items| items > 1) {} };
+                let _ = clock::timeout(STATS_INTERVAL, copy).await;
+            }
+        }
+    }
+}
+
+fn sample(member: &Member, leader: &LeaderState) {
+    let remote_stores = member.with_view(leader, |view| {
+        let certificates = &mut leader.certificates.lock();
+        certificates.retain(|source| is_registered(view.state, source));
+
+        // Stores do not know the zones of their peers.
+        let stores = view.state.live_stores().map(|store| store.id);
+        let has_sequencer = view.sequencer_store().is_some();
+        Vec::from_iter(stores.filter(|id| has_sequencer && !view.is_in_sequencer_zone(*id)))
+    });
+    leader.sampler.lock().sample(
+        member.now(),
+        clock::wall_ms(),
+        |store| remote_stores.contains(&store),
+        &mut member.history.lock(),
+    );
+}
+
+/// Copies some of the leader's history, if this member could become the leader. Returns the number
+/// of items.
+async fn copy_history(member: &Member) -> Option<usize> {
+    let is_voter = member
+        .group
+        .raft()
+        .voter_ids()
+        .any(|id| id == replica_id(&member.id));
+    let leader = member.group.address(member.group.leader()?)?;
+    if !is_voter || !member.client.peer_supports(&leader, ClusterVersion::V0_5) {
+        return None;
+    }
+
+    let request = member.history.lock().request();
+    let call = member.call(
+        &leader,
+        method::PLACEMENT_COPY_HISTORY,
+        &request,
+        STATS_INTERVAL,
+    );
+    let response: Result<Vec<HistoryItem>, Error> = proto::decode(&call.await.ok()?).ok()?;
+    let items = response.ok()?;
+    let count = items.len();
+    let mut history = member.history.lock();
+    items.into_iter().for_each(|item| history.push(item));
+    Some(count)
+}
