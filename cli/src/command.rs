@@ -167,7 +167,7 @@ pub(crate) struct RunOrManage<R: Args, C: Subcommand> {
 pub(crate) enum ServerCommand {
     /// Let a single server found a new cluster; run it once, before or after the first start
     Init(server_dir::InitArgs),
-    /// Continue a cluster from one server after all others are permanently lost; can lose writes
+    /// Continue a cluster from its survivors after a permanent loss of quorum; can lose writes
     Recover(server_dir::RecoverArgs),
     /// Move all replicas off a running or dead server, and remove it permanently
     ///

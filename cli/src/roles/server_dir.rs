@@ -4,16 +4,17 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use clap::Args;
 use futures::future::join_all;
 use holdfast_common::env::clock;
+use holdfast_common::env::identity::IDENTITY_FILE;
 use holdfast_common::rpc::Resolver;
 use holdfast_placement::config::INIT_FILE;
-use holdfast_placement::server::survivor::Survivor;
+use holdfast_placement::server::survivor::{self, RecoveryId, RecoveryPlan, Survivor};
 use holdfast_store::server::identity::DataDir;
 
 use super::server::check_data_dir;
@@ -24,11 +25,13 @@ use crate::output;
 /// Time for which another server may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+const NOTHING_CHANGED: &str = "nothing was changed: repeat without --dry-run to recover";
+
 const POSSIBLE_LOSSES: &str = "may lose:
-  acknowledged writes that had not reached this server, even parts of a transaction
+  acknowledged writes that had reached no survivor, even parts of a transaction
   the last changes to users, tokens, rules and settings, including revocations
   leases, and so locks
-discards: all history, so that watchers must read their keys again";
+discards: all history if a range has lost its quorum, so that watchers must read their keys again";
 
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
@@ -39,9 +42,18 @@ pub(crate) struct InitArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// The data directory of the surviving server, which must be stopped
+    /// The data directory of a surviving server, placement member or store, which must be stopped
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
+    /// The names of all survivors, if there are several. All other servers are given up
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    survivors: Vec<String>,
+    /// Join the recovery that has begun on another survivor, which printed this ID
+    #[arg(long, value_name = "ID", requires = "survivors")]
+    recovery_id: Option<RecoveryId>,
+    /// Recover although some ranges have no copy on any survivor
+    #[arg(long, conflicts_with = "recovery_id")]
+    accept_missing_ranges: bool,
     /// Show what would be kept and what may be lost, without recovering
     #[arg(long)]
     dry_run: bool,
@@ -63,76 +75,169 @@ pub(crate) fn init(InitArgs { data_dir }: InitArgs) -> CliResult {
     ))
 }
 
-/// Makes a stopped server the only one of its cluster.
-pub(crate) async fn recover(RecoverArgs { data_dir, dry_run }: RecoverArgs) -> CliResult {
-    // The server could not open files that another user has written.
-    let store_dir = data_dir.join(STORE_DIR);
-    let metadata =
-        fs::metadata(&store_dir).with_context(|| format!("cannot read {}", store_dir.display()))?;
-    if metadata.uid() != rustix::process::geteuid().as_raw() {
+/// The parts of the data directory of a server, or of a separate role.
+struct RoleDirs {
+    placement: Option<PathBuf>,
+    /// Locked while the command runs.
+    store: Option<DataDir>,
+}
+
+impl RoleDirs {
+    fn open(dir: &Path) -> CliResult<Self> {
+        let (placement, store) = if !dir.join(IDENTITY_FILE).exists() {
+            let placement = Some(dir.join(PLACEMENT_DIR)).filter(|it| it.exists());
+            (placement, Some(dir.join(STORE_DIR)))
+        } else if dir.join("data").exists() {
+            (None, Some(dir.to_owned()))
+        } else {
+            (Some(dir.to_owned()), None)
+        };
+
+        // The server could not open files that another user has written.
+        for dir in placement.iter().chain(&store) {
+            let metadata = fs::metadata(dir);
+            let metadata = metadata.with_context(|| format!("cannot read {}", dir.display()))?;
+            if metadata.uid() != rustix::process::geteuid().as_raw() {
+                return Err(refusal(
+                    "run this command as the user that owns the data directory",
+                ));
+            }
+        }
+
+        let store = store
+            .as_deref()
+            .map(DataDir::reopen)
+            .transpose()
+            .map_err(refusal)?;
+        if let Some(store) = &store {
+            store.check_not_quarantined().map_err(refusal)?;
+            store
+                .ids()
+                .ok_or_else(|| refusal("this server has no data"))?;
+        }
+        Ok(Self { placement, store })
+    }
+
+    /// Moves the store, if there is one, to the recovered cluster.
+    fn finish(self, id: RecoveryId) -> CliResult {
+        let changed = self.store.map(|store| store.change_cluster(id.cluster));
+        changed.transpose().map_err(anyhow::Error::from)?;
+        Ok(())
+    }
+}
+
+/// Begins a recovery on the first survivor, or makes another survivor join it.
+pub(crate) async fn recover(args: RecoverArgs) -> CliResult {
+    let dirs = RoleDirs::open(&args.data_dir)?;
+    match args.recovery_id {
+        None => begin(dirs, &args).await,
+        Some(id) => follow(dirs, id, &args).await,
+    }
+}
+
+async fn begin(dirs: RoleDirs, args: &RecoverArgs) -> CliResult {
+    let Some(placement) = &dirs.placement else {
         return Err(refusal(
-            "run this command as the user that owns the data directory",
+            "this directory has no placement state: begin on a survivor that has, or see \
+             docs/operations/unsafe-recovery.md if none is left",
+        ));
+    };
+    let survivor = Survivor::open(placement).await.map_err(refusal)?;
+    let store = dirs.store.as_ref().and_then(DataDir::ids).map(|(_, id)| id);
+    let plan = survivor.plan(store, &args.survivors).map_err(refusal)?;
+
+    // A repeated command only completes the recovery, which the other survivors may have joined.
+    if !survivor.is_recovered {
+        check_others_are_down(&survivor, &plan).await?;
+        print_preview(&survivor, &plan)?;
+        if plan.missing_ranges > 0 && !args.accept_missing_ranges {
+            return Err(refusal(format!(
+                "no survivor has a copy of {} ranges: name all survivors with --survivors, restore \
+                 a backup, or give up those ranges with --accept-missing-ranges",
+                plan.missing_ranges
+            )));
+        }
+    }
+    if args.dry_run {
+        return output::line(NOTHING_CHANGED);
+    }
+
+    let id = survivor.recover(&plan).map_err(|error| anyhow!(error))?;
+    dirs.finish(id)?;
+    let cluster = id.cluster;
+    if plan.survivors.len() == 1 {
+        return output::line(format!(
+            "recovered as cluster {cluster}: start this server, add new ones, and start a backup \
+             in a new location"
         ));
     }
+    let survivors = Vec::from_iter(plan.survivors).join(",");
+    output::multiline(format!(
+        "recovered as cluster {cluster}: before you start any survivor, run this on each other one:\n\
+         \x20 holdfast server recover --data-dir DIR --survivors {survivors} --recovery-id {id}"
+    ))
+}
 
-    let store = DataDir::reopen(&store_dir).map_err(refusal)?;
-    store.check_not_quarantined().map_err(refusal)?;
-    let (_, store_id) = store
-        .ids()
-        .ok_or_else(|| refusal("this server has no data"))?;
-    let survivor = Survivor::open(&data_dir.join(PLACEMENT_DIR), store_id)
-        .await
-        .map_err(refusal)?;
-    check_others_are_down(&survivor).await?;
-
-    print_preview(&survivor)?;
-    if dry_run {
-        return output::line("nothing was changed: repeat without --dry-run to recover");
+async fn follow(dirs: RoleDirs, id: RecoveryId, args: &RecoverArgs) -> CliResult {
+    if let Some(store) = &dirs.store
+        && let Some((cluster, _)) = store.ids()
+    {
+        survivor::check_follower(store.name(), cluster, id, &args.survivors).map_err(refusal)?;
+    }
+    if let Some(placement) = &dirs.placement {
+        let followed = survivor::follow(placement, id, &args.survivors, args.dry_run).await;
+        followed.map_err(refusal)?;
+    }
+    if args.dry_run {
+        return output::line(NOTHING_CHANGED);
     }
 
-    let cluster = survivor.recover().map_err(|error| anyhow!(error))?;
-    store.change_cluster(cluster).map_err(anyhow::Error::from)?;
+    dirs.finish(id)?;
     output::line(format!(
-        "recovered as cluster {cluster}: start this server, add new ones, and start a backup in a \
-         new location"
+        "joined cluster {}: once this has succeeded on all survivors, start them",
+        id.cluster
     ))
 }
 
 /// Any listener counts, so that a missing or expired certificate cannot hide a running server.
-async fn check_others_are_down(survivor: &Survivor) -> CliResult {
+async fn check_others_are_down(survivor: &Survivor, plan: &RecoveryPlan) -> CliResult {
     let later = survivor.later_peers().iter().map(|it| (it, it));
-    let probes = survivor
-        .others()
-        .into_iter()
-        .chain(later)
-        .map(async |(name, address)| {
-            let connected =
-                clock::timeout(CONNECT_TIMEOUT, Resolver::default().connect(address)).await;
-            matches!(connected, Ok(Ok(_))).then_some((name, address))
-        });
+    let others = plan.others.iter().map(|(name, address)| (name, address));
+    let probes = others.chain(later).map(async |(name, address)| {
+        let connected = clock::timeout(CONNECT_TIMEOUT, Resolver::default().connect(address)).await;
+        matches!(connected, Ok(Ok(_))).then_some((name, address))
+    });
     match join_all(probes).await.into_iter().flatten().next() {
         None => Ok(()),
         Some((name, address)) => Err(refusal(format!(
             "{name} is reachable at {address}, so the cluster may have a quorum: start this server \
-             instead, or stop {name} if its data is lost"
+             instead, or stop {name} too if the cluster needs a recovery"
         ))),
     }
 }
 
-fn print_preview(survivor: &Survivor) -> CliResult {
+fn print_preview(survivor: &Survivor, plan: &RecoveryPlan) -> CliResult {
+    let (term, index) = survivor.log_end;
+    output::line(format!(
+        "continues from: the placement state of term {term}, index {index}"
+    ))?;
+
     let state = &survivor.state;
     let access = &state.access.rules;
     output::line(format!(
         "keeps: ranges ({}), users ({}), their tokens and roles, placement rules and settings; \
          authentication is {}",
-        state.map.len(),
+        state.map.len() - plan.missing_ranges,
         access.users.len(),
         if access.auth_required { "on" } else { "off" },
     ))?;
 
-    let names = BTreeSet::from_iter(survivor.others().into_iter().map(|(name, _)| name));
-    for name in names {
+    let names = BTreeSet::from_iter(plan.others.iter().map(|(name, _)| name));
+    for name in names.into_iter().filter(|it| !plan.survivors.contains(*it)) {
         output::line(format!("gives up: {name}, whose data can never rejoin"))?;
+    }
+    if plan.missing_ranges > 0 {
+        output::line(format!("loses: the keys of {} ranges", plan.missing_ranges))?;
     }
     output::multiline(POSSIBLE_LOSSES)
 }

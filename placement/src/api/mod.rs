@@ -40,7 +40,7 @@ use self::proxy::relay::Proxied;
 pub use self::state::AdminState;
 use self::state::LeaderContext;
 pub(crate) use self::v1::backup::backup_config_json;
-pub(crate) use self::v1::unsafe_recovery::recover_ranges_of_survivor;
+pub(crate) use self::v1::unsafe_recovery::recover_ranges_of_survivors;
 
 /// Serves the admin API on the configured address until `stop` is cancelled.
 ///

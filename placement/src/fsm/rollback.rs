@@ -9,7 +9,7 @@ use holdfast_common::types::version::ClusterVersion;
 
 use super::command::StateChanges;
 use super::member_slot::MemberSlot;
-use super::state::{ClusterState, MemberRecord, StoreIntent};
+use super::state::{ClusterState, StoreIntent};
 use crate::operator::OperatorStatus;
 
 /// IDs skipped beyond those that a store has seen. Other stores may have seen later ones.
@@ -69,16 +69,17 @@ impl ClusterState {
         true
     }
 
-    /// Continues as `cluster`, with only the server that has `member` and the store `survivor`.
-    /// Returns the member's new ID, which starts a new Raft group.
+    /// Continues as `cluster`, with only the member `old_id` and the stores in `survivors`. Returns
+    /// the member's new ID, which starts a new Raft group. Other members can join that as new ones.
     pub(crate) fn keep_only(
         &mut self,
-        member: MemberRecord,
-        survivor: StoreId,
+        old_id: MemberId,
+        survivors: &BTreeSet<StoreId>,
         cluster: ClusterId,
         now_ms: u64,
     ) -> Option<MemberId> {
-        let id = self.next_member_id(MemberSlot(1))?;
+        let id = self.next_member_id(MemberSlot::of(old_id))?;
+        let member = self.members.get(&old_id)?.clone();
         let old_members = std::mem::replace(&mut self.members, [(id, member)].into());
         let old_cluster = self.cluster.replace(cluster)?;
         self.recovery
@@ -86,34 +87,43 @@ impl ClusterState {
             .extend(old_members.keys().map(|id| (old_cluster, *id)));
         self.removed_members.extend(old_members.into_keys());
         self.routers.clear();
-        for store in self.stores.values_mut().filter(|store| store.is_alive()) {
-            store.intent = if store.id == survivor {
-                StoreIntent::Active
-            } else {
-                StoreIntent::Lost
-            };
+        for store in self.stores.values_mut() {
+            if survivors.contains(&store.id) {
+                store.intent = StoreIntent::Active;
+            } else if store.intent != StoreIntent::Removed {
+                store.intent = StoreIntent::Lost;
+                store.directory_id = 0;
+            }
         }
 
         // The other members may have committed more than this one received.
         self.access.continue_from(self.access.rules.version, false);
         self.skip_lost_state(IdWatermarks::default(), now_ms);
 
-        self.recovery.survivor = survivor;
+        let sole = survivors.first().filter(|_| survivors.len() == 1);
+        self.recovery.survivor = sole.copied().unwrap_or(StoreId::NONE);
         self.recovery.first_new_store = StoreId(self.next_ids.store);
         Some(id)
     }
 
     /// Returns the stores that [`Self::keep_only`] gave up and that still have replicas.
+    ///
+    /// Their ranges are recovered without a further question. So a survivor that is lost later must
+    /// not count, because the operator has not accepted the loss of its writes.
     pub(crate) fn abandoned_stores(&self) -> BTreeSet<StoreId> {
-        let replicas = self
-            .map
-            .iter_with_system()
-            .flat_map(|range| &range.replicas);
-        replicas
-            .map(|replica| replica.store)
-            .filter(|store| {
-                *store < self.recovery.first_new_store && *store != self.recovery.survivor
-            })
+        let recovery = &self.recovery;
+        let was_given_up = |id: &StoreId| {
+            if recovery.survivor.is_some() {
+                *id != recovery.survivor
+            } else {
+                // A store has no record if it joined after the state that survived.
+                self.stores.get(id).is_none_or(|it| it.directory_id == 0)
+            }
+        };
+        let replicas = self.map.iter_with_system().flat_map(|it| &it.replicas);
+        let stores = replicas.map(|replica| replica.store);
+        stores
+            .filter(|id| *id < recovery.first_new_store && was_given_up(id))
             .collect()
     }
 
@@ -178,6 +188,24 @@ mod tests {
             assert!(restore(&mut state, 2, true));
             let rules = &state.access.rules;
             assert_eq!((rules.users.len(), rules.credentials.len()), (kept, kept));
+        }
+    }
+
+    #[test]
+    fn survivor_that_is_lost_later_was_not_given_up() {
+        for survivors in [&[3][..], &[2, 3]] {
+            let mut cluster = crate::tests::mock_cluster::MockCluster::new(&["a", "b", "c"]);
+            cluster.replicate(&[2, 3]);
+            let state = &mut cluster.state;
+            assert_eq!(state.abandoned_stores(), [].into());
+
+            let kept = BTreeSet::from_iter(survivors.iter().copied().map(StoreId));
+            state
+                .keep_only(MemberId(1), &kept, ClusterId(9), 0)
+                .unwrap();
+            state.stores.get_mut(&StoreId(3)).unwrap().intent = StoreIntent::Lost;
+            let given_up = (1..=3).map(StoreId).filter(|id| !kept.contains(id));
+            assert_eq!(state.abandoned_stores(), given_up.collect());
         }
     }
 

@@ -60,7 +60,7 @@ pub struct ClusterState {
     /// The time at which the first store registered, in milliseconds since the Unix epoch. Restores
     /// derive their revisions from it.
     pub created_ms: Option<u64>,
-    /// The recoveries from a single server.
+    /// The result of the last `holdfast server recover`.
     pub recovery: RecoveryRecord,
     /// The hash of the token that opens the admin API after an adoption.
     pub adoption_token: Option<[u8; 32]>,
@@ -71,9 +71,9 @@ pub struct ClusterState {
 pub struct RecoveryRecord {
     /// The members that were given up, with the cluster's ID at that time.
     pub replaces: Vec<(ClusterId, MemberId)>,
-    /// The store that survived.
+    /// The store that survived, if it was the only one. Release 0.4 gives up all others.
     pub survivor: StoreId,
-    /// All other stores below this ID were given up.
+    /// The stores below this ID existed before the recovery.
     pub first_new_store: StoreId,
 }
 
@@ -161,7 +161,7 @@ pub struct StoreRecord {
     pub id: StoreId,
     /// The store name.
     pub name: String,
-    /// Random ID of its data directory.
+    /// Random ID of its data directory, or 0 if a recovery has given the store up.
     pub directory_id: u64,
     /// Advertised RPC address.
     pub rpc_address: String,

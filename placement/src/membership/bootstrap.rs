@@ -73,9 +73,11 @@ pub enum Error {
     NotFounding(String),
     /// A peer has shown that this server is a duplicate, or that its cluster was replaced.
     #[error(
-        "this server does not serve because {0}. Its data is unchanged. To join that cluster, move \
-         the data directory aside and start with --join. To use this data instead, retire that \
-         cluster's servers and start once with --accept-rollback, which discards all history"
+        "this server does not serve because {0}. Its data is unchanged. If a recovery has named it \
+         as a survivor, run the command that the recovery printed. Otherwise, to join that \
+         cluster, move the data directory aside and start with --join. To use this data instead, \
+         retire that cluster's servers and start once with --accept-rollback, which discards all \
+         history"
     )]
     Fenced(String),
     /// The cluster rejected this member.

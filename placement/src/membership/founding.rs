@@ -51,7 +51,8 @@ pub(super) fn check_adoption(
         let name = &other.name;
         if other.member.is_some() {
             return Err(format!(
-                "{name} still has placement data; start without --adopt"
+                "{name} still has placement data; start without --adopt, or run `holdfast server \
+                 recover` there if the placement driver has lost its quorum"
             ));
         }
         if other.bootstrapping && other.directory_id != own.directory_id {

@@ -297,6 +297,11 @@ impl DataDir {
         self.path.join(RAFT_DIR)
     }
 
+    /// Returns the member's name.
+    pub fn name(&self) -> &str {
+        &self.identity.name
+    }
+
     /// Returns the random nonce that identifies this directory.
     pub fn nonce(&self) -> u64 {
         self.identity.directory

@@ -1,49 +1,98 @@
-//! Recovery of a cluster from one stopped server, like etcd's `--force-new-cluster`
-//! (`docs/operations/unsafe-recovery.md`).
+//! The placement member's part of `holdfast server recover`, which works like etcd's
+//! `--force-new-cluster` (`docs/operations/unsafe-recovery.md`).
 //!
-//! The server's placement state becomes the first snapshot of a new Raft group with a new bootstrap
-//! ID, so its handshakes reject the old servers. After its next start, the member recovers the
-//! ranges.
+//! A placement driver that has lost most of its voters cannot elect a leader. But every member has
+//! a copy of its state, so the cluster can continue from one of them:
+//!
+//! 1. On one survivor, [`Survivor::recover`] makes that copy the first snapshot of a new Raft
+//!    group. The cluster gets a new bootstrap ID, so its handshakes reject the lost servers.
+//! 2. On each other survivor, [`follow`] sets its copy aside, so that it joins that group as a new
+//!    member. It refuses if its copy is newer, because step 1 must then be done there instead.
+//! 3. After its start, the leader recovers the ranges that have lost their quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io::Write;
 use std::path::Path;
+use std::str::FromStr;
 
-use holdfast_common::env::clock;
-use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_common::env::{clock, data_dir};
+use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
+use holdfast_common::types::range::Descriptor;
 use holdfast_raft::types::{LogId, Node, SnapshotMeta, StoredMembership, checked_membership};
 
 use super::storage::open_log;
 use crate::fsm::snapshot::{SnapshotStore, StateSnapshot};
-use crate::fsm::state::{ClusterState, MemberRecord};
+use crate::fsm::state::ClusterState;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::identity::{DataDir, JoinPhase, STATE_DIR};
 use crate::membership::raft_group::{replay_log, replica_id};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// The locked placement directory of a stopped server.
+/// The file in which a recovered member keeps the [`RecoveryId`], because its log starts again.
+const RECOVERY_FILE: &str = "RECOVERY";
+
+/// Identifies a recovery to the other survivors. Its text is `CLUSTER-TERM-INDEX`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecoveryId {
+    /// The cluster's new ID.
+    pub cluster: ClusterId,
+    /// The end of the log that the recovery continues from, as its term and index.
+    log_end: (u64, u64),
+}
+
+impl fmt::Display for RecoveryId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (term, index) = self.log_end;
+        write!(f, "{}-{term}-{index}", self.cluster.0)
+    }
+}
+
+impl FromStr for RecoveryId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match Vec::from_iter(text.split('-').map(|number| number.parse().ok()))[..] {
+            [Some(cluster @ 1..), Some(term), Some(index)] => Ok(Self {
+                cluster: ClusterId(cluster),
+                log_end: (term, index),
+            }),
+            _ => {
+                Err("expected the ID that `holdfast server recover` printed on the first survivor")
+            }
+        }
+    }
+}
+
+/// The locked directory of a stopped member, and its copy of the placement state.
 pub struct Survivor {
     /// The state after the whole log. Any of its entries may have been acknowledged.
     pub state: ClusterState,
-    member: MemberRecord,
-    store: StoreId,
+    /// The term and index of the last entry in that state. By Raft's election rule, the copy with
+    /// the highest has every committed entry that any other has.
+    pub log_end: (u64, u64),
+    /// True if the state is the result of a recovery, and the member has not run since.
+    pub is_recovered: bool,
     dir: DataDir,
 }
 
 impl Survivor {
-    /// Reads the member's directory `path`, on the server that has `store`. Changes no data.
+    /// Reads the member's directory `path`. Changes no data.
     ///
     /// # Errors
-    /// Fails if the directory is in use or unreadable, or if the server lacks a range.
-    pub async fn open(path: &Path, store: StoreId) -> Result<Self, Error> {
+    /// Fails if the directory is in use or unreadable, or has no copy of the state.
+    pub async fn open(path: &Path) -> Result<Self, Error> {
         let dir = DataDir::reopen(path)?;
         if let Some(reason) = dir.fence() {
             return Err(format!("this server was stopped because {reason}").into());
         }
-        let (cluster, id) = dir
-            .phase()
-            .ids()
-            .ok_or("this server has not joined a cluster")?;
+        Self::read(dir).await
+    }
+
+    async fn read(dir: DataDir) -> Result<Self, Error> {
+        let no_copy = "this directory has no placement state: start on a survivor that has";
+        let (cluster, id) = dir.phase().ids().ok_or(no_copy)?;
         let machine = PlacementStateMachine::open(SnapshotStore::open(&dir.join(STATE_DIR))?)?;
         let shared = machine.shared();
 
@@ -54,52 +103,75 @@ impl Survivor {
             log.close().await;
         }
 
+        // Only a recovery writes a snapshot with the term 0.
         let state = shared.state().clone();
-        let member = state
-            .members
-            .values()
-            .find(|it| it.directory_id == dir.nonce());
-        let member =
-            member.filter(|it| state.store_named(&it.name).is_some_and(|it| it.id == store));
-        let member = member
-            .cloned()
-            .ok_or("this server was removed, or had not finished joining")?;
-
-        let missing = state
-            .map
-            .iter()
-            .filter(|range| range.voters().all(|voter| voter.store != store))
-            .count();
-        if missing > 0 {
-            return Err(format!(
-                "this server has no copy of {missing} ranges: restore a backup, or recover the \
-                 placement driver with all surviving stores; see docs/operations/unsafe-recovery.md"
-            )
-            .into());
+        let applied = shared.applied().map(|id| (id.leader_id.term, id.index));
+        let mut log_end = applied.unwrap_or_default();
+        let is_recovered = state.cluster.is_some() && log_end.0 == 0;
+        if is_recovered && let Ok(text) = std::fs::read_to_string(dir.join(RECOVERY_FILE)) {
+            log_end = text.parse::<RecoveryId>()?.log_end;
         }
         Ok(Self {
             state,
-            member,
-            store,
+            log_end,
+            is_recovered,
             dir,
         })
     }
 
-    /// Returns the names and RPC addresses of the members and stores that a recovery gives up.
-    pub fn others(&self) -> BTreeSet<(&String, &String)> {
-        let members = self
-            .state
-            .members
-            .values()
-            .map(|it| (&it.name, &it.rpc_address));
-        let stores = self
-            .state
-            .live_stores()
-            .map(|it| (&it.name, &it.rpc_address));
-        members
-            .chain(stores)
-            .filter(|(name, _)| **name != self.member.name)
-            .collect()
+    /// Returns the member's ID in the state. On a server, `store` is the ID of its store.
+    fn member_id(&self, store: Option<StoreId>) -> Result<MemberId, Error> {
+        let mut members = self.state.members.iter();
+        let found = members.find(|(_, it)| it.directory_id == self.dir.nonce());
+        let named = self.state.store_named(self.dir.name()).map(|it| it.id);
+        match found {
+            Some((id, _)) if store.is_none() || store == named => Ok(*id),
+            _ => Err("this server was removed, or had not finished joining".into()),
+        }
+    }
+
+    /// Decides what a recovery keeps if this member and the servers, members and stores called
+    /// `others` have survived. On a server, `store` is the ID of its store.
+    ///
+    /// # Errors
+    /// Fails if this server or one of the others is not part of the cluster.
+    pub fn plan(&self, store: Option<StoreId>, others: &[String]) -> Result<RecoveryPlan, Error> {
+        let state = &self.state;
+        let members = state.members.values().map(|it| (&it.name, &it.rpc_address));
+        let stores = state.live_stores().map(|it| (&it.name, &it.rpc_address));
+        let processes = members.chain(stores);
+        let processes = processes.map(|(name, address)| (name.clone(), address.clone()));
+        let mut processes = BTreeSet::from_iter(processes);
+        processes.retain(|(name, _)| name != self.dir.name());
+
+        // A completed recovery has already given up all others, and no longer lists their members.
+        let mut survivors = BTreeSet::from_iter(others.iter().cloned());
+        survivors.insert(self.dir.name().to_owned());
+        let names = BTreeSet::from_iter(processes.iter().map(|(name, _)| name));
+        if self.is_recovered {
+            survivors.extend(names.into_iter().cloned());
+        } else if let Some(name) = others
+            .iter()
+            .find(|it| *it != self.dir.name() && !names.contains(it))
+        {
+            let names = Vec::from_iter(names.into_iter().map(String::as_str)).join(", ");
+            return Err(format!(
+                "{name} is not part of the cluster, whose other names are {names}: correct \
+                 --survivors, or start on another survivor if {name} has just joined"
+            )
+            .into());
+        }
+
+        let stores = survivors.iter().filter_map(|name| state.store_named(name));
+        let stores = BTreeSet::from_iter(stores.map(|store| store.id));
+        let is_missing = |range: &&Descriptor| range.voters().all(|it| !stores.contains(&it.store));
+        Ok(RecoveryPlan {
+            member: self.member_id(store)?,
+            missing_ranges: state.map.iter().filter(is_missing).count(),
+            survivors,
+            others: processes,
+            stores,
+        })
     }
 
     /// Returns the addresses of peers that have shown this directory to be out of date.
@@ -107,41 +179,159 @@ impl Survivor {
         self.dir.peers()
     }
 
-    /// Makes this the only server of a new cluster, and returns that cluster's ID. The caller must
-    /// record it in the store. Until then the server refuses to start, and this can be repeated.
+    /// Makes this the only member of a new cluster. On a server, the caller must record the
+    /// cluster's ID in the store. Until then the server refuses to start. Can be repeated, and then
+    /// returns the same ID.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn recover(mut self) -> Result<ClusterId, Error> {
-        let cluster = self
-            .state
-            .cluster
-            .unwrap_or_default()
-            .with_bootstrap_id(clock::random_id());
-        let member = self
-            .state
-            .keep_only(self.member, self.store, cluster, clock::wall_ms());
-        let member = member.ok_or("no member ID is available")?;
-
-        let id = replica_id(&member);
-        let nodes = BTreeMap::from([(
-            id,
-            Node {
-                store: StoreId(member.0),
-            },
-        )]);
-        let origin = Some(LogId::new_term_index(0, 1));
-        let meta = SnapshotMeta {
-            last_log_id: origin,
-            last_membership: StoredMembership::new(
-                origin,
-                checked_membership(vec![[id].into()], nodes)?,
-            ),
+    pub fn recover(mut self, plan: &RecoveryPlan) -> Result<RecoveryId, Error> {
+        let mut member = plan.member;
+        let mut id = RecoveryId {
+            cluster: self.state.cluster.unwrap_or_default(),
+            log_end: self.log_end,
         };
-        SnapshotStore::open(&self.dir.join(STATE_DIR))?
-            .save(&StateSnapshot::new(&meta, self.state))?;
+        if !self.is_recovered {
+            id.cluster = id.cluster.with_bootstrap_id(clock::random_id());
+
+            // The new state has no other members. If a newer copy turns up, this one joins it.
+            let others = self
+                .state
+                .members
+                .iter()
+                .filter(|(other, it)| **other != member && plan.survivors.contains(&it.name));
+            let peers = others.map(|(_, it)| &it.rpc_address);
+            self.dir.set_phase_and_peers(self.dir.phase(), peers)?;
+
+            let write = |file: &mut std::fs::File| write!(file, "{id}");
+            data_dir::replace_file(&self.dir.join(""), RECOVERY_FILE, write)?;
+
+            let kept = self
+                .state
+                .keep_only(member, &plan.stores, id.cluster, clock::wall_ms());
+            member = kept.ok_or("no member ID is available")?;
+            let snapshot = StateSnapshot::new(&first_snapshot_meta(member)?, self.state);
+            SnapshotStore::open(&self.dir.join(STATE_DIR))?.save(&snapshot)?;
+        }
+
+        let cluster = id.cluster;
         self.dir
             .set_phase(JoinPhase::Admitted { cluster, member })?;
-        Ok(cluster)
+        Ok(id)
+    }
+}
+
+/// What a recovery keeps and gives up.
+pub struct RecoveryPlan {
+    /// The names of the servers, members and stores that survive, including this one.
+    pub survivors: BTreeSet<String>,
+    /// The names and RPC addresses of all other members and stores, whether they survive or not.
+    pub others: BTreeSet<(String, String)>,
+    /// The number of ranges that have no voter on a survivor.
+    pub missing_ranges: usize,
+    member: MemberId,
+    stores: BTreeSet<StoreId>,
+}
+
+/// Returns the start of a Raft group whose only voter is `member`.
+fn first_snapshot_meta(member: MemberId) -> Result<SnapshotMeta, Error> {
+    let id = replica_id(&member);
+    let store = StoreId(member.0);
+    let nodes = BTreeMap::from([(id, Node { store })]);
+    let origin = Some(LogId::new_term_index(0, 1));
+    let membership = checked_membership(vec![[id].into()], nodes)?;
+    Ok(SnapshotMeta {
+        last_log_id: origin,
+        last_membership: StoredMembership::new(origin, membership),
+    })
+}
+
+/// Makes the stopped member in `path` join the recovery `id` at its next start. Its copy of the
+/// state moves into a subdirectory. With `dry_run`, only checks that. Can be repeated.
+///
+/// # Errors
+/// Fails if the member is not among the `survivors`, belongs to another cluster or has a newer
+/// state than the recovery, or on an I/O error.
+pub async fn follow(
+    path: &Path,
+    id: RecoveryId,
+    survivors: &[String],
+    dry_run: bool,
+) -> Result<(), Error> {
+    let mut dir = DataDir::reopen(path)?;
+    let Some((cluster, member)) = dir.phase().ids().filter(|it| it.0 != id.cluster) else {
+        return Ok(());
+    };
+    check_follower(dir.name(), cluster, id, survivors)?;
+
+    // A directory that must rejoin is out of date, or this function has begun to move its data.
+    let mut peers = dir.peers().to_vec();
+    if !matches!(dir.phase(), JoinPhase::RolledBack { .. }) {
+        let own = Survivor::read(dir).await?;
+        if own.log_end > id.log_end {
+            return Err(
+                "this server has a newer placement state than the recovery: stop all \
+                survivors, run the command here without --recovery-id, and then run the command \
+                that it prints on all the others, including the first"
+                    .into(),
+            );
+        }
+
+        // The configuration of a founder names no peers.
+        let others = own
+            .state
+            .members
+            .values()
+            .filter(|it| it.name != own.dir.name());
+        let others = others.filter(|it| survivors.contains(&it.name));
+        peers.extend(others.map(|it| it.rpc_address.clone()));
+        dir = own.dir;
+    }
+    if dry_run {
+        return Ok(());
+    }
+
+    // A survivor that was started too early has been fenced by the recovered one.
+    dir.set_phase_and_peers(JoinPhase::RolledBack { cluster, member }, peers)?;
+    dir.set_fence(None)?;
+    Ok(dir.reset(member)?)
+}
+
+/// Checks that the process `name` of `cluster` may join the recovery `id`.
+///
+/// # Errors
+/// Fails if the recovery is of another cluster, or has given the process up.
+pub fn check_follower(
+    name: &str,
+    cluster: ClusterId,
+    id: RecoveryId,
+    survivors: &[String],
+) -> Result<(), Error> {
+    if !cluster.shares_trust_domain(id.cluster) {
+        return Err(format!("{name} belongs to another cluster: check --recovery-id").into());
+    }
+    if !survivors.iter().any(|it| it == name) {
+        return Err(format!(
+            "{name} is not in --survivors, so the recovery has given it up: replace it with an \
+             empty data directory"
+        )
+        .into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovery_id_round_trips() {
+        assert_eq!(
+            "7-2-30".parse::<RecoveryId>().unwrap().to_string(),
+            "7-2-30"
+        );
+        for text in ["", "7", "7-2", "0-2-30", "7-2-30-1", "7-2-x"] {
+            assert!(text.parse::<RecoveryId>().is_err(), "{text}");
+        }
     }
 }

@@ -69,7 +69,7 @@ impl TaskContext {
 
         // The work of the leader. These tasks are idle on other members.
         tasks.spawn_graceful(|stop| event_loop::run(member(), stop));
-        tasks.spawn(api::recover_ranges_of_survivor(member()));
+        tasks.spawn(api::recover_ranges_of_survivors(member()));
         tasks.spawn(resign_when_unfit(member()));
 
         // The work of every member.

@@ -188,6 +188,11 @@ impl DataDir {
         &self.path
     }
 
+    /// Returns the store's name.
+    pub fn name(&self) -> &str {
+        &self.identity.name
+    }
+
     /// Returns the random nonce generated when the directory was initialized.
     pub fn nonce(&self) -> u64 {
         self.identity.directory

@@ -497,3 +497,67 @@ async fn survivor_serves_stale_reads_and_is_recovered() -> anyhow::Result<()> {
     }
     hosts.wait_for(1, |it| it["health"] == "ok").await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn several_survivors_continue_from_the_newest_placement_state() -> anyhow::Result<()> {
+    // The first three servers are the placement voters.
+    let hosts = Hosts::new().await?;
+    let mut servers = vec![hosts.start(1, "a", &[]).await?];
+    for (host, name) in [(2, "b"), (3, "c"), (4, "d"), (5, "e")] {
+        servers.push(hosts.start(host, name, &[1]).await?);
+    }
+    for line in ["kv put k v", "rule set kept --prefix k --max-bytes 1MiB"] {
+        hosts.cli(&[1], line, 0, "")?;
+    }
+
+    // `e` misses the last change. Then two voters are lost.
+    drop(servers.pop());
+    hosts.cli(&[1], "role add late", 0, "")?;
+    hosts.cli(&[1], "placement transfer-leader --to c", 0, "")?;
+    drop(servers);
+
+    // The recovery begins on the wrong survivor, which `c` notices.
+    let command = |host| format!("server recover --data-dir {host} --survivors c,d,e");
+    let follow = |host, from: usize| -> anyhow::Result<String> {
+        let id = fs::read_to_string(hosts.dir(from).join("placement/RECOVERY"))?;
+        Ok(format!("{} --recovery-id {id}", command(host)))
+    };
+    hosts.cli(
+        &[],
+        "server recover --data-dir 5 --survivors c,x",
+        4,
+        "x is not part",
+    )?;
+    hosts.cli(&[], &command(5), 0, "gives up: b")?;
+    hosts.cli(&[], &follow(3, 5)?, 4, "newer placement state")?;
+
+    // `d` is a learner, and may have received an entry that `c` has not.
+    hosts.cli(
+        &[],
+        &format!("{} --dry-run", command(3)),
+        0,
+        "continues from",
+    )?;
+    hosts.cli(&[], &command(3), 0, "--recovery-id")?;
+    let mut newest = 3;
+    if hosts.cli(&[], &follow(4, 3)?, 0, "joined cluster").is_err() {
+        hosts.cli(&[], &command(4), 0, "--recovery-id")?;
+        newest = 4;
+    }
+    hosts.cli(&[], &follow(1, newest)?, 4, "has given it up")?;
+    for host in [3, 4, 5, 5] {
+        hosts.cli(&[], &follow(host, newest)?, 0, "joined cluster")?;
+    }
+
+    let survivors =
+        [(3, "c"), (4, "d"), (5, "e")].map(|(host, name)| hosts.spawn(host, name, &[1]));
+    let _survivors = survivors.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+    hosts
+        .wait_for(5, |it| it["health"] == "ok" && it["members"][2].is_object())
+        .await?;
+    hosts.cli(&[5], "kv get k", 0, "v")?;
+    hosts.cli(&[5], "kv put k w", 0, "")?;
+    hosts.cli(&[5], "role ls", 0, "late")?;
+    hosts.cli(&[5], "rule ls", 0, "kept")?;
+    hosts.expect_refusal(2, "b", &[1], "recovered without it")
+}

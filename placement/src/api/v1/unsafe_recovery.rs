@@ -36,7 +36,7 @@ use crate::schedule::{Proposal, StoreScore, decision};
 /// Timeout for a store's report of its surviving replicas.
 const STORE_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause between two attempts to recover the ranges of a survivor.
+/// Pause between two attempts to recover the ranges of the survivors.
 const SURVIVOR_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Scheduler name under which recoveries appear in the decision log.
@@ -74,11 +74,11 @@ pub(crate) async fn recover_all(
 }
 
 /// Recovers the ranges that `holdfast server recover` has left without a quorum. It keeps looking,
-/// because the survivor's logs may hold splits that the range map lacks.
-pub(crate) async fn recover_ranges_of_survivor(member: Arc<Member>) -> Infallible {
+/// because the survivors' logs may hold splits that the range map lacks.
+pub(crate) async fn recover_ranges_of_survivors(member: Arc<Member>) -> Infallible {
     loop {
         clock::sleep(SURVIVOR_INTERVAL).await;
-        if !member.state().recovery.survivor.is_some() {
+        if !member.state().recovery.first_new_store.is_some() {
             continue;
         }
 
