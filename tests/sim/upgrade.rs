@@ -4,7 +4,7 @@
 //! [`run`], which restarts the machines and inspects their disks. The client machine runs
 //! [`operate`], which calls the admin API on its behalf.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -227,9 +227,18 @@ impl Upgrade<'_> {
             "finalizing finished early: {:?}",
             self.synced
         );
-        self.wait_until("a range has the new version", |upgrade| {
-            !upgrade.first_new_index.is_empty()
-        })
+
+        // One store may still be deleting a replica that it no longer runs.
+        let mut outdated = BTreeSet::new();
+        for index in self.cluster.with_role(MachineRole::Store) {
+            for (key, row) in self.range_rows(&self.cluster.machines[index].store_dir())? {
+                ensure!(
+                    row.version == NEW.newest || outdated.insert(key.clone()),
+                    "finalizing finished while range {key:?} has the old version"
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the old binary is refused in each role.
@@ -359,22 +368,26 @@ impl Upgrade<'_> {
         Ok(())
     }
 
+    /// Returns the key and the contents of each range row of a store.
+    fn range_rows(&self, store: &Path) -> Result<Vec<(Vec<u8>, RangeRow)>> {
+        let volume = self.cluster.world.volumes().for_dir(&store.join("data"));
+        let rows = volume.lock().rows("data");
+        let rows = rows
+            .iter()
+            .take_while(|(key, _)| key.first() <= Some(&keys::RANGE));
+        let rows = rows.filter(|(key, _)| key.first() == Some(&keys::RANGE));
+        rows.map(|(key, row)| Ok((key.to_vec(), RangeRow::decode(row.clone())?)))
+            .collect()
+    }
+
     /// Checks that all replicas of a range change their version at the same log index. A crash can
     /// undo applied entries, so the version on one disk may decrease together with the index.
     fn inspect_ranges(&mut self, store: &Path) -> Result<()> {
-        let volume = self.cluster.world.volumes().for_dir(&store.join("data"));
-        let rows = volume.lock().rows("data");
-        let is_range_row = |key: &[u8]| key.first() <= Some(&keys::RANGE);
-        for (key, row) in rows.iter().take_while(|(key, _)| is_range_row(key)) {
-            if key.first() != Some(&keys::RANGE) {
-                continue;
-            }
-            let row = RangeRow::decode(row.clone())?;
+        for (key, row) in self.range_rows(store)? {
             let Some(index) = row.applied.map(|applied| applied.index) else {
                 continue;
             };
 
-            let key = key.to_vec();
             if row.version == NEW.newest {
                 let first = self.first_new_index.entry(key.clone()).or_insert(index);
                 *first = index.min(*first);

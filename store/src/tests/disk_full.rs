@@ -8,7 +8,6 @@ use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome, WriteRequest};
 use holdfast_common::proto::placement::Step;
 use holdfast_common::proto::txn::{LockKeys, TxnStep};
 use holdfast_common::types::ids::{ReplicaId, SessionId};
-use holdfast_common::types::version::{ClusterVersion, VersionState};
 use holdfast_lsm::ReclaimMode;
 use holdfast_raft::network::RaftGroups;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -167,7 +166,6 @@ async fn full_store_reclaims_space_of_deleted_keys() {
     cluster.write("small", "1").await;
     let ctx = &cluster.store(1).host.ctx;
     assert!(ctx.engine.reclaim_space(ReclaimMode::Manual).await, "flush");
-    ctx.versions.raise(VersionState::at(ClusterVersion::V0_5));
     hold(&cluster, cluster.revision().await).await.unwrap();
     cluster.fill_disk(1);
     let disk = &cluster.store(1).host.ctx.disk;

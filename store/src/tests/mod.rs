@@ -29,6 +29,7 @@ mod sequencer;
 mod slow_disk;
 mod split;
 mod unsafe_recovery;
+mod upgrade;
 mod verify;
 mod watch;
 mod writes;
@@ -55,6 +56,7 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Replica, Role as MemberRole};
 use holdfast_common::types::revision::Revision;
 use holdfast_common::types::role::Role;
+use holdfast_common::types::version::{ClusterVersion, SupportedVersions, VersionState};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -105,6 +107,8 @@ struct Cluster {
     timers: Timers,
     /// Memory budget for stores started from now on.
     memory_bytes: u64,
+    /// Cluster version of stores started from now on.
+    version: ClusterVersion,
     sequence: AtomicU64,
 }
 
@@ -210,6 +214,7 @@ impl Cluster {
             addresses,
             timers,
             memory_bytes: Config::default().memory_bytes,
+            version: SupportedVersions::BINARY.newest,
             sequence: AtomicU64::new(1),
         };
         for store in 1..=count {
@@ -272,6 +277,7 @@ impl Cluster {
             _ => &mut self.members[store - 1],
         };
         let identity = PeerInfo::new(Role::Store, member.id.0, format!("store-{store}"));
+        identity.versions.raise(VersionState::at(self.version));
         let client = Client::new(ClientConfig::default(), self.cluster.clone(), identity);
         let config = Config {
             hibernate_after_ms: self.timers.hibernate_after,
