@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use holdfast_client::ClientOptions;
-use holdfast_client::admin::AdminClient;
+use holdfast_client::admin::{AdminClient, PresplitOptions};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Deserialize;
@@ -201,12 +201,16 @@ impl Admin {
             .await
     }
 
-    /// Splits at many keys concurrently. Supports neither TLS nor the simulation.
+    /// Makes temporary splits at many keys concurrently. Supports neither TLS nor the simulation.
     pub async fn presplit(&self, keys: &[String]) -> anyhow::Result<()> {
         let mut keys = Vec::from_iter(keys.iter().map(|key| key.as_bytes().to_vec()));
         keys.sort_unstable();
         let client = AdminClient::new(&self.base, &ClientOptions::default())?;
-        let failed = client.presplit(&keys, false, true, |_| ()).await?;
+        let options = PresplitOptions {
+            temporary: true,
+            ..PresplitOptions::default()
+        };
+        let failed = client.presplit(&keys, options, |_| ()).await?;
         ensure!(failed.is_empty(), "{failed:?}");
         Ok(())
     }

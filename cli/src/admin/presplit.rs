@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use futures::{StreamExt, stream};
+use holdfast_client::admin::PresplitOptions;
 use holdfast_client::admin::key::{self, Span};
 use holdfast_client::admin::operator::OperatorState;
 use serde_json::json;
@@ -32,6 +33,9 @@ pub(crate) struct PresplitArgs {
     /// Scatter the new ranges randomly across the least loaded stores
     #[arg(long, conflicts_with_all = ["at", "id"])]
     scatter: bool,
+    /// Let the new ranges be merged once they are small and idle, as after an import
+    #[arg(long, conflicts_with_all = ["at", "id"])]
+    temporary: bool,
 }
 
 /// Splits at every key. With `--no-wait`, returns once the last operators have started.
@@ -51,9 +55,12 @@ pub(super) async fn split(args: &PresplitArgs, change: &ChangeArgs) -> CliResult
     let api = change.admin.api()?;
     let bar = output::progress_bar(keys.len() as u64 * if args.scatter { 2 } else { 1 });
     let progress = move |done| bar.set_position(done);
-    let failed = api
-        .presplit(&keys, args.scatter, !change.no_wait, progress)
-        .await?;
+    let options = PresplitOptions {
+        scatter: args.scatter,
+        temporary: args.temporary,
+        no_wait: change.no_wait,
+    };
+    let failed = api.presplit(&keys, options, progress).await?;
 
     let summary = json!({"keys": keys.len(), "failed": failed});
     let text = format!("{} keys, {} failures", keys.len(), failed.len());

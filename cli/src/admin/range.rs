@@ -34,6 +34,8 @@ pub(crate) enum RangeCommand {
         admin: AdminArgs,
     },
     /// Split a range at a key or at the midpoint of its data, or pre-split at many keys
+    ///
+    /// The split stays until you merge the ranges, unless you set --temporary.
     Split(SplitArgs),
     /// Merge a range with its right neighbor
     Merge {
@@ -43,6 +45,9 @@ pub(crate) enum RangeCommand {
         change: ChangeArgs,
     },
     /// Move a replica from one store to another
+    ///
+    /// The range is then not balanced or merged for an hour. Repair and placement rules can still
+    /// move it.
     Move {
         /// Range ID
         id: u64,

@@ -138,15 +138,33 @@ impl AdminClient {
         Ok(self.list(&path).await?.pop())
     }
 
-    /// Starts a split that makes `key` the first key of the right range. See [`Self::wait`].
+    /// Starts a split that makes `key` the first key of the right range. It stays until someone
+    /// merges the ranges. See [`Self::wait`].
     pub async fn split_at(&self, key: &[u8]) -> Result<Operator> {
+        self.start_split(key, false).await
+    }
+
+    /// Like [`Self::split_at`], but if `temporary` is set, the ranges are merged once they are
+    /// small and idle.
+    pub(super) async fn start_split(&self, key: &[u8], temporary: bool) -> Result<Operator> {
         let (text, key_base64) = holdfast_api::key::encode(key);
-        let body = SplitRequest {
+        let mut body = SplitRequest {
             key: key_base64.is_none().then_some(text),
             key_base64,
-            ..SplitRequest::default()
+            range_id: None,
+            temporary,
         };
-        self.call(Method::POST, "/v1/ranges/split", body).await
+        match self
+            .call(Method::POST, "/v1/ranges/split", body.clone())
+            .await
+        {
+            // Release 0.4 rejects the field, and all of its splits are temporary.
+            Err(Error::Rejected(problem)) if temporary && problem.status == 400 => {
+                body.temporary = false;
+                self.call(Method::POST, "/v1/ranges/split", body).await
+            }
+            result => result,
+        }
     }
 
     /// Starts a split of a range at the midpoint of its data.

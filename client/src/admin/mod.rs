@@ -36,3 +36,4 @@ mod wait;
 pub use holdfast_api::*;
 
 pub use self::client::{AdminClient, NOT_ADMIN_API};
+pub use self::presplit::PresplitOptions;

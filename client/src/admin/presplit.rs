@@ -20,6 +20,17 @@ const CONCURRENCY: usize = 16;
 /// Time for which one split or scatter is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The options of [`AdminClient::presplit`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PresplitOptions {
+    /// Scatter the ranges that start at the keys.
+    pub scatter: bool,
+    /// Let the ranges be merged once they are small and idle.
+    pub temporary: bool,
+    /// Return once the last operators have started, instead of when they have ended.
+    pub no_wait: bool,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Step<'a> {
     /// Makes the key the start of a range.
@@ -29,9 +40,8 @@ enum Step<'a> {
 }
 
 impl AdminClient {
-    /// Splits at any number of sorted `keys`, and optionally scatters the ranges that start at
-    /// them. Reports the number of completed splits and scatters to `progress`. Unless
-    /// `wait` is set, returns once the last operators have started.
+    /// Splits at any number of sorted `keys`. Reports the number of completed splits and scatters
+    /// to `progress`.
     ///
     /// Stops early if splits or scatters keep failing for a minute, and returns their messages.
     ///
@@ -41,8 +51,7 @@ impl AdminClient {
     pub async fn presplit(
         &self,
         keys: &[Vec<u8>],
-        scatter: bool,
-        wait: bool,
+        options: PresplitOptions,
         mut progress: impl FnMut(u64),
     ) -> Result<Vec<String>, Error> {
         // Report a wrong address now, instead of after the retries.
@@ -51,7 +60,7 @@ impl AdminClient {
         }
 
         let mut rounds = split_rounds(keys);
-        if scatter {
+        if options.scatter {
             rounds.push(keys.iter().map(|key| Step::Scatter(key)).collect());
         }
 
@@ -60,11 +69,13 @@ impl AdminClient {
         let count = rounds.len();
         for (number, round) in (1..).zip(rounds) {
             // Each round needs the ranges of the previous one.
-            let wait = wait || number < count;
+            let no_wait = options.no_wait && number == count;
+            let options = PresplitOptions { no_wait, ..options };
 
             // Results are taken in order, so that new steps cannot starve one that is backing off
             // at the `max_operators` limit.
-            let steps = Vec::from_iter(round.into_iter().map(|step| self.retry_step(step, wait)));
+            let steps =
+                Vec::from_iter(round.into_iter().map(|step| self.retry_step(step, options)));
             let mut results = stream::iter(steps).buffered(CONCURRENCY);
             while failed.len() < CONCURRENCY
                 && let Some(result) = results.next().await
@@ -83,11 +94,11 @@ impl AdminClient {
         Ok(failed)
     }
 
-    async fn retry_step(&self, step: Step<'_>, wait: bool) -> Result<(), Error> {
+    async fn retry_step(&self, step: Step<'_>, options: PresplitOptions) -> Result<(), Error> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         let mut backoff = INITIAL_BACKOFF;
         loop {
-            match Box::pin(self.try_step(step, wait)).await {
+            match Box::pin(self.try_step(step, options)).await {
                 Err(error) if is_retryable(&error) && Instant::now() < deadline => {}
                 result => return result,
             }
@@ -96,14 +107,16 @@ impl AdminClient {
         }
     }
 
-    async fn try_step(&self, step: Step<'_>, wait: bool) -> Result<(), Error> {
+    async fn try_step(&self, step: Step<'_>, options: PresplitOptions) -> Result<(), Error> {
+        let wait = !options.no_wait;
         let unknown = || Error::Unavailable("a new range is not in the range map yet".to_owned());
         match step {
             Step::Split(key) => {
                 if self.starts_range(key).await? {
                     return Ok(());
                 }
-                self.finish(self.split_at(key).await?, wait).await?;
+                let split = self.start_split(key, options.temporary).await?;
+                self.finish(split, wait).await?;
                 if wait && !self.starts_range(key).await? {
                     return Err(unknown());
                 }
@@ -196,7 +209,9 @@ mod tests {
         replies.push(range_from("m"));
         let member = MockRouter::start(replies).await;
         let admin = AdminClient::new(&member.address, &ClientOptions::default())?;
-        let result = admin.presplit(&[b"m".to_vec()], false, true, |_| ()).await;
+        let result = admin
+            .presplit(&[b"m".to_vec()], PresplitOptions::default(), |_| ())
+            .await;
 
         let requests = member.requests();
         let splits = requests.iter().filter(|it| it.starts_with("POST"));

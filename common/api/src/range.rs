@@ -46,6 +46,10 @@ pub struct Range {
     pub rule: Option<String>,
     /// The operator that is running on it.
     pub operator_id: Option<u64>,
+    /// True if a manual split has created it. It is then never merged into its left neighbor
+    /// automatically.
+    #[serde(default)]
+    pub manual_split: bool,
 }
 
 /// The version of a range.
@@ -98,7 +102,8 @@ pub struct LoadSplit {
     pub right_percent: u8,
 }
 
-/// The body of `POST /v1/ranges/split`. Exactly one field must be set.
+/// The body of `POST /v1/ranges/split`. Exactly one of `key`, `key_base64` and `range_id` must be
+/// set.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
@@ -109,6 +114,10 @@ pub struct SplitRequest {
     pub key_base64: Option<String>,
     /// The range to split at the middle of its data.
     pub range_id: Option<u64>,
+    /// True if the halves may be merged automatically once they are small and idle. Otherwise the
+    /// split stays until someone merges them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub temporary: bool,
 }
 
 /// The body of `POST /v1/ranges/{id}/transfer-leader`.

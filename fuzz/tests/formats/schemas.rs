@@ -61,6 +61,7 @@ fn other_roots(tracer: &mut Tracer) -> Vec<(&'static str, String)> {
         "placement result": placement::command::PlacementResult,
         "placement snapshot": placement::snapshot::StateSnapshot,
         "placement snapshot limits": placement::snapshot::LimitsSection,
+        "placement snapshot manual changes": placement::manual::ManualChanges,
 
         "backup latest": backup::Latest,
         "backup manifest": backup::Manifest,

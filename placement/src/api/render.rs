@@ -90,6 +90,7 @@ pub(super) fn range(range: &Descriptor, view: &ClusterView<'_>) -> Range {
         state: range_health(status.health, view),
         rule: view.rule(range).map(|rule| rule.name.clone()),
         operator_id: operator.map(|operator| operator.id.0),
+        manual_split: view.state.manual.is_split(range.id),
     }
 }
 

@@ -269,7 +269,9 @@ impl ClusterState {
             }
             Command::AdvanceOperator { id, step, now_ms } => {
                 changes.scheduling = true;
-                self.operators.advance(*id, *step, *now_ms);
+                if self.operators.advance(*id, *step, *now_ms) {
+                    self.record_manual_move(*id, *now_ms);
+                }
                 PlacementResult::Done
             }
             Command::EndOperator { id, status, now_ms } => {
@@ -639,7 +641,14 @@ impl ClusterState {
             if !self.next_ids.are_allocated(descriptor) || !self.is_expected(descriptor) {
                 continue;
             }
+            let is_new = self.map.get(descriptor.id).is_none();
             let update = self.map.update(descriptor);
+            if is_new && update.changed {
+                self.record_manual_split(descriptor.id);
+            }
+            for range in &update.removed {
+                self.manual.remove(*range);
+            }
             changes
                 .ranges
                 .extend(update.changed.then_some(descriptor.id));

@@ -5,6 +5,7 @@ pub mod access;
 pub mod address_book;
 pub(crate) mod adoption;
 pub mod command;
+pub mod manual;
 pub mod map_watch;
 pub mod member_slot;
 pub mod operator_start;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! "HFPLACE" format(1) length(8, LE) xxh3-64(8, LE) body
-//! body = major(1) minor(1) snapshot [limits]
+//! body = major(1) minor(1) snapshot [limits [manual]]
 //! ```
 //!
 //! The snapshot is a postcard-encoded [`StateSnapshot`]: the in-memory state as of one log entry.
@@ -12,7 +12,8 @@
 //! The body starts with the cluster version that introduced its layout. A later version appends a
 //! section with its new fields, which the existing types skip when they are serialized. It writes
 //! that layout only once the state's version is active, and keeps reading the earlier ones.
-//! Version 0.4 appends a [`LimitsSection`], unless that is empty.
+//! Version 0.4 appends a [`LimitsSection`], and 0.5 the [`ManualChanges`]. A snapshot has the
+//! earliest layout that can hold its state.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -31,6 +32,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::manual::ManualChanges;
 use super::rules::Quotas;
 use super::state::ClusterState;
 
@@ -39,7 +41,7 @@ const FORMAT_VERSION: u8 = 7;
 const HEADER_BYTES: usize = 24;
 
 /// The cluster version that introduced the latest layout of the body.
-const LAYOUT: ClusterVersion = ClusterVersion::V0_4;
+const LAYOUT: ClusterVersion = ClusterVersion::V0_5;
 
 /// Maximum accepted body size. Far more than a map of a million ranges needs.
 const MAX_BODY_BYTES: u64 = 4 << 30;
@@ -118,8 +120,14 @@ impl StateSnapshot {
             quotas: self.state.rules.quotas(),
             users: self.state.access.rules.user_limits(),
         };
-        // No command adds to the section before version 0.4 is active.
-        let (layout, body) = if limits == LimitsSection::default() {
+        // No command adds to a section before its version is active.
+        let manual = &self.state.manual;
+        let (layout, body) = if *manual != ManualChanges::default() {
+            (
+                ClusterVersion::V0_5,
+                proto::ROW.encode(&(self, limits, manual)),
+            )
+        } else if limits == LimitsSection::default() {
             (ClusterVersion::V0_3, proto::ROW.encode(self))
         } else {
             (ClusterVersion::V0_4, proto::ROW.encode(&(self, limits)))
@@ -184,7 +192,13 @@ impl StateSnapshot {
         if layout < ClusterVersion::V0_4 {
             return proto::ROW.decode(body);
         }
-        let (mut snapshot, limits): (Self, LimitsSection) = proto::ROW.decode(body)?;
+        let (mut snapshot, limits, manual) = if layout < ClusterVersion::V0_5 {
+            let (snapshot, limits) = proto::ROW.decode::<(Self, LimitsSection)>(body)?;
+            (snapshot, limits, ManualChanges::default())
+        } else {
+            proto::ROW.decode(body)?
+        };
+        snapshot.state.manual = manual;
         snapshot.state.rules.set_quotas(&limits.quotas);
         snapshot.state.access.rules.set_user_limits(&limits.users);
         Ok(snapshot)

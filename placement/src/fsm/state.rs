@@ -11,6 +11,7 @@ use holdfast_common::types::version::VersionState;
 use serde::{Deserialize, Serialize};
 
 use super::access::AccessControl;
+use super::manual::ManualChanges;
 use super::range_map::RangeMap;
 use super::rules::{Rule, Rules, parse_label};
 use super::settings::ReplicatedSettings;
@@ -64,6 +65,10 @@ pub struct ClusterState {
     pub recovery: RecoveryRecord,
     /// The hash of the token that opens the admin API after an adoption.
     pub adoption_token: Option<[u8; 32]>,
+    /// The splits and moves that the schedulers must not undo. A snapshot has them in a section of
+    /// their own.
+    #[serde(skip)]
+    pub manual: ManualChanges,
 }
 
 /// The result of `holdfast server recover`. The default means that it has never run.

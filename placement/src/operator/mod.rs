@@ -52,6 +52,9 @@ pub const MAX_HISTORY: usize = 500;
 /// The values of [`OperatorIntent::source`] that later decisions depend on.
 pub(crate) mod source {
     pub(crate) const ADMIN: &str = "admin";
+    /// A split that a client has requested as temporary.
+    pub(crate) const PRESPLIT: &str = "presplit";
+    pub(crate) const BALANCE: &str = "balance";
     pub(crate) const GATHER: &str = "gather_leaders";
     pub(crate) const REPAIR: &str = "repair";
     pub(crate) const EVACUATE: &str = "evacuate";

@@ -76,12 +76,17 @@ impl OperatorController {
 
         let view = &view
             .with_penalized(self.penalized_until.keys().copied().collect())
-            .with_backoff(self.backed_off_ranges(scheduler));
+            .with_backoff(self.backed_off_ranges(scheduler, view));
         for proposal in propose(view) {
             let result = match &proposal.change {
                 None => Err("no change is possible".to_owned()),
                 Some(_) if view.is_backed_off(proposal.range) => {
-                    Err("backing off after a failed attempt".to_owned())
+                    let key = (scheduler.to_owned(), proposal.range);
+                    Err(if self.backoff_until.contains_key(&key) {
+                        "backing off after a failed attempt".to_owned()
+                    } else {
+                        "an administrator has moved the range in the last hour".to_owned()
+                    })
                 }
                 Some(kind) => {
                     let intent = OperatorIntent {
@@ -102,13 +107,18 @@ impl OperatorController {
         true
     }
 
-    /// Returns the ranges that a scheduler is backing off from.
-    fn backed_off_ranges(&self, scheduler: &str) -> HashSet<RangeId> {
+    /// Returns the ranges that a scheduler is backing off from: those on which it has failed, and
+    /// for the schedulers that only even out the stores, those that were moved by hand.
+    fn backed_off_ranges(&self, scheduler: &str, view: &ClusterView<'_>) -> HashSet<RangeId> {
         let own = self
             .backoff_until
             .keys()
             .filter(|(name, _)| name == scheduler);
-        own.map(|(_, range)| *range).collect()
+        let mut ranges = HashSet::from_iter(own.map(|(_, range)| *range));
+        if matches!(scheduler, source::BALANCE | source::HOT) {
+            ranges.extend(view.state.manual.pinned(view.reports.history.wall_ms));
+        }
+        ranges
     }
 
     /// Records how an operator ended, and starts a backoff or penalty period if needed.

@@ -8,6 +8,7 @@
 //! * Both are *cold*: they have too little load to be split by load again.
 //! * Their bounds have not changed for `merge_after_ms`, so a pre-split key space has time to fill.
 //! * No placement rule starts or ends between them.
+//! * No administrator has split them, or has recently moved one (see [`crate::fsm::manual`]).
 
 use holdfast_common::proto::placement::LeaderStats;
 use holdfast_common::types::range::Descriptor;
@@ -66,6 +67,14 @@ fn merge_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a Lea
         return None;
     }
 
+    if view
+        .state
+        .manual
+        .is_pinned(range.id, view.reports.history.wall_ms)
+    {
+        return None;
+    }
+
     let store = view.leader(range.id)?.store;
     let (bounds, since) = view.reports.bounds_version(range.id)?;
     let age = view.now.saturating_sub(since);
@@ -94,6 +103,10 @@ fn merge_reason(
     right_stats: &LeaderStats,
     view: &ClusterView<'_>,
 ) -> Option<String> {
+    if view.state.manual.is_split(right.id) {
+        return None;
+    }
+
     let settings = &view.state.settings;
     let bytes = left_stats
         .replica_bytes()

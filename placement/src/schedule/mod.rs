@@ -136,7 +136,7 @@ fn schedulers(settings: &Settings) -> [(&'static str, bool, Propose); 10] {
         ("split_by_load", on.split_by_load, split_by_load::propose),
         ("merge", on.merge, merge::propose),
         (source::HOT, on.hot, hot::propose),
-        ("balance", on.balance, balance::propose),
+        (source::BALANCE, on.balance, balance::propose),
         (
             "balance_leaders",
             on.balance_leaders,

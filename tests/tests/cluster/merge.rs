@@ -86,19 +86,24 @@ async fn ranges_merge_despite_leader_transfers_and_a_crash() -> anyhow::Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn small_idle_ranges_merge_automatically_across_stores() -> anyhow::Result<()> {
+async fn small_idle_ranges_merge_across_stores_unless_split_by_hand() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::servers(4)).await?;
     let admin = cluster.admin();
-    for key in ["b", "d", "f", "h", "j", "l", "n", "p", "r", "t", "v"] {
-        admin.split(key).await?;
-    }
+    admin.split("l").await?;
+    let temporary = ["b", "d", "f", "h", "j", "n", "p", "r", "t", "v"];
+    admin.presplit(&temporary.map(String::from)).await?;
     ensure!(cluster.client().put("m", "kept").await?.status == 201);
     admin.configure(json!({"merge_after_ms": 0})).await?;
     admin
-        .wait_until("a single range", MINUTE, async || {
-            Ok(admin.ranges().await?.len() == 1)
+        .wait_until("two ranges", MINUTE, async || {
+            Ok(admin.ranges().await?.len() == 2)
         })
         .await?;
+    let right = &admin.get("/v1/ranges").await?["items"][1];
+    ensure!(
+        right["start"] == "l" && right["manual_split"] == true,
+        "{right}"
+    );
     let read = cluster.client().get("m").await?;
     ensure!(read.status == 200 && read.body == b"kept", "{read:?}");
     check_tiling(&admin.wait_settled(3, MINUTE).await?)?;

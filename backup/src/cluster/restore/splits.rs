@@ -1,5 +1,7 @@
 //! Splits and scatters ranges before a restore loads them.
 
+use holdfast_client::admin::PresplitOptions;
+
 use crate::cluster::connection::Cluster;
 use crate::cluster::state::State;
 use crate::error::Result;
@@ -19,7 +21,12 @@ pub(super) async fn presplit(
     let keys = state.split_keys(ranges.clamp(streams, MAX_SPLITS));
     let keys = Vec::from_iter(keys.iter().map(|key| key.to_vec()));
     let progress = cluster.observer.start_presplit(2 * keys.len() as u64);
-    let failed = cluster.admin.presplit(&keys, true, true, progress);
+    let options = PresplitOptions {
+        scatter: true,
+        temporary: true,
+        no_wait: false,
+    };
+    let failed = cluster.admin.presplit(&keys, options, progress);
     if let Some(reason) = failed.await?.first() {
         cluster.note(format!("warning: the pre-split is incomplete: {reason}"));
     }

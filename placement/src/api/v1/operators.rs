@@ -85,10 +85,21 @@ pub(crate) async fn start_and_respond(
     kind: OperatorKind,
     wait: bool,
 ) -> Result<Response, Problem> {
+    start_as(source::ADMIN, ctx, range, kind, wait).await
+}
+
+/// Like [`start_and_respond`], for an operator with this `source`.
+pub(crate) async fn start_as(
+    source: &str,
+    ctx: &LeaderContext,
+    range: RangeId,
+    kind: OperatorKind,
+    wait: bool,
+) -> Result<Response, Problem> {
     let intent = OperatorIntent {
         range,
         kind,
-        source: source::ADMIN.to_owned(),
+        source: source.to_owned(),
         reason: "requested through the admin API".to_owned(),
     };
     let id = start_operator(ctx, intent).await?;

@@ -11,7 +11,7 @@ use holdfast_common::http::query::Query;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::MAX_BOUND_BYTES;
 
-use super::operators::start_and_respond;
+use super::operators::{start_and_respond, start_as};
 use crate::api::extract::{Id, JsonBody, NoQuery, Wait, parse_key};
 use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
@@ -19,7 +19,7 @@ use crate::api::render;
 use crate::api::response::Reply;
 use crate::api::state::LeaderContext;
 use crate::cluster::view::StoreHealth;
-use crate::operator::{OperatorKind, PlanError};
+use crate::operator::{OperatorKind, PlanError, source};
 use crate::schedule;
 
 /// `GET /v1/ranges`
@@ -89,7 +89,12 @@ pub(crate) async fn split(
         }
     };
     let at = Vec::from_iter(at);
-    start_and_respond(&ctx, range, OperatorKind::Split { at }, wait).await
+    let source = if body.temporary {
+        source::PRESPLIT
+    } else {
+        source::ADMIN
+    };
+    start_as(source, &ctx, range, OperatorKind::Split { at }, wait).await
 }
 
 /// `POST /v1/ranges/{id}/move`

@@ -5,6 +5,7 @@ mod convergence;
 mod full_store;
 mod hot;
 mod leader_zone;
+mod manual;
 mod rules;
 mod sequencer;
 mod utilization;
