@@ -48,6 +48,7 @@ macro_rules! named_enums {
 pub mod auth;
 pub mod backup;
 pub mod cluster;
+pub mod event;
 pub mod key;
 pub mod operator;
 pub mod range;

@@ -30,6 +30,8 @@ pub enum HistorySeries {
     Minutes,
     /// A sample for every five minutes.
     FiveMinutes,
+    /// The events of the cluster.
+    Events,
 }
 
 /// A follower's request for the items that it lacks: the time of its newest item in each series.
@@ -42,6 +44,6 @@ pub struct HistoryItem {
     pub series: HistorySeries,
     /// Its time, in Unix milliseconds. It is unique within the series.
     pub at_ms: u64,
-    /// The item as the admin API returns it.
+    /// The item. A sample is stored as the admin API returns it.
     pub json: Bytes,
 }

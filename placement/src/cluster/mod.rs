@@ -1,6 +1,7 @@
 //! The leader's in-memory view of the cluster, built from store heartbeats.
 
 pub(crate) mod catch_up;
+pub(crate) mod conditions;
 pub(crate) mod health;
 pub(crate) mod heartbeat_chunks;
 pub(crate) mod lag;

@@ -9,7 +9,7 @@ use super::routers::RouterState;
 use super::view::{ClusterView, Millis, StoreHealth};
 
 /// Time without a report after which a placement member is down.
-const MEMBER_DOWN_AFTER_MS: Millis = 3_000;
+pub(super) const MEMBER_DOWN_AFTER_MS: Millis = 3_000;
 
 /// A process that an upgrade must take into account.
 struct Participant<'a> {

@@ -34,7 +34,7 @@ use crate::cluster::lag::LagTracker;
 use crate::cluster::load_history::LoadHistory;
 use crate::cluster::space::SpaceTracker;
 use crate::cluster::view::{ClusterView, StoreHealth};
-use crate::cluster::{quota, upgrade};
+use crate::cluster::{conditions, quota, upgrade};
 use crate::execution::step::next_command;
 use crate::execution::{self, OperatorProgress, check_progress};
 use crate::fsm::command::{Command, PlacementResult};
@@ -249,12 +249,15 @@ async fn update_stats(
     let history = scans.run(|| member.with_view(leader, observe_load)).await;
     leader.reports.lock().history = history;
 
-    // One view serves both, so that the metrics agree with the health and share its scan.
+    // One view serves all three, so that they agree with each other and share one scan.
     let group = member.group_status();
-    let assess =
-        |view: &ClusterView<'_>| (ClusterHealth::evaluate(view, group), observe::cluster(view));
-    let health;
-    (health, *gauges) = scans.run(|| member.with_view(leader, assess)).await;
+    let assess = |view: &ClusterView<'_>| {
+        let health = ClusterHealth::evaluate(view, group);
+        (health, observe::cluster(view), conditions::observe(view))
+    };
+    let (health, conditions);
+    (health, *gauges, conditions) = scans.run(|| member.with_view(leader, assess)).await;
+    *leader.conditions.lock() = conditions;
     observe::health(&health);
     observe::log_host_problems(&health, logged);
     scans.run(|| update_loads(member, leader, elapsed)).await;

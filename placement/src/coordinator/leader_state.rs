@@ -19,6 +19,7 @@ use super::message_cache::MessageCache;
 use super::pacing::WorkQueue;
 use super::replica_checker;
 use super::replica_checker::ReplicaChecker;
+use crate::cluster::conditions::Condition;
 use crate::cluster::heartbeat_chunks::HeartbeatChunks;
 use crate::cluster::links::Process;
 use crate::cluster::quota::HistoryTracker;
@@ -67,6 +68,8 @@ pub struct LeaderState {
     pub(crate) sampler: Mutex<Sampler>,
     /// No other lock is taken while this one is held.
     pub(crate) certificates: Mutex<CertificateExpiries>,
+    /// The latest conditions, for the list of events. No other lock is taken with this one.
+    pub(crate) conditions: Mutex<Vec<Condition>>,
     /// The slow-request log. No other lock is taken with this one.
     pub(crate) slow_requests: Mutex<SlowRequests>,
     /// The history under the storage quotas. No other lock is taken with this one.

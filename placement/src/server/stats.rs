@@ -1,5 +1,5 @@
-//! The console's statistics on a placement member. The leader receives the reports and takes the
-//! samples, and the other voters copy its history.
+//! The console's statistics on a placement member. The leader receives the reports, takes the
+//! samples and records the events, and the other voters copy its history.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -7,24 +7,31 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::Error;
-use holdfast_common::proto::stats::{HistoryItem, STATS_INTERVAL, StatsReport};
+use holdfast_common::proto::stats::{HistoryItem, HistorySeries, STATS_INTERVAL, StatsReport};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::PeerInfo;
+use holdfast_common::types::ids::MemberId;
 use holdfast_common::types::role::Role;
 use holdfast_common::types::version::ClusterVersion;
 
 use super::routers::qualify;
+use crate::cluster::conditions::Condition;
 use crate::cluster::view::Millis;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 use crate::fsm::state::ClusterState;
 use crate::membership::raft_group::replica_id;
+use crate::stats::events;
 use crate::stats::sample::Source;
 
 const INTERVAL_MS: Millis = STATS_INTERVAL.as_millis() as Millis;
 
 /// Time between the moment at which the reports are due, and the sample.
 const REPORT_GRACE_MS: Millis = INTERVAL_MS / 2;
+
+/// Time without a sample that shows that the placement driver had no quorum. An election leaves a
+/// much shorter gap.
+const OUTAGE_MS: u64 = 15_000;
 
 /// Maximum number of clients in a report. A router sends about half as many.
 const MAX_USERS: usize = 100;
@@ -84,19 +91,67 @@ fn is_registered(state: &ClusterState, source: &Source) -> bool {
 
 /// Keeps the member's history current.
 pub(super) async fn run(member: Arc<Member>) -> Infallible {
+    // The start of this member's latest leadership, and the conditions that it has recorded.
+    let mut leader_since = None;
+    let mut recorded = Vec::new();
     loop {
         let delay_ms = until_reports_are_due(&member) + REPORT_GRACE_MS;
         clock::sleep(Duration::from_millis(delay_ms)).await;
-        match member.leader_state() {
-            Ok(leader) => sample(&member, &leader),
-            // A new voter may lack a whole day. The rest of it follows in the next interval.
-            Err(_) => {
-                let copy =
-                    async { while copy_history(&member).await.is_some_and(|items| items > 1) {} };
-                let _ = clock::timeout(STATS_INTERVAL, copy).await;
-            }
+        let Ok(leader) = member.leader_state() else {
+            follow(&member).await;
+            continue;
+        };
+
+        if leader_since.replace(leader.since) != Some(leader.since) {
+            take_over(&member).await;
+            recorded.clear();
+        }
+        sample(&member, &leader);
+        let conditions = leader.conditions.lock().clone();
+        if conditions != recorded {
+            events::record(&mut member.history.lock(), &conditions, clock::wall_ms());
+            recorded = conditions;
         }
     }
+}
+
+/// Copies the leader's history, if this member could become the leader.
+async fn follow(member: &Member) {
+    let own_id = replica_id(&member.id);
+    let is_voter = member.group.raft().voter_ids().any(|id| id == own_id);
+    let leader = member
+        .group
+        .leader()
+        .and_then(|id| member.group.address(id));
+    if let Some(leader) = leader.filter(|_| is_voter) {
+        copy_history(member, &leader).await;
+    }
+}
+
+/// Begins a leadership. A member that has just restarted can win the election, so it first copies
+/// what the other voters have.
+async fn take_over(member: &Member) {
+    let own_id = replica_id(&member.id);
+    let others = member.group.raft().voter_ids().filter(|id| *id != own_id);
+    let addresses = Vec::from_iter(others.filter_map(|id| member.group.address(MemberId(id.0))));
+    for address in addresses {
+        copy_history(member, &address).await;
+    }
+
+    // Only a leader records events, so a time without one shows only as a gap in the samples.
+    let wall_ms = clock::wall_ms();
+    let history = &mut member.history.lock();
+    if let Some(sampled_ms) = history.newest_ms(HistorySeries::Recent)
+        && wall_ms.saturating_sub(sampled_ms) >= OUTAGE_MS
+    {
+        let outage = Condition::quorum_lost("the placement driver has no leader or no quorum");
+        events::record(history, &[outage], sampled_ms);
+    }
+    events::record(
+        history,
+        &[Condition::placement_leader(&member.name)],
+        wall_ms,
+    );
 }
 
 fn sample(member: &Member, leader: &LeaderState) {
@@ -117,22 +172,26 @@ fn sample(member: &Member, leader: &LeaderState) {
     );
 }
 
-/// Copies some of the leader's history, if this member could become the leader. Returns the number
-/// of items.
-async fn copy_history(member: &Member) -> Option<usize> {
-    let is_voter = member
-        .group
-        .raft()
-        .voter_ids()
-        .any(|id| id == replica_id(&member.id));
-    let leader = member.group.address(member.group.leader()?)?;
-    if !is_voter || !member.client.peer_supports(&leader, ClusterVersion::V0_5) {
+/// Copies the items that the member at `address` has and this one lacks, for at most one interval.
+async fn copy_history(member: &Member, address: &str) {
+    let copy = async {
+        while copy_items(member, address)
+            .await
+            .is_some_and(|items| items > 1)
+        {}
+    };
+    let _ = clock::timeout(STATS_INTERVAL, copy).await;
+}
+
+/// Makes one request for history items, and returns their number.
+async fn copy_items(member: &Member, address: &str) -> Option<usize> {
+    if !member.client.peer_supports(address, ClusterVersion::V0_5) {
         return None;
     }
 
     let request = member.history.lock().request();
     let call = member.call(
-        &leader,
+        address,
         method::PLACEMENT_COPY_HISTORY,
         &request,
         STATS_INTERVAL,

@@ -1,4 +1,4 @@
-//! The samples of the last day, at three resolutions.
+//! The samples of the last day, at three resolutions, and the latest events.
 //!
 //! Every member has a history in memory. The leader adds to its own, and the other voters copy what
 //! they lack. It therefore survives a failover and a rolling restart, but not a restart of all
@@ -21,6 +21,7 @@ fn capacity(series: HistorySeries) -> usize {
         HistorySeries::Recent => 450,
         HistorySeries::Minutes => 360,
         HistorySeries::FiveMinutes => 288,
+        HistorySeries::Events => 500,
     }
 }
 
@@ -64,6 +65,11 @@ impl History {
             .filter(|(at_ms, _)| times.contains(at_ms))
             .cloned()
             .collect()
+    }
+
+    /// Returns the time of the newest item of `series`.
+    pub(crate) fn newest_ms(&self, series: HistorySeries) -> Option<u64> {
+        Some(self.0.get(&series)?.back()?.0)
     }
 
     /// Returns the finest series of a minute or more that has evicted nothing since `from_ms`.

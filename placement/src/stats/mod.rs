@@ -1,5 +1,5 @@
-//! Cluster statistics for the console: traffic and latency, the key heatmap and slow requests.
-//! Performs no I/O.
+//! Cluster statistics for the console: traffic and latency, events, the key heatmap and slow
+//! requests. Performs no I/O.
 //!
 //! Each process reports its totals to the leader. [`sample`] computes rates and quantiles from the
 //! difference between two rounds of reports, and [`history`] keeps a day of them. The other voters
@@ -8,6 +8,7 @@
 //! This does not replace a monitoring system; it gives the console data without one.
 
 pub(crate) mod certificates;
+pub(crate) mod events;
 pub mod heatmap;
 mod histogram;
 pub(crate) mod history;

@@ -12,6 +12,7 @@ use holdfast_api::cluster::{
     AddMembersRequest, Cluster, LeaderTransferred, MemberRemoved, MembersAdded, Probe, Readiness,
     RemoveMemberRequest, RemoveRouterRequest, RouterRemoved, TransferLeaderRequest,
 };
+use holdfast_api::event::Event;
 use holdfast_api::operator::{Decision, Operator, ReplicaMove};
 use holdfast_api::range::{CheckReport, Range, SplitRequest, TransferRangeLeaderRequest};
 use holdfast_api::recovery::{Recovery, RecoveryRequest};
@@ -242,6 +243,11 @@ pub(super) fn all() -> Vec<Endpoint> {
             .body::<SettingsPatch>(json!({"schedulers": {"balance": false}}))
             .ok::<Settings>()
             .problems(MUTATION_ERRORS),
+        Endpoint::new("GET /v1/events")
+            .summary("List the recent events of the cluster, newest first")
+            .paged()
+            .page::<Event>()
+            .problems(READ_ERRORS),
         Endpoint::new("GET /v1/slow-requests")
             .summary("List the recent slow requests of all routers, newest first")
             .paged()

@@ -76,6 +76,7 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/restore", put(backup::begin_restore))
         .route("/v1/restore", delete(backup::end_restore))
         .route("/v1/restore/users", post(users::restore))
+        .route("/v1/events", get(stats::events))
         .route("/v1/heatmap", get(stats::heatmap))
         .route("/v1/stats", get(stats::list))
         .route("/v1/stats/recent", get(stats::recent))

@@ -1,4 +1,4 @@
-//! Handlers for the statistics history, the heatmap and the slow-request log.
+//! Handlers for the statistics history, the events, the heatmap and the slow-request log.
 
 use std::convert::Infallible;
 
@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::stream;
 use holdfast_api::Page;
+use holdfast_api::event::Event;
 use holdfast_api::key::{Key, Span};
 use holdfast_api::stats::{Heatmap, HeatmapMetric, RequestLatency, SlowCall, SlowRequest};
 use holdfast_common::env::clock;
@@ -21,6 +22,7 @@ use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
 use crate::api::state::LeaderContext;
+use crate::stats::events;
 
 /// Time window of a heatmap request without `from`, in seconds.
 const DEFAULT_WINDOW_SECONDS: u64 = 3_600;
@@ -76,6 +78,14 @@ pub(crate) async fn recent(
         *json = serde_json::to_vec(newest).unwrap_or_default().into();
     }
     Ok(list_response(samples))
+}
+
+/// `GET /v1/events`
+pub(crate) async fn events(ctx: LeaderContext, page: PageRequest) -> Reply<Page<Event>> {
+    let from_ms = page.start_id()?.unwrap_or(u64::MAX);
+    let events = events::list(&ctx.member.history.lock()).into_iter();
+    let events = events.filter(|event| event.at_ms <= from_ms);
+    Ok(page.respond(events.map(|event| (event.at_ms.to_be_bytes(), event))))
 }
 
 /// `GET /v1/heatmap`
