@@ -1,5 +1,5 @@
-# Prometheus configuration for compose.yaml. Other deployments use the same rules with different
-# targets.
+# Prometheus configuration for compose.yaml. For another cluster with TLS, change the host names
+# and the paths.
 global:
   scrape_interval: 5s
   evaluation_interval: 15s
@@ -12,13 +12,16 @@ scrape_configs:
   # One job per cluster, with a name that starts with "holdfast".
   - job_name: holdfast
     scheme: https
-    tls_config:
+    tls_config: &tls
       ca_file: /etc/prometheus/pki/ca.pem
-      # Without this certificate, the metrics name no users or placement rules.
+      # This certificate may list the targets, and see the names of users and placement rules.
       cert_file: /etc/prometheus/pki/holdfast-metrics.pem
       key_file: /etc/prometheus/pki/holdfast-metrics-key.pem
-    static_configs:
-      - targets: [server-1:7400, server-2:7400, server-3:7400]
+    # Any server lists all processes, and Prometheus scrapes each of them once.
+    http_sd_configs:
+      - {url: "https://server-1:7410/v1/targets", refresh_interval: 15s, tls_config: *tls}
+      - {url: "https://server-2:7410/v1/targets", refresh_interval: 15s, tls_config: *tls}
+      - {url: "https://server-3:7410/v1/targets", refresh_interval: 15s, tls_config: *tls}
 
   - job_name: prometheus
     static_configs:

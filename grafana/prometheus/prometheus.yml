@@ -1,18 +1,15 @@
-# Example scrape configuration: one job per cluster and one target per process. The job name must
-# start with "holdfast".
+# Scrapes a cluster on this machine that has no TLS. With TLS, start from deploy/prometheus.yml,
+# which has the certificates.
 global:
   scrape_interval: 5s
   evaluation_interval: 15s
 rule_files: [rules.yml, alerts.yml]
 scrape_configs:
+  # One job per cluster, with a name that starts with "holdfast".
   - job_name: holdfast
-    # With TLS. Without the certificate, the metrics name no users or placement rules.
-    # scheme: https
-    # tls_config:
-    #   ca_file: pki/ca.pem
-    #   cert_file: pki/holdfast-metrics.pem
-    #   key_file: pki/holdfast-metrics-key.pem
-    static_configs:
-      - targets: ["127.0.0.1:7400"] # servers (only this port) and routers
-      - targets: ["127.0.0.1:7410"] # placement members
-      - targets: ["127.0.0.1:7420", "127.0.0.1:7421", "127.0.0.1:7422"] # stores
+    # If the cluster has users, Prometheus needs a token that may read all keys. Add this line here
+    # and to the entry below:
+    # authorization: {credentials_file: holdfast-token}
+    http_sd_configs:
+      - url: http://127.0.0.1:7410/v1/targets
+        refresh_interval: 15s

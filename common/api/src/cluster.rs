@@ -105,6 +105,17 @@ pub struct Member {
     pub server: bool,
 }
 
+/// A process to scrape, in the format of Prometheus's HTTP service discovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ScrapeTarget {
+    /// One address, as `HOST:PORT`.
+    pub targets: Vec<String>,
+    /// `__scheme__`, and for relabeling `__meta_holdfast_name`, `__meta_holdfast_role` (`server`,
+    /// `placement`, `store` or `router`) and `__meta_holdfast_zone`.
+    pub labels: std::collections::BTreeMap<String, String>,
+}
+
 /// A registered router.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

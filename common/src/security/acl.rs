@@ -42,6 +42,11 @@ pub const NO_CERTIFICATE_HEADER: &str = "x-holdfast-no-certificate";
 /// Name of the client certificate with which Prometheus sees the names of users and rules.
 pub const METRICS_CERTIFICATE: &str = "holdfast-metrics";
 
+/// Returns true for the cluster CA's [`METRICS_CERTIFICATE`].
+pub fn is_metrics_certificate(identity: &CertIdentity) -> bool {
+    identity.kind == IdentityKind::Client && identity.name == METRICS_CERTIFICATE
+}
+
 /// Maximum length of a bearer token, in bytes.
 const MAX_TOKEN_LEN: usize = 256;
 
@@ -451,9 +456,7 @@ impl AccessTable {
         identity: Option<&CertIdentity>,
         now_ms: u64,
     ) -> Option<MetricsReader> {
-        if identity
-            .is_some_and(|it| it.kind == IdentityKind::Client && it.name == METRICS_CERTIFICATE)
-        {
+        if identity.is_some_and(is_metrics_certificate) {
             return Some(MetricsReader::Authenticated);
         }
         let principal = self.authenticate(authorization, identity, now_ms).ok()?;

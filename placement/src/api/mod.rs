@@ -78,6 +78,7 @@ fn routes(admin: AdminState) -> Router {
         )
         .route("/v1/login", post(auth::session::issue_token))
         .route("/v1/readiness", get(v1::readiness::show).layer(check_lock))
+        .route("/v1/targets", get(v1::targets::list))
         .route("/router/{*path}", any(proxy::upstream::router))
         .route("/api/control/{*path}", any(proxy::upstream::control));
 

@@ -6,6 +6,7 @@
 //! | `/health`, `/ready`, `/metrics`, `/openapi.json`, console files | nothing: they contain no keys |
 //! | `/v1/session`, `/v1/login` | nothing: they identify the caller and handle logins |
 //! | `/router/…` | nothing here: the router authorizes the forwarded token |
+//! | `/v1/targets` | the metrics certificate, or the same as other GET |
 //! | other GET | read access to all keys, because range bounds are keys |
 //! | everything else, and any request for users, roles, tokens or `/v1/backup/config` | admin |
 //!
@@ -28,6 +29,7 @@ use holdfast_common::http::routes::RemotePeer;
 use holdfast_common::proto::access::Proof;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTable, AccessTarget, Principal, count_decision,
+    is_metrics_certificate,
 };
 use holdfast_common::security::conn_limiter::{DENIAL_LOG, FAILED_LOGIN_LOG, UNAUTHENTICATED_LOG};
 use holdfast_common::security::login::LOGIN_PREFIX;
@@ -107,6 +109,13 @@ pub(crate) async fn authorize(
         let session_key = request.extensions().get::<SessionKey>().copied();
         return Ok(while_logged_in(next.run(request).await, admin, session_key));
     };
+
+    // Prometheus has a certificate without a user.
+    let is_prometheus = remote.identity.as_ref().is_some_and(is_metrics_certificate);
+    if is_prometheus && request.uri().path() == "/v1/targets" {
+        admin.check_certificate(&remote).await?;
+        return Ok(next.run(request).await);
+    }
 
     // The limits come before the rights, so that they also apply to requests that are denied.
     let (head, body) = request.into_parts();

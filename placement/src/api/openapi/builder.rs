@@ -134,6 +134,13 @@ impl Endpoint {
         self.component::<T>()
     }
 
+    /// Adds a response with a bare array of `T`.
+    pub(super) fn array<T: ToSchema>(mut self, description: &str) -> Self {
+        self.describe(200, description)["content"][JSON]["schema"] =
+            json!({"type": "array", "items": reference::<T>()});
+        self.component::<T>()
+    }
+
     pub(super) fn no_content(mut self, description: &str) -> Self {
         self.describe(204, description);
         self

@@ -10,7 +10,7 @@ use holdfast_api::backup::{
 };
 use holdfast_api::cluster::{
     AddMembersRequest, Cluster, LeaderTransferred, MemberRemoved, MembersAdded, Probe, Readiness,
-    RemoveMemberRequest, RemoveRouterRequest, RouterRemoved, TransferLeaderRequest,
+    RemoveMemberRequest, RemoveRouterRequest, RouterRemoved, ScrapeTarget, TransferLeaderRequest,
 };
 use holdfast_api::event::Event;
 use holdfast_api::operator::{Decision, Operator, ReplicaMove};
@@ -39,6 +39,10 @@ pub(super) fn all() -> Vec<Endpoint> {
                  counts",
             )
             .ok::<Cluster>()
+            .problems(READ_ERRORS),
+        Endpoint::new("GET /v1/targets")
+            .summary("List the processes for Prometheus's HTTP service discovery")
+            .array::<ScrapeTarget>("Each process once, including those that are down")
             .problems(READ_ERRORS),
         Endpoint::new("GET /v1/readiness")
             .summary("Check the readiness of every process; works without a placement leader")

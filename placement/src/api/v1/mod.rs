@@ -14,6 +14,7 @@ mod rules;
 mod settings;
 mod stats;
 mod stores;
+pub(super) mod targets;
 pub(super) mod tokens;
 pub(super) mod unsafe_recovery;
 mod upgrade;
