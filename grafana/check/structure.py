@@ -7,6 +7,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 GRAFANA = ROOT / "grafana"
 RUNBOOK = "docs/operations/runbook.md"
+RUNBOOK_URL = "http://localhost:8400/operations/runbook.html"
 PANEL_TYPES = {"row", "stat", "timeseries"}
 UNITS = {"none", "short", "s", "bytes", "Bps", "ops", "reqps", "percentunit"}
 
@@ -103,7 +104,7 @@ def alert_errors(metrics):
     runbook = (ROOT / RUNBOOK).read_text(encoding="utf-8")
     names = re.findall(r"- alert: (\w+)", alerts)
     sections = re.findall(r"^## (Holdfast\w+)$", runbook, re.MULTILINE)
-    urls = re.findall(rf"runbook_url: {re.escape(RUNBOOK)}#(\w+)", alerts)
+    urls = re.findall(rf"runbook_url:\s+{re.escape(RUNBOOK_URL)}#(\w+)", alerts)
     errors = [f"{name}: no section in {RUNBOOK}" for name in names if name not in sections]
     errors += [f"{RUNBOOK}: unknown alert {name}" for name in sections if name not in names]
     errors += [f"{name}: no test" for name in names if name not in tests]

@@ -3,6 +3,9 @@
 #   warning   handle the same day
 #   info      handle at the next routine review
 #
+# The runbook links are for `just serve-docs`. Replace http://localhost:8400 with the address at
+# which you publish the documentation.
+#
 # A dead process fires only HoldfastProcessDown, unless the cluster loses a quorum with it.
 groups:
   - name: holdfast-health
@@ -15,7 +18,7 @@ groups:
           summary: "The health of {{ $labels.job }} is critical"
           description: >-
             Some data is unavailable or inconsistent. Run holdfast status for the reasons.
-          runbook_url: docs/operations/runbook.md#holdfastclustercritical
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastclustercritical
       # Omits checks that have their own alert, and those that a dead store explains.
       - alert: HoldfastClusterDegraded
         expr: |
@@ -36,7 +39,7 @@ groups:
           summary: "Health check {{ $labels.check }} of {{ $labels.job }} is failing"
           description: >-
             It has been failing for 15 minutes. Run holdfast status for the reason.
-          runbook_url: docs/operations/runbook.md#holdfastclusterdegraded
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastclusterdegraded
       - alert: HoldfastNoRedundancy
         expr: |
           sum by (job) (job_state:holdfast_placement_stores:max{state!="removed"})
@@ -47,7 +50,7 @@ groups:
           summary: "{{ $labels.job }} has only {{ $value }} store(s)"
           description: >-
             Its data has fewer replicas than replication_factor. Add servers or stores.
-          runbook_url: docs/operations/runbook.md#holdfastnoredundancy
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastnoredundancy
       - alert: HoldfastZoneMajority
         expr: |
           max by (job) (
@@ -60,7 +63,7 @@ groups:
           description: >-
             A range, the sequencer or the placement driver has half or more of its voters in one
             zone. Run holdfast status for the zone, and do not stop it.
-          runbook_url: docs/operations/runbook.md#holdfastzonemajority
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastzonemajority
       - alert: HoldfastPlacementMemberDown
         expr: |
           max by (job) (holdfast_placement_health_check_failing{check="placement_member_not_up"})
@@ -75,7 +78,7 @@ groups:
           summary: "A placement member of {{ $labels.job }} is not up"
           description: >-
             It is unreachable, lagging or not a voter. Another failure may cost the quorum.
-          runbook_url: docs/operations/runbook.md#holdfastplacementmemberdown
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastplacementmemberdown
       - alert: HoldfastRouterDown
         expr: |
           group by (job, name) (
@@ -95,7 +98,7 @@ groups:
           summary: "{{ or $labels.name `A router` }} of {{ $labels.job }} is not serving normally"
           description: >-
             The router sends no heartbeats, is not ready or cannot reach a store.
-          runbook_url: docs/operations/runbook.md#holdfastrouterdown
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastrouterdown
       - alert: HoldfastLinkBroken
         expr: max by (job) (holdfast_placement_health_check_failing{check="link_broken"}) > 0
         for: 1m
@@ -104,7 +107,7 @@ groups:
           summary: "A network link in {{ $labels.job }} is broken"
           description: >-
             Its traffic is relayed through another process. `holdfast status` names the link.
-          runbook_url: docs/operations/runbook.md#holdfastlinkbroken
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastlinkbroken
       - alert: HoldfastReplicasLagging
         expr: max by (job) (holdfast_placement_health_check_failing{check="replicas_lagging"}) > 0
         for: 5m
@@ -113,7 +116,7 @@ groups:
           summary: "Replicas of {{ $labels.job }} are not keeping up"
           description: >-
             Their stores are up, but they are missing, unreachable or behind their leaders.
-          runbook_url: docs/operations/runbook.md#holdfastreplicaslagging
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastreplicaslagging
       - alert: HoldfastRepairDisabled
         expr: max by (job) (holdfast_placement_health_check_failing{check="repair_disabled"}) > 0
         for: 5m
@@ -122,7 +125,7 @@ groups:
           summary: "Replica repair is off in {{ $labels.job }}"
           description: >-
             Lost replicas are not replaced while schedulers.repair is off.
-          runbook_url: docs/operations/runbook.md#holdfastrepairdisabled
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastrepairdisabled
 
   - name: holdfast-availability
     rules:
@@ -134,7 +137,7 @@ groups:
         annotations:
           summary: "No router of {{ $labels.job }} can serve requests"
           description: "Reads and writes fail. Run holdfast status for the reasons."
-          runbook_url: docs/operations/runbook.md#holdfastclusterunavailable
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastclusterunavailable
       - alert: HoldfastProcessDown
         expr: name:holdfast_process:down
         for: 45s
@@ -144,7 +147,7 @@ groups:
           description: >-
             Prometheus cannot scrape it, or it sends no heartbeats. Another failure may cost a
             quorum.
-          runbook_url: docs/operations/runbook.md#holdfastprocessdown
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastprocessdown
       - alert: HoldfastStoreCorrupt
         expr: |
           group by (job, name) (label_replace(
@@ -155,7 +158,7 @@ groups:
           summary: "{{ $labels.name }} of {{ $labels.job }} has lost its data"
           description: >-
             Its store detected corrupt or missing data. Its replicas are rebuilt on other stores.
-          runbook_url: docs/operations/runbook.md#holdfaststorecorrupt
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfaststorecorrupt
       - alert: HoldfastSequencerUnavailable
         expr: |
           max by (job) (holdfast_placement_health_check_failing{check="sequencer_unavailable"}) > 0
@@ -166,7 +169,7 @@ groups:
           summary: "The sequencer of {{ $labels.job }} is unavailable"
           description: >-
             It has no leader or no quorum. All writes, snapshot reads and new watches fail.
-          runbook_url: docs/operations/runbook.md#holdfastsequencerunavailable
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastsequencerunavailable
       - alert: HoldfastRangesWithoutLeader
         expr: |
           max by (job) (job_health:holdfast_placement_ranges:max{health="no_leader"}) > 0
@@ -176,7 +179,7 @@ groups:
         annotations:
           summary: "{{ $value }} range(s) of {{ $labels.job }} have no leader or no quorum"
           description: "These ranges have been unavailable for reads and writes for 1 minute."
-          runbook_url: docs/operations/runbook.md#holdfastrangeswithoutleader
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastrangeswithoutleader
       - alert: HoldfastRangesUnderReplicated
         expr: job:holdfast_placement_ranges:repairable > 0
         for: 15m
@@ -186,7 +189,7 @@ groups:
           description: >-
             These ranges have been missing a replica for 15 minutes. One more failure may cost them
             their quorum.
-          runbook_url: docs/operations/runbook.md#holdfastrangesunderreplicated
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastrangesunderreplicated
       - alert: HoldfastReplicaRepairStalled
         expr: |
           job:holdfast_placement_ranges:repairable > 0
@@ -199,7 +202,7 @@ groups:
           description: >-
             {{ $value }} range(s) are missing a replica and no operator is running. Most likely no
             store is eligible for a new replica.
-          runbook_url: docs/operations/runbook.md#holdfastreplicarepairstalled
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastreplicarepairstalled
       - alert: HoldfastNoPlacementLeader
         expr: |
           group by (job) (instance:holdfast_process:info{role=~"server|placement"})
@@ -211,7 +214,7 @@ groups:
           description: >-
             Ranges are not split, moved or repaired, and no store or router can join. With
             authentication on, routers stop serving after limits.access_stale_ms (15 minutes).
-          runbook_url: docs/operations/runbook.md#holdfastnoplacementleader
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastnoplacementleader
       - alert: HoldfastPlacementStateLost
         expr: sum by (job) (increase(holdfast_store_unknown_to_placement_total[2m])) > 0
         labels: {severity: critical}
@@ -221,7 +224,7 @@ groups:
             It does not recognize running stores. Ranges are not split, moved or repaired, and no
             store or router can join. With
             authentication on, routers stop serving after limits.access_stale_ms (15 minutes).
-          runbook_url: docs/operations/runbook.md#holdfastplacementstatelost
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastplacementstatelost
       - alert: HoldfastNoRouter
         expr: |
           group by (job) (instance:holdfast_process:info{role=~"server|router"})
@@ -233,7 +236,7 @@ groups:
           description: >-
             Prometheus has failed to scrape any router for 1 minute. Clients probably cannot connect
             either.
-          runbook_url: docs/operations/runbook.md#holdfastnorouter
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastnorouter
       - alert: HoldfastHighErrorRate
         expr: job:holdfast_router_errors:ratio_rate5m > 0.01
         for: 5m
@@ -241,7 +244,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests to {{ $labels.job }} are failing"
           description: "The rate of 5xx responses from routers has been above 1% for 5 minutes."
-          runbook_url: docs/operations/runbook.md#holdfasthigherrorrate
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfasthigherrorrate
       # Only a warning, because clients that hedge requests and cancel the slower one also trigger
       # this on a healthy cluster.
       - alert: HoldfastClientCancellations
@@ -257,7 +260,7 @@ groups:
           description: >-
             For 5 minutes, clients have been disconnecting or cancelling requests before receiving a
             response.
-          runbook_url: docs/operations/runbook.md#holdfastclientcancellations
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastclientcancellations
 
   - name: holdfast-latency
     rules:
@@ -271,7 +274,7 @@ groups:
         annotations:
           summary: "{{ $labels.op }} requests to {{ $labels.job }} are slow"
           description: "The p99 latency is {{ $value | humanizeDuration }}."
-          runbook_url: docs/operations/runbook.md#holdfastrequestsslow
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastrequestsslow
       - alert: HoldfastFsyncSlow
         expr: |
           (instance:holdfast_wal_fsync_seconds:p99_5m > 0.1)
@@ -281,7 +284,7 @@ groups:
         annotations:
           summary: "WAL fsync is slow on {{ $labels.name }}"
           description: "The p99 fsync latency of the Raft log is {{ $value | humanizeDuration }}."
-          runbook_url: docs/operations/runbook.md#holdfastfsyncslow
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastfsyncslow
       - alert: HoldfastAppendSlow
         expr: |
           (instance:holdfast_raft_log_append_seconds:p99_5m > 0.25)
@@ -291,7 +294,7 @@ groups:
         annotations:
           summary: "Raft log appends are slow on {{ $labels.name }}"
           description: "The p99 append latency is {{ $value | humanizeDuration }}."
-          runbook_url: docs/operations/runbook.md#holdfastappendslow
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastappendslow
       - alert: HoldfastApplySlow
         expr: |
           (instance:holdfast_raft_apply_seconds:p99_5m > 0.1)
@@ -301,7 +304,7 @@ groups:
         annotations:
           summary: "Raft apply is slow on {{ $labels.name }}"
           description: "The p99 time to apply an entry is {{ $value | humanizeDuration }}."
-          runbook_url: docs/operations/runbook.md#holdfastapplyslow
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastapplyslow
       - alert: HoldfastWriteStalls
         expr: |
           (sum by (job, instance, cause) (increase(holdfast_engine_write_stalls_total[5m])) > 5)
@@ -313,7 +316,7 @@ groups:
           description: >-
             The engine stalled writes {{ $value | humanize }} times in 5 minutes (cause:
             {{ $labels.cause }}).
-          runbook_url: docs/operations/runbook.md#holdfastwritestalls
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastwritestalls
       - alert: HoldfastFrequentElections
         expr: sum by (job) (rate(holdfast_raft_elections_total[5m])) > 0.2
         for: 10m
@@ -323,7 +326,7 @@ groups:
           description: >-
             The rate has been high for 10 minutes and is now {{ $value | humanize }} elections per
             second.
-          runbook_url: docs/operations/runbook.md#holdfastfrequentelections
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastfrequentelections
 
   - name: holdfast-integrity
     rules:
@@ -335,7 +338,7 @@ groups:
           description: >-
             Up to {{ $value }} range(s) per store have replicas with different data. Read results
             depend on which replica is the leader.
-          runbook_url: docs/operations/runbook.md#holdfastreplicasdiverged
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastreplicasdiverged
 
   - name: holdfast-capacity
     rules:
@@ -348,7 +351,7 @@ groups:
         annotations:
           summary: "{{ $labels.name }} has used 80% of its disk capacity"
           description: "{{ $value | humanizePercentage }} of the store's capacity is available."
-          runbook_url: docs/operations/runbook.md#holdfastdiskfilling
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastdiskfilling
       - alert: HoldfastDiskNearlyFull
         expr: |
           (instance:holdfast_store_available:ratio < 0.1)
@@ -360,7 +363,7 @@ groups:
           description: >-
             {{ $value | humanizePercentage }} of the store's capacity is available. The store
             rejects puts when none is left.
-          runbook_url: docs/operations/runbook.md#holdfastdisknearlyfull
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastdisknearlyfull
       - alert: HoldfastDiskFullSoon
         expr: |
           (predict_linear(holdfast_store_capacity_bytes{kind="available"}[1h], 4 * 3600) < 0
@@ -373,7 +376,7 @@ groups:
           description: >-
             At the growth rate of the last hour, the store will run out of space and reject puts
             within 4 hours.
-          runbook_url: docs/operations/runbook.md#holdfastdiskfullsoon
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastdiskfullsoon
       - alert: HoldfastQuotaNearlyFull
         expr: |
           max by (job, rule) (holdfast_placement_quota_bytes{kind="used"})
@@ -383,7 +386,7 @@ groups:
         annotations:
           summary: "Rule {{ $labels.rule }} uses {{ $value | humanizePercentage }} of its quota"
           description: "At 100%, puts under the rule's prefix are rejected."
-          runbook_url: docs/operations/runbook.md#holdfastquotanearlyfull
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastquotanearlyfull
       # A scrape without a credential has no series for each rule.
       - alert: HoldfastUnnamedQuotaNearlyFull
         expr: |
@@ -394,7 +397,7 @@ groups:
         annotations:
           summary: "Rules that use 80% of their quota: {{ $value }}"
           description: "At 100%, puts under a rule's prefix are rejected."
-          runbook_url: docs/operations/runbook.md#holdfastunnamedquotanearlyfull
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastunnamedquotanearlyfull
       - alert: HoldfastFileDescriptorsLow
         expr: |
           (process_open_fds{job=~"holdfast.*"} / process_max_fds{job=~"holdfast.*"} > 0.8)
@@ -404,7 +407,7 @@ groups:
         annotations:
           summary: "{{ $labels.name }} is running out of file descriptors"
           description: "{{ $value | humanizePercentage }} of the file descriptor limit is in use."
-          runbook_url: docs/operations/runbook.md#holdfastfiledescriptorslow
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastfiledescriptorslow
 
   - name: holdfast-maintenance
     rules:
@@ -418,7 +421,7 @@ groups:
           summary: "The clock of {{ $labels.name }} is skewed"
           description: >-
             It differs from the Prometheus server's clock by {{ $value | humanizeDuration }}.
-          runbook_url: docs/operations/runbook.md#holdfastclockskew
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastclockskew
       - alert: HoldfastVersionsMixed
         expr: count by (job) (count by (job, version, commit) (holdfast_build_info)) > 1
         for: 1h
@@ -426,7 +429,7 @@ groups:
         annotations:
           summary: "{{ $value }} different builds are running in {{ $labels.job }}"
           description: "Builds have been mixed for 1 hour, so a rolling restart may be stuck."
-          runbook_url: docs/operations/runbook.md#holdfastversionsmixed
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastversionsmixed
       # A week allows a trial of the new release. The window keeps an election from restarting it.
       - alert: HoldfastUpgradeUnfinished
         expr: max by (job) (max_over_time(holdfast_upgrade_unfinished[15m])) == 1
@@ -435,7 +438,7 @@ groups:
         annotations:
           summary: "The upgrade of {{ $labels.job }} has been unfinished for 7 days"
           description: "Finalize it or roll it back. Run holdfast upgrade status for the next step."
-          runbook_url: docs/operations/runbook.md#holdfastupgradeunfinished
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastupgradeunfinished
       - alert: HoldfastCertificateExpiring
         expr: |
           (holdfast_tls_certificate_not_after_seconds - time() < 14 * 86400)
@@ -444,7 +447,7 @@ groups:
         annotations:
           summary: "The TLS certificate of {{ $labels.name }} expires within 14 days"
           description: "Other processes will reject the certificate once it expires."
-          runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastcertificateexpiring
       - alert: HoldfastTlsFileNotApplied
         expr: |
           max by (job, check) (
@@ -455,7 +458,7 @@ groups:
         annotations:
           summary: "A certificate or revocation list of {{ $labels.job }} is not in force"
           description: "`holdfast status` names the process and the reason."
-          runbook_url: docs/operations/runbook.md#holdfasttlsfilenotapplied
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfasttlsfilenotapplied
       # The age is 0 before the first backup. The window keeps an election from restarting the wait.
       - alert: HoldfastNoBackup
         expr: max by (job) (max_over_time(holdfast_placement_backup_age_seconds[1h])) == 0
@@ -464,7 +467,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has never been backed up"
           description: "No backup has succeeded in 26 hours. Check the backup job."
-          runbook_url: docs/operations/runbook.md#holdfastnobackup
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastnobackup
       - alert: HoldfastBackupOld
         expr: max by (job) (holdfast_placement_backup_age_seconds) > 26 * 3600
         for: 5m
@@ -472,7 +475,7 @@ groups:
         annotations:
           summary: "The newest backup of {{ $labels.job }} is more than 26 hours old"
           description: "Writes of the last {{ $value | humanizeDuration }} are in no backup."
-          runbook_url: docs/operations/runbook.md#holdfastbackupold
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastbackupold
       - alert: HoldfastContinuousBackupLagging
         expr: |
           max by (job) (holdfast_placement_backup_age_seconds) > 15 * 60
@@ -482,4 +485,4 @@ groups:
         annotations:
           summary: "The continuous backup of {{ $labels.job }} is more than 15 minutes behind"
           description: "Writes of the last {{ $value | humanizeDuration }} are in no backup."
-          runbook_url: docs/operations/runbook.md#holdfastcontinuousbackuplagging
+          runbook_url: http://localhost:8400/operations/runbook.html#holdfastcontinuousbackuplagging

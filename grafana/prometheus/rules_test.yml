@@ -50,7 +50,7 @@ tests:
               summary: "The health of holdfast is critical"
               description: >-
                 Some data is unavailable or inconsistent. Run holdfast status for the reasons.
-              runbook_url: docs/operations/runbook.md#holdfastclustercritical
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastclustercritical
       - {alertname: HoldfastClusterCritical, eval_time: 23m}
 
   - name: HoldfastClusterDegraded fires for a problem that a dead store does not explain
@@ -84,7 +84,7 @@ tests:
               summary: "A placement member of holdfast is not up"
               description: >-
                 It is unreachable, lagging or not a voter. Another failure may cost the quorum.
-              runbook_url: docs/operations/runbook.md#holdfastplacementmemberdown
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastplacementmemberdown
       - {alertname: HoldfastPlacementMemberDown, eval_time: 23m}
 
   - name: HoldfastRouterDown fires and clears
@@ -102,7 +102,7 @@ tests:
               summary: "A router of holdfast is not serving normally"
               description: >-
                 The router sends no heartbeats, is not ready or cannot reach a store.
-              runbook_url: docs/operations/runbook.md#holdfastrouterdown
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastrouterdown
       - {alertname: HoldfastRouterDown, eval_time: 23m}
 
   - name: HoldfastLinkBroken fires and clears
@@ -120,7 +120,7 @@ tests:
               summary: "A network link in holdfast is broken"
               description: >-
                 Its traffic is relayed through another process. `holdfast status` names the link.
-              runbook_url: docs/operations/runbook.md#holdfastlinkbroken
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastlinkbroken
       - {alertname: HoldfastLinkBroken, eval_time: 23m}
 
   - name: HoldfastReplicasLagging fires and clears
@@ -138,7 +138,7 @@ tests:
               summary: "Replicas of holdfast are not keeping up"
               description: >-
                 Their stores are up, but they are missing, unreachable or behind their leaders.
-              runbook_url: docs/operations/runbook.md#holdfastreplicaslagging
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastreplicaslagging
       - {alertname: HoldfastReplicasLagging, eval_time: 23m}
 
   - name: HoldfastZoneMajority fires alone, for ranges and for the placement driver
@@ -160,7 +160,7 @@ tests:
               description: >-
                 A range, the sequencer or the placement driver has half or more of its voters in one
                 zone. Run holdfast status for the zone, and do not stop it.
-              runbook_url: docs/operations/runbook.md#holdfastzonemajority
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastzonemajority
       - {alertname: HoldfastZoneMajority, eval_time: 23m}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -187,7 +187,7 @@ tests:
               summary: "Replica repair is off in holdfast"
               description: >-
                 Lost replicas are not replaced while schedulers.repair is off.
-              runbook_url: docs/operations/runbook.md#holdfastrepairdisabled
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastrepairdisabled
       - {alertname: HoldfastRepairDisabled, eval_time: 23m}
 
   - name: corruption alert clears once the lost store is removed or replaced
@@ -249,7 +249,7 @@ tests:
               description: >-
                 Prometheus cannot scrape it, or it sends no heartbeats. Another failure may cost a
                 quorum.
-              runbook_url: docs/operations/runbook.md#holdfastprocessdown
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastprocessdown
 
   - name: a server that is cut off from the others fires one alert
     interval: 15s
@@ -362,7 +362,8 @@ tests:
               description: >-
                 4 range(s) are missing a replica and no operator is running. Most likely no store is
                 eligible for a new replica.
-              runbook_url: docs/operations/runbook.md#holdfastreplicarepairstalled
+              runbook_url:
+                http://localhost:8400/operations/runbook.html#holdfastreplicarepairstalled
 
   - name: placement and router alerts keep firing until the targets return or are removed
     interval: 1m
@@ -405,7 +406,7 @@ tests:
               description: >-
                 Ranges are not split, moved or repaired, and no store or router can join. With
                 authentication on, routers stop serving after limits.access_stale_ms (15 minutes).
-              runbook_url: docs/operations/runbook.md#holdfastnoplacementleader
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastnoplacementleader
       - alertname: HoldfastNoRouter
         eval_time: 3h
         exp_alerts:
@@ -415,7 +416,7 @@ tests:
               description: >-
                 Prometheus has failed to scrape any router for 1 minute. Clients probably cannot
                 connect either.
-              runbook_url: docs/operations/runbook.md#holdfastnorouter
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastnorouter
     promql_expr_test:
       - expr: count by (job, alertname) (ALERTS{alertstate="firing",severity="critical"})
         eval_time: 10m
@@ -442,7 +443,8 @@ tests:
               summary: "The sequencer of holdfast is unavailable"
               description: >-
                 It has no leader or no quorum. All writes, snapshot reads and new watches fail.
-              runbook_url: docs/operations/runbook.md#holdfastsequencerunavailable
+              runbook_url:
+                http://localhost:8400/operations/runbook.html#holdfastsequencerunavailable
       - {alertname: HoldfastSequencerUnavailable, eval_time: 4m}
 
   - name: outage alerts fire without a placement leader, but not for one isolated router
@@ -512,7 +514,7 @@ tests:
                 It does not recognize running stores. Ranges are not split, moved or repaired, and
                 no store or router can join. With
                 authentication on, routers stop serving after limits.access_stale_ms (15 minutes).
-              runbook_url: docs/operations/runbook.md#holdfastplacementstatelost
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastplacementstatelost
       - {alertname: HoldfastPlacementStateLost, eval_time: 6m}
 
   - name: client cancellations warn but do not page
@@ -533,7 +535,7 @@ tests:
               description: >-
                 For 5 minutes, clients have been disconnecting or cancelling requests before
                 receiving a response.
-              runbook_url: docs/operations/runbook.md#holdfastclientcancellations
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastclientcancellations
 
   - name: every sustained problem fires its alert
     interval: 15s
@@ -637,7 +639,7 @@ tests:
               description: >-
                 Up to 2 range(s) per store have replicas with different data. Read results depend on
                 which replica is the leader.
-              runbook_url: docs/operations/runbook.md#holdfastreplicasdiverged
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastreplicasdiverged
       - {alertname: HoldfastReplicasDiverged, eval_time: 8m}
 
   - name: mixed versions alert only after an hour
@@ -657,7 +659,7 @@ tests:
               summary: "2 different builds are running in holdfast"
               description: >-
                 Builds have been mixed for 1 hour, so a rolling restart may be stuck.
-              runbook_url: docs/operations/runbook.md#holdfastversionsmixed
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastversionsmixed
 
   # Evaluating 7 days is slow, so check the time at which the wait began.
   - name: the wait for an upgrade survives a leader change, and ends when it is finalized
@@ -728,7 +730,7 @@ tests:
             exp_annotations:
               summary: "The TLS certificate of kv1 expires within 14 days"
               description: "Other processes will reject the certificate once it expires."
-              runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastcertificateexpiring
       - {alertname: HoldfastCertificateExpiring, eval_time: 4m}
 
   - name: HoldfastTlsFileNotApplied fires and clears
@@ -744,7 +746,7 @@ tests:
             exp_annotations:
               summary: "A certificate or revocation list of holdfast is not in force"
               description: "`holdfast status` names the process and the reason."
-              runbook_url: docs/operations/runbook.md#holdfasttlsfilenotapplied
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfasttlsfilenotapplied
       - {alertname: HoldfastClusterDegraded, eval_time: 18m}
       - {alertname: HoldfastTlsFileNotApplied, eval_time: 23m}
 
@@ -784,7 +786,7 @@ tests:
             exp_annotations:
               summary: "Rule a uses 80% of its quota"
               description: "At 100%, puts under the rule's prefix are rejected."
-              runbook_url: docs/operations/runbook.md#holdfastquotanearlyfull
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastquotanearlyfull
       - {alertname: HoldfastQuotaNearlyFull, eval_time: 14m}
 
   - name: without the series of the rules, another quota alert fires
@@ -805,7 +807,8 @@ tests:
             exp_annotations:
               summary: "Rules that use 80% of their quota: 2"
               description: "At 100%, puts under a rule's prefix are rejected."
-              runbook_url: docs/operations/runbook.md#holdfastunnamedquotanearlyfull
+              runbook_url:
+                http://localhost:8400/operations/runbook.html#holdfastunnamedquotanearlyfull
       - {alertname: HoldfastUnnamedQuotaNearlyFull, eval_time: 14m}
 
   - name: backup alerts depend on the kind of backup, and clear
@@ -830,7 +833,7 @@ tests:
             exp_annotations:
               summary: "The newest backup of nightly is more than 26 hours old"
               description: "Writes of the last 1d 3h 0m 0s are in no backup."
-              runbook_url: docs/operations/runbook.md#holdfastbackupold
+              runbook_url: http://localhost:8400/operations/runbook.html#holdfastbackupold
       - {alertname: HoldfastBackupOld, eval_time: 24m}
       - {alertname: HoldfastContinuousBackupLagging, eval_time: 10m}
       - alertname: HoldfastContinuousBackupLagging
@@ -840,5 +843,6 @@ tests:
             exp_annotations:
               summary: "The continuous backup of continuous is more than 15 minutes behind"
               description: "Writes of the last 20m 0s are in no backup."
-              runbook_url: docs/operations/runbook.md#holdfastcontinuousbackuplagging
+              runbook_url:
+                http://localhost:8400/operations/runbook.html#holdfastcontinuousbackuplagging
       - {alertname: HoldfastContinuousBackupLagging, eval_time: 24m}
