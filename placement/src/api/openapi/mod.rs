@@ -35,7 +35,12 @@ fn document() -> Value {
         "openapi": "3.1.0",
         "info": {"title": "Holdfast administration", "version": "1", "description": description},
         "paths": paths,
-        "components": {"schemas": schemas::refine(&components)},
+        "components": {
+            "schemas": schemas::refine(&components),
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+        // The token is optional: a cluster may need none, or the client may have a certificate.
+        "security": [{"token": []}, {}],
     });
     document.sort_all_objects();
     document

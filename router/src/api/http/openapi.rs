@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use http::Method;
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn, PathItem};
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
 use utoipa::{IntoParams, Modify, OpenApi, ToSchema};
 
@@ -38,6 +39,11 @@ struct ProblemDocument {
     retryable: bool,
     request_id: String,
 }
+
+/// The bytes of a value, without any encoding.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+struct RawValue(Vec<u8>);
 
 /// A row of a listing. A key or value that is not UTF-8 is returned in `key_base64` or
 /// `value_base64`.
@@ -248,7 +254,7 @@ struct Status {
         (
             status = 200,
             description = "The value",
-            body = Vec<u8>,
+            body = inline(RawValue),
             headers(
                 ("ETag" = String, description = "Revision of the record"),
                 ("holdfast-create-revision" = u64, description = "Revision that created the key"),
@@ -337,7 +343,7 @@ fn head_key() {}
         ),
     ),
     request_body(
-        content = Vec<u8>,
+        content = inline(RawValue),
         content_type = "application/octet-stream",
         description = "The value",
     ),
@@ -908,12 +914,20 @@ const EXAMPLES: [(&str, &str); 10] = [
     ("/leave", r#"{"node_id": "store-4"}"#),
 ];
 
-/// Adds the parts that operations share (the path key, `timeout_ms` and the error responses) and
-/// the examples.
+/// Adds the parts that operations share (the path key, `timeout_ms`, authentication and the error
+/// responses) and the examples.
 struct CommonFields;
 
 impl Modify for CommonFields {
     fn modify(&self, document: &mut utoipa::openapi::OpenApi) {
+        // The empty requirement makes the token optional: a cluster may need none, or the client
+        // may have a certificate.
+        let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
+        let components = document.components.get_or_insert_default();
+        components.add_security_scheme("token", bearer);
+        let token = SecurityRequirement::new("token", [""; 0]);
+        document.security = Some(vec![token, SecurityRequirement::default()]);
+
         for (path, item) in &mut document.paths.paths {
             for (method, operation) in operations(item) {
                 add_common_fields(path, &method, operation);
