@@ -54,6 +54,10 @@ pub struct Config {
     pub client_tls_cert: Option<PathBuf>,
     /// Private key of [`Config::client_tls_cert`] (PEM).
     pub client_tls_key: Option<PathBuf>,
+    /// Origins of the web pages that may use the client port (CORS), such as
+    /// `https://app.example.com`.
+    #[serde(default)]
+    pub cors_origins: Vec<String>,
     /// Latency, in milliseconds, from which a request enters the slow-request log. 0 disables the
     /// log.
     #[serde(default = "default_slow_request_ms")]
@@ -86,6 +90,16 @@ fn resolve_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketA
     addresses
         .next()
         .ok_or_else(|| invalid_address("the host name resolves to no address".to_owned()))
+}
+
+/// Returns true if `text` is a scheme, a host and an optional port, as a browser sends them.
+fn is_origin(text: &str) -> bool {
+    let uri = text.parse::<http::Uri>().ok();
+    let parts = uri
+        .as_ref()
+        .and_then(|uri| uri.scheme().zip(uri.authority()));
+    !text.contains(['*', '@'])
+        && parts.is_some_and(|(scheme, authority)| text == format!("{scheme}://{authority}"))
 }
 
 fn default_slow_request_ms() -> u64 {
@@ -202,6 +216,12 @@ pub enum ConfigError {
          need --tls-ca, --tls-cert and --tls-key"
     )]
     ClientTls,
+    /// An entry of `cors_origins` is not an origin.
+    #[error(
+        "cors_origins has {0:?}: expected a scheme, a host and an optional port, such as \
+         https://app.example.com, without a path or a wildcard"
+    )]
+    Origin(String),
     /// A tracing setting is invalid.
     #[error("invalid {0}: {1}")]
     Tracing(&'static str, String),
@@ -234,6 +254,7 @@ impl Config {
             client_cert_optional: false,
             client_tls_cert: None,
             client_tls_key: None,
+            cors_origins: Vec::new(),
             slow_request_ms: default_slow_request_ms(),
             otlp_endpoint: None,
             otlp_headers: BTreeMap::new(),
@@ -287,6 +308,9 @@ impl Config {
         let may_be_exposed = self.tls_files()?.is_some() || self.insecure;
         if !self.http.ip().is_loopback() && !may_be_exposed {
             return Err(ConfigError::Exposed(self.http));
+        }
+        if let Some(invalid) = self.cors_origins.iter().find(|it| !is_origin(it)) {
+            return Err(ConfigError::Origin(invalid.clone()));
         }
         if !(0.0..=1.0).contains(&self.trace_sample_ratio) {
             let reason = "expected a number from 0 to 1".to_owned();
@@ -420,5 +444,26 @@ mod tests {
         config.limits.idempotency_window_ms = 100_000;
         let error = config.validate().unwrap_err().to_string();
         assert!(error.contains("at least 120000"), "{error}");
+    }
+
+    #[test]
+    fn origin_has_no_path_or_wildcard() {
+        for text in [
+            "https://app.example.com",
+            "http://localhost:5173",
+            "http://[::1]:80",
+        ] {
+            assert!(is_origin(text), "{text}");
+        }
+        for text in [
+            "*",
+            "null",
+            "example.com",
+            "https://*.example.com",
+            "https://a.com/",
+            "",
+        ] {
+            assert!(!is_origin(text), "{text}");
+        }
     }
 }

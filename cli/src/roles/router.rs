@@ -48,6 +48,9 @@ pub(super) struct ClientFlags {
     /// Private key of --client-tls-cert (PEM)
     #[arg(long, value_name = "FILE")]
     client_tls_key: Option<PathBuf>,
+    /// Origins of the web pages that may use the client port (CORS)
+    #[arg(long, value_name = "URL,…", value_delimiter = ',')]
+    cors_origins: Vec<String>,
     /// URL of an OTLP/gRPC collector, usually on port 4317; enables tracing
     #[arg(long, value_name = "URL")]
     otlp_endpoint: Option<String>,

@@ -65,6 +65,10 @@ async fn dispatch(
     ctx: &mut RequestContext<'_>,
     conn_state: &Arc<ConnState>,
 ) -> Result<Response<Body>, Problem> {
+    if ctx.service.cors.is_preflight(&ctx.head) {
+        return Ok(Response::new(Body::Empty));
+    }
+
     // The path takes precedence, because a client may store a value with gRPC's content type.
     let resource = Resource::from_path(ctx.head.uri.path());
     if matches!(resource, Resource::Unknown)

@@ -31,6 +31,7 @@ use holdfast_common::types::version::{VersionCell, VersionError};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::request::Service;
+use crate::api::request::cors::Cors;
 use crate::auth::authorizer::Authorizer;
 use crate::cluster::diagnostics::Diagnostics;
 use crate::cluster::dispatch::sender::RequestSender;
@@ -168,6 +169,7 @@ impl Router {
         let sender = RequestSender::new(routing, metrics, attempt_timeout, on_lock_conflict);
         let service = Service {
             requires_certificate: config.client_ca.is_some() && !config.client_cert_optional,
+            cors: Cors::new(&config.cors_origins),
             ..Service::new(TxnSender::new(sender), process, limits, membership.into())
         };
 

@@ -79,6 +79,7 @@ async fn router_discovers_cluster_and_map_from_the_leader() {
         tls_key: None,
         client_ca: None,
         client_cert_optional: false,
+        cors_origins: Vec::new(),
         client_tls_cert: None,
         client_tls_key: None,
         slow_request_ms: 500,

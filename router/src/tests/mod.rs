@@ -95,6 +95,7 @@ impl TestRouter {
             tls_key: None,
             client_ca: None,
             client_cert_optional: false,
+            cors_origins: vec!["https://listed.example".to_owned()],
             client_tls_cert: None,
             client_tls_key: None,
             slow_request_ms: 500,

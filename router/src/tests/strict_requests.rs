@@ -84,3 +84,31 @@ async fn content_range_covering_whole_value_is_accepted() {
     assert_eq!(rejected.problem_code(), "invalid_header");
     assert_eq!(client.get("/v1/kv/a").await.text(), "whole");
 }
+
+#[tokio::test]
+async fn only_pages_of_a_listed_origin_may_write_and_read_responses() {
+    let (_cluster, _router, mut client) = start().await;
+    for (origin, is_listed) in [
+        ("https://listed.example", true),
+        ("https://listed.example.org", false),
+    ] {
+        let page = format!("origin: {origin}");
+        let allowed = is_listed.then_some(origin);
+        let asks = [
+            &page,
+            "access-control-request-method: PUT",
+            "access-control-request-headers: authorization",
+        ];
+        let preflight = client.send("OPTIONS", "/v1/kv/a", &asks, b"").await;
+        assert_eq!(preflight.header("access-control-allow-origin"), allowed);
+        assert_eq!(
+            preflight.header("access-control-allow-headers"),
+            is_listed.then_some("authorization")
+        );
+
+        let put = client.send("PUT", "/v1/kv/a", &[&page], b"1").await;
+        assert_eq!(put.status, if is_listed { 201 } else { 403 });
+        let missing = client.send("GET", "/v1/kv/b", &[&page], b"").await;
+        assert_eq!(missing.header("access-control-allow-origin"), allowed);
+    }
+}

@@ -204,12 +204,15 @@ impl<'a> RequestContext<'a> {
         has_ended.then_some(AccessDenied::RevokedCertificate)
     }
 
-    /// Rejects a modifying request from a page of another site.
+    /// Rejects a modifying request from a page of another site, unless its origin is listed.
     pub(crate) fn check_origin(&self) -> Result<(), Problem> {
-        if !self.head.method.is_safe() && csrf::is_cross_site(&self.head.headers, &self.head.uri) {
+        if !self.head.method.is_safe()
+            && csrf::is_cross_site(&self.head.headers, &self.head.uri)
+            && self.service.cors.listed_origin(&self.head).is_none()
+        {
             return Err(Problem::new(
                 ProblemCode::Forbidden,
-                "cross-site request rejected",
+                "cross-site request rejected: to allow this page, list it in --cors-origins",
             ));
         }
         Ok(())
@@ -322,6 +325,7 @@ impl<'a> RequestContext<'a> {
         self.end_recording();
         let id = std::mem::replace(&mut self.requester.id, RequestId::from_static("0"));
         headers.insert(X_REQUEST_ID, id.into_header());
+        self.service.cors.add_headers(&self.head, headers);
 
         if self.head.method == Method::HEAD && !is_http1 {
             self.charge_read(response.body().known_len().unwrap_or(0));

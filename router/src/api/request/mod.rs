@@ -7,6 +7,7 @@
 
 mod attribution;
 mod context;
+pub(crate) mod cors;
 pub(crate) mod id;
 mod lease_access;
 pub(crate) mod page_size;

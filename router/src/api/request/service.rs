@@ -16,6 +16,7 @@ use super::attribution;
 use super::id::RequestIdGenerator;
 use super::page_size::ForegroundLoad;
 use crate::api::memory::MemoryPools;
+use crate::api::request::cors::Cors;
 use crate::api::transport::upload::BodyReadLimits;
 use crate::auth::authorizer::Authorizer;
 use crate::cluster::dispatch::progress;
@@ -51,6 +52,7 @@ pub(crate) struct Service {
     pub authorizer: Arc<Authorizer>,
     /// True if only probes and metrics work without a client certificate.
     pub requires_certificate: bool,
+    pub cors: Cors,
     pub login_ttl: Duration,
     pub request_ids: Arc<RequestIdGenerator>,
     pub read_limits: BodyReadLimits,
@@ -97,6 +99,7 @@ impl Service {
             process,
             authorizer: membership.authorizer.clone(),
             requires_certificate: false,
+            cors: Cors::default(),
             login_ttl: Duration::from_secs(limits.login_ttl_seconds.max(1)),
             request_ids: Arc::new(RequestIdGenerator::new()),
             read_limits: BodyReadLimits {
