@@ -88,6 +88,12 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
         router,
         data_dir,
     } = configs;
+    let scheme = if placement.tls_ca.is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    let console = format!("{scheme}://{}", placement.http_address());
     let process = context.process.into_server();
     let threads = context.threads;
     let mut roles = RunningRoles::new(process.clone());
@@ -119,6 +125,7 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
     roles.start(Role::Router, Some(1), async move |process, stop| {
         Ok(holdfast_router::run(router.clone(), workers, process, stop).await?)
     })?;
+    tracing::info!("the console is at {console}");
 
     // Run until a signal, or until a role exits. Then stop the others in order.
     let result = tokio::select! {

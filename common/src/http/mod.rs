@@ -23,3 +23,11 @@ pub mod request_id;
 pub mod routes;
 pub mod server;
 pub mod timeout_io;
+
+/// Returns the port to which the client has addressed a request, if it has named one.
+pub fn requested_port(headers: &http::HeaderMap, uri: &http::Uri) -> Option<u16> {
+    uri.port_u16().or_else(|| {
+        let host = headers.get(http::header::HOST)?.to_str().ok()?;
+        host.rsplit_once(':')?.1.parse().ok()
+    })
+}

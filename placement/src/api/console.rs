@@ -41,7 +41,7 @@ pub(super) async fn serve(request: Request) -> Response {
                 None => Problem::not_found("this build has no console").into_response(),
             }
         }
-        None => Problem::unknown_path().into_response(),
+        None => Problem::unknown_path(&request).into_response(),
     }
 }
 

@@ -5,11 +5,13 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_common::http::problem::{PROBLEM_JSON, RETRY_AFTER_SECONDS};
 use holdfast_common::http::query::QueryError;
+use holdfast_common::http::requested_port;
 use holdfast_common::proto::access::AccessError;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::security::acl::AccessDenied;
 use holdfast_common::security::password::PasswordError;
 use holdfast_common::security::rate_limit::LimitExceeded;
+use holdfast_common::types::server_address::{DEFAULT_BASE_PORT, ServerPort};
 
 use crate::operator::PlanError;
 
@@ -116,11 +118,14 @@ impl Problem {
 
     /// The path does not exist. It has its own code so that a client that mistakes this member for
     /// a router does not read it as a missing key.
-    pub(super) fn unknown_path() -> Self {
-        Self::new(
-            ProblemCode::UnknownPath,
-            "unknown path on a placement member; keys are served by routers",
-        )
+    pub(super) fn unknown_path<B>(request: &axum::http::Request<B>) -> Self {
+        let port = requested_port(request.headers(), request.uri());
+        let client_port = port.and_then(|port| port.checked_sub(ServerPort::Admin as u16));
+        let detail = format!(
+            "unknown path on a placement member; keys are served by routers, usually on port {}",
+            client_port.unwrap_or(DEFAULT_BASE_PORT)
+        );
+        Self::new(ProblemCode::UnknownPath, detail)
     }
 
     /// The cluster's current state does not allow the request.

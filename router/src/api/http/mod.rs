@@ -12,6 +12,8 @@ mod openapi;
 pub(crate) mod resource;
 pub(crate) mod v1;
 
+use holdfast_common::http::requested_port;
+use holdfast_common::types::server_address::{DEFAULT_BASE_PORT, ServerPort};
 use http::header::{IF_MATCH, IF_NONE_MATCH};
 use http::{Method, Response};
 
@@ -53,6 +55,9 @@ pub(crate) async fn handle(
         _ => 1,
     };
     let _in_flight = ctx.reserve_in_flight(&ctx.service.operations, operations)?;
+    if matches!(resource, Resource::Unknown) {
+        return Err(unknown_path(ctx));
+    }
     resource.check_method(&ctx.head.method)?;
 
     // A read whose response does not fit in memory starts again once it does.
@@ -67,6 +72,17 @@ pub(crate) async fn handle(
         }
         ctx.revalidate()?;
     }
+}
+
+/// Most requests for an unknown path were meant for the admin port.
+fn unknown_path(ctx: &RequestContext<'_>) -> Problem {
+    let port = requested_port(&ctx.head.headers, &ctx.head.uri).unwrap_or(DEFAULT_BASE_PORT);
+    let admin_port = port.saturating_add(ServerPort::Admin as u16);
+    let detail = format!(
+        "no endpoint matches this path: this port serves keys, and the console and the admin API \
+         are usually on port {admin_port}"
+    );
+    Problem::new(ProblemCode::UnknownPath, detail)
 }
 
 async fn call_handler(
