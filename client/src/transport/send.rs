@@ -31,6 +31,9 @@ const IDEMPOTENCY_WINDOW: Duration = Duration::from_secs(100);
 /// this way, without processing it.
 const NOT_HTTP_ERROR: &str = "invalid HTTP version parsed";
 
+/// rustls's error for a server certificate that fails verification.
+const UNTRUSTED_ERROR: &str = "invalid peer certificate";
+
 const CERTIFICATE_ADVICE: &str =
     "check that the client certificate is from a CA that it trusts, and not expired or revoked";
 
@@ -223,6 +226,10 @@ impl AttemptError {
         }
     }
 
+    fn is_untrusted(&self) -> bool {
+        matches!(self, Self::Transport(error) if root_cause(error).contains(UNTRUSTED_ERROR))
+    }
+
     fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Rejected(_, retry_delay) => *retry_delay,
@@ -333,7 +340,16 @@ impl<'a> RequestRetries<'a> {
             self.client.routers.fail_over(router.0);
         }
 
-        let remaining = self.retry_budget(outcome);
+        // A router that is starting comes up by itself, but a wrong CA or host name stays wrong.
+        let routers = &self.client.routers;
+        let is_misconfigured = attempt_error.is_untrusted()
+            && self.attempts >= routers.count()
+            && !routers.ever_reached();
+        let remaining = if is_misconfigured {
+            Duration::ZERO
+        } else {
+            self.retry_budget(outcome)
+        };
         let decision = retry::decide(
             outcome,
             self.attempts,
@@ -436,7 +452,7 @@ fn revision(headers: &HeaderMap) -> Option<u64> {
 pub(crate) fn describe_error(address: &str, error: &reqwest::Error) -> String {
     match root_cause(error).as_str() {
         NOT_HTTP_ERROR => format!("{address} does not accept plain HTTP: try https"),
-        cause if cause.contains("invalid peer certificate") => {
+        cause if cause.contains(UNTRUSTED_ERROR) => {
             format!("{address} is not trusted ({cause}): check the CA and the host name")
         }
         cause if cause.contains("fatal alert") => {
