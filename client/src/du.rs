@@ -36,8 +36,24 @@ impl Client {
     /// # Errors
     /// See [`Error`]. The client must have the right to read all keys under `prefix`.
     pub async fn du(&self, prefix: impl AsRef<[u8]>, limit: u64) -> Result<PrefixUsage, Error> {
+        self.du_with_separator(prefix, b'/', limit).await
+    }
+
+    /// Like [`Self::du`], for children that end at `separator`.
+    ///
+    /// # Errors
+    /// As for [`Self::du`]. A separator other than `/` needs cluster version 0.5.
+    pub async fn du_with_separator(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        separator: u8,
+        limit: u64,
+    ) -> Result<PrefixUsage, Error> {
         let prefix = url_encode(prefix.as_ref());
-        let path = format!("/v1/du?prefix={prefix}&limit={limit}");
+        let mut path = format!("/v1/du?prefix={prefix}&limit={limit}");
+        if separator != b'/' {
+            path += &format!("&separator={}", url_encode(&[separator]));
+        }
         let response = self.get_json(&path).await?;
         let children = encoding::array(&response, "children")?.iter().map(|child| {
             let name = encoding::get_bytes(child, "name")?.unwrap_or_default();

@@ -129,6 +129,7 @@ methods! {
     PLACEMENT_REPORT_STATS "stats": proto::stats::StatsReport => Pd<u64>,
     PLACEMENT_COPY_HISTORY "copy-history": proto::stats::HistoryRequest
         => Pd<Vec<proto::stats::HistoryItem>>,
+    KV_DU_WITH_SEPARATOR "du-with-separator": (kv::DuRequest, u8) => Kv<Breakdown>,
 }
 
 const fn message<T: Serialize + DeserializeOwned>(method: u16, name: &'static str) -> Message {

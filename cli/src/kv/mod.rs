@@ -35,7 +35,7 @@ pub(crate) enum KvCommand {
     Scan(scan::ScanArgs),
     /// Count keys
     Count(scan::CountArgs),
-    /// List keys and bytes by child prefix, split at `/`, largest first
+    /// List keys and bytes by child prefix, largest first
     Du(du::DuArgs),
     /// List the retained changes to a key, newest first
     History(history::HistoryArgs),

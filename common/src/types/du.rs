@@ -1,8 +1,8 @@
 //! Keys and bytes by child prefix, for `holdfast kv du`. Performs no I/O.
 //!
-//! A *child* of a prefix is a longer prefix that ends at the next `/`, or a key without one. To
-//! bound the work, a store divides a range into *parts* of about one SST block, and measures only a
-//! sample of them.
+//! A *child* of a prefix is a longer prefix that ends at the next separator, such as `/`, or a key
+//! without one. To bound the work, a store divides a range into *parts* of about one SST block, and
+//! measures only a sample of them.
 //!
 //! For example, take 1,000 parts and a budget of 100. One part contains the end of `a/` and the
 //! start of `b/`, so it is measured. Of the others, one in ten is measured and counts ten times.
@@ -93,17 +93,39 @@ impl Breakdown {
     }
 }
 
-/// Returns the child of `prefix` that contains `key`, unless that is the key alone.
-pub fn child_prefix<'a>(prefix: &[u8], key: &'a [u8]) -> Option<&'a [u8]> {
-    let rest = key.strip_prefix(prefix)?;
-    let slash = rest.iter().position(|byte| *byte == b'/')?;
-    Some(&key[..=prefix.len() + slash])
+/// The separator unless a request has another.
+pub const DEFAULT_SEPARATOR: u8 = b'/';
+
+/// A prefix, and the byte at which its children end.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Parent {
+    /// The prefix.
+    pub prefix: Bytes,
+    /// The last byte of each child prefix.
+    pub separator: u8,
 }
 
-/// Returns the child of `prefix` that contains all of `span`.
-pub fn enclosing_child(prefix: &[u8], span: &Span) -> Option<Bytes> {
-    let child = span.start().slice_ref(child_prefix(prefix, span.start())?);
-    Span::prefix(child.clone()).covers(span).then_some(child)
+impl Parent {
+    /// Returns `prefix` with the [`DEFAULT_SEPARATOR`].
+    pub fn new(prefix: impl Into<Bytes>) -> Self {
+        Self {
+            prefix: prefix.into(),
+            separator: DEFAULT_SEPARATOR,
+        }
+    }
+
+    /// Returns the child that contains `key`, unless that is the key alone.
+    fn child_prefix<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+        let rest = key.strip_prefix(&self.prefix[..])?;
+        let end = rest.iter().position(|byte| *byte == self.separator)?;
+        Some(&key[..=self.prefix.len() + end])
+    }
+
+    /// Returns the child that contains all of `span`.
+    pub fn enclosing_child(&self, span: &Span) -> Option<Bytes> {
+        let child = span.start().slice_ref(self.child_prefix(span.start())?);
+        Span::prefix(child.clone()).covers(span).then_some(child)
+    }
 }
 
 /// A part to measure, which represents a group of adjacent parts.
@@ -119,13 +141,13 @@ pub struct Sample {
 /// Chooses among the adjacent `parts`: all if there are at most `budget`, and otherwise at most a
 /// few times that many. `required` lists the positions of parts to include, in ascending order.
 pub fn choose_samples(
-    prefix: &[u8],
+    parent: &Parent,
     parts: &[Span],
     required: &[usize],
     budget: usize,
 ) -> Vec<Sample> {
     let stride = parts.len().div_ceil(budget.max(1));
-    let mut children = Vec::from_iter(parts.iter().map(|part| enclosing_child(prefix, part)));
+    let mut children = Vec::from_iter(parts.iter().map(|part| parent.enclosing_child(part)));
 
     // Measuring all parts in which a child begins or ends finds every child. If there are too many,
     // only the children that fill a whole group are estimated.
@@ -160,7 +182,7 @@ pub fn choose_samples(
 /// first and the last one, which may continue in adjacent spans.
 #[derive(Debug)]
 pub struct Tally {
-    prefix: Bytes,
+    parent: Parent,
     limit: usize,
     sum: Breakdown,
     /// The number of children that the last pruning kept.
@@ -168,10 +190,10 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Creates a tally of the `limit` largest children of `prefix`.
-    pub fn new(prefix: Bytes, limit: u64) -> Self {
+    /// Creates a tally of the `limit` largest children of `parent`.
+    pub fn new(parent: Parent, limit: u64) -> Self {
         Self {
-            prefix,
+            parent,
             limit: limit.min(MAX_CHILDREN) as usize,
             sum: Breakdown::default(),
             kept: 0,
@@ -180,7 +202,7 @@ impl Tally {
 
     /// Adds `usage` to the child that contains `key`.
     pub fn add(&mut self, key: &[u8], usage: Usage) {
-        let name = child_prefix(&self.prefix, key).unwrap_or(key);
+        let name = self.parent.child_prefix(key).unwrap_or(key);
         let children = &mut self.sum.children;
         match children.last_mut() {
             Some((last, sum)) if last[..] == *name => *sum += usage,
@@ -205,7 +227,7 @@ impl Tally {
             return self.merge(measured);
         }
         let total = measured.total();
-        if let Some(child) = enclosing_child(&self.prefix, &sample.group) {
+        if let Some(child) = self.parent.enclosing_child(&sample.group) {
             return self.add(&child, total.times(sample.weight));
         }
 
@@ -222,7 +244,7 @@ impl Tally {
 
     /// Records that the child prefix that contains `bound`, if any, may have uncounted keys.
     pub fn mark_estimated(&mut self, bound: &[u8]) {
-        if child_prefix(&self.prefix, bound).is_some() {
+        if self.parent.child_prefix(bound).is_some() {
             self.add(bound, Usage::default().times(1));
         }
     }
@@ -291,10 +313,10 @@ mod tests {
         let span = |pair: &[Bytes]| Span::new(pair[0].clone(), pair[1].clone()).unwrap();
         let parts = Vec::from_iter(bounds.windows(2).map(span));
 
-        let samples = choose_samples(b"", &parts, &[], budget);
-        let mut tally = Tally::new(Bytes::new(), limit);
+        let samples = choose_samples(&Parent::new(""), &parts, &[], budget);
+        let mut tally = Tally::new(Parent::new(""), limit);
         for sample in &samples {
-            let mut part = Tally::new(Bytes::new(), limit);
+            let mut part = Tally::new(Parent::new(""), limit);
             let first = keys.partition_point(|key| key < sample.span.start());
             for key in keys[first..].iter().take(10) {
                 part.add(key, usage(1, false));
@@ -323,7 +345,7 @@ mod tests {
             ("a/", "a/b", None),
             ("a/", "b/c/d", None),
         ] {
-            let found = child_prefix(prefix.as_bytes(), key.as_bytes());
+            let found = Parent::new(prefix).child_prefix(key.as_bytes());
             assert_eq!(found, child.map(str::as_bytes), "{key}");
         }
     }
@@ -385,7 +407,7 @@ mod tests {
 
     #[test]
     fn long_names_are_bounded() {
-        let mut tally = Tally::new(Bytes::new(), u64::MAX);
+        let mut tally = Tally::new(Parent::new(""), u64::MAX);
         for n in 0..2_000 {
             tally.add(format!("{n:04096}").as_bytes(), usage(1, false));
             assert!(tally.sum.children.len() <= 200);

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::DuRequest;
-use holdfast_common::types::du::{self, Breakdown, Tally, Usage};
+use holdfast_common::types::du::{self, Breakdown, Parent, Tally, Usage};
 use holdfast_common::types::key::Span;
 use holdfast_lsm::BlockBounds;
 
@@ -19,6 +19,7 @@ const METADATA_SAMPLES: usize = 256;
 pub(crate) fn measure(
     view: &EngineSnapshot,
     request: &DuRequest,
+    parent: &Parent,
     bounds: &BlockBounds,
 ) -> Result<Breakdown, Error> {
     let parts = parts(&request.span, bounds);
@@ -29,9 +30,9 @@ pub(crate) fn measure(
         Vec::new()
     };
 
-    let new_tally = || Tally::new(request.prefix.clone(), request.limit);
+    let new_tally = || Tally::new(parent.clone(), request.limit);
     let mut tally = new_tally();
-    for sample in du::choose_samples(&request.prefix, &parts, &required, budget) {
+    for sample in du::choose_samples(parent, &parts, &required, budget) {
         let mut part = new_tally();
         for row in records(view, &sample.span) {
             if let Some((key, record)) = row? {
@@ -50,17 +51,22 @@ pub(crate) fn measure(
 
 /// Estimates the children that fill whole parts, assuming that each part has an equal share of
 /// `total`. Reads nothing, and leaves `other` incomplete.
-pub(crate) fn apportion(request: &DuRequest, bounds: &BlockBounds, total: Usage) -> Breakdown {
+pub(crate) fn apportion(
+    request: &DuRequest,
+    parent: &Parent,
+    bounds: &BlockBounds,
+    total: Usage,
+) -> Breakdown {
     let parts = parts(&request.span, bounds);
     let share = Usage {
         keys: total.keys.div_ceil(parts.len() as u64),
         bytes: total.bytes / parts.len() as u64,
         estimated: true,
     };
-    let mut tally = Tally::new(request.prefix.clone(), request.limit);
+    let mut tally = Tally::new(parent.clone(), request.limit);
     tally.mark_estimated(request.span.start());
     for part in &parts {
-        if let Some(child) = du::enclosing_child(&request.prefix, part) {
+        if let Some(child) = parent.enclosing_child(part) {
             tally.add(&child, share);
         }
     }
@@ -176,8 +182,9 @@ mod tests {
     fn du(view: &EngineSnapshot, prefix: &'static str, blocks: u32) -> Breakdown {
         let request = request(prefix, blocks);
         let bounds = view.block_bounds(&keys::records(&request.span), 1).unwrap();
-        let mut tally = Tally::new(request.prefix.clone(), request.limit);
-        tally.merge(measure(view, &request, &bounds).unwrap());
+        let parent = Parent::new(prefix);
+        let mut tally = Tally::new(parent.clone(), request.limit);
+        tally.merge(measure(view, &request, &parent, &bounds).unwrap());
         tally.largest()
     }
 
@@ -212,7 +219,12 @@ mod tests {
         // The index alone finds the child with half of the keys.
         let request = request("t/", 16);
         let bounds = view.block_bounds(&keys::records(&request.span), 8).unwrap();
-        let coarse = apportion(&request, &bounds, total);
+        let coarse = apportion(
+            &request,
+            &Parent::new(request.prefix.clone()),
+            &bounds,
+            total,
+        );
         assert_eq!(coarse.children[0].0, "t/7000x/");
         assert!(coarse.total().keys.abs_diff(10_000) < 2_000, "{coarse:?}");
 

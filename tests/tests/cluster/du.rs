@@ -39,6 +39,11 @@ async fn du_lists_live_keys_and_bytes_by_child() -> Result<()> {
     ensure!(found.children == expected, "{found:?}");
     ensure!(found.other == exact(0, 0), "{found:?}");
     ensure!(client.du("du/none/", 10).await?.total == exact(0, 0));
+    let by_letter = client.du_with_separator("du/", b'a', 10).await?;
+    ensure!(
+        by_letter.children[1] == ("du/a".into(), exact(3, 300)),
+        "{by_letter:?}"
+    );
 
     let output = kv_command(&cluster, &["du", "du/", "--limit", "1", "-o", "json"]).output()?;
     ensure!(output.status.success(), "{output:?}");

@@ -434,9 +434,10 @@ struct PrefixUsage {
     get,
     path = "/v1/du",
     tag = "Key ranges",
-    summary = "List keys and bytes by child prefix, split at the next slash",
+    summary = "List keys and bytes by child prefix, split at the next separator",
     params(
         ("prefix" = Option<String>, Query, description = "The parent; all keys by default"),
+        ("separator" = Option<String>, Query, description = "One byte; default /"),
         (
             "limit" = Option<u64>,
             Query,

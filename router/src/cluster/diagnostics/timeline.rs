@@ -226,7 +226,7 @@ impl CallRecord {
             method::KV_WRITE | method::KV_WRITE_IDEMPOTENT | method::KV_DELETE_SPAN => "write",
             method::KV_SCAN | method::KV_SCAN_LATEST => "scan",
             method::KV_COUNT => "count",
-            method::KV_DU => "du",
+            method::KV_DU | method::KV_DU_WITH_SEPARATOR => "du",
             method::KV_KEYS => "keys",
             method::KV_HISTORY => "history",
             method::SEQUENCER => "sequencer",

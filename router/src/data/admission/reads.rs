@@ -1,10 +1,10 @@
 //! Creates the reads that a client's rights allow. Each function fails with `Forbidden` otherwise.
 
-use bytes::Bytes;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::feed::Projection;
 use holdfast_common::proto::kv::Consistency;
 use holdfast_common::security::acl::{AccessAction, AccessTarget};
+use holdfast_common::types::du::Parent;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 
@@ -91,16 +91,16 @@ impl<'a, C: Client> Reads<'a, C> {
     /// Returns a request for the usage under `prefix`.
     pub(crate) fn du(
         &self,
-        prefix: Bytes,
+        parent: Parent,
         limit: u64,
         revision: Revision,
         deadline: Instant,
     ) -> Result<Du<'a>, Problem> {
-        self.check(AccessTarget::Span(&Span::prefix(prefix.clone())))?;
+        self.check(AccessTarget::Span(&Span::prefix(parent.prefix.clone())))?;
         let sender = self.client.txn_sender();
         Ok(Du {
             sender,
-            prefix,
+            parent,
             limit,
             revision,
             deadline,

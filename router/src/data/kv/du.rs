@@ -7,7 +7,7 @@ use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::DuRequest;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
-use holdfast_common::types::du::{self, Breakdown, Tally};
+use holdfast_common::types::du::{self, Breakdown, DEFAULT_SEPARATOR, Parent, Tally};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
@@ -25,7 +25,7 @@ const MAX_CONCURRENT_RANGES: usize = 16;
 /// A request for the largest children of a prefix.
 pub(crate) struct Du<'a> {
     pub sender: &'a RequestSender,
-    pub(in crate::data) prefix: Bytes,
+    pub(in crate::data) parent: Parent,
     pub limit: u64,
     /// The result includes the writes up to this revision, and perhaps later ones.
     pub revision: Revision,
@@ -37,7 +37,7 @@ impl Du<'_> {
     pub(crate) async fn run(&self) -> Result<Breakdown, RequestError> {
         let routing = &self.sender.routing;
         let mut ranges = Vec::new();
-        let mut rest = Some(Span::prefix(self.prefix.clone()));
+        let mut rest = Some(Span::prefix(self.parent.prefix.clone()));
         while let Some(span) = rest {
             // The budget depends on the number of ranges. After a timeout, the sender fails.
             let routed = routing.wait_for_route(RouteKey::At(span.start()));
@@ -59,7 +59,7 @@ impl Du<'_> {
 
     /// Returns true if `range` can have several children, so that its statistics are not enough.
     fn is_mixed(&self, range: &Span) -> bool {
-        du::enclosing_child(&self.prefix, range).is_none()
+        self.parent.enclosing_child(range).is_none()
     }
 
     /// Gives each mixed range `blocks`. Also returns the number of them that sent an estimate.
@@ -78,7 +78,7 @@ impl Du<'_> {
             })
             .buffered(MAX_CONCURRENT_RANGES)
             .enumerate();
-        let mut tally = Tally::new(self.prefix.clone(), self.limit);
+        let mut tally = Tally::new(self.parent.clone(), self.limit);
         let mut estimated = 0;
         while let Some((at, measured)) = results.next().await {
             let measured = measured?;
@@ -90,7 +90,7 @@ impl Du<'_> {
 
     /// Measures one range. That takes several requests if it has split.
     async fn measure(&self, span: Span, blocks: usize) -> Result<Breakdown, RequestError> {
-        let mut tally = Tally::new(self.prefix.clone(), self.limit);
+        let mut tally = Tally::new(self.parent.clone(), self.limit);
         let mut rest = Some(span);
         while let Some(remaining) = rest {
             let mut op = DuOp {
@@ -128,6 +128,13 @@ impl Operation for DuOp<'_> {
         RouteKey::At(self.remaining.start())
     }
 
+    fn method(&self) -> u16 {
+        match self.du.parent.separator {
+            DEFAULT_SEPARATOR => method::KV_DU,
+            _ => method::KV_DU_WITH_SEPARATOR,
+        }
+    }
+
     fn lane(&self) -> Lane {
         Lane::Bulk
     }
@@ -136,18 +143,22 @@ impl Operation for DuOp<'_> {
         if let Some(in_range) = self.remaining.intersection(&route.span) {
             self.requested = in_range;
         }
-        proto::encode(&DuRequest {
+        let request = DuRequest {
             target: route.target(),
             revision: self.du.revision,
             span: self.requested.clone(),
-            prefix: self.du.prefix.clone(),
+            prefix: self.du.parent.prefix.clone(),
             limit: self.du.limit,
             blocks: self.blocks,
-        })
+        };
+        match self.du.parent.separator {
+            DEFAULT_SEPARATOR => proto::encode(&request),
+            separator => proto::encode(&(request, separator)),
+        }
     }
 
     fn is_valid_response(&self, response: &Breakdown) -> bool {
         let mut names = response.children.iter().map(|child| &child.0);
-        names.all(|name| name.starts_with(&self.du.prefix))
+        names.all(|name| name.starts_with(&self.du.parent.prefix))
     }
 }

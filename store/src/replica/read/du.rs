@@ -5,7 +5,7 @@ use std::sync::Arc;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{DuRequest, Error};
 use holdfast_common::rpc::Reply;
-use holdfast_common::types::du::{Breakdown, Usage, enclosing_child};
+use holdfast_common::types::du::{Breakdown, Parent, Usage};
 
 use super::history::{read_blocking, spawn_read};
 use crate::replica::Replica;
@@ -19,16 +19,22 @@ const KEYS_PER_BLOCK: u64 = 512;
 const MIN_BLOCKS_TO_SAMPLE: u32 = 64;
 
 /// Starts serving a request. The sender stops waiting at `deadline`.
-pub(crate) fn start(replica: Arc<Replica>, request: DuRequest, deadline: Instant, reply: Reply) {
-    spawn_read(
-        reply,
-        async move { measure(&replica, request, deadline).await },
-    );
+pub(crate) fn start(
+    replica: Arc<Replica>,
+    request: DuRequest,
+    separator: u8,
+    deadline: Instant,
+    reply: Reply,
+) {
+    spawn_read(reply, async move {
+        measure(&replica, request, separator, deadline).await
+    });
 }
 
 async fn measure(
     replica: &Arc<Replica>,
     request: DuRequest,
+    separator: u8,
     deadline: Instant,
 ) -> Result<Breakdown, Error> {
     let span = request.span.clone();
@@ -47,7 +53,11 @@ async fn measure(
     };
     let is_large = is_whole_range && key_count > KEYS_PER_BLOCK * u64::from(request.blocks);
     let is_coarse = is_large && request.blocks < MIN_BLOCKS_TO_SAMPLE;
-    let only_child = enclosing_child(&request.prefix, &span).filter(|_| is_large);
+    let parent = Parent {
+        prefix: request.prefix.clone(),
+        separator,
+    };
+    let only_child = parent.enclosing_child(&span).filter(|_| is_large);
 
     read_blocking(replica, &span, move |view| {
         let total = || du::from_statistics(view, &request.span, key_count, size_bytes);
@@ -70,9 +80,9 @@ async fn measure(
             Err(error) => return Ok(Err(Error::NotReady(error.to_string()))),
         };
         let mut found = if is_coarse {
-            du::apportion(&request, &bounds, total()?)
+            du::apportion(&request, &parent, &bounds, total()?)
         } else {
-            du::measure(view, &request, &bounds)?
+            du::measure(view, &request, &parent, &bounds)?
         };
         if is_coarse || (is_whole_range && found.total().estimated) {
             found.fit(total()?);

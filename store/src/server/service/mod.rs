@@ -22,6 +22,7 @@ use holdfast_common::proto::kv::{
 use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ConnId, ErrorCode, Reply, Request, Service};
+use holdfast_common::types::du::DEFAULT_SEPARATOR;
 use holdfast_common::types::ids::{IdHash, RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
@@ -123,12 +124,18 @@ impl StoreService {
     }
 
     fn du(&self, request: &Request, reply: Reply) {
-        if let Some((query, reply)) = decode::<DuRequest>(request, reply)
+        let decoded = if request.method == method::KV_DU {
+            let decoded = decode::<DuRequest>(request, reply);
+            decoded.map(|(query, reply)| ((query, DEFAULT_SEPARATOR), reply))
+        } else {
+            decode::<(DuRequest, u8)>(request, reply)
+        };
+        if let Some(((query, separator), reply)) = decoded
             && let Some((replica, reply)) =
                 self.find_reader(Op::Scan, query.target, query.span.start(), reply)
         {
             let deadline = request.deadline.unwrap_or(request.arrived);
-            du::start(replica, query, deadline, reply);
+            du::start(replica, query, separator, deadline, reply);
         }
     }
 
@@ -295,7 +302,7 @@ impl StoreService {
             method::KV_FEED_POLL => self.delegate(request, reply, feed::poll),
             method::KV_SCAN | method::KV_SCAN_LATEST => self.scan(request, reply),
             method::KV_COUNT => self.count(request, reply),
-            method::KV_DU => self.du(request, reply),
+            method::KV_DU | method::KV_DU_WITH_SEPARATOR => self.du(request, reply),
             method::KV_KEYS => self.keys(request, reply),
             method::KV_DELETE_SPAN => {
                 if let Some((delete, reply)) = decode(request, reply) {

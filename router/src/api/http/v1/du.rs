@@ -1,7 +1,8 @@
 //! `GET /v1/du`: keys and bytes by child prefix, largest first.
 
 use holdfast_common::security::acl::AccessAction;
-use holdfast_common::types::du::{Breakdown, MAX_CHILDREN, Usage};
+use holdfast_common::types::du::{Breakdown, DEFAULT_SEPARATOR, MAX_CHILDREN, Parent, Usage};
+use holdfast_common::types::version::ClusterVersion;
 use http::Response;
 
 use super::{kv, scan};
@@ -10,7 +11,7 @@ use crate::api::http::codec::query::Query;
 use crate::api::request::RequestContext;
 use crate::api::transport::body::{Body, JSON};
 use crate::cluster::dispatch::revisions::ReadPoint;
-use crate::problem::Problem;
+use crate::problem::{Problem, ProblemCode};
 
 const DEFAULT_LIMIT: u64 = 100;
 
@@ -19,8 +20,12 @@ const MAX_CHARGED_KEYS: u64 = 1_000_000;
 
 /// Responds with the largest children of a prefix.
 pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    let query = Query::parse(ctx.head.uri.query(), &["prefix", "limit", "timeout_ms"])?;
+    let query = Query::parse(
+        ctx.head.uri.query(),
+        &["prefix", "separator", "limit", "timeout_ms"],
+    )?;
     let limit = query.number_in("limit", 1..=MAX_CHILDREN)?;
+    let separator = parse_separator(&query, ctx.service.sender.routing.cluster_version())?;
     let deadline = ctx.started + query.timeout()?;
     ctx.authorize_span(AccessAction::Read, scan::parse_span(&query)?.as_ref())?;
     let _permit = ctx.reserve_scan()?;
@@ -29,10 +34,25 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let snapshot = sender.resolve_snapshot(ReadPoint::Latest, deadline).await?;
     let prefix = query.owned("prefix").unwrap_or_default();
     let limit = limit.unwrap_or(DEFAULT_LIMIT);
-    let du = ctx.reads().du(prefix, limit, snapshot.revision, deadline)?;
+    let du = ctx.reads().du(
+        Parent { prefix, separator },
+        limit,
+        snapshot.revision,
+        deadline,
+    )?;
     let breakdown = du.run().await?;
     ctx.charge_read(breakdown.total().keys.min(MAX_CHARGED_KEYS) as usize);
     Ok(kv::value_body(ctx, to_json(&breakdown).into())?.respond(JSON))
+}
+
+fn parse_separator(query: &Query, version: ClusterVersion) -> Result<u8, Problem> {
+    let invalid = |detail| Err(Problem::new(ProblemCode::InvalidParameter, detail));
+    match query.bytes("separator") {
+        None | Some([DEFAULT_SEPARATOR]) => Ok(DEFAULT_SEPARATOR),
+        Some([separator]) if version >= ClusterVersion::V0_5 => Ok(*separator),
+        Some([_]) => invalid("separator needs cluster version 0.5: finalize the upgrade"),
+        Some(_) => invalid("separator must be one byte"),
+    }
 }
 
 fn to_json(breakdown: &Breakdown) -> Vec<u8> {
