@@ -54,6 +54,7 @@ pub(crate) struct ConnectionArgs {
     /// Router URL, or a comma-separated list of routers to fail over between
     #[arg(
         long = "router",
+        visible_alias = "endpoints",
         value_name = "URL",
         env = "HOLDFAST_ROUTER",
         default_value = "http://127.0.0.1:7400"
@@ -92,6 +93,7 @@ pub(crate) struct AdminArgs {
     /// Admin API URL, or a comma-separated list of servers or members to fail over between
     #[arg(
         long = "placement",
+        alias = "endpoints",
         value_name = "URL",
         env = "HOLDFAST_PLACEMENT",
         default_value = "http://127.0.0.1:7410"

@@ -12,6 +12,7 @@ use tokio::runtime::Runtime;
 use crate::admin::placement::PlacementCommand;
 use crate::admin::router::RouterCommand;
 use crate::admin::store::StoreCommand;
+use crate::args::AdminArgs;
 use crate::exit::{self, CliResult};
 use crate::roles::server_dir;
 use crate::{admin, backup, bench, cert, kv, lease, output, probe, roles, up};
@@ -37,7 +38,7 @@ impl Cli {
         argv: impl IntoIterator<Item = OsString>,
     ) -> Result<Self, clap::Error> {
         let mut root = Self::command();
-        let root_matches = root.try_get_matches_from_mut(argv)?;
+        let root_matches = root.try_get_matches_from_mut(move_endpoints(argv))?;
         let mut command = &root;
         let mut matches = &root_matches;
         let mut path = Vec::new();
@@ -63,13 +64,30 @@ impl Cli {
     }
 }
 
+/// Moves `--endpoints` from before the command, where users of `etcdctl` put it, to its options.
+fn move_endpoints(argv: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let mut argv = Vec::from_iter(argv);
+    let words = match argv.get(1).and_then(|word| word.to_str()) {
+        Some("--endpoints") => 2,
+        Some(word) if word.starts_with("--endpoints=") => 1,
+        _ => return argv,
+    };
+    let options_end = argv.iter().position(|word| word == "--");
+    let options_end = options_end.unwrap_or(argv.len());
+    if words < options_end {
+        argv[1..options_end].rotate_left(words);
+    }
+    argv
+}
+
 /// Returns true if an argument may be empty: the value of a put, or a key bound. `kv delete` checks
 /// its own bounds.
 fn may_be_empty(command: &[&str], argument: &str) -> bool {
     matches!(
         (command, argument),
         (["backup", "create"], "exclude_span")
-            | (["kv", "put"], "value")
+            | (["kv", "put"] | ["put"], "value")
+            | (["kv", "scan"], "key_prefix")
             | (
                 ["kv", "scan" | "count" | "watch" | "export" | "delete"],
                 "prefix" | "start" | "end"
@@ -101,6 +119,10 @@ pub(crate) enum Command {
     /// `$'\xff'`.
     #[command(subcommand)]
     Kv(kv::KvCommand),
+    /// Get the value of a key; short for `kv get`
+    Get(kv::GetArgs),
+    /// Set the value of a key; short for `kv put`
+    Put(kv::PutArgs),
     /// Create, check and restore backups
     #[command(subcommand)]
     Backup(backup::BackupCommand),
@@ -147,6 +169,8 @@ pub(crate) enum Command {
     /// remain after the run. `holdfast kv delete --start k0 --end k:` deletes them, along with
     /// every other key that starts with `k` and a digit.
     Bench(bench::BenchArgs),
+    /// Print the version of this binary; `upgrade status` shows those of the cluster
+    Version,
     /// Generate a shell completion script
     Completions {
         /// Target shell
@@ -165,6 +189,8 @@ pub(crate) struct RunOrManage<R: Args, C: Subcommand> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServerCommand {
+    /// List servers
+    Ls(AdminArgs),
     /// Let a single server found a new cluster; run it once, before or after the first start
     Init(server_dir::InitArgs),
     /// Continue a cluster from its survivors after a permanent loss of quorum; can lose writes
@@ -181,6 +207,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
     let default = || Command::Up(up::UpArgs::default());
     match cli.command.unwrap_or_else(default) {
         Command::Server(args) => match args.command {
+            Some(ServerCommand::Ls(args)) => run_client(admin::server::list(args)),
             Some(ServerCommand::Init(args)) => server_dir::init(args),
             Some(ServerCommand::Recover(args)) => run_client(server_dir::recover(args)),
             Some(ServerCommand::Remove(args)) => run_client(admin::server::remove(args)),
@@ -200,6 +227,8 @@ pub(crate) fn run(cli: Cli) -> CliResult {
             None => roles::router::run(args.role),
         },
         Command::Kv(command) => run_client(kv::run(command)),
+        Command::Get(args) => run_client(kv::run(kv::KvCommand::Get(args))),
+        Command::Put(args) => run_client(kv::run(kv::KvCommand::Put(args))),
         // Several threads encode and decode the rows.
         Command::Backup(command) => Runtime::new()?.block_on(backup::run(command)),
         Command::Lease(command) => run_client(lease::run(command)),
@@ -216,6 +245,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Debug(command) => run_client(admin::debug::run(command)),
         Command::Probe(args) => run_client(probe::run(args)),
         Command::Bench(args) => bench::run(args),
+        Command::Version => output::line(Cli::command().render_version().trim_end()),
         Command::Completions { shell } => print_completions(shell),
     }
 }
@@ -271,6 +301,9 @@ mod tests {
             "delete --all --if-revision 7",
             "delete --prefix a --if-revision 7",
             "scan --limit 0",
+            "scan a --prefix b",
+            "get --prefix k --stale",
+            "du --separator ab",
             "watch --from-revision ''",
             "watch ''",
             "watch k --prefix a",
@@ -347,6 +380,28 @@ mod tests {
             }
         }
         assert!(checked > 30, "{checked}");
+    }
+
+    #[test]
+    fn habits_from_etcdctl_are_accepted() {
+        for line in [
+            "get k",
+            "get k --prefix",
+            "put k ''",
+            "version",
+            "server ls",
+            "kv ls",
+            "kv del k",
+            "kv set k v",
+            "kv get --prefix k",
+            "kv scan k",
+            "get k --endpoints a:1,b:2",
+            "--endpoints a:1 put -- -k v",
+            "--endpoints=a:1 kv scan",
+        ] {
+            parse(line).expect(line);
+        }
+        assert!(parse("--endpoints").is_err());
     }
 
     #[test]

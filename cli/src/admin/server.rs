@@ -1,4 +1,4 @@
-//! `holdfast server remove`: takes a server out of the cluster.
+//! `holdfast server ls|remove`: lists the servers, or takes one out of the cluster.
 
 use std::time::Duration;
 
@@ -7,12 +7,15 @@ use holdfast_client::admin::AdminClient;
 use holdfast_client::admin::cluster::{Cluster, MemberRemoved, MemberRole, Outcome};
 use holdfast_client::admin::store::StoreState;
 use holdfast_common::env::clock;
+use holdfast_common::types::server_address::{ServerAddress, ServerPort};
+use serde::Serialize;
 
 use super::decommission::{self, Action, POLL_INTERVAL};
 use super::names::{StoreNames, is_live};
-use super::print;
+use super::print::{self, cells, optional};
 use crate::args::AdminArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output;
 
 /// Time allowed for each step other than moving the replicas.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,6 +26,63 @@ pub(crate) struct RemoveArgs {
     name: String,
     #[command(flatten)]
     admin: AdminArgs,
+}
+
+/// A row of `server ls`. The fields of the store are null until it has registered.
+#[derive(Serialize)]
+struct Server<'a> {
+    name: &'a str,
+    state: Option<StoreState>,
+    zone: Option<&'a String>,
+    placement_role: MemberRole,
+    ranges: Option<u64>,
+    client_address: Option<String>,
+    admin_address: &'a str,
+}
+
+/// Lists the servers, each with the state of its store and of its placement member.
+pub(crate) async fn list(admin: AdminArgs) -> CliResult {
+    let api = admin.api()?;
+    let (cluster, stores) = (api.cluster().await?, api.stores().await?);
+    let members = cluster.members.iter().filter(|member| member.server);
+    let servers = Vec::from_iter(members.map(|member| {
+        // A replacement has a higher ID than the store that it replaces.
+        let store = stores.iter().rfind(|store| store.name == member.name);
+        let address = ServerAddress::from_listener(&member.rpc, ServerPort::PlacementRpc);
+        Server {
+            name: &member.name,
+            state: store.map(|store| store.state),
+            zone: store.and_then(|store| store.labels.get("zone")),
+            placement_role: member.role,
+            ranges: store.map(|store| store.ranges as u64),
+            client_address: address.map(|address| address.at(ServerPort::Client)),
+            admin_address: &member.http,
+        }
+    }));
+
+    if servers.is_empty() {
+        output::note("holdfast: this cluster runs separate roles: see `holdfast store ls`");
+    }
+    let header = [
+        "NAME",
+        "STATE",
+        "ZONE",
+        "PLACEMENT",
+        "RANGES",
+        "CLIENT",
+        "ADMIN",
+    ];
+    print::table(&admin, &servers, &header, |server| {
+        cells![
+            server.name,
+            optional(server.state),
+            optional(server.zone),
+            server.placement_role,
+            optional(server.ranges),
+            optional(server.client_address.as_ref()),
+            server.admin_address
+        ]
+    })
 }
 
 /// Removes a server.

@@ -20,18 +20,23 @@ use std::os::unix::ffi::OsStrExt;
 
 use clap::Subcommand;
 
+pub(crate) use self::get::GetArgs;
+pub(crate) use self::put::PutArgs;
 use crate::args::DataArgs;
 use crate::exit::CliResult;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvCommand {
     /// Get the value of a key
-    Get(get::GetArgs),
+    Get(GetArgs),
     /// Set the value of a key
-    Put(put::PutArgs),
+    #[command(alias = "set")]
+    Put(PutArgs),
     /// Delete a key, a prefix or a key range
+    #[command(visible_alias = "del", alias = "rm")]
     Delete(delete::DeleteArgs),
     /// List keys and values in key order
+    #[command(visible_alias = "ls")]
     Scan(scan::ScanArgs),
     /// Count keys
     Count(scan::CountArgs),

@@ -1,10 +1,11 @@
 //! `holdfast kv scan` and `holdfast kv count`: read a key range from one snapshot.
 
+use std::ffi::OsString;
 use std::pin::pin;
 
 use clap::Args;
 use futures::TryStreamExt;
-use holdfast_client::{Count, ScanItem};
+use holdfast_client::{Count, Scan, ScanItem};
 use holdfast_common::text::escape;
 use serde_json::json;
 
@@ -16,6 +17,9 @@ use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct ScanArgs {
+    /// List only the keys with this prefix; the same as --prefix
+    #[arg(value_name = "PREFIX", conflicts_with_all = ["prefix", "start", "end"])]
+    key_prefix: Option<OsString>,
     #[command(flatten)]
     selection: SelectionArgs,
     /// Scan in descending key order
@@ -39,8 +43,11 @@ pub(crate) struct CountArgs {
     data: DataArgs,
 }
 
-/// Prints rows as they arrive, one per line, as `key TAB value` or as the API's JSON.
-pub(crate) async fn run(args: ScanArgs) -> CliResult {
+/// Prints the selected rows.
+pub(crate) async fn run(mut args: ScanArgs) -> CliResult {
+    if args.key_prefix.is_some() {
+        args.selection.span.prefix = args.key_prefix;
+    }
     // Request one extra row to detect truncation.
     let mut scan = args.selection.to_scan().limit(args.limit.saturating_add(1));
     if args.reverse {
@@ -49,22 +56,27 @@ pub(crate) async fn run(args: ScanArgs) -> CliResult {
     if args.keys_only {
         scan = scan.keys_only();
     }
-    let client = args.data.conn.client()?;
+    print(&args.data, scan, args.keys_only, args.limit).await
+}
+
+/// Prints up to `limit` rows as they arrive, one per line, as `key TAB value` or as the API's JSON.
+pub(super) async fn print(data: &DataArgs, scan: Scan, keys_only: bool, limit: u64) -> CliResult {
+    let client = data.conn.client()?;
     let mut rows = pin!(client.scan(scan));
     let mut printed = 0;
     while let Some(row) = rows.try_next().await? {
-        if printed == args.limit {
+        if printed == limit {
             output::note(format!(
                 "holdfast: output truncated after {printed} rows; raise --limit to see more"
             ));
             break;
         }
         printed += 1;
-        match args.data.output {
+        match data.output {
             OutputFormat::Json => {
-                output::json_line(&record_json(&row.key, &row.record, args.keys_only))?
+                output::json_line(&record_json(&row.key, &row.record, keys_only))?
             }
-            OutputFormat::Table => output::line(to_text(&row, args.keys_only))?,
+            OutputFormat::Table => output::line(to_text(&row, keys_only))?,
         }
     }
     Ok(())

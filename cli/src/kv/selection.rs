@@ -37,7 +37,7 @@ pub(crate) struct SnapshotArgs {
 #[derive(Debug, Args)]
 pub(crate) struct SelectionArgs {
     #[command(flatten)]
-    span: KeySpanArgs,
+    pub(super) span: KeySpanArgs,
     #[command(flatten)]
     snapshot: SnapshotArgs,
 }
@@ -47,6 +47,14 @@ impl SnapshotArgs {
     pub(crate) fn read_at(&self) -> Option<ReadAt> {
         let time = self.at.clone().map(ReadAt::Time);
         self.revision.map(ReadAt::Revision).or(time)
+    }
+
+    /// Makes `scan` read the snapshot.
+    pub(crate) fn apply(&self, scan: Scan) -> Scan {
+        match self.read_at() {
+            Some(at) => scan.at(at),
+            None => scan,
+        }
     }
 }
 
@@ -66,10 +74,6 @@ impl KeySpanArgs {
 impl SelectionArgs {
     /// Converts the arguments to a scan.
     pub(crate) fn to_scan(&self) -> Scan {
-        let scan = self.span.to_scan();
-        match self.snapshot.read_at() {
-            Some(at) => scan.at(at),
-            None => scan,
-        }
+        self.snapshot.apply(self.span.to_scan())
     }
 }
