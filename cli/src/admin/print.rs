@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use holdfast_client::admin::key::Span;
+use holdfast_client::admin::key::{self, Span};
 use holdfast_common::text::escape;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -61,12 +61,10 @@ pub(super) fn optional(value: Option<impl Display>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
 
-/// Formats a key, in base64 if it is not UTF-8.
+/// Formats a key of the admin API with the escapes of `kv scan`, as in `\xff`.
 pub(super) fn key(text: Option<&String>, base64: &Option<String>) -> String {
-    match base64 {
-        Some(base64) => format!("base64:{base64}"),
-        None => optional(text.map(escape::field)),
-    }
+    let bytes = key::decode(text.map_or("", String::as_str), base64.as_deref());
+    escape::field(bytes.unwrap_or_default())
 }
 
 /// Formats the start and the end of a span.
