@@ -49,6 +49,8 @@ pub(crate) enum KvCommand {
     /// Stream changes to keys until interrupted
     Watch(watch::WatchArgs),
     /// Import rows from a CSV, TSV, JSON or NDJSON file, or from a running etcd cluster
+    ///
+    /// Also reads the output of `consul kv export` and of `etcdctl get -w json`.
     Import(Box<import::ImportArgs>),
     /// Export a snapshot to an NDJSON, JSON, TSV or CSV file
     Export(export::ExportArgs),

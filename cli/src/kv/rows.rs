@@ -8,6 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use holdfast_client::{Change, ChangeKind, Record};
 use holdfast_common::text::escape;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -29,6 +30,13 @@ pub(crate) enum Error {
     Base64(&'static str),
     #[error("lease must be a positive decimal number, and cannot be combined with expires_ms")]
     Lease,
+    #[error(
+        "the key has a lease, whose TTL the dump lacks, so it would never expire: import with \
+         --from-etcd, or remove such keys with jq '.kvs | map(select(.lease | not))'"
+    )]
+    EtcdLease,
+    #[error("the {0} is not base64, although the row has the fields of a dump of {1}")]
+    Dump(&'static str, &'static str),
     #[error("missing tab between key and value")]
     NoTab,
     #[error("more than two columns: write a tab in a value as \\t")]
@@ -70,7 +78,13 @@ pub(crate) struct JsonRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    lease: Option<String>,
+    lease: Option<Value>,
+    /// Present in the rows of `etcdctl get -w json`, whose key and value are in base64.
+    #[serde(skip_serializing)]
+    mod_revision: Option<IgnoredAny>,
+    /// Present in the rows of `consul kv export`, whose value is in base64.
+    #[serde(skip_serializing)]
+    flags: Option<IgnoredAny>,
 }
 
 impl JsonRow {
@@ -98,15 +112,22 @@ impl JsonRow {
     fn with_lifetime(self, expires_ms: Option<u64>, lease: Option<u64>) -> Self {
         Self {
             expires_ms,
-            lease: lease.map(|id| id.to_string()),
+            lease: lease.map(|id| id.to_string().into()),
             ..self
         }
     }
 
+    /// Decodes a row of an export, or of a dump of etcd or Consul.
     fn into_raw(self) -> Result<RawRow, Error> {
-        let lease = match self.lease.map(|id| id.parse::<u64>()) {
+        let is_text = self.key_base64.is_none() && self.value_base64.is_none();
+        if is_text && (self.mod_revision.is_some() || self.flags.is_some()) {
+            return self.decode_dump();
+        }
+
+        let parse_lease = |id: &Value| id.as_str()?.parse::<u64>().ok();
+        let lease = match self.lease.as_ref().map(parse_lease) {
             None => None,
-            Some(Ok(id @ 1..)) if self.expires_ms.is_none() => Some(id),
+            Some(Some(id @ 1..)) if self.expires_ms.is_none() => Some(id),
             Some(_) => return Err(Error::Lease),
         };
         Ok(RawRow {
@@ -114,6 +135,27 @@ impl JsonRow {
             value: decode_field("value", self.value, self.value_base64)?,
             expires_ms: self.expires_ms,
             lease,
+        })
+    }
+
+    fn decode_dump(self) -> Result<RawRow, Error> {
+        let is_etcd = self.mod_revision.is_some();
+        let system = if is_etcd { "etcd" } else { "Consul" };
+        let decode = |name, text| BASE64.decode(text).map_err(|_| Error::Dump(name, system));
+        if self.lease.is_some_and(|id| id != 0 && id != "0") {
+            return Err(Error::EtcdLease);
+        }
+
+        let key = self.key.ok_or(Error::Field("key"))?;
+        Ok(RawRow {
+            key: if is_etcd {
+                decode("key", key)?
+            } else {
+                key.into_bytes()
+            },
+            // etcd omits an empty value.
+            value: decode("value", self.value.unwrap_or_default())?,
+            ..RawRow::default()
         })
     }
 }

@@ -70,8 +70,15 @@ impl ParseArgs {
         let mut input = Input::new(source).map_err(CliError::usage)?;
         let sink: Sink<'_> = &mut |position, row| sink(position, with_prefix(prefix, row)?);
         let has_end_marker = match FileFormat::detect(self.format, &input.head) {
+            FileFormat::Ndjson if self.fields().is_none() && is_etcd_dump(&input.head) => {
+                let read = self.read_etcd_dump(&mut input, sink);
+                read.and_then(|()| expect_end(&mut input)).map(|()| true)
+            }
             FileFormat::Ndjson => self.read_lines(&mut input, LineFormat::Ndjson, sink),
-            FileFormat::Json => self.read_array(&mut input, sink).map(|()| true),
+            FileFormat::Json => {
+                let read = self.read_array(&mut input, sink);
+                read.and_then(|()| expect_end(&mut input)).map(|()| true)
+            }
             FileFormat::Tsv if self.fields().is_none() && self.delimiter.is_none() => {
                 // This line is ambiguous: it can be a header, or a row that `kv scan` printed.
                 if !self.no_header && input.head.trim_ascii() == b"key\tvalue" {
@@ -102,7 +109,10 @@ impl ParseArgs {
             return fields.select_json(text);
         }
         rows::parse(format, text).map_err(|error| match error {
-            rows::Error::Json(_) | rows::Error::Field(_) | rows::Error::ExtraColumn => {
+            rows::Error::Json(_)
+            | rows::Error::Field(_)
+            | rows::Error::Dump(..)
+            | rows::Error::ExtraColumn => {
                 anyhow!("{error} (for other fields or types, set --key-field or --value-field)")
             }
             error => error.into(),
@@ -151,8 +161,41 @@ impl ParseArgs {
             }
         }
         input.consume(1);
-        let rest = input.start_record(JSON_WHITESPACE)?;
-        ensure!(rest.is_none(), "unexpected text after the array");
+        Ok(())
+    }
+
+    /// Reads the output of `etcdctl get -w json`, which is one object with the rows in `kvs`.
+    fn read_etcd_dump(&self, input: &mut Input, sink: Sink<'_>) -> Result<()> {
+        const NOT_A_DUMP: &str = "expected one JSON object per line, a JSON array, or the complete \
+                                  output of `etcdctl get -w json`";
+        let mut delimiter = b'{';
+        let mut rows = 0;
+        while input.peek_after(JSON_WHITESPACE)? == Some(delimiter) {
+            input.consume(1);
+            delimiter = b',';
+            let mut name = Vec::new();
+            input.read_until(b':', &mut name)?;
+            let name = name.strip_suffix(b":").unwrap_or_default().trim_ascii();
+
+            match (name, input.peek_after(JSON_WHITESPACE)?) {
+                (br#""header""#, Some(b'{')) => drop(read_object(input)?),
+                (br#""kvs""#, Some(b'[')) => self.read_array(input, &mut |position, row| {
+                    rows += 1;
+                    sink(position, row)
+                })?,
+                (br#""more""#, Some(b't')) => {
+                    bail!("the dump has only some of the keys: create it without --limit")
+                }
+                (br#""more""#, _) => drop(input.peek_after(b"false")?),
+                (br#""count""#, _) => {
+                    input.peek_after(b"\"0123456789")?;
+                    ensure!(rows > 0, "the dump has a count but no keys");
+                }
+                _ => bail!(NOT_A_DUMP),
+            }
+        }
+        ensure!(input.peek_after(&[])? == Some(b'}'), NOT_A_DUMP);
+        input.consume(1);
         Ok(())
     }
 
@@ -199,6 +242,22 @@ impl ParseArgs {
         }
         Ok(())
     }
+}
+
+/// Returns true if the first `line` begins the output of `etcdctl get -w json`, as it is or after
+/// `jq` has indented it.
+fn is_etcd_dump(line: &[u8]) -> bool {
+    let compact = line.iter().filter(|byte| !JSON_WHITESPACE.contains(byte));
+    let start = Vec::from_iter(compact.copied().take(32));
+    let starts: [&[u8]; 2] = [br#"{"header":{"cluster_id":"#, br#"{"header":{"revision":"#];
+    start == b"{" || starts.iter().any(|it| start.starts_with(it))
+}
+
+/// Fails if anything follows the JSON document.
+fn expect_end(input: &mut Input) -> Result<()> {
+    let rest = input.start_record(JSON_WHITESPACE)?;
+    ensure!(rest.is_none(), "unexpected text after the array");
+    Ok(())
 }
 
 /// Reads one JSON object, and nothing after its closing brace.

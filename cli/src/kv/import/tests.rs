@@ -401,3 +401,39 @@ fn large_rows_get_a_batch_of_their_own() {
     assert_eq!(batch_length([8 << 20, 1].into_iter()), 1);
     assert_eq!(batch_length([1, 1, 8 << 20, 1].into_iter()), 2);
 }
+
+#[test]
+fn dumps_of_consul_and_etcd_are_decoded() {
+    let consul = r#"[{"key": "a/b", "flags": 0, "value": "ODA="}]"#;
+    assert_eq!(parse("", consul).unwrap(), ["line 1: a/b=80"]);
+    assert_eq!(
+        parse("--value-field value", consul).unwrap(),
+        ["line 1: a/b=ODA="]
+    );
+
+    let etcd = json!([
+        {"key": "YQ==", "mod_revision": 7, "value": "ODA="},
+        {"key": "Yg==", "mod_revision": 8},
+    ]);
+    let dump = format!(r#"{{"header":{{"cluster_id":1,"revision":8}},"kvs":{etcd},"count":2}}"#);
+    let expected = ["line 1: a=80", "line 1, record 2: b="];
+    assert_eq!(parse("", &dump).unwrap(), expected);
+    assert_eq!(parse("", etcd.to_string()).unwrap(), expected);
+    assert_eq!(parse("", dump.replace('{', "{\n  ")).unwrap().len(), 2);
+
+    for length in 1..dump.len() {
+        assert!(parse("", &dump[..length]).is_err(), "{}", &dump[..length]);
+    }
+    for (old, new, error) in [
+        (r#""count""#, r#""more":true,"count""#, "without --limit"),
+        (
+            r#""mod_revision":8"#,
+            r#""mod_revision":8,"lease":5"#,
+            "never expire",
+        ),
+        ("ODA=", "not base64", "dump of etcd"),
+    ] {
+        let message = parse("", dump.replace(old, new)).unwrap_err().to_string();
+        assert!(message.contains(error), "{message}");
+    }
+}
