@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::io::Write;
+use std::path::PathBuf;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
@@ -176,6 +177,12 @@ pub(crate) enum Command {
         /// Target shell
         shell: Shell,
     },
+    /// Run a program that stops when its parent does; for `up --monitoring`
+    #[command(hide = true)]
+    ExecChild {
+        program: PathBuf,
+        args: Vec<OsString>,
+    },
 }
 
 /// Arguments of a command that either runs a process or has an admin subcommand.
@@ -246,6 +253,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Probe(args) => run_client(probe::run(args)),
         Command::Bench(args) => bench::run(args),
         Command::Version => output::line(Cli::command().render_version().trim_end()),
+        Command::ExecChild { program, args } => up::exec_child(&program, &args),
         Command::Completions { shell } => print_completions(shell),
     }
 }

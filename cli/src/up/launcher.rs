@@ -22,6 +22,7 @@ use super::cluster_file::{ClusterFile, MemberEntry};
 use super::control::{self, ControlAction, ControlError, ControlRequest};
 use super::member::MemberExit;
 use super::members::MemberSet;
+use super::monitoring::Monitoring;
 use super::plan::{self, MemberRole, MemberSpec};
 use super::ready::ReadinessProbe;
 use super::{UpArgs, log, pki};
@@ -59,6 +60,7 @@ pub(super) struct Launcher {
     args: UpArgs,
     pub(super) members: MemberSet,
     probe: ReadinessProbe,
+    monitoring: Monitoring,
     restarts: RestartQueue,
     requests: mpsc::Receiver<ControlRequest>,
     control: mpsc::Sender<ControlRequest>,
@@ -132,6 +134,7 @@ impl Launcher {
             args,
             members: MemberSet::new(program, dir, specs, previous.removed_stores),
             probe: ReadinessProbe::new(&auth)?,
+            monitoring: Monitoring::default(),
             restarts: RestartQueue::default(),
             requests,
             control,
@@ -154,6 +157,14 @@ impl Launcher {
                  different ports with --base-port"
             ))
         })?;
+
+        // The monitoring programs start first, so that they listen when their addresses appear.
+        if self.args.monitoring {
+            let members = self.members.with_role(MemberRole::Placement);
+            let admin_urls = Vec::from_iter(members.into_iter().map(|member| member.http));
+            let (dir, base_port) = (self.members.dir(), self.args.base_port);
+            self.monitoring.start(dir, base_port, &admin_urls)?;
+        }
 
         let started = clock::timeout(STARTUP_TIMEOUT, self.start()).await;
         started.map_err(|_| {
@@ -259,6 +270,7 @@ impl Launcher {
     /// Stops routers, then stores, then the placement driver. Each role stops before those it
     /// depends on, so that in-flight requests can finish.
     async fn stop(&mut self) -> CliResult {
+        self.monitoring.stop().await;
         for role in [MemberRole::Router, MemberRole::Store, MemberRole::Placement] {
             let specs = self.members.with_role(role);
             let names = Vec::from_iter(specs.into_iter().map(|spec| spec.name));
@@ -306,6 +318,9 @@ impl Launcher {
         writeln!(out, "  etcd     etcdctl{flags} --endpoints {endpoint}")?;
         for member in &placements {
             writeln!(out, "  console  {}", member.http)?;
+        }
+        for (name, url) in self.monitoring.addresses() {
+            writeln!(out, "  {name:8} {url}")?;
         }
         let addresses = format!("HOLDFAST_ROUTER={router} HOLDFAST_PLACEMENT={placement}");
         writeln!(out, "  cli      export {addresses}{variables}")?;

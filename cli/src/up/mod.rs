@@ -2,7 +2,7 @@
 //!
 //! * [`launcher`] runs the main loop, and [`ready`] waits until the cluster accepts writes.
 //! * [`plan`] assigns names and ports, and [`bootstrap`] decides whether to bootstrap.
-//! * [`pki`] issues the certificates for `--tls`.
+//! * [`pki`] issues the certificates for `--tls`, and [`monitoring`] runs Prometheus and Grafana.
 //! * [`member`] spawns one child process. [`members`] tracks all of them and publishes their state
 //!   in [`cluster_file`].
 //! * [`control`] serves the control API. The launcher executes its requests, except for the
@@ -15,6 +15,7 @@ mod decommission;
 mod launcher;
 mod member;
 mod members;
+mod monitoring;
 mod pki;
 mod plan;
 mod ready;
@@ -25,6 +26,7 @@ use std::path::PathBuf;
 use clap::Parser;
 
 pub(crate) use self::launcher::run;
+pub(crate) use self::monitoring::exec_child;
 
 #[derive(Clone, Debug, Parser)]
 pub(crate) struct UpArgs {
@@ -67,6 +69,10 @@ pub(crate) struct UpArgs {
     /// Automatically restart processes that exit
     #[arg(long)]
     restart: bool,
+    /// Also run the `prometheus` and `grafana` in PATH, on ports P+90 and P+91, with Holdfast's
+    /// alerts and dashboards
+    #[arg(long)]
+    monitoring: bool,
 }
 
 impl Default for UpArgs {

@@ -98,8 +98,12 @@ pub(super) const CONTROL_PORT_OFFSET: u16 = 9;
 /// Maximum number of stores that the port layout allows.
 pub(super) const MAX_STORES: u16 = 30;
 
+/// Offsets of the monitoring programs from the base port.
+pub(super) const PROMETHEUS_PORT_OFFSET: u16 = 60 + MAX_STORES;
+pub(super) const GRAFANA_PORT_OFFSET: u16 = PROMETHEUS_PORT_OFFSET + 1;
+
 /// Number of consecutive ports, from the base port, that the largest cluster uses.
-pub(super) const PORT_COUNT: u16 = 60 + MAX_STORES;
+pub(super) const PORT_COUNT: u16 = GRAFANA_PORT_OFFSET + 1;
 
 /// Directory of the certificates, within the data directory.
 pub(super) const PKI_DIR: &str = "pki";
