@@ -17,6 +17,8 @@ mod kv;
 mod lease;
 mod output;
 mod probe;
+#[cfg(test)]
+mod reference;
 mod roles;
 mod signals;
 mod up;
