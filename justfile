@@ -28,11 +28,12 @@ default:
 up *args:
     cargo run --release -- up {{args}}
 
-# Build target/dist/holdfast with the `dist` profile (fat LTO), and a release archive next to it
+# Build target/dist/holdfast with fat LTO, a release archive, and a Debian package; needs `dpkg-deb`
 [group("build")]
 dist:
     cargo build --profile dist --locked
     bash deploy/package.sh "{{target_dir}}/dist/holdfast" "{{target_dir}}/dist"
+    bash deploy/debian/build.sh "{{target_dir}}/dist/holdfast" "{{target_dir}}/dist"
 
 # Every test uses the build of `cargo test`, so each crate's code is generated once.
 [doc("Run the checks that every change must pass")]

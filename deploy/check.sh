@@ -37,7 +37,8 @@ export PATH=$tools/bin:$PATH
 
 step "scripts"
 shellcheck bench/*.sh deploy/*.sh fuzz/*.sh deploy/image/* deploy/kubernetes/make-secrets \
-    deploy/notices/*.sh deploy/systemd/install tests/*.sh .ci/run
+    deploy/debian/{build.sh,postinst,prerm,postrm} deploy/notices/*.sh deploy/systemd/install \
+    tests/*.sh .ci/run
 
 step "third-party notices"
 bash deploy/notices/check.sh
