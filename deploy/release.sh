@@ -3,8 +3,8 @@
 set -euo pipefail
 usage='usage: release.sh STEP ARGUMENT...
   check-tag TAG                checks that the repository is ready for a tag such as v1.2.3
-  archive BINARY DIRECTORY     tests a binary, and packages it into the directory
-  checksums DIRECTORY          verifies the archives of both architectures, and writes SHA256SUMS
+  archive BINARY DIRECTORY     tests a binary, and writes its archive and its Debian package
+  checksums DIRECTORY          verifies the files of both architectures, and writes SHA256SUMS
   image DIRECTORY REPOSITORY   builds an image from the archives, and pushes REPOSITORY:VERSION
   notes                        prints the changelog of this version'
 
@@ -37,12 +37,14 @@ archive() {
         || fail "$1 needs glibc $needed instead of $oldest_glibc: build it on an older system"
     bash deploy/smoke.sh "$1"
     bash deploy/package.sh "$1" "$2"
+    bash deploy/debian/build.sh "$1" "$2"
 }
 
 checksums() {
     cd "$1"
     for machine in "${!platforms[@]}"; do
         cat "holdfast-$version-linux-$machine.tar.gz.sha256"
+        cat holdfast_*_"${platforms[$machine]#linux/}.deb.sha256"
     done >SHA256SUMS
     sha256sum --check SHA256SUMS
 }

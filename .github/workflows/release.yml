@@ -1,4 +1,4 @@
-# Publishes the archives and the image of a tag. deploy/release.sh has the steps.
+# Publishes the files and the image of a tag. deploy/release.sh has the steps.
 #
 # The repository variable IMAGE_REPOSITORY is the image's destination, as HOST/OWNER/NAME. For a
 # registry other than GitHub's, also set the secrets REGISTRY_USER and REGISTRY_PASSWORD.
@@ -78,10 +78,10 @@ jobs:
           buildah login --username "$REGISTRY_USER" --password-stdin "${IMAGE_REPOSITORY%%/*}" \
             <<<"$REGISTRY_PASSWORD"
           bash deploy/release.sh image archives "docker://$IMAGE_REPOSITORY"
-      - name: Publish the archives
+      - name: Publish the files
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
           bash deploy/release.sh notes >notes.md
           gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file notes.md \
-            archives/*.tar.gz archives/SHA256SUMS
+            archives/*.tar.gz archives/*.deb archives/SHA256SUMS
