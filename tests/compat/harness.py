@@ -94,6 +94,13 @@ def command(*argv, timeout=TIMEOUT, **options):
     return done.stdout
 
 
+def build_debian_package(path):
+    """Packages the binary under test, without compression because a debug build is large."""
+    script = tools.REPOSITORY / "deploy/debian/build.sh"
+    environment = {**os.environ, "DPKG_DEB_COMPRESSOR_TYPE": "none"}
+    Path(command("bash", script, HOLDFAST, path.parent, env=environment).strip()).rename(path)
+
+
 def http_get(url, tls=None):
     with urllib.request.urlopen(url, timeout=TIMEOUT, context=tls) as response:
         return response.read().decode()

@@ -7,7 +7,7 @@ import json
 import re
 
 import tools
-from harness import HOLDFAST, Loops, assert_equal, log, wait_for
+from harness import HOLDFAST, Loops, assert_equal, build_debian_package, log, wait_for
 
 from .client import Client
 from .hosts import ADDRESSES, Hosts
@@ -33,7 +33,7 @@ def count_commands(block):
 
 
 class Operator:
-    """Runs the guide's commands in a directory that resembles a release archive."""
+    """Runs the guide's commands in a directory with the Debian package."""
 
     def __init__(self, sandbox):
         self.hosts = Hosts(sandbox)
@@ -41,8 +41,8 @@ class Operator:
         self.directory = sandbox.directory / "workstation"
         self.directory.mkdir()
         (self.directory / "holdfast").symlink_to(HOLDFAST)
-        (self.directory / "deploy").symlink_to(tools.REPOSITORY / "deploy")
-        (self.directory / "variables").touch()
+        build_debian_package(self.directory / "holdfast.deb")
+        (self.directory / "variables").write_text("PATH=$PWD:$PATH")
 
     def shell(self, script):
         """Runs a script, and keeps its variables for the next one."""

@@ -1,4 +1,4 @@
-"""Simulated hosts on one network. Needs root, overlayfs, `ip` and `systemd-sysusers`.
+"""Simulated hosts on one network. Needs root, overlayfs, `ip`, `dpkg` and `systemd-sysusers`.
 
 A host has its own network, mount, PID and UTS namespaces, and overlays on the directories that an
 installation changes. The scripts in bin/ stand in for SSH and systemd.
@@ -15,7 +15,7 @@ ADDRESSES = {f"kv{number}": f"10.78.0.{number}" for number in range(1, 6)}
 
 BOOT = """
 hostname "$0"
-for directory in /etc /usr/bin /var/lib; do
+for directory in /etc /usr /var/cache /var/lib /var/log; do
     mkdir -p upper$directory work$directory
     mount -t overlay overlay $directory \
         -o lowerdir=$directory,upperdir=upper$directory,workdir=work$directory
