@@ -26,9 +26,9 @@ FROM ${BINARY} AS binary
 
 # hadolint ignore=DL3006
 FROM ${BASE}
-# Backups to S3 need the current public CAs.
+# Backups to S3 need the current public CAs. The Helm chart needs curl and openssl.
 # hadolint ignore=DL3008
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates \
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl openssl \
     && rm -rf /var/lib/apt/lists/*
 LABEL org.opencontainers.image.title="holdfast" \
       org.opencontainers.image.description="A sharded, strongly consistent key-value store" \
