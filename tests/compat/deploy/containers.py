@@ -135,12 +135,17 @@ class Container:
         return command(*self.prefix, *argv)
 
     def start(self, *argv):
+        self.arguments = list(argv[1:])
         self.process = self.sandbox.spawn(self.name, *self.prefix, *argv)
         self.sandbox.callback(self._kill)
 
     def stop(self, grace_seconds):
-        """Sends SIGTERM to a server, which must exit cleanly."""
-        os.kill(descendants(self.process.child.pid)[-1], signal.SIGTERM)
+        """Sends SIGTERM to the main process, which must exit cleanly."""
+
+        def is_main(pid):
+            return Path(f"/proc/{pid}/cmdline").read_text().split("\0")[1:-1] == self.arguments
+
+        os.kill(next(filter(is_main, descendants(self.process.child.pid))), signal.SIGTERM)
         assert_equal(self.process.child.wait(grace_seconds), 0)
 
     def _kill(self):
@@ -161,12 +166,12 @@ def descendants(pid):
     return found[1:]
 
 
-def request(address, port, tls, name, method, path, body=None):
+def request(address, port, tls, name, method, path, body=None, headers=()):
     """Returns the status and body from `address`, whose certificate must match `name`."""
     with contextlib.closing(http.client.HTTPConnection(name, port)) as connection:
         plain = socket.create_connection((address, port), TIMEOUT)
         connection.sock = tls.wrap_socket(plain, server_hostname=name)
-        connection.request(method, path, body)
+        connection.request(method, path, body, dict(headers))
         response = connection.getresponse()
         return response.status, response.read().decode()
 
