@@ -89,6 +89,9 @@ TOOLS = {
     "etcd-latest": (functools.partial(from_debian, suite="forky"), ["etcd-server", "etcd-client"]),
     "go": (from_debian, ["golang-go", "golang-etcd-server-dev"]),
     "grpcurl": (from_conda_forge, ["grpcurl=1.9"]),
+    "helm": (from_conda_forge, ["kubernetes-helm=4.2.0"]),
+    # The oldest version that the chart supports.
+    "helm-3": (from_conda_forge, ["kubernetes-helm=3.17"]),
     "kubernetes": (from_conda_forge, ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3"]),
     "matplotlib": (from_pypi, ["matplotlib==3.10.*"]),
     "patroni": (from_pypi, ["patroni[etcd3,psycopg3]==4.1.6"]),
