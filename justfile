@@ -146,13 +146,14 @@ docs:
     RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" \
         cargo doc --workspace --no-deps --document-private-items
 
-# Check the scripts and manifests in deploy/; installs the linters that it needs
+# Check the scripts and the Helm chart in deploy/; installs its linters, some with `micromamba`
 [group("static checks")]
 deploy-check:
     bash deploy/check.sh
 
-# Needs root and the Debian packages buildah, debootstrap, iproute2 and systemd-container.
-[doc("Build the image, and run the Compose, Kubernetes and systemd files")]
+# Needs root and the Debian packages buildah, debootstrap, iproute2 and systemd-container,
+# and the repository's history.
+[doc("Build the image, and run the Compose file, the Helm chart and the Debian package")]
 [group("tests")]
 deploy-test: (compat "deploy.compose" "deploy.kubernetes" "deploy.systemd")
 

@@ -1,229 +1,315 @@
-"""Applies the manifests to kube-apiserver, and runs the pods that the real controllers create."""
+"""Installs the chart on kube-apiserver, and runs the pods that the real controllers create.
 
-import base64
+Each source of certificates has its own namespace. Most commands come from docs/operations/helm.md.
+"""
+
+import contextlib
+import json
 import os
 import random
 import re
+import socket
 import ssl
-import time
+import tomllib
 
 import tools
-from apiserver import ApiServer, name_of
-from harness import HOLDFAST, Loops, assert_equal, command, fails_with, log, wait_for
+from apiserver import ApiServer
+from harness import HOLDFAST, CommandFailed, Loops, assert_equal, fails_with, log, wait_for
 from launcher import Holdfast
 
-from .containers import DEPLOY, Buildah, Container, Network
-from .containers import check_restore, probe, request, wait_until_healthy
+from .containers import DEPLOY, Buildah, Network, check_restore, request, wait_until_healthy
+from .node import Node
+from .operators import define_resources, issue_certificates, scrape
 
-CORE = "/api/v1/namespaces/holdfast"
-SERVICE = "holdfast.holdfast.svc.cluster.local"
-
-
-class Node:
-    """Replaces the scheduler, the kubelet and DNS, for the fields that the manifests use."""
-
-    def __init__(self, api, buildah, network):
-        self.api, self.buildah, self.network = api, buildah, network
-        self.volumes = buildah.sandbox.directory / "volumes"
-        # By pod name.
-        self.containers = {}
-        # The addresses of the ready pods that the Service selects.
-        self.endpoints = set()
-        # The names of the pods that are reported as not ready, whatever their probes return.
-        self.unready = set()
-
-    def sync(self):
-        for pod in self.api.get(f"{CORE}/pods")["items"]:
-            name = name_of(pod)
-            if "nodeName" not in pod["spec"]:
-                binding = {"metadata": {"name": name}, "target": {"name": f"node-{name}"}}
-                self.api.request("POST", f"{CORE}/pods/{name}/binding", binding)
-            elif "deletionTimestamp" in pod["metadata"]:
-                self._stop(pod, self.containers.pop(name))
-            elif name not in self.containers:
-                self.containers[name] = self._start(pod)
-            else:
-                self._report(pod, self.containers[name])
-
-    def _volume(self, pod, name):
-        [volume] = [volume for volume in pod["spec"]["volumes"] if volume["name"] == name]
-        claim = volume.get("persistentVolumeClaim")
-        if claim:
-            self.api.get(f"{CORE}/persistentvolumeclaims/{claim['claimName']}")
-        path = self.volumes / (claim["claimName"] if claim else f"{pod['metadata']['uid']}-{name}")
-        # A new ext4 volume is not empty.
-        (path / "lost+found").mkdir(0o700, parents=True, exist_ok=True)
-        os.chown(path, 0, pod["spec"]["securityContext"]["fsGroup"])
-        path.chmod(0o2775)
-
-        if secret := volume.get("secret"):
-            data = self.api.get(f"{CORE}/secrets/{secret['secretName']}")["data"]
-            for item in secret.get("items", [{"key": key, "path": key} for key in data]):
-                if item["key"] in data:
-                    (path / item["path"]).write_bytes(base64.b64decode(data[item["key"]]))
-                    (path / item["path"]).chmod(secret["defaultMode"])
-        return path
-
-    def _start(self, pod):
-        [spec], environment = pod["spec"]["containers"], {}
-
-        def expand(text):
-            return re.sub(r"\$\((\w+)\)", lambda match: environment[match[1]], text)
-
-        for variable in spec["env"]:
-            if "value" in variable:
-                environment[variable["name"]] = expand(variable["value"])
-            else:
-                section, field = variable["valueFrom"]["fieldRef"]["fieldPath"].split(".")
-                environment[variable["name"]] = pod[section][field]
-
-        mounts = []
-        for mount in spec["volumeMounts"]:
-            source = self._volume(pod, mount["name"]) / expand(mount.get("subPathExpr", ""))
-            mounts.append((source, mount["mountPath"], mount.get("readOnly")))
-
-        container = Container(self.buildah, self.network, name_of(pod), environment, mounts)
-        entrypoint = spec.get("command", self.buildah.config["Entrypoint"])
-        container.start(*entrypoint, *map(expand, spec["args"]))
-
-        # DNS can lag, so a server must pass its probes before its own name resolves.
-        for kind in spec.keys() & {"startupProbe", "livenessProbe"}:
-            container.process.wait_for(kind, lambda: self._probe(spec, container, kind))
-        self._set_name(pod, container.address)
-        return container
-
-    def _stop(self, pod, container):
-        [spec] = pod["spec"]["containers"]
-        self.endpoints.discard(container.address)
-        container.run(*spec["lifecycle"]["preStop"]["exec"]["command"])
-        container.stop(pod["spec"]["terminationGracePeriodSeconds"])
-        self._set_name(pod, None)
-        self.api.request("DELETE", f"{CORE}/pods/{name_of(pod)}", gracePeriodSeconds=0)
-
-    def _selects(self, service, pod):
-        selector = self.api.get(f"{CORE}/services/{service}")["spec"]["selector"]
-        return selector.items() <= pod["metadata"]["labels"].items()
-
-    def _set_name(self, pod, address):
-        if (service := pod["spec"].get("subdomain")) and self._selects(service, pod):
-            self.network.set_names({f"{name_of(pod)}.{service}.holdfast.svc": address})
-
-    def _probe(self, spec, container, kind):
-        ports = {port["name"]: port["containerPort"] for port in spec["ports"]}
-        target = spec[kind]["httpGet"]
-        return probe(container.address, ports[target["port"]], target["path"])
-
-    def _report(self, pod, container):
-        [spec] = pod["spec"]["containers"]
-        code = container.process.child.poll()
-        assert not code, f"{container.name} failed:\n{container.process.output()[-2000:]}"
-        ready = "readinessProbe" not in spec or self._probe(spec, container, "readinessProbe")
-        ready = ready and name_of(pod) not in self.unready
-
-        if ready and self._selects("holdfast", pod):
-            self.endpoints.add(container.address)
-            self.network.set_names({"holdfast": container.address})
-        else:
-            self.endpoints.discard(container.address)
-
-        pod["status"]["phase"] = "Running" if code is None else "Succeeded"
-        condition = {"type": "Ready", "status": str(ready and code is None)}
-        if not any(condition.items() <= it.items() for it in pod["status"].get("conditions", [])):
-            condition["lastTransitionTime"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-            pod["status"]["conditions"] = [condition]
-        del pod["metadata"]["resourceVersion"]
-        self.api.request("PUT", f"{CORE}/pods/{name_of(pod)}/status", pod)
+GUIDE = tools.REPOSITORY / "docs/operations/helm.md"
+GREETING = "/v1/kv/greeting"
+API_HOST = "kubernetes.default.svc"
+MONITORING = {it: {"enabled": True} for it in ("serviceMonitor", "prometheusRule", "dashboards")}
 
 
-def apply_manifests(sandbox, api, pki):
-    programs = sandbox.directory / "bin"
-    programs.mkdir()
-    (programs / "holdfast").symlink_to(HOLDFAST)
-    path = f"{programs}:{api.programs}:{os.environ['PATH']}"
-    environment = {"PATH": path, "KUBECONFIG": api.kubeconfig, "HOME": sandbox.directory}
-    api.kubectl("apply", "-f", DEPLOY / "kubernetes/base/namespace.yaml")
-    command(DEPLOY / "kubernetes/make-secrets", pki, env=environment)
-
-    # Pod Security rejects pods, but only warns about their templates.
-    wait_for("the service account", lambda: api.get(f"{CORE}/serviceaccounts/default"))
-    with fails_with("violates PodSecurity"):
-        api.kubectl("run", "--namespace=holdfast", "unrestricted", "--image=holdfast")
-    apply = ["apply", "--warnings-as-errors", "-k"]
-    for overlay in ("one-node", "zones"):
-        api.kubectl(*apply, DEPLOY / "kubernetes" / overlay, "--dry-run=server")
-    api.kubectl(*apply, DEPLOY / "kubernetes/base")
+def blocks(heading):
+    """Returns the shell blocks of one section of the guide."""
+    section = GUIDE.read_text().split(f"# {heading}\n")[1].split("\n#")[0]
+    return re.findall(r"(?s)```sh\n(.*?)\n```", section)
 
 
-def run(sandbox, options):
-    tools.install("kubernetes")
-    buildah = Buildah(sandbox)
-    buildah.build()
-    network = Network(sandbox)
-    api = ApiServer(sandbox, Holdfast(sandbox, tls=True))
-    flags = [f"--kubeconfig={api.kubeconfig}", "--secure-port=0", "--leader-elect=false"]
-    flags.append("--controllers=statefulset,disruption,job,serviceaccount")
-    flags.append("--use-service-account-credentials")
-    sandbox.spawn("controllers", api.programs / "kube-controller-manager", *flags)
+class Kubernetes:
+    """A control plane that pods can reach."""
 
-    pki = sandbox.directory / "deployed-pki"
-    apply_manifests(sandbox, api, pki)
-    node = Node(api, buildah, network)
-    tls = ssl.create_default_context(cafile=pki / "ca.pem")
-    tls.load_cert_chain(pki / "operator.pem", pki / "operator-key.pem")
+    def __init__(self, sandbox):
+        self.sandbox = sandbox
+        self.programs = [tools.install("kubernetes"), tools.install("helm")]
+        self.buildah = Buildah(sandbox)
+        self.buildah.build()
+        self.network = Network(sandbox)
+        self.network.set_names({API_HOST: "10.78.0.1"})
 
-    def kubectl(*arguments):
-        return api.kubectl("--namespace=holdfast", *arguments)
+        storage = Holdfast(sandbox, tls=True)
+        self.ca = storage.ca
+        cert, key = storage.certificate("create-node", API_HOST)
+        flags = ["--bind-address=0.0.0.0", f"--tls-sni-cert-key={cert},{key}:{API_HOST}"]
+        self.api = ApiServer(sandbox, storage, "--authorization-mode=RBAC", *flags)
+        define_resources(self.api)
 
-    def is_rolled_out():
-        node.sync()
-        item = api.get("/apis/apps/v1/namespaces/holdfast/statefulsets/holdfast")
-        goal = {"readyReplicas": 3, "updatedReplicas": 3}
-        goal["observedGeneration"] = item["metadata"]["generation"]
-        return goal.items() <= item["status"].items() and len(node.endpoints) == 3
+        flags = [f"--kubeconfig={self.api.kubeconfig}", "--secure-port=0", "--leader-elect=false"]
+        flags.append("--controllers=statefulset,disruption,job,serviceaccount,garbagecollector")
+        flags.append("--use-service-account-credentials")
+        sandbox.spawn("controllers", self.api.programs / "kube-controller-manager", *flags)
 
-    def put(key, value):
-        address = random.choice(list(node.endpoints))
-        status, body = request(address, 7400, tls, SERVICE, "PUT", f"/v1/kv/{key}", value)
+
+class Release:
+    """A cluster in its own namespace, and the directory in which its operator works."""
+
+    def __init__(self, kubernetes, namespace, name, values):
+        self.sandbox, self.api, self.namespace = kubernetes.sandbox, kubernetes.api, namespace
+        self.name, self.fullname = name, name if name == "holdfast" else f"{name}-holdfast"
+        self.values = {"image": {"repository": "holdfast"}, "metrics": MONITORING, **values}
+        machine = kubernetes.ca, kubernetes.buildah, kubernetes.network
+        self.node = Node(self.api, *machine, namespace, self.fullname)
+
+        self.directory = self.sandbox.directory / namespace
+        self.directory.mkdir()
+        (self.directory / "deploy").symlink_to(DEPLOY)
+        (self.directory / "holdfast").symlink_to(HOLDFAST)
+        path = ":".join(map(str, [self.directory, *kubernetes.programs, os.environ["PATH"]]))
+        self.environment = {"PATH": path, "KUBECONFIG": self.api.kubeconfig, "HOME": self.directory}
+
+    def kubectl(self, *arguments):
+        return self.api.kubectl(f"--namespace={self.namespace}", *arguments)
+
+    def wait_for(self, description, condition):
+        """Runs the pods until `condition` holds."""
+
+        def check():
+            issue_certificates(self.node, self.directory)
+            self.node.sync()
+            return condition()
+
+        return wait_for(description, check)
+
+    def shell(self, script):
+        """Runs commands of the guide with this release's names and values."""
+        (self.directory / "values.yaml").write_text(json.dumps(self.values))
+        script = re.sub(r"(-n|namespace) holdfast\b", rf"\1 {self.namespace}", script)
+        script = re.sub(r"(helm \w+) holdfast\b", rf"\1 {self.name}", script)
+        script = re.sub(r"(statefulset/|secret )holdfast\b", rf"\1{self.fullname}", script)
+        options = {"cwd": self.directory, "env": self.environment}
+        shell = self.sandbox.spawn(f"{self.namespace}-shell", "bash", "-euxc", script, **options)
+        self.wait_for(script, lambda: not shell.is_running())
+        if shell.child.returncode != 0:
+            raise CommandFailed(shell.output()[-2000:])
+
+    def install(self):
+        self.shell(blocks("Install the chart")[-1])
+        self.shell(blocks("Connect")[0])
+        self.use_certificate("ca.crt", "tls.crt", "tls.key")
+        self.wait_until_rolled_out()
+
+    def upgrade(self, **values):
+        self.values.update(values)
+        self.shell(blocks("Change or upgrade the cluster")[0])
+        self.wait_until_rolled_out()
+
+    def uninstall(self):
+        self.shell("helm uninstall holdfast -n holdfast")
+        self.wait_for("the pods to stop", lambda: not self.servers())
+
+    def servers(self):
+        """Returns the container of each server, by the name of its pod."""
+        pattern = rf"{self.fullname}-\d+"
+        return {key: it for key, it in self.node.containers.items() if re.fullmatch(pattern, key)}
+
+    def wait_until_rolled_out(self):
+        replicas = self.values.get("replicaCount", 3)
+
+        def is_rolled_out():
+            item = json.loads(self.kubectl("get", "statefulset", self.fullname, "--output=json"))
+            goal = {"readyReplicas": replicas, "updatedReplicas": replicas}
+            goal["observedGeneration"] = item["metadata"]["generation"]
+            return goal.items() <= item["status"].items() and len(self.node.endpoints) == replicas
+
+        self.wait_for("the StatefulSet", is_rolled_out)
+
+    def use_certificate(self, ca, cert, key):
+        self.tls = ssl.create_default_context(cafile=self.directory / ca)
+        self.tls.load_cert_chain(self.directory / cert, self.directory / key)
+
+    def put(self, key, value):
+        address, path = random.choice(list(self.node.endpoints)), f"/v1/kv/{key}"
+        status, body = request(address, 7400, self.tls, self.fullname, "PUT", path, value)
         assert status < 300, body
 
-    log("starting the pods")
-    wait_for("the StatefulSet", is_rolled_out)
-    put("greeting", "hello")
-    for name, container in node.containers.items():
-        for host in (SERVICE, f"{name}.holdfast-peers.holdfast.svc"):
-            response = request(container.address, 7400, tls, host, "GET", "/v1/kv/greeting")
-            assert_equal(response, (200, "hello"))
+    def check_greeting(self):
+        """Reads a key from each server, under the name of the Service and that of the pod."""
+        service = f"{self.fullname}.{self.namespace}.svc.cluster.local"
+        for name, container in self.servers().items():
+            for host in (service, f"{name}.{self.fullname}-peers.{self.namespace}.svc"):
+                response = request(container.address, 7400, self.tls, host, "GET", GREETING)
+                assert_equal(response, (200, "hello"))
 
-    log("running the CronJob")
-    kubectl("create", "job", "backup", "--from=cronjob/holdfast-backup")
-    job = "/apis/batch/v1/namespaces/holdfast/jobs/backup"
-    wait_for("the backup", lambda: node.sync() or api.get(job)["status"].get("succeeded"))
-    [backup] = [it for name, it in node.containers.items() if name.startswith("backup")]
+    def check_backup(self):
+        """Runs the CronJob and restores a key. `cli` then runs commands in the job's container."""
+        self.kubectl("create", "job", "backup", f"--from=cronjob/{self.fullname}-backup")
+        job = f"/apis/batch/v1/namespaces/{self.namespace}/jobs/backup"
+        self.wait_for("the backup", lambda: self.api.get(job)["status"].get("succeeded"))
+        [backup] = [it for name, it in self.node.containers.items() if name.startswith("backup")]
+        self.cli = lambda *arguments: backup.run("holdfast", *arguments)
+        check_restore(self.cli, "/backups/holdfast")
+        wait_until_healthy(self.cli)
 
-    def cli(*arguments):
-        return backup.run("holdfast", *arguments)
+    def check_metrics(self):
+        """Asserts that the ServiceMonitor scrapes each server once, and gets the names of users."""
+        targets = scrape(self.node, self.directory)
+        assert_equal([name for name, _ in targets], sorted(self.servers()))
 
-    check_restore(cli, "/backups/holdfast")
-    wait_until_healthy(cli)
+        token = self.cli("token", "create", "--name=alice", "--role=admin").strip()
+        tls = ssl.create_default_context(cafile=self.directory / "scrape-ca.crt")
+        address, headers = min(self.node.endpoints), {"Authorization": f"Bearer {token}"}
+        response = request(address, 7400, tls, self.fullname, "GET", GREETING, None, headers)
+        assert_equal(response, (200, "hello"))
+        label = 'user_name="token:alice"'
+        wait_for(label, lambda: any(label in it for _, it in scrape(self.node, self.directory)))
 
+    def served_certificate(self):
+        """Returns the certificate that the first server presents, and the server's address."""
+        address = self.servers()[f"{self.fullname}-0"].address
+        with socket.create_connection((address, 7400)) as plain:
+            with self.tls.wrap_socket(plain, server_hostname=self.fullname) as connection:
+                return connection.getpeercert(binary_form=True), address
+
+    @contextlib.contextmanager
+    def renews_without_restart(self):
+        old, address = self.served_certificate()
+        yield
+        self.wait_for("the new certificate", lambda: self.served_certificate()[0] != old)
+        assert_equal(self.served_certificate()[1], address)
+
+    @contextlib.contextmanager
+    def replaces_pods_under_load(self):
+        """Asserts that the block replaces every server, while a client writes without retries."""
+        old, written = {it.address for it in self.servers().values()}, []
+        with Loops() as loops:
+            loops.repeat(lambda: written.append(self.put(f"load-{len(written)}", "value")), 0.05)
+            yield
+            self.wait_until_rolled_out()
+        assert old.isdisjoint(self.node.endpoints)
+
+        path = "/v1/kv?prefix=load-&limit=10000"
+        _, body = request(min(self.node.endpoints), 7400, self.tls, self.fullname, "GET", path)
+        assert_equal(len(json.loads(body)["items"]), len(written))
+        log(f"all {len(written)} writes succeeded")
+
+
+def check_update_pauses(release):
     def is_budget_used():
-        node.sync()
-        return kubectl("get", "pdb/holdfast", "-o=jsonpath={.status.currentHealthy}") == "2"
+        return release.kubectl("get", "pdb/holdfast", "-o=jsonpath={.status.currentHealthy}") == "2"
+
+    release.node.unready.add("holdfast-0")
+    release.wait_for("the disruption budget", is_budget_used)
+    release.kubectl("rollout", "restart", "statefulset/holdfast")
+    wait_for("a rejection", lambda: "another server is down" in release.kubectl("get", "events"))
+    assert "Terminating" not in release.kubectl("get", "pods")
+    with release.replaces_pods_under_load():
+        release.node.unready.clear()
+    wait_until_healthy(release.cli)
+
+
+def check_generated_certificates(kubernetes):
+    log("installing with generated certificates")
+    release = Release(kubernetes, "generated", "holdfast", {})
+    release.install()
+    with fails_with("violates PodSecurity"):
+        release.kubectl("run", "unrestricted", "--image=holdfast")
+    release.put("greeting", "hello")
+    release.check_greeting()
+    release.check_backup()
+    release.check_metrics()
 
     log("starting an update while a pod is not ready")
-    old, written = set(node.endpoints), []
-    node.unready.add("holdfast-0")
-    wait_for("the disruption budget", is_budget_used)
-    kubectl("rollout", "restart", "statefulset/holdfast")
-    wait_for("a rejected delete", lambda: "another server is down" in kubectl("get", "events"))
-    assert "Terminating" not in kubectl("get", "pods")
+    check_update_pauses(release)
 
-    log("replacing the pods, while a client writes without retries")
-    with Loops() as loops:
-        loops.repeat(lambda: written.append(put(f"load-{len(written)}", "value")), 0.05)
-        node.unready.clear()
-        wait_for("the rolling update", is_rolled_out)
-    assert old.isdisjoint(node.endpoints)
-    assert_equal(int(cli("kv", "count", "--prefix=load-")), len(written))
-    wait_until_healthy(cli)
-    log(f"all {len(written)} writes succeeded")
+    def secrets():
+        suffixes = ["ca", "tls", "operator-tls", "backup-tls", "metrics-tls"]
+        files = {suffix: release.node.secret(f"holdfast-{suffix}") for suffix in suffixes}
+        return {(suffix, *file) for suffix in suffixes for file in files[suffix].items()}
+
+    log("growing to five servers, which keeps the certificates and the pods")
+    old_secrets, old_endpoints = secrets(), set(release.node.endpoints)
+    release.upgrade(replicaCount=5)
+    assert old_secrets < secrets() and old_endpoints < release.node.endpoints
+    release.check_greeting()
+    with fails_with("remove one server at a time"):
+        release.upgrade(replicaCount=3)
+    with fails_with("set tls.mode=generated"):
+        release.upgrade(replicaCount=5, tls={"mode": "certManager"})
+    del release.values["tls"]
+
+    log("replacing a certificate")
+    with release.renews_without_restart():
+        release.shell(blocks("Use generated certificates")[0])
+
+    log("uninstalling, and installing again with the same data")
+    old_secrets = secrets()
+    release.uninstall()
+    release.kubectl("get", "pvc/holdfast-backup", "pvc/data-holdfast-0")
+    release.shell(blocks("Install the chart")[-1].split("\n", 2)[2])
+    release.wait_until_rolled_out()
+    assert secrets() == old_secrets
+    release.check_greeting()
+    release.uninstall()
+
+
+def check_cert_manager(kubernetes):
+    log("installing with cert-manager, zones and another release name")
+    values = {"tls": {"mode": "certManager"}, "zones": {"enabled": True}}
+    release = Release(kubernetes, "managed", "kv", values)
+    release.install()
+    release.put("greeting", "hello")
+    release.check_greeting()
+    release.check_backup()
+    release.check_metrics()
+    stores = json.loads(release.cli("store", "ls", "--output=json"))
+    assert_equal(sorted(store["labels"]["zone"] for store in stores), ["z0", "z1", "z2"])
+
+    with release.renews_without_restart():
+        release.kubectl("delete", "secret", "kv-holdfast-0-tls")
+    with fails_with("set tls.mode=certManager"):
+        release.upgrade(tls={"mode": "generated"})
+    release.uninstall()
+
+
+def check_move_from_kustomize(kubernetes):
+    """Starts from the files of 0.4 in the repository's history, with the binary under test."""
+    log("installing with the Kustomize files of 0.4")
+    release = Release(kubernetes, "holdfast", "holdfast", {})
+    releases = tomllib.loads((tools.REPOSITORY / "tests/fixtures/releases.toml").read_text())
+    release.shell(f"""
+        git -C {tools.REPOSITORY} archive {releases["0.4.0"]}:deploy kubernetes | tar --extract
+        kubectl apply -f kubernetes/base/namespace.yaml
+        kubernetes/make-secrets pki
+        kubectl apply -k kubernetes/base
+    """)
+    release.wait_until_rolled_out()
+    release.use_certificate("pki/ca.pem", "pki/operator.pem", "pki/operator-key.pem")
+    release.put("greeting", "hello")
+
+    install = "helm install holdfast deploy/helm/holdfast -n holdfast -f values.yaml"
+    with fails_with("set tls.mode=existing"):
+        release.shell(install)
+    with fails_with("run `deploy/helm/make-secrets PKI 3`"):
+        release.shell(f"{install} --set tls.mode=existing")
+
+    log("moving to the chart")
+    with release.replaces_pods_under_load():
+        release.shell(blocks("Move from the Kustomize files")[0])
+    release.check_greeting()
+    release.check_backup()
+    release.check_metrics()
+
+
+def run(sandbox, _options):
+    kubernetes = Kubernetes(sandbox)
+    # In this order, the admission policy must work after another release has been uninstalled.
+    check_cert_manager(kubernetes)
+    check_generated_certificates(kubernetes)
+    check_move_from_kustomize(kubernetes)
