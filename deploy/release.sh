@@ -4,7 +4,8 @@ set -euo pipefail
 usage='usage: release.sh STEP ARGUMENT...
   check-tag TAG                checks that the repository is ready for a tag such as v1.2.3
   archive BINARY DIRECTORY     tests a binary, and writes its archive and its Debian package
-  checksums DIRECTORY          verifies the files of both architectures, and writes SHA256SUMS
+  chart DIRECTORY              packages the Helm chart into the directory
+  checksums DIRECTORY          verifies the files of a release, and writes SHA256SUMS
   image DIRECTORY REPOSITORY   builds an image from the archives, and pushes REPOSITORY:VERSION
   notes                        prints the changelog of this version'
 
@@ -19,11 +20,13 @@ fail() {
 }
 
 check_tag() {
-    local kustomization=deploy/kubernetes/base/kustomization.yaml
+    local chart=deploy/helm/holdfast/Chart.yaml
     local fixture=tests/fixtures/${version%.*}.0.tar.gz
     [ "$1" = "v$version" ] || fail "the tag is $1, but Cargo.toml needs the tag v$version"
-    grep -qF "newTag: \"$version\"" $kustomization \
-        || fail "set newTag to $version in $kustomization"
+    grep -qxF "version: $version" $chart || fail "set version to $version in $chart"
+    grep -qxF "appVersion: \"$version\"" $chart || fail "set appVersion to $version in $chart"
+    grep -qF "IMAGE:$version" docs/operations/helm.md \
+        || fail "set the image's tag to $version in docs/operations/helm.md"
     grep -qF "release is $version." README.md || fail "name the release $version in README.md"
     grep -qxE "## $version - [0-9-]{10}" CHANGELOG.md \
         || fail "add the section '## $version - DATE' to CHANGELOG.md"
@@ -46,6 +49,7 @@ checksums() {
         cat "holdfast-$version-linux-$machine.tar.gz.sha256"
         cat holdfast_*_"${platforms[$machine]#linux/}.deb.sha256"
     done >SHA256SUMS
+    sha256sum "holdfast-$version.tgz" >>SHA256SUMS
     sha256sum --check SHA256SUMS
 }
 
@@ -80,6 +84,7 @@ notes() {
 case "${1:-} $#" in
     "check-tag 2") check_tag "$2" ;;
     "archive 3") archive "$2" "$3" ;;
+    "chart 2") helm package deploy/helm/holdfast --destination "$2" ;;
     "checksums 2") checksums "$2" ;;
     "image 3") image "$2" "$3" ;;
     "notes 1") notes ;;

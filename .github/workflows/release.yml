@@ -68,6 +68,8 @@ jobs:
           pattern: archive-*
           merge-multiple: true
           path: archives
+      # The runner's image has Helm.
+      - run: bash deploy/release.sh chart archives
       - run: bash deploy/release.sh checksums archives
       - run: sudo apt-get update -qq && sudo apt-get install -y -qq buildah qemu-user-static
       - name: Publish the image
@@ -84,4 +86,4 @@ jobs:
         run: |
           bash deploy/release.sh notes >notes.md
           gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file notes.md \
-            archives/*.tar.gz archives/*.deb archives/SHA256SUMS
+            archives/*.tar.gz archives/*.deb archives/*.tgz archives/SHA256SUMS
