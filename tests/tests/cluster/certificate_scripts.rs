@@ -35,7 +35,7 @@ fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
             .env("SECRET", secret)
             .output()?)
     };
-    let kubernetes = "kubernetes/make-secrets pki";
+    let kubernetes = "helm/make-secrets pki";
     let compose = "image/make-certificates pki nodes operators s1";
     ensure!(run(kubernetes, "")?.status.success() && run(compose, "")?.status.success());
     let ca = fs::read(dir.join("pki/ca.pem"))?;
@@ -59,7 +59,7 @@ fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
     fs::write(dir.join("pki/crl.pem"), "revocations")?;
     ensure!(String::from_utf8(run(kubernetes, secret)?.stderr)?.contains("=pki/crl.pem"));
     ensure!(run(compose, "")?.status.success() && dir.join("nodes/s1/crl.pem").exists());
-    let wrong_directory = run("kubernetes/make-secrets other", secret)?;
+    let wrong_directory = run("helm/make-secrets other", secret)?;
     ensure!(
         wrong_directory.status.code() == Some(2),
         "{wrong_directory:?}"
