@@ -185,7 +185,7 @@ metrics:
     enabled: false
     # The labels that your Prometheus selects.
     labels: {}
-    # The address of your copy of docs/operations/runbook.md, for the links in the alerts.
+    # The address at which you publish the runbook, for the links in the alerts.
     runbookUrl: ""
   # A ConfigMap for each Grafana dashboard. Enable them in only one release.
   dashboards:

@@ -1,6 +1,6 @@
 {{- $rule := .Values.metrics.prometheusRule }}
 {{- if $rule.enabled }}
-{{- $runbook := "docs/operations/runbook.md" }}
+{{- $runbook := "http://localhost:8400/operations/runbook.html" }}
 {{- $groups := list }}
 {{- /* files/prometheus is a link to grafana/prometheus. */}}
 {{- range list "files/prometheus/rules.yml" "files/prometheus/alerts.yml" }}
