@@ -45,8 +45,8 @@ ci: format spelling links workflows deploy-check dashboard-files console (test "
         with-background short-live-tests short-simulations
 
 [private]
-short-live-tests: browser-test (compat "tutorials" "three_hosts" "differential" "users" "--short") \
-    disk-faults
+short-live-tests: browser-test (compat "tutorials" "three_hosts" "differential" "users" \
+    "generated_clients" "--short") disk-faults
     {{just_executable()}} optimized= faults --smoke
 
 [private]

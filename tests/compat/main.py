@@ -21,6 +21,7 @@ DEFAULT_TESTS = [
     "grpcurl",
     "examples",
     "tutorials",
+    "generated_clients",
     "three_hosts",
     "migration",
     "traefik",

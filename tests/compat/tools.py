@@ -24,6 +24,12 @@ def from_pypi(prefix, packages):
     subprocess.run([*pip, "install", *packages], check=True)
 
 
+def from_npm(prefix, packages):
+    flags = ["--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix", prefix]
+    subprocess.run(["npm", "install", *flags, *packages], check=True)
+    (prefix / "bin").symlink_to("node_modules/.bin")
+
+
 def from_conda_forge(prefix, packages):
     if not shutil.which("micromamba"):
         sys.exit(f"micromamba is not on PATH; it is needed to install {', '.join(packages)}")
@@ -94,6 +100,11 @@ TOOLS = {
     "helm-3": (from_conda_forge, ["kubernetes-helm=3.17"]),
     "kubernetes": (from_conda_forge, ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3"]),
     "matplotlib": (from_pypi, ["matplotlib==3.10.*"]),
+    "openapi-python": (from_pypi, ["openapi-python-client==0.28.*"]),
+    "openapi-typescript": (
+        from_npm,
+        ["openapi-typescript@7.13", "openapi-fetch@0.15", "typescript@5.9", "@types/node@20"],
+    ),
     "patroni": (from_pypi, ["patroni[etcd3,psycopg3]==4.1.6"]),
     "postgresql": (from_conda_forge, ["postgresql=18"]),
     "python": (from_pypi, ["aetcd==1.0.0"]),
