@@ -46,7 +46,7 @@ ci: format spelling links workflows deploy-check dashboard-files console (test "
 
 [private]
 short-live-tests: browser-test (compat "tutorials" "three_hosts" "differential" "users" \
-    "generated_clients" "--short") disk-faults
+    "generated_clients" "monitoring" "--short") disk-faults
     {{just_executable()}} optimized= faults --smoke
 
 [private]

@@ -22,6 +22,7 @@ DEFAULT_TESTS = [
     "examples",
     "tutorials",
     "generated_clients",
+    "monitoring",
     "three_hosts",
     "migration",
     "traefik",
