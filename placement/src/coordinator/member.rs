@@ -237,11 +237,11 @@ impl Member {
         let responsive = self.responsive_members();
         let metrics = self.group.raft().metrics().borrow_watched().clone();
 
-        // The leader uses a new membership as soon as it is in its log. If the leader stopped now,
-        // the others might still use the previous one, so a voter must be in both.
         let applied = self.group.shared().membership();
-        let memberships = [applied.membership(), metrics.membership_config.membership()];
-        let configs = Vec::from_iter(memberships.iter().flat_map(|it| it.get_joint_config()));
+        let voter_sets = VoterSets::new(
+            applied.membership().get_joint_config(),
+            metrics.membership_config.membership().get_joint_config(),
+        );
         let lag = |id| {
             let matched = metrics.replication.as_ref()?.get(&id)?.as_ref();
             metrics
@@ -250,7 +250,7 @@ impl Member {
         };
 
         let state = self.state();
-        let is_voter = |id| configs.iter().all(|voters| voters.contains(&id));
+        let is_voter = |id| voter_sets.is_voter(id);
         let voters = state.members.keys().filter(|id| is_voter(replica_id(id)));
         let voters = voters.count();
         let lacks_voters = voters < 3 && state.members.len() >= 3;
@@ -288,7 +288,7 @@ impl Member {
             members.map(|(_, member)| member.name.clone()).collect()
         };
         GroupStatus {
-            voters: configs.iter().copied().map(names).collect(),
+            voters: voter_sets.0.iter().map(names).collect(),
             problems: problems.collect(),
         }
     }
@@ -437,6 +437,24 @@ impl Member {
     }
 }
 
+/// The sets of voters in which an election may need a quorum.
+struct VoterSets(Vec<BTreeSet<ReplicaId>>);
+
+impl VoterSets {
+    /// Combines the applied and the latest membership. A joint membership has two sets.
+    ///
+    /// The leader uses a new membership as soon as it is in its log. If the leader stopped now, the
+    /// others might still use the previous one, so both count.
+    fn new(applied: &[BTreeSet<ReplicaId>], latest: &[BTreeSet<ReplicaId>]) -> Self {
+        Self([applied, latest].concat())
+    }
+
+    /// Returns true if `id` can vote whichever membership the others use.
+    fn is_voter(&self, id: ReplicaId) -> bool {
+        self.0.iter().all(|voters| voters.contains(&id))
+    }
+}
+
 /// Returns true if the ranges cover all keys, and the stores that have sent a heartbeat include a
 /// quorum of each. They then include a store that ran whenever the cluster was available.
 fn has_reports_from_every_range(view: &ClusterView<'_>) -> bool {
@@ -445,4 +463,34 @@ fn has_reports_from_every_range(view: &ClusterView<'_>) -> bool {
         let reporting = range.voters().filter_map(|it| view.reports.store(it.store));
         2 * reporting.count() > range.voters().count()
     }) && map.holes().is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the members, out of 1 to 3, that count as voters.
+    fn voters(applied: &[&[u64]], latest: &[&[u64]]) -> Vec<u64> {
+        let sets = |membership: &[&[u64]]| {
+            let set = |ids: &&[u64]| ids.iter().copied().map(ReplicaId).collect();
+            Vec::from_iter(membership.iter().map(set))
+        };
+        let sets = VoterSets::new(&sets(applied), &sets(latest));
+        (1..=3).filter(|id| sets.is_voter(ReplicaId(*id))).collect()
+    }
+
+    /// Regression test: health was `ok` just before a promotion committed.
+    #[test]
+    fn promoted_member_is_a_voter_only_once_the_change_is_applied() {
+        let (old, new): (&[u64], &[u64]) = (&[1], &[1, 2, 3]);
+        assert_eq!(voters(&[old], &[old, new]), old);
+        assert_eq!(voters(&[old, new], &[new]), old);
+        assert_eq!(voters(&[new], &[new]), new);
+    }
+
+    #[test]
+    fn demoted_member_is_no_voter_once_the_change_is_in_the_log() {
+        let (old, new): (&[u64], &[u64]) = (&[1, 2, 3], &[1, 2]);
+        assert_eq!(voters(&[old], &[old, new]), new);
+    }
 }
