@@ -6,6 +6,7 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 
 use super::{Cluster, FIRST, Timers, eventually};
+use crate::hibernation::replica::wake::wake_task;
 use crate::metrics::WakeCause;
 
 /// Timers under which no range would hibernate during a test except through overload.
@@ -34,12 +35,13 @@ async fn overload_hibernates_immediately_even_after_restart() {
 #[tokio::test]
 async fn overloaded_followers_tolerate_silent_leader_for_a_while() {
     let timers = Timers {
-        // Without overload, the followers would campaign within five seconds.
+        // A short stall of the machine must not look like the failure of the leader's store.
         election: (2_000, 2_200),
         ..overloaded_timers()
     };
     let cluster = Cluster::with_first_range_and(3, timers).await;
     cluster.write("a", "0").await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
     let old = cluster.await_leader(FIRST).await;
     let leader = cluster.store(old).host.replica(FIRST).unwrap();
     // A busy leader does not ask its followers to hibernate.
@@ -50,7 +52,17 @@ async fn overloaded_followers_tolerate_silent_leader_for_a_while() {
         .filter_map(|store| cluster.store(store).host.replica(FIRST))
         .collect();
     let term = leader.term();
-    let started = clock::now();
+
+    // Only the election timer or a task of the wake queue can start a campaign. The decisions take
+    // the time as an argument, so they do not depend on the speed of the test.
+    for follower in &followers {
+        let silent_since = clock::now();
+        follower.wake(WakeCause::LeaderChanged);
+        assert!(!follower.is_ticking());
+        assert!(wake_task(follower, silent_since).is_none());
+        assert!(!follower.is_leader_silent_too_long(silent_since + Duration::from_secs(7)));
+    }
+
     eventually("a new term", || async {
         // A hibernate request may still have been in flight.
         followers
@@ -62,10 +74,6 @@ async fn overloaded_followers_tolerate_silent_leader_for_a_while() {
             .then_some(())
     })
     .await;
-    assert!(
-        started.elapsed() > Duration::from_secs(7),
-        "followers campaigned too early"
-    );
     drop(busy);
     cluster.write("a", "1").await;
     cluster.stop_all().await;
