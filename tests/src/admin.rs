@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -17,6 +19,9 @@ use crate::transport::{RawResponse, Transport};
 
 /// Maximum time for the placement driver to learn of both halves of a split.
 const RANGE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time for which a request is retried while there is no placement leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The fields of a range that tests use.
 #[derive(Clone, Debug, Deserialize)]
@@ -69,8 +74,8 @@ pub struct Admin {
     base: String,
     http: reqwest::Client,
     transport: Transport,
-    /// Time for which requests are retried while there is no placement leader.
-    election_timeout: Duration,
+    /// True while a 503 is expected, and so retried. `None` if the client cannot know.
+    expects_elections: Option<Arc<AtomicBool>>,
 }
 
 impl Admin {
@@ -91,27 +96,39 @@ impl Admin {
             base,
             http,
             transport,
-            election_timeout: Duration::ZERO,
+            expects_elections: None,
         }
     }
 
     /// Makes requests wait for a placement leader, as after the loss of a server.
-    pub fn waiting_for_elections(mut self) -> Self {
-        self.election_timeout = Duration::from_secs(30);
+    pub fn waiting_for_elections(self) -> Self {
+        self.waiting_for_elections_if(Arc::new(AtomicBool::new(true)))
+    }
+
+    /// Makes requests wait for a placement leader only once `has_faults` is set. Until then a 503
+    /// is a defect, which a retry would hide.
+    pub(crate) fn waiting_for_elections_if(mut self, has_faults: Arc<AtomicBool>) -> Self {
+        self.expects_elections = Some(has_faults);
         self
     }
 
-    /// Sends a request, and repeats it after a 503, which means that nothing was applied.
+    /// Sends a request. If elections are expected, repeats it after a 503, which means that nothing
+    /// was applied.
     async fn send_to_leader(&self, request: RequestBuilder) -> anyhow::Result<RawResponse> {
-        let deadline = Instant::now() + self.election_timeout;
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
         loop {
             let attempt = request.try_clone().context("the body is a stream")?;
             let response = self.transport.send(attempt).await?;
-            if response.status != StatusCode::SERVICE_UNAVAILABLE || Instant::now() >= deadline {
+            let can_retry = self.expects_elections() == Some(true) && Instant::now() < deadline;
+            if response.status != StatusCode::SERVICE_UNAVAILABLE || !can_retry {
                 return Ok(response);
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+    }
+
+    fn expects_elections(&self) -> Option<bool> {
+        Some(self.expects_elections.as_ref()?.load(Ordering::Relaxed))
     }
 
     /// Returns the body of `GET /v1/cluster`.
@@ -283,7 +300,9 @@ impl Admin {
                 return Ok(());
             }
             // A 503 means there is no placement leader and nothing was applied, so a retry is safe.
-            let can_retry = status == StatusCode::SERVICE_UNAVAILABLE && Instant::now() < deadline;
+            let can_retry = status == StatusCode::SERVICE_UNAVAILABLE
+                && self.expects_elections() != Some(false)
+                && Instant::now() < deadline;
             ensure!(can_retry, "{patch}: {status}: {text}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -412,4 +431,35 @@ pub fn check_tiling(ranges: &[Range]) -> anyhow::Result<()> {
     }
     ensure!(expected.is_empty(), "the last range ends at {expected:?}");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn unavailable_is_retried_only_after_a_fault() -> anyhow::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let url = format!("http://{}", listener.local_addr()?);
+        tokio::spawn(async move {
+            for status in [503, 503, 200] {
+                let mut lines = BufReader::new(listener.accept().await?.0).lines();
+                while lines.next_line().await?.is_some_and(|it| !it.is_empty()) {}
+                let head = "connection: close\r\ncontent-length: 2";
+                let response = format!("HTTP/1.1 {status} X\r\n{head}\r\n\r\n{{}}");
+                lines.get_mut().write_all(response.as_bytes()).await?;
+            }
+            anyhow::Ok(())
+        });
+
+        let has_faults = Arc::<AtomicBool>::default();
+        let admin = Admin::new(url).waiting_for_elections_if(has_faults.clone());
+        let error = admin.cluster().await.expect_err("no retry");
+        ensure!(error.to_string().contains("503"), "{error}");
+        has_faults.store(true, Ordering::Relaxed);
+        admin.cluster().await.map(drop)
+    }
 }

@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -107,6 +108,8 @@ pub struct Cluster {
     programs: Mutex<BTreeMap<String, PathBuf>>,
     members: Mutex<Vec<Member>>,
     store_ids: Mutex<BTreeMap<String, u64>>,
+    /// See [`Self::expect_elections`].
+    has_faults: Arc<AtomicBool>,
     /// The latest process of each member. Dropped before the site, which has their files.
     processes: Mutex<BTreeMap<String, Arc<Process>>>,
     site: Site,
@@ -151,6 +154,7 @@ impl Cluster {
             programs: Mutex::default(),
             members: Mutex::default(),
             store_ids: Mutex::default(),
+            has_faults: Arc::new(AtomicBool::new(!options.failpoints.is_empty())),
             processes: Mutex::default(),
             site,
         };
@@ -209,7 +213,8 @@ impl Cluster {
             self.wait_ready(&member.name).await?;
         }
 
-        let admin = self.admin();
+        // The placement members may still be electing their first leader.
+        let admin = self.admin().waiting_for_elections();
         let mut status = Value::Null;
         let is_complete = async || {
             status = admin.cluster().await?;
@@ -251,6 +256,12 @@ impl Cluster {
         Ok(())
     }
 
+    /// Makes the cluster's admin clients, including existing ones, retry a 503 from now on. This is
+    /// automatic once a process is stopped, killed, paused or restarted, and with failpoints.
+    pub fn expect_elections(&self) {
+        self.has_faults.store(true, Ordering::Relaxed);
+    }
+
     /// Shuts all processes down gracefully and concurrently.
     pub async fn down(&self) -> anyhow::Result<()> {
         let members = self.members();
@@ -260,6 +271,7 @@ impl Cluster {
 
     /// Sends SIGKILL to all processes and waits for them to exit.
     pub fn kill_all(&self) -> anyhow::Result<()> {
+        self.expect_elections();
         let mut processes = self.processes.lock();
         for process in processes.values() {
             process.signal(Signal::KILL)?;
@@ -270,6 +282,7 @@ impl Cluster {
 
     /// Sends SIGKILL to a process and waits for it to exit.
     pub fn kill(&self, name: &str) -> anyhow::Result<()> {
+        self.expect_elections();
         let process = self.running(name)?;
         process.signal(Signal::KILL)?;
         process.wait().map(drop)
@@ -285,6 +298,7 @@ impl Cluster {
 
     /// Waits until a process has exited.
     pub async fn wait_for_exit(&self, name: &str) -> anyhow::Result<ExitStatus> {
+        self.expect_elections();
         let process = self.process(name)?;
         let status = tokio::task::spawn_blocking(move || process.wait()).await?;
         status.context(name.to_owned())
@@ -304,6 +318,9 @@ impl Cluster {
     /// Like [`Self::spawn`], with additional arguments for this start.
     pub fn spawn_with(&self, name: &str, args: &[&str]) -> anyhow::Result<()> {
         ensure!(self.running(name).is_err(), "{name} is already running");
+        if self.process(name).is_ok() {
+            self.expect_elections();
+        }
         let process = Process::spawn(self.command(name)?.args(args), &self.find(name)?.log)?;
         self.processes
             .lock()
@@ -376,6 +393,7 @@ impl Cluster {
 
     /// Takes a crash-consistent snapshot of a running member's disk.
     pub fn snapshot_disk(&self, name: &str) -> anyhow::Result<DiskSnapshot> {
+        self.expect_elections();
         let process = self.running(name)?;
         process.signal(Signal::STOP)?;
         process.wait_until_paused()?;
@@ -474,7 +492,7 @@ impl Cluster {
     pub fn admin_avoiding(&self, victim: &str) -> Admin {
         let url = self.url_avoiding(MemberRole::Placement, victim);
         let http = self.http_client().expect("the certificates are readable");
-        Admin::with_client(url, http).waiting_for_elections()
+        Admin::with_client(url, http).waiting_for_elections_if(self.has_faults.clone())
     }
 
     /// Returns an HTTP client, which has the admin certificate if the cluster uses TLS.

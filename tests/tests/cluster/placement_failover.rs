@@ -60,6 +60,7 @@ async fn five_members_transfer_leadership_and_survive_two_crashes() -> anyhow::R
     let cluster = start_cluster(ClusterOptions::separate(5, 3, 1)).await?;
     let admin = cluster.admin();
     wait_for_voters(&admin, 5).await?;
+    cluster.expect_elections();
     for _ in 0..3 {
         let (to, _) = other_member(&cluster, &leader(&admin).await?)?;
         let (status, response) = admin
