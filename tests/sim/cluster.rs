@@ -10,11 +10,13 @@ use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::volume::CrashKind;
 use holdfast_common::types::version::SupportedVersions;
 use holdfast_placement::config::{Founding, ServerMember};
+use holdfast_tests::machine::{
+    Machine, MachineRole, ProcessFuture, never_cancelled, process_future,
+};
 use rand::Rng;
 
 use crate::invariants::health::HealthMonitor;
 use crate::layout::{Layout, PLACEMENT_HTTP, PLACEMENT_RPC, ROUTER_HTTP, STORE_HTTP, STORE_RPC};
-use crate::machine::{Machine, MachineRole, ProcessFuture, never_cancelled, process_future};
 
 /// The exit reason of a server whose placement member must start again to get a new ID. A real
 /// server restarts only that role, but a simulated machine has one runtime for all.

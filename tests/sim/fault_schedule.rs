@@ -8,6 +8,7 @@ use std::time::Duration;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::network::LinkConditions;
 use holdfast_common::testing::simulation::volume::CrashKind;
+use holdfast_tests::machine::MachineRole;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -16,7 +17,6 @@ use crate::cluster::DISK_RESERVE_BYTES;
 use crate::cluster::SimCluster;
 use crate::degraded;
 use crate::layout::Layout;
-use crate::machine::MachineRole;
 use crate::rollback::MachineSnapshot;
 
 /// Length of the fault phase, in milliseconds.

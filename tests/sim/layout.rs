@@ -3,8 +3,7 @@
 use std::ops::RangeInclusive;
 
 use clap::ValueEnum;
-
-use crate::machine::MachineRole;
+use holdfast_tests::machine::MachineRole;
 
 pub(crate) const PLACEMENT_HTTP: u16 = 7410;
 pub(crate) const PLACEMENT_RPC: u16 = 7450;

@@ -7,10 +7,10 @@ use anyhow::Context;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_tests::Admin;
 use holdfast_tests::link_faults::{End, LinkFault, LinkTest, Network};
+use holdfast_tests::machine::MachineRole;
 
 use crate::cluster::SimCluster;
 use crate::layout::Layout;
-use crate::machine::MachineRole;
 
 /// Injects the link fault that `seed` selects.
 pub(crate) async fn run(

@@ -15,7 +15,6 @@ mod invariants;
 mod layout;
 mod links;
 mod load;
-mod machine;
 mod rollback;
 mod rules;
 mod run;
@@ -35,6 +34,7 @@ use anyhow::{Context, ensure};
 use clap::parser::ValueSource;
 use clap::{CommandFactory, Parser, ValueEnum};
 use holdfast_common::testing::failpoint::CrashPoint;
+use holdfast_tests::machine::LogPrefix;
 use parking_lot::Mutex;
 
 use crate::fault_schedule::FaultOptions;
@@ -150,7 +150,7 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
     // source.
     tracing_subscriber::fmt()
         .with_env_filter(args.log.as_deref().unwrap_or("off"))
-        .with_timer(machine::LogPrefix)
+        .with_timer(LogPrefix)
         .with_ansi(false)
         .with_writer(std::io::stderr)
         .init();

@@ -2,9 +2,9 @@
 
 use holdfast_common::testing::simulation::volume::CrashKind;
 use holdfast_tests::disk_snapshot::{DiskSnapshot, was_quarantined};
+use holdfast_tests::machine::MachineRole;
 
 use crate::cluster::SimCluster;
-use crate::machine::MachineRole;
 
 /// Returns the role of the process whose disk is rolled back. Three of seven seeds have one.
 pub(crate) fn victim(seed: u64) -> Option<MachineRole> {

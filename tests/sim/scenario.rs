@@ -11,6 +11,7 @@ use holdfast_common::testing::simulation::SimWorld;
 use holdfast_tests::bank::Bank;
 use holdfast_tests::coordination::{Coordination, CoordinationClient, SPLIT_KEYS};
 use holdfast_tests::degraded::{self, DegradedTest};
+use holdfast_tests::machine::ProcessFuture;
 use holdfast_tests::nemesis::admin_ops;
 use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
 use holdfast_tests::workload::{ClockMode, Recorder, Workload};
@@ -23,7 +24,6 @@ use crate::degraded::{Requests, SimMachines};
 use crate::fault_schedule::FaultOptions;
 use crate::invariants::health::HealthMonitor;
 use crate::layout::Layout;
-use crate::machine::ProcessFuture;
 use crate::{directed, ingest};
 use crate::{links, load, rules, snapshots, upgrade, users, zones};
 

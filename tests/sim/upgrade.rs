@@ -16,6 +16,7 @@ use holdfast_common::types::version::{ClusterVersion, SupportedVersions, Version
 use holdfast_store::fsm::range_row::RangeRow;
 use holdfast_store::storage::keys;
 use holdfast_tests::Admin;
+use holdfast_tests::machine::MachineRole;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -25,7 +26,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::SimCluster;
 use crate::layout::ROUTER_HTTP;
-use crate::machine::MachineRole;
 
 const OLD: SupportedVersions = SupportedVersions::BINARY;
 

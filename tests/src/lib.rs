@@ -23,6 +23,7 @@ pub mod history;
 pub mod launcher;
 pub mod link_faults;
 pub mod liveness;
+pub mod machine;
 pub mod metrics;
 pub mod nemesis;
 pub mod netns_cluster;

@@ -24,14 +24,18 @@ use tracing_subscriber::fmt::time::FormatTime;
 const EPOCH_MS: u64 = 1_750_000_000_000;
 
 /// The main future of a process, which resolves to its exit result.
-pub(crate) type ProcessFuture = Pin<Box<dyn Future<Output = Result<(), String>>>>;
+pub type ProcessFuture = Pin<Box<dyn Future<Output = Result<(), String>>>>;
 
 /// The kind of process that a machine runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MachineRole {
+pub enum MachineRole {
+    /// A placement member.
     Placement,
+    /// A store, or a server.
     Store,
+    /// A router.
     Router,
+    /// The test's clients.
     Clients,
 }
 
@@ -41,7 +45,7 @@ thread_local! {
 }
 
 /// Prefixes log lines with the simulated time and the machine's IP address.
-pub(crate) struct LogPrefix;
+pub struct LogPrefix;
 
 impl FormatTime for LogPrefix {
     fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
@@ -51,21 +55,25 @@ impl FormatTime for LogPrefix {
 }
 
 /// A simulated machine.
-pub(crate) struct Machine {
-    pub(crate) name: String,
-    pub(crate) role: MachineRole,
-    pub(crate) ip: IpAddr,
+pub struct Machine {
+    /// The name of the process, and of its directory.
+    pub name: String,
+    /// The kind of process.
+    pub role: MachineRole,
+    /// The address on the simulated network.
+    pub ip: IpAddr,
     dir: PathBuf,
     process: Option<SimProcess>,
     /// Offset of the wall clock from the true time, in milliseconds.
-    pub(crate) clock_skew_ms: i64,
+    pub clock_skew_ms: i64,
     /// The machine does not run until this simulated time.
-    pub(crate) paused_until: u64,
-    pub(crate) was_rolled_back: bool,
+    pub paused_until: u64,
+    /// True if the disks were restored from an earlier snapshot.
+    pub was_rolled_back: bool,
     /// True if the process is a placement member and a router as well as a store.
-    pub(crate) is_server: bool,
+    pub is_server: bool,
     /// The versions of the binary that the machine starts.
-    pub(crate) versions: SupportedVersions,
+    pub versions: SupportedVersions,
 }
 
 struct SimProcess {
@@ -78,7 +86,8 @@ struct SimProcess {
 }
 
 impl Machine {
-    pub(crate) fn new(name: &str, role: MachineRole, last_octet: u8, root_dir: &Path) -> Self {
+    /// Creates a stopped machine at `127.0.0.last_octet`, with its files under `root_dir`.
+    pub fn new(name: &str, role: MachineRole, last_octet: u8, root_dir: &Path) -> Self {
         Self {
             name: name.to_owned(),
             role,
@@ -93,11 +102,13 @@ impl Machine {
         }
     }
 
-    pub(crate) fn dir(&self) -> &Path {
+    /// Returns the directory of the machine's files.
+    pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    pub(crate) fn store_dir(&self) -> PathBuf {
+    /// Returns the store's data directory.
+    pub fn store_dir(&self) -> PathBuf {
         if self.is_server {
             self.dir.join("store")
         } else {
@@ -105,7 +116,8 @@ impl Machine {
         }
     }
 
-    pub(crate) fn member_dir(&self) -> PathBuf {
+    /// Returns the placement member's data directory.
+    pub fn member_dir(&self) -> PathBuf {
         if self.is_server {
             self.dir.join("placement")
         } else {
@@ -113,12 +125,13 @@ impl Machine {
         }
     }
 
-    pub(crate) fn is_running(&self) -> bool {
+    /// Returns true between a start and a crash.
+    pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
     /// Returns the socket address of a port on this machine.
-    pub(crate) fn address(&self, port: u16) -> String {
+    pub fn address(&self, port: u16) -> String {
         SocketAddr::new(self.ip, port).to_string()
     }
 
@@ -127,7 +140,7 @@ impl Machine {
     }
 
     /// Starts the machine's process.
-    pub(crate) fn start(
+    pub fn start(
         &mut self,
         world: &Arc<SimWorld>,
         now: u64,
@@ -155,7 +168,7 @@ impl Machine {
     }
 
     /// Runs the process until `now`. Returns its result if it exited.
-    pub(crate) fn step(&mut self, world: &Arc<SimWorld>, now: u64) -> Option<Result<(), String>> {
+    pub fn step(&mut self, world: &Arc<SimWorld>, now: u64) -> Option<Result<(), String>> {
         let wall_ms = self.wall_ms(now);
         LOG_CONTEXT.set((now, self.ip));
         if self.paused_until > now {
@@ -186,19 +199,19 @@ impl Machine {
     }
 
     /// Returns the crash point at which the process crashed, if any.
-    pub(crate) fn crashed_at(&self, world: &SimWorld) -> Option<CrashPoint> {
+    pub fn crashed_at(&self, world: &SimWorld) -> Option<CrashPoint> {
         self.process.as_ref()?;
         world.crash_injector().crashed_at(self.ip)
     }
 
     /// Erases the machine's disks. The process must not be running.
-    pub(crate) fn wipe(&self, world: &SimWorld) {
+    pub fn wipe(&self, world: &SimWorld) {
         world.volumes().wipe(&self.dir);
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 
     /// Kills the process or cuts the machine's power.
-    pub(crate) fn crash(&mut self, world: &Arc<SimWorld>, now: u64, crash: CrashKind) {
+    pub fn crash(&mut self, world: &Arc<SimWorld>, now: u64, crash: CrashKind) {
         let hit_crash_point = self.crashed_at(world).is_some();
         let wall_ms = self.wall_ms(now);
         if let Some(process) = self.process.take() {
@@ -239,13 +252,13 @@ impl Machine {
 }
 
 /// Wraps a server's `run` future as the main future of a process.
-pub(crate) fn process_future<E: std::fmt::Display>(
+pub fn process_future<E: std::fmt::Display>(
     run: impl Future<Output = Result<(), E>> + 'static,
 ) -> ProcessFuture {
     Box::pin(async move { run.await.map_err(|error| error.to_string()) })
 }
 
 /// Returns a token that is never cancelled: simulated processes do not shut down gracefully.
-pub(crate) fn never_cancelled() -> CancellationToken {
+pub fn never_cancelled() -> CancellationToken {
     CancellationToken::new()
 }
