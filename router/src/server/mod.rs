@@ -93,7 +93,15 @@ impl Router {
     /// The configuration is invalid, the port cannot be bound, or the threads cannot be started.
     pub async fn bind(config: Config, threads: usize, process: Process) -> Result<Self, Error> {
         config.validate()?;
+        Self::bind_unchecked(config, threads, process).await
+    }
 
+    /// Like [`Self::bind`], but also accepts invalid limits, such as the short timeouts of tests.
+    pub(crate) async fn bind_unchecked(
+        config: Config,
+        threads: usize,
+        process: Process,
+    ) -> Result<Self, Error> {
         // The name in the certificate overrides the configured one.
         let tls = load_tls(&config)?;
         let cert_name = tls.as_ref().map(|tls| tls.identity().name);

@@ -7,7 +7,6 @@ use holdfast_common::proto::kv;
 use holdfast_common::types::revision::Revision;
 use http::Request;
 
-use super::cross_range_txn::{abandon_locks, start_split_at, wait_until};
 use super::mock_cluster::Fault;
 use super::slow_readers::{connect_with_window, send_http2};
 use super::*;
@@ -137,21 +136,6 @@ async fn export_without_room_for_a_hold_is_rejected() {
     let (cluster, _router, mut client) = start_with_rows().await;
     cluster.state.lock().sequencer.is_full = true;
     assert_eq!(client.get("/v1/export").await.problem_code(), "overloaded");
-}
-
-#[tokio::test]
-async fn locked_keys_are_exported_with_their_committed_values() {
-    for (has_committed, expected) in [
-        (true, lines(&[("n", "theirs"), ("o", "theirs")])),
-        (false, lines(&[("n", "old")])),
-    ] {
-        let (cluster, _router, mut client) = start_with_rows().await;
-        abandon_locks(&cluster, &["n", "o"], has_committed);
-        assert_eq!(
-            client.get("/v1/export?start=n&end=p").await.text(),
-            expected
-        );
-    }
 }
 
 #[tokio::test]

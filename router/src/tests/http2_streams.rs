@@ -7,7 +7,6 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use http::{HeaderMap, Request};
 
-use super::cross_range_txn::wait_until;
 use super::slow_readers::{connect_with_window, send_http2};
 use super::*;
 

@@ -72,7 +72,6 @@ async fn every_kind_of_response_waits_and_writes_apply_once() {
         ("/v3/kv/range", r#"{"key":"cm93LzAwMA=="}"#.to_owned()),
         ("/v1/batch", format!(r#"{{"ops":[{},{get}]}}"#, put("b"))),
         ("/v1/txn", format!(r#"{{"then":[{get}]}}"#)),
-        ("/v1/txn", format!(r#"{{"then":[{},{get}]}}"#, put("a"))),
         ("/v1/txn", format!(r#"{{"then":[{},{get}]}}"#, put("z"))),
     ] {
         let method = if body.is_empty() { "GET" } else { "POST" };
@@ -104,7 +103,7 @@ async fn every_kind_of_response_waits_and_writes_apply_once() {
     };
     assert_eq!(put.prev_kv.as_ref().map(|it| it.value.len()), Some(100_000));
 
-    for (key, version) in [("a", "1"), ("b", "1"), ("z", "1"), ("row/000", "2")] {
+    for (key, version) in [("b", "1"), ("z", "1"), ("row/000", "2")] {
         let response = http.get(&format!("/v1/kv/{key}")).await;
         assert_eq!(response.header("holdfast-version"), Some(version), "{key}");
     }

@@ -23,13 +23,10 @@ use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 use holdfast_common::types::role::Role as Process;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::mock_feed::MockFeeds;
 use super::mock_history::MockSequencer;
 use super::mock_operations::{WriteFingerprint, condition_holds, duplicate_of};
-use super::mock_txn::MockTxnState;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(7);
 
@@ -87,15 +84,11 @@ pub(super) struct MockState {
     pub page_rows: usize,
     /// If set, responses are delayed until this is cancelled.
     pub gate: Option<CancellationToken>,
-    pub feeds: MockFeeds,
     pub sequencer: MockSequencer,
     /// All changes, in the order in which they were applied.
     pub history: Vec<Change>,
-    /// Signaled after each change.
-    pub changed: watch::Sender<()>,
     /// Staleness that each store reports for a stale scan, in milliseconds.
     pub scan_staleness_ms: [u64; 3],
-    pub transactions: MockTxnState,
 }
 
 #[derive(Clone, Debug)]
@@ -317,15 +310,13 @@ impl Service for MockStoreService {
         }
         if matches!(
             request.method,
-            method::KV_SUBSCRIBE | method::KV_SUBSCRIPTION_UPDATE | method::KV_FEED_POLL
+            method::KV_SUBSCRIBE | method::KV_FEED | method::KV_FEED_POLL
         ) {
-            return self.serve_subscriber(&mut state, &request, reply);
+            // Tests of access control open watches, but read no changes.
+            return reply.fail(ErrorCode::UnknownMethod, "the mock has no change feeds");
         }
         state.requests += 1;
         state.connections.insert((self.id, request.conn));
-        if request.method == method::KV_FEED {
-            return self.feed(&mut state, &request, reply);
-        }
         let skip_fault = state.serve_first > 0;
         state.serve_first -= usize::from(skip_fault);
         let fault = if skip_fault {
@@ -485,9 +476,7 @@ impl MockStoreService {
         if let Some(outcome) = &state.forced_write_outcome {
             return Ok(outcome.clone());
         }
-        if request.session == SessionId::NONE {
-            return self.apply_txn_step(state, &request);
-        }
+        assert_ne!(request.session, SessionId::NONE, "the mock has no 2PC");
         let write_id = (request.session, request.sequence);
         if let Some(outcome) = state.outcomes.get(&write_id) {
             return Ok(duplicate_of(outcome));
@@ -497,7 +486,6 @@ impl MockStoreService {
             state.outcomes.insert(write_id, outcome.clone());
             return Ok(outcome);
         }
-        state.transactions.check_unlocked(&request.key)?;
         let existing = state.rows.get(request.key.as_bytes());
         let revision = existing.map(|record| record.revision);
         let outcome = if condition_holds(&request.condition, existing) {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::{self, Consistency, Record};
 use holdfast_common::proto::sequencer::{
-    DISCARD_GAP, Error, Hold, Mark, Rejection, Request, Response, RevisionBounds,
+    Error, Hold, Rejection, Request, Response, RevisionBounds,
 };
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
@@ -17,8 +17,6 @@ use super::mock_cluster::{MockState, MockStoreService};
 #[derive(Default)]
 pub(super) struct MockSequencer {
     pub compact: Revision,
-    /// The only mark in the log.
-    pub mark: Mark,
     pub is_down: bool,
     /// Number of requests received.
     pub requests: usize,
@@ -36,20 +34,11 @@ impl MockState {
             current: Revision(self.last_revision),
             compact: sequencer.compact,
             retained: sequencer.compact,
-            mark: sequencer.mark,
             ..RevisionBounds::default()
         };
         match request {
             _ if sequencer.is_down => return Err(Rejection::NotLeader(None)),
-            Request::CheckMark(mark) if mark != sequencer.mark => {
-                return Err(Error::MarkLost.into());
-            }
-            Request::Current | Request::CheckMark(_) => {}
-            Request::DiscardHistory(_) => {
-                self.last_revision += DISCARD_GAP;
-                sequencer.compact = Revision(self.last_revision);
-                return self.serve_sequencer(Request::Current);
-            }
+            Request::Current => {}
             Request::RevisionAt(unix_ms) => {
                 let revision = Revision(unix_ms / 1_000);
                 bounds.check(revision)?;
@@ -100,7 +89,6 @@ impl MockState {
             kind,
             previous,
         });
-        self.changed.send_replace(());
     }
 
     /// Returns the rows of `span` that a read with `consistency` observes.
@@ -116,11 +104,6 @@ impl MockState {
         assert!(revision.0 <= self.last_revision, "unvalidated revision");
         if revision < self.sequencer.compact {
             return Err(kv::Error::Compacted(self.sequencer.compact));
-        }
-        if consistency != Consistency::Stale
-            && let Some(lock) = self.transactions.first_lock_in(span)
-        {
-            return Err(kv::Error::Locked(Box::new(lock)));
         }
         let mut rows: BTreeMap<_, _> = self
             .rows

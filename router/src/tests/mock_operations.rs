@@ -1,12 +1,10 @@
-//! Mock store operations beyond plain writes: idempotency keys, and single-range or anchor-range
-//! transactions.
+//! Mock store operations beyond plain writes: idempotency keys, and single-range transactions.
 
 use holdfast_common::proto::history::ChangeKind;
 use holdfast_common::proto::kv::{
     self, ActionKind, CommittedTxn, Condition, IdempotentWriteRequest, Mutation, Record, Txn,
     WriteOutcome, WriteRequest,
 };
-use holdfast_common::types::key::Key;
 
 use super::mock_cluster::{MockState, MockStoreService};
 
@@ -46,22 +44,8 @@ impl MockStoreService {
             idempotency_key,
         } = request;
         let scoped_key = (write.key.as_bytes().clone(), idempotency_key.bytes);
-        let is_prepared = matches!(write.condition, Condition::Prepared(_));
-        let condition = if is_prepared {
-            Condition::None
-        } else {
-            write.condition.clone()
-        };
-        let fingerprint = (condition, write.mutation.clone());
-        let is_retry = state
-            .outcomes
-            .contains_key(&(write.session, write.sequence));
+        let fingerprint = (write.condition.clone(), write.mutation.clone());
         match state.idempotency_keys.get(&scoped_key) {
-            _ if is_retry && is_prepared => {}
-            Some((recorded, _)) if *recorded == fingerprint && is_prepared => {
-                let floor = state.transactions.floor;
-                return Err(kv::Error::TxnAborted { floor });
-            }
             Some((recorded, outcome)) if *recorded == fingerprint => return Ok(outcome.clone()),
             Some(_) => return Err(kv::Error::IdempotencyKeyReused),
             None => {}
@@ -89,26 +73,14 @@ impl MockStoreService {
             .descriptor
             .span
             .clone();
-        let is_local = |key: &Key| !request.condition.is_secondary(key);
-        if !txn
-            .keys()
-            .all(|key| !is_local(key) || span.contains(key.as_ref()))
-        {
+        if !txn.keys().all(|key| span.contains(key.as_ref())) {
             return Err(kv::Error::CrossRange);
         }
-        let secondaries_succeeded = state.transactions.check_commit(&request.condition)?;
-        for key in txn.keys().filter(|key| is_local(key)) {
-            state.transactions.check_unlocked(key)?;
-        }
-        let mut local_conditions = txn.conditions.iter().filter(|(key, _)| is_local(key));
-        let local_succeeded = local_conditions
+        let mut conditions = txn.conditions.iter();
+        let succeeded = conditions
             .all(|(key, condition)| condition_holds(condition, state.rows.get(key.as_bytes())));
-        let succeeded = secondaries_succeeded && local_succeeded;
         let revision = state.allocate();
-        state
-            .transactions
-            .record_commit(&request.condition, txn, succeeded, revision);
-        let branch: Vec<_> = txn.local_actions(&request.condition, succeeded).collect();
+        let branch = txn.branch(succeeded);
         let reads = branch
             .iter()
             .filter(|action| action.kind == ActionKind::Get)

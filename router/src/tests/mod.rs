@@ -1,28 +1,23 @@
 //! End-to-end router tests: a complete router, driven over HTTP, in front of an in-memory mock
-//! cluster.
+//! cluster. The mock has no locks and no change feeds, so the tests of cross-range transactions and
+//! of watches run against real stores, in `tests/tests/cluster/router`.
 
 pub(crate) mod access;
 mod batches;
 mod compat;
 mod counters;
-mod cross_range_txn;
 mod discovery;
-mod etcd_watches;
 mod exports;
 mod faults;
 mod grpc;
 mod http2_streams;
-mod http_client;
 mod http_protocol;
 mod keys;
 mod limits;
 mod memory;
 mod mock_cluster;
-mod mock_feed;
 mod mock_history;
 mod mock_operations;
-mod mock_txn;
-mod parallel_locking;
 mod range_map;
 mod range_streams;
 mod readiness;
@@ -31,15 +26,14 @@ mod scans;
 mod slow_readers;
 mod strict_requests;
 mod threads;
-mod txn_faults;
-mod watch_limits;
-mod watches;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use holdfast_common::env::clock;
 use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::proto::placement::MapEvent;
@@ -50,8 +44,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::http_client::TestClient;
-use self::mock_cluster::{CLUSTER, MockCluster};
+use self::mock_cluster::{CLUSTER, MockCluster, MockState};
+use crate::testing::http_client::{self, TestClient};
 use crate::{Config, Limits, Router};
 
 /// A router under test. Stops when dropped.
@@ -169,4 +163,31 @@ async fn start_with(limits: Limits) -> (MockCluster, TestRouter, TestClient) {
     router.send_map(cluster.map());
     let client = router.client().await;
     (cluster, router, client)
+}
+
+/// Starts a cluster split at the given keys, with a different leader for each range, and a router
+/// that has its map.
+async fn start_split_at(at: &[&str], limits: Limits) -> (MockCluster, TestRouter, TestClient) {
+    let cluster = MockCluster::start().await;
+    for (key, leader) in at.iter().zip(2..) {
+        cluster.split(key, leader);
+    }
+    let router = TestRouter::start_cold(limits).await;
+    router.send_map(cluster.map());
+    let mut client = router.client().await;
+    for path in ["/v1/kv/a", "/v1/kv/m", "/v1/kv/z"] {
+        assert_eq!(client.get(path).await.status, 404);
+    }
+    (cluster, router, client)
+}
+
+/// Polls the cluster state until `predicate` holds.
+async fn wait_until(cluster: &MockCluster, predicate: impl Fn(&MockState) -> bool) {
+    let poll = async {
+        while !predicate(&cluster.state.lock()) {
+            tokio::task::yield_now().await;
+        }
+    };
+    let result = clock::timeout(Duration::from_secs(30), poll).await;
+    result.expect("condition should hold within 30 s");
 }

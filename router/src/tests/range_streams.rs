@@ -12,7 +12,6 @@ use holdfast_grpc::etcdserverpb::{
 use prost::Message;
 use tonic::Code;
 
-use super::cross_range_txn::{start_split_at, wait_until};
 use super::grpc::{self, Client, frame};
 use super::memory::start_with_mib;
 use super::slow_readers::connect_with_window;

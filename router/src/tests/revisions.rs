@@ -5,7 +5,6 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use serde_json::json;
 
-use super::cross_range_txn::start_split_at;
 use super::http_client::TestResponse;
 use super::mock_cluster::Fault;
 use super::*;

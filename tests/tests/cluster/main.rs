@@ -1,6 +1,7 @@
 //! Process-level tests. They start real servers, write to them, kill them and restart them.
 //!
 //! A test uses separate roles only if it is about them, or if one role must fail alone.
+//! The tests in [`router`] are the exception: they run all roles in the test's own thread.
 
 mod audit_log;
 mod authorization;
@@ -54,6 +55,7 @@ mod quotas;
 mod readiness;
 mod restore;
 mod rights;
+mod router;
 mod scheduling;
 mod sequencer;
 mod servers;

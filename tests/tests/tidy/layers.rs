@@ -49,7 +49,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "router",
-        "config metrics < auth < problem < cluster < data < api < server testing",
+        "config metrics < auth < problem < cluster < data < api < server < testing",
     ),
     (
         "placement",

@@ -52,7 +52,7 @@ pub(crate) struct WatchFilter {
     pub projection: Projection,
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl WatchFilter {
     /// Creates a filter without a check of rights.
     pub(crate) fn unchecked(span: Span, projection: Projection) -> Self {

@@ -1,37 +1,42 @@
 //! Minimal HTTP/1.1 client for tests. It sends exactly the bytes that a test provides and parses
-//! the response.
+//! the response. It panics if the response is malformed.
 
 use std::net::SocketAddr;
 
+use holdfast_common::env::tcp::TcpStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 /// A parsed HTTP response.
 #[derive(Clone, Debug)]
-pub(super) struct TestResponse {
+pub struct TestResponse {
+    /// The status code.
     pub status: u16,
     headers: Vec<(String, String)>,
+    /// The body, without chunk framing.
     pub body: Vec<u8>,
 }
 
 impl TestResponse {
-    pub(super) fn header(&self, name: &str) -> Option<&str> {
+    /// Returns the first header with this lowercase name.
+    pub fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()
             .find(|(header_name, _)| header_name == name)
             .map(|(_, value)| value.as_str())
     }
 
-    pub(super) fn text(&self) -> &str {
+    /// Returns the body as text.
+    pub fn text(&self) -> &str {
         str::from_utf8(&self.body).expect("valid UTF-8")
     }
 
-    pub(super) fn json(&self) -> serde_json::Value {
+    /// Returns the body as JSON.
+    pub fn json(&self) -> serde_json::Value {
         serde_json::from_slice(&self.body).expect("valid JSON")
     }
 
     /// Asserts that the response is a well-formed problem and returns its code.
-    pub(super) fn problem_code(&self) -> String {
+    pub fn problem_code(&self) -> String {
         assert_eq!(
             self.header("content-type"),
             Some("application/problem+json"),
@@ -57,13 +62,14 @@ impl TestResponse {
 }
 
 /// One client connection.
-pub(super) struct TestClient {
+pub struct TestClient {
     socket: TcpStream,
     buffer: Vec<u8>,
 }
 
 impl TestClient {
-    pub(super) async fn connect(address: SocketAddr) -> Self {
+    /// Opens a connection.
+    pub async fn connect(address: SocketAddr) -> Self {
         let socket = TcpStream::connect(address)
             .await
             .expect("connect to the router");
@@ -75,7 +81,7 @@ impl TestClient {
     }
 
     /// Sends a request with the given header lines and reads the response.
-    pub(super) async fn send(
+    pub async fn send(
         &mut self,
         method: &str,
         path: &str,
@@ -87,13 +93,7 @@ impl TestClient {
     }
 
     /// Sends a request without reading the response.
-    pub(super) async fn request(
-        &mut self,
-        method: &str,
-        path: &str,
-        headers: &[&str],
-        body: &[u8],
-    ) {
+    pub async fn request(&mut self, method: &str, path: &str, headers: &[&str], body: &[u8]) {
         let mut request = format!("{method} {path} HTTP/1.1\r\nhost: router\r\n");
         for header in headers {
             request.push_str(header);
@@ -107,21 +107,24 @@ impl TestClient {
         self.write(body).await;
     }
 
-    pub(super) async fn get(&mut self, path: &str) -> TestResponse {
+    /// Sends a `GET` and reads the response.
+    pub async fn get(&mut self, path: &str) -> TestResponse {
         self.send("GET", path, &[], b"").await
     }
 
-    pub(super) async fn put(&mut self, path: &str, value: &[u8]) -> TestResponse {
+    /// Sends a `PUT` and reads the response.
+    pub async fn put(&mut self, path: &str, value: &[u8]) -> TestResponse {
         self.send("PUT", path, &[], value).await
     }
 
     /// Sends raw bytes and ignores errors: a server that has closed the connection may still have
     /// responded.
-    pub(super) async fn write(&mut self, bytes: &[u8]) {
+    pub async fn write(&mut self, bytes: &[u8]) {
         let _ = self.socket.write_all(bytes).await;
     }
 
-    pub(super) async fn read_response(&mut self, head_only: bool) -> TestResponse {
+    /// Reads the next response, or only its status line and headers.
+    pub async fn read_response(&mut self, head_only: bool) -> TestResponse {
         let head_end = loop {
             if let Some(at) = find(&self.buffer, b"\r\n\r\n") {
                 break at;
@@ -161,17 +164,17 @@ impl TestClient {
     }
 
     /// Waits for the first bytes of a response.
-    pub(super) async fn wait_for_response(&mut self) {
+    pub async fn wait_for_response(&mut self) {
         assert!(self.fill().await, "connection closed before a response");
     }
 
     /// Returns true if the server closes the connection without sending more data.
-    pub(super) async fn is_closed(&mut self) -> bool {
+    pub async fn is_closed(&mut self) -> bool {
         self.buffer.is_empty() && !self.fill().await
     }
 
     /// Returns all data received until the server closes the connection.
-    pub(super) async fn read_until_closed(&mut self) -> Vec<u8> {
+    pub async fn read_until_closed(&mut self) -> Vec<u8> {
         while self.fill().await {}
         std::mem::take(&mut self.buffer)
     }
@@ -186,7 +189,7 @@ impl TestClient {
 
     /// Reads the next chunk of a chunked response whose headers were already read. Returns `None`
     /// at the end.
-    pub(super) async fn read_chunk(&mut self) -> Option<Vec<u8>> {
+    pub async fn read_chunk(&mut self) -> Option<Vec<u8>> {
         let line_end = loop {
             match find(&self.buffer, b"\r\n") {
                 Some(at) => break at,

@@ -1,5 +1,8 @@
 //! Entry points for the fuzzers in `fuzz/`. They parse requests with the production code, without a
-//! cluster behind it.
+//! cluster behind it. [`cluster`] and [`http_client`] serve the tests against real stores.
+
+pub mod cluster;
+pub mod http_client;
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{Condition, IdempotencyKey, Txn};
