@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use crate::memory::ClusterMemoryMonitor;
 use crate::preload::fill;
 use crate::probe::{ForegroundLoad, Latencies};
-use crate::{start_cluster_with_fixed_memory, test_duration};
+use crate::{cluster_metric, start_cluster_with_fixed_memory, test_duration};
 
 const ROWS: usize = 100_000;
 const CLIENTS: usize = 4;
@@ -26,12 +26,18 @@ const DURATION: Duration = Duration::from_secs(20);
 /// memtables and the Raft log's memtable each grow to 64 MiB. The store and the router each get as
 /// much for requests.
 const MAX_EXTRA_MIB: u64 = 6 * 64;
+/// Foreground requests that must be served for each page that a store scans.
+const MIN_REQUESTS_PER_PAGE: f64 = 1.0;
+/// Foreground requests that must be served for each request to the hot key: a quarter of the share
+/// that equal treatment of all clients would give.
+const MIN_REQUESTS_PER_HOT_REQUEST: f64 = CLIENTS as f64 / HOT_KEY_CLIENTS as f64 / 4.0;
+const SCAN_PAGES: &str = r#"holdfast_store_ops_total{op="scan",result="ok"}"#;
 
 /// Background tasks, each returning its number of completed operations.
 type BackgroundTasks = Vec<JoinHandle<anyhow::Result<usize>>>;
 
 /// Streams all rows and returns their number.
-async fn read_everything(client: &Client) -> anyhow::Result<usize> {
+pub(crate) async fn read_everything(client: &Client) -> anyhow::Result<usize> {
     let request = client
         .request(Method::GET, "/v1/kv?prefix=row/")
         .header(header::ACCEPT, "application/x-ndjson");
@@ -137,6 +143,7 @@ async fn full_scan_and_hot_key_do_not_starve_other_clients() -> anyhow::Result<(
     // Warm the block caches first, so that filling them does not count as memory growth.
     read_everything(&client).await?;
     let monitor = ClusterMemoryMonitor::start(&cluster)?;
+    let pages_before = cluster_metric(&cluster, SCAN_PAGES).await?;
 
     // Alternate in one-second rounds, so that machine noise affects all three scenarios equally.
     let [mut alone, mut with_scan, mut with_hot_key] = <[Scenario; 3]>::default();
@@ -147,6 +154,8 @@ async fn full_scan_and_hot_key_do_not_starve_other_clients() -> anyhow::Result<(
             .run_round(&client, start_hot_key_clients)
             .await?;
     }
+
+    let pages = cluster_metric(&cluster, SCAN_PAGES).await? - pages_before;
 
     println!("alone: {}", alone.latencies);
     println!(
@@ -168,6 +177,17 @@ async fn full_scan_and_hot_key_do_not_starve_other_clients() -> anyhow::Result<(
             "no progress with {name}"
         );
     }
+
+    // A slow machine reduces the foreground and the background alike, so the ratios remain.
+    let per_page = with_scan.latencies.count() as f64 / pages;
+    let per_hot_request = with_hot_key.latencies.count() as f64 / with_hot_key.done as f64;
+    let ratios = format!(
+        "{per_page:.2} foreground requests for each of {pages} scan pages, and \
+         {per_hot_request:.2} for each hot key request"
+    );
+    println!("{ratios}");
+    ensure!(pages > 0.0 && per_page >= MIN_REQUESTS_PER_PAGE, "{ratios}");
+    ensure!(per_hot_request >= MIN_REQUESTS_PER_HOT_REQUEST, "{ratios}");
     ensure!(
         extras.iter().all(|(_, extra)| *extra < MAX_EXTRA_MIB),
         "{extras:?} MiB"

@@ -7,6 +7,7 @@
 
 mod catch_up;
 mod decommission;
+mod default_budget;
 mod failover;
 mod fairness;
 mod hot;
@@ -30,9 +31,9 @@ mod steady;
 
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use holdfast_tests::launcher::Load;
-use holdfast_tests::{Admin, Cluster, ClusterOptions};
+use holdfast_tests::{Admin, Cluster, ClusterOptions, MemberRole};
 
 /// Returns the `holdfast` binary under test: `$HOLDFAST` if set (use a release build for
 /// measurements), otherwise this workspace's.
@@ -87,4 +88,25 @@ fn prefixes(ranges: usize, step: usize) -> Vec<String> {
         .step_by(step)
         .map(|number| format!("{number:03}-"))
         .collect()
+}
+
+/// Returns, for each running store, the sum of the metric series that start with `prefix`.
+async fn store_metric(cluster: &Cluster, prefix: &str) -> anyhow::Result<Vec<f64>> {
+    let mut sums = Vec::new();
+    let stores = cluster.with_role(MemberRole::Store).into_iter();
+    for store in stores.filter(|store| store.pid.is_some()) {
+        let response = reqwest::get(format!("{}/metrics", store.http)).await?;
+        let text = response.text().await?;
+        let series = text.lines().filter(|line| line.starts_with(prefix));
+        let values = series.filter_map(|line| Some(line.rsplit_once(' ')?.1.parse()));
+        let values: Vec<f64> = values.collect::<Result<_, _>>()?;
+        ensure!(!values.is_empty(), "{} has no {prefix}", store.name);
+        sums.push(values.iter().sum());
+    }
+    Ok(sums)
+}
+
+/// Returns the sum of [`store_metric`] over the running stores.
+async fn cluster_metric(cluster: &Cluster, prefix: &str) -> anyhow::Result<f64> {
+    Ok(store_metric(cluster, prefix).await?.iter().sum())
 }

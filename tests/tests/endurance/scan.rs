@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_tests::{Admin, Client, Cluster, MemberRole};
+use holdfast_tests::{Admin, Client, Cluster};
 use reqwest::{Method, header};
 use serde_json::{Value, json};
 
 use crate::memory::ClusterMemoryMonitor;
-use crate::{MINUTE, start_cluster_with_fixed_memory};
+use crate::{MINUTE, start_cluster_with_fixed_memory, store_metric};
 
 const KEYS: usize = 5_000_000;
 const BATCH: usize = 1_000;
@@ -153,19 +153,6 @@ async fn count(client: &Client) -> anyhow::Result<()> {
     }
     ensure!(rows == KEYS as u64, "{rows} of {KEYS} keys");
     Ok(())
-}
-
-/// Returns the value of a metric series on each store.
-async fn store_metric(cluster: &Cluster, series: &str) -> anyhow::Result<Vec<f64>> {
-    let mut values = Vec::new();
-    for store in cluster.with_role(MemberRole::Store) {
-        let response = reqwest::get(format!("{}/metrics", store.http)).await?;
-        let text = response.text().await?;
-        let value = text.lines().find_map(|line| line.strip_prefix(series));
-        let value = value.with_context(|| format!("no {series}"))?;
-        values.push(value.trim().parse::<f64>()?);
-    }
-    Ok(values)
 }
 
 /// Waits until no store has a compaction pending or running.
