@@ -248,3 +248,46 @@ async fn samples_survive_the_loss_of_the_placement_leader() -> anyhow::Result<()
     ensure!(samples.total("/traffic/writes") == 1);
     Ok(())
 }
+
+/// Waits until the events include each of `messages`.
+async fn wait_for_events(admin: &Admin, messages: &[String]) -> anyhow::Result<()> {
+    let is_listed = async || {
+        let events = admin.get("/v1/events").await?;
+        let events = events["items"].as_array().context("no items")?;
+        let has = |message: &String| events.iter().any(|it| it["message"] == *message);
+        Ok(messages.iter().all(has))
+    };
+    let description = format!("the events {messages:?}");
+    admin
+        .wait_until(&description, Duration::from_secs(60), is_listed)
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_survive_the_loss_of_the_placement_leader() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::servers(3)).await?;
+    let leader = crate::placement_failover::leader(&cluster.admin()).await?;
+    let admin = cluster.admin_avoiding(&leader);
+    let mut expected = vec![format!("{leader} is the placement leader")];
+    wait_for_events(&admin, &expected).await?;
+
+    // The followers copy an event within the next interval or two.
+    let mut samples = Samples {
+        admin: admin.clone(),
+        newest_ms: 0,
+        received: Vec::new(),
+    };
+    samples.until(|it| !it.received.is_empty()).await?;
+    let copied = samples.received.len() + 2;
+    samples.until(|it| it.received.len() >= copied).await?;
+
+    cluster.kill(&leader)?;
+    expected.push(format!("server {leader} is down"));
+    wait_for_events(&admin, &expected).await?;
+    let targets = admin.get("/v1/targets").await?;
+    ensure!(targets.as_array().map(Vec::len) == Some(3), "{targets}");
+
+    cluster.start_member(&leader).await?;
+    expected.push(format!("server {leader} is back"));
+    wait_for_events(&admin, &expected).await
+}
