@@ -38,7 +38,7 @@ dist:
 # Every test uses the build of `cargo test`, so each crate's code is generated once.
 [doc("Run the checks that every change must pass")]
 [group("suites")]
-ci: format spelling links workflows deploy-check dashboard-files console (test "--no-run") \
+ci: format spelling links book workflows deploy-check dashboard-files console (test "--no-run") \
     (with-background "test" "lint")
     cargo test --workspace --no-run --test faults
     HOLDFAST="{{target_dir}}/debug/holdfast-under-test" {{just_executable()}} \
@@ -119,6 +119,12 @@ spelling:
 [group("static checks")]
 links:
     git ls-files -z '*.md' | xargs -0 lychee --offline --include-fragments --no-progress
+
+# Build the documentation as a website in target/book, and check it; needs `mdbook` and `lychee`
+[group("static checks")]
+book:
+    mdbook build --dest-dir "{{target_dir}}/book"
+    lychee --offline --include-fragments --no-progress "{{target_dir}}/book/**/*.html"
 
 # Check the GitHub Actions workflows; needs `actionlint`
 [group("static checks")]
