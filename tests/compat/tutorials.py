@@ -7,11 +7,11 @@ that is indented by four spaces continues the command.
 
 import os
 import re
-import shutil
 
 import tools
 from harness import HOLDFAST, assert_equal, command, free_ports, http_get, log, wait_for
 
+# A reader follows these in this order and in one directory, so none may break a later one.
 DOCUMENTS = ["README.md", "docs/getting-started.md", "docs/guide/admin-api.md"]
 DEFAULT_PORT = 7400
 CARGO_TIMEOUT = 3 * 3600
@@ -137,8 +137,9 @@ class Tutorial:
             self.path.read_text(),
         )
         (first, _), *others = steps(text)
-        assert_equal(first, "cargo run --release")
-        launcher = self.start_cluster("up", first.split() if self.fresh_clone else self.up)
+        assert first in ("cargo run --release", "cargo run --release -- up --ephemeral"), first
+        flags = first.partition(" -- up")[2].split()
+        launcher = self.start_cluster("up", first.split() if self.fresh_clone else self.up + flags)
         for line, expected in others:
             if line == "cargo test --workspace" and not self.fresh_clone:
                 continue
@@ -156,9 +157,10 @@ class Tutorial:
         assert "<html" in http_get(re.search(r"<(http://127.*?)>", text)[1])
         data = self.shell("holdfast kv scan | cksum")
         assert_equal(launcher.interrupt(), 0)
-        launcher = self.start_cluster("restart", self.up)
-        assert_equal(self.shell("holdfast kv scan | cksum"), data)
-        assert_equal(launcher.interrupt(), 0)
+        if "--ephemeral" not in flags:
+            launcher = self.start_cluster("restart", self.up)
+            assert_equal(self.shell("holdfast kv scan | cksum"), data)
+            assert_equal(launcher.interrupt(), 0)
 
 
 def run(sandbox, options):
@@ -174,4 +176,3 @@ def run(sandbox, options):
     (sandbox.directory / ".curlrc").write_text("silent\nshow-error\n")
     for document in DOCUMENTS:
         Tutorial(sandbox, root, document, options.fresh_clone).follow()
-        shutil.rmtree(root / "holdfast-data")
