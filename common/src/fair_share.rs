@@ -6,7 +6,7 @@
 //!
 //! A *tenant* is a credential without the admin role. A resource that rejects requests when it is
 //! full uses [`available`], and one that evicts entries uses [`eviction_victim`].
-//! `docs/operations/security.md` lists the resources.
+//! `docs/guide/multi-tenancy.md` lists the resources.
 
 use std::collections::BTreeMap;
 
