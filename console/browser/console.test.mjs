@@ -64,6 +64,7 @@ const row = (page, store) => page.locator(`[data-store="${store}"]`);
 test('every page shows its title, fits 1280 px, connects and logs no errors', async () => {
   const pages = {
     '': /./,
+    events: 'Events',
     stores: 'Stores',
     ranges: 'Ranges',
     rules: 'Placement rules',
@@ -153,7 +154,7 @@ test('a range can be split', async () => {
   await close();
 });
 
-test('a stopped store is reported and can be restarted', async () => {
+test('a stopped store is reported, can be restarted and leaves an event', async () => {
   const { page, close, screenshot } = await open('/stores');
   await row(page, 'store-2').getByRole('button', { name: 'Stop' }).click();
   await dialog(page).getByText('will be under-replicated while the store is stopped').waitFor();
@@ -161,6 +162,8 @@ test('a stopped store is reported and can be restarted', async () => {
   await row(page, 'store-2').getByRole('button', { name: 'Start' }).waitFor();
   await page.locator('nav a[href="/"]').click();
   await page.getByText('store-2 is missing heartbeats').waitFor();
+  const down = page.locator('[data-event=process_down]', { hasText: /store-2.*is down/ }).first();
+  await down.waitFor();
   await screenshot('store-stopped');
   await page.locator('nav a[href="/stores"]').click();
   await row(page, 'store-2').getByRole('button', { name: 'Start' }).click();
@@ -168,6 +171,9 @@ test('a stopped store is reported and can be restarted', async () => {
   await row(page, 'store-2').getByText('up', { exact: true }).waitFor();
   await page.locator('nav a[href="/"]').click();
   await page.getByText('store-2 is missing heartbeats').waitFor({ state: 'detached' });
+  await page.getByRole('link', { name: 'All events' }).click();
+  await page.getByRole('heading', { name: 'Events', exact: true }).waitFor();
+  await down.waitFor();
   await close();
 });
 
@@ -473,6 +479,8 @@ test('a lost connection is reported and recovers', async () => {
   await fetch(`${cluster.control}/start/placement-1`, { method: 'POST' });
   await page.getByText('Live from placement-1').waitFor();
   await row(page, 'store-1').getByText('up', { exact: true }).waitFor();
+  await page.locator('nav a[href="/events"]').click();
+  await page.locator('[data-event=placement_leader]').first().waitFor();
   await close();
 });
 

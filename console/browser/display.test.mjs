@@ -49,6 +49,25 @@ test('the overview shows the reported numbers', async (t) => {
   ]);
 });
 
+test('the overview shows the latest events, and an older leader has none', async (t) => {
+  const page = await open(t, '/');
+  const events = page.locator('[data-event]');
+  await events.first().waitFor();
+  const latest = await texts(events);
+  assert.equal(latest.length, 5);
+  assert.match(latest[0], /^info an event of a later release /);
+  assert.match(latest[3], /^critical 1,000 ranges have no quorum [\d-]{10} [\d:]{8} 5 h ago$/);
+
+  await page.getByRole('link', { name: 'All events' }).click();
+  await events.nth(5).waitFor();
+  assert.deepEqual(await layoutDefects(page), []);
+
+  await page.route('**/v1/events?*', (route) => route.fulfill({ status: 404 }));
+  await page.reload();
+  await page.getByText('No events.').waitFor();
+  assert.equal(await page.getByRole('alert').count(), 0);
+});
+
 test('an unfinished upgrade shows the releases, the blockers and the next step', async (t) => {
   const page = await open(t, '/stores');
   const processes = [

@@ -130,6 +130,21 @@ const RULE = {
   },
 };
 
+/** Newest first, an hour apart. The console must also show kinds that it does not know. */
+const EVENTS = [
+  ['future_kind', 'info', 'an event of a later release'],
+  ['quorum_restored', 'info', 'all ranges have a quorum again'],
+  ['process_up', 'info', 'store store-2 is up'],
+  ['quorum_lost', 'critical', '1,000 ranges have no quorum'],
+  ['process_down', 'warning', 'store store-2 is down'],
+  ['placement_leader', 'info', 'holdfast-0.holdfast.production.svc.cluster.local is the leader'],
+].map(([kind, severity, message], i) => ({
+  at_ms: Date.now() - (i + 2) * 3_600_000,
+  kind,
+  severity,
+  message,
+}));
+
 /** Returns a request that ran `id` hours ago and spent `id` seconds in the router. */
 const slowRequest = (id) => ({
   id,
@@ -179,6 +194,7 @@ const JSON_ENDPOINTS = {
   '/v1/ranges': rangePage,
   '/v1/operators': () => ({ items: OPERATORS }),
   '/v1/decisions': () => ({ items: OPERATORS.map(decisionFor) }),
+  '/v1/events': (query) => ({ items: EVENTS.slice(0, Number(query.get('limit'))) }),
   '/v1/config': () => ({ replication_factor: 3 }),
   '/v1/stats/recent': (query, _count, recent) => ({
     items: recent.filter((sample) => sample.at_ms > Number(query.get('after_ms'))),

@@ -6,6 +6,7 @@ import { launch } from './browser.mjs';
 
 const PAGES = [
   '',
+  'events',
   'stores',
   'stores/1',
   'ranges',

@@ -14,6 +14,7 @@
   import { session } from './lib/session.svelte';
   import { theme } from './lib/theme.svelte';
   import Data from './pages/Data.svelte';
+  import Events from './pages/Events.svelte';
   import HeatMapPage from './pages/HeatMapPage.svelte';
   import Leases from './pages/Leases.svelte';
   import Operators from './pages/Operators.svelte';
@@ -30,6 +31,7 @@
 
   const pages = {
     '': Overview,
+    events: Events,
     stores: Stores,
     ranges: Ranges,
     rules: Rules,

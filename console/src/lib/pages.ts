@@ -2,6 +2,7 @@
 
 export const PAGES = [
   { path: '/', name: 'Overview', key: 'o' },
+  { path: '/events', name: 'Events', key: 'v' },
   { path: '/stores', name: 'Stores', key: 's' },
   { path: '/ranges', name: 'Ranges', key: 'r' },
   { path: '/rules', name: 'Placement rules', key: 'u' },

@@ -181,6 +181,22 @@ export interface components {
       shared_zones: number;
       size_bytes: number;
     };
+    Event: {
+      at_ms: number;
+      kind: components['schemas']['EventKind'];
+      message: string;
+      severity: components['schemas']['EventSeverity'];
+    };
+    EventKind:
+      | 'process_down'
+      | 'process_up'
+      | 'quorum_lost'
+      | 'quorum_restored'
+      | 'disk_full'
+      | 'disk_freed'
+      | 'placement_leader'
+      | 'upgrade';
+    EventSeverity: 'info' | 'warning' | 'critical';
     HealthProblem: {
       check: string;
       reason: string;
@@ -833,6 +849,9 @@ export type DecisionVerdict = components['schemas']['DecisionVerdict'];
 export type DrainProgress = components['schemas']['DrainProgress'];
 export type Epoch = components['schemas']['Epoch'];
 export type EvacuationPlan = components['schemas']['EvacuationPlan'];
+export type Event = components['schemas']['Event'];
+export type EventKind = components['schemas']['EventKind'];
+export type EventSeverity = components['schemas']['EventSeverity'];
 export type HealthProblem = components['schemas']['HealthProblem'];
 export type HealthStatus = components['schemas']['HealthStatus'];
 export type Heatmap = components['schemas']['Heatmap'];

@@ -2,6 +2,7 @@
   import ProgressBar from '../components/ProgressBar.svelte';
   import BackupPanel from '../components/BackupPanel.svelte';
   import Chart from '../components/Chart.svelte';
+  import EventList from '../components/EventList.svelte';
   import HealthPanel from '../components/HealthPanel.svelte';
   import SequencerPanel from '../components/SequencerPanel.svelte';
   import StatusBadge from '../components/StatusBadge.svelte';
@@ -10,6 +11,7 @@
   import TimeRangePicker from '../components/TimeRangePicker.svelte';
   import UpgradeNotice from '../components/UpgradeNotice.svelte';
   import KeySpaceBar from '../components/KeySpaceBar.svelte';
+  import { EVENTS_POLL_MS, latestEvents } from '../lib/events';
   import { timeAgo, bytes, count, percent, plural, rate, seconds, humanize } from '../lib/format';
   import { live } from '../lib/live.svelte';
   import { Poll } from '../lib/poll.svelte';
@@ -19,6 +21,8 @@
   import { currentStores, hostNoun, storesUp } from '../lib/health';
   import { UPGRADE_POLL_MS, loadUpgrade } from '../lib/upgrade';
 
+  const EVENTS_SHOWN = 5;
+
   const cluster = $derived(live.cluster!);
   const hosts = $derived(currentStores(live.stores));
   const noun = $derived(hostNoun(cluster, hosts) === 'server' ? 'Server' : 'Store');
@@ -26,6 +30,7 @@
   const latest = $derived(isLost ? undefined : live.stats.at(-1));
   const health = $derived(live.health!);
   const upgrade = new Poll(loadUpgrade, UPGRADE_POLL_MS);
+  const events = new Poll(() => latestEvents(EVENTS_SHOWN), EVENTS_POLL_MS);
   const charts = new ChartData();
   const latency = (operation: 'read' | 'write' | 'batch', quantile: 'p50' | 'p99') =>
     charts.samples.map((sample) => sample.latency[operation]?.[quantile] ?? null);
@@ -109,6 +114,14 @@
     </dd>
   </div>
 </dl>
+
+<section class="panel mb-4" aria-label="Recent events">
+  <div class="flex items-baseline justify-between px-4 pt-3 pb-1">
+    <h2>Recent events</h2>
+    <a class="link text-sm" href="/events">All events</a>
+  </div>
+  <EventList events={events.value} failure={events.failure} />
+</section>
 
 <div class="mb-2 flex items-center justify-end gap-4">
   {#if charts.history.failure}<p role="alert" class="text-error">{charts.history.failure}</p>{/if}
