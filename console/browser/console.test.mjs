@@ -144,6 +144,7 @@ test('a range can be split', async () => {
   await page.locator('[data-range="1"]').click();
   await page.getByRole('button', { name: 'Split' }).click();
   await dialog(page).locator('input[name=key]').fill('tree/m');
+  await dialog(page).getByText('The split stays until you merge').waitFor();
   await screenshot('split-confirm');
   await dialog(page).getByRole('button', { name: 'Split' }).click();
   await page.locator('[data-range]', { hasText: 'tree/m' }).waitFor();

@@ -237,6 +237,7 @@ export function split(range: DecodedRange): void {
           `${plural(range.keys, 'key')}, ${bytes(range.size_bytes)}.`,
       },
       { text: 'No data is moved: both ranges stay on the same stores.' },
+      { text: 'The split stays until you merge the ranges.' },
     ],
     inputs: [
       {
@@ -303,6 +304,7 @@ export function move(range: DecodedRange): void {
           `${bytes(range.size_bytes)} will be copied. ` +
           `The old replica is removed once the new one is a voter.`,
       },
+      { text: 'The balancers skip the range for an hour. Repairs and rules can still move it.' },
     ],
     inputs: [
       {

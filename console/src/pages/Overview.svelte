@@ -34,7 +34,7 @@
   const charts = new ChartData();
   const latency = (operation: 'read' | 'write' | 'batch', quantile: 'p50' | 'p99') =>
     charts.samples.map((sample) => sample.latency[operation]?.[quantile] ?? null);
-  /** Traffic is unknown, not zero, while no router responds to scrapes. */
+  /** Traffic is unknown, not zero, while no router reports. */
   const traffic = (select: (traffic: StatsSample['traffic']) => number) =>
     charts.samples.map((sample) => (sample.routers > 0 ? select(sample.traffic) : null));
   const capacity = $derived.by(() => {

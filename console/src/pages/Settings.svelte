@@ -34,7 +34,7 @@
       'Maximum number of running operators that move data to or from one store.',
     repair: 'Adds or removes replicas to match the replication factor.',
     split: 'Splits ranges that exceed the split size.',
-    merge: 'Merges small ranges with their neighbors.',
+    merge: 'Merges small ranges with their neighbors, but keeps manual splits.',
     balance: 'Balances replicas across stores.',
     balance_leaders: 'Gathers leaders with the sequencer, and balances large numbers of leaders.',
     split_by_load: 'Splits ranges under high load.',
