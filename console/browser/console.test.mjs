@@ -434,6 +434,41 @@ test('a dialog changes only the rule that it describes', async () => {
   await close();
 });
 
+test('a quota is validated, set, changed and removed', async () => {
+  const url = `${cluster.console}/v1/rules/capped`;
+  const { page, close, screenshot } = await open('/rules');
+  const quota = page.getByLabel('Quota');
+  const save = async (text, consequence) => {
+    await quota.fill(text);
+    await page.getByRole('button', { name: 'Review' }).click();
+    await dialog(page).getByText(consequence).waitFor();
+    await dialog(page)
+      .getByRole('button', { name: /Create|Change/ })
+      .click();
+    await quota.waitFor({ state: 'detached' });
+    return (await (await fetch(url)).json()).max_bytes;
+  };
+  const edit = async (shown) => {
+    const rule = page.locator('[data-rule=capped]', { hasText: shown });
+    await rule.getByRole('button', { name: 'Edit' }).click();
+  };
+
+  await page.getByRole('button', { name: 'New rule' }).click();
+  await page.getByLabel('Name').fill('capped');
+  await page.getByLabel('Key prefix').fill('capped/');
+  await quota.fill('ten');
+  await page.getByRole('button', { name: 'Review' }).click();
+  await page.getByText('Quota must be a size').waitFor();
+  await screenshot('quota-invalid');
+  assert.equal(await save('10GiB', 'gets a quota of 10 GiB'), 10 * 2 ** 30);
+  await edit('of 10.0 GiB');
+  assert.equal(await save('1.5 MB', 'Quota: 10 GiB → 1500 KB'), 1_500_000);
+  await edit('of 1.4 MiB');
+  assert.equal(await save('', 'delete the rule instead'), undefined);
+  await fetch(url, { method: 'DELETE' });
+  await close();
+});
+
 test('a dialog ignores the dry run of an earlier one', async () => {
   const { page, close } = await open('/stores');
   const delayed = new Promise((resolve) => void page.route(/drain\?dry_run/, resolve));

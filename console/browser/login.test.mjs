@@ -118,6 +118,10 @@ test('a read-only user has disabled controls and is logged out on revocation', a
   await logIn(page, reader.token);
   await page.getByText('Live from placement-1').waitFor();
   assert.equal(await page.getByRole('button', { name: 'Split' }).isDisabled(), true);
+  await page.locator('nav a[href="/rules"]').click();
+  assert.equal(await page.getByRole('button', { name: 'New rule' }).isDisabled(), true);
+  await page.locator('nav a[href="/users"]').click();
+  await page.getByText('Only admins can see users and roles.').waitFor();
   await page.goto(`${cluster.console}/data?key=orders%2F1`);
   await page.locator('[data-revision]').waitFor();
   await page.locator('[data-forbidden]').waitFor();

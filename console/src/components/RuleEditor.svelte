@@ -4,6 +4,7 @@
   import { live } from '../lib/live.svelte';
   import { saveRule } from '../lib/rule-actions';
   import { toForm } from '../lib/rules';
+  import { parseByteLimit } from '../lib/size';
   import type { Rule } from '../lib/types';
 
   // Edits `rule`, or creates a rule if it is undefined.
@@ -22,9 +23,16 @@
       live.stores.flatMap(({ labels }) => Object.entries(labels).map((pair) => pair.join('='))),
     ),
   );
+  let quotaError = $state<string | null>(null);
 
   function review(event: SubmitEvent): void {
     event.preventDefault();
+    try {
+      if (form.quota !== initial.quota) parseByteLimit('Quota', form.quota);
+    } catch (error) {
+      quotaError = (error as Error).message;
+      return;
+    }
     void runAction(() => saveRule(initial, { ...form }, onClose));
   }
 </script>
@@ -66,8 +74,19 @@
       <input class="field mono" {placeholder} bind:value={form[name]} />
     </label>
   {/each}
-  <div class="col-span-full flex items-end gap-2">
-    <p class="flex-1 text-sm text-fg-subtle">
+  <label class="flex flex-col gap-1">
+    <span class="label">Quota, such as 10 GiB</span>
+    <input
+      class="field mono"
+      placeholder="none"
+      aria-invalid={quotaError !== null}
+      bind:value={form.quota}
+      oninput={() => (quotaError = null)}
+    />
+  </label>
+  {#if quotaError}<p role="alert" class="col-span-full text-error">{quotaError}</p>{/if}
+  <div class="col-span-full flex flex-wrap items-end justify-end gap-2">
+    <p class="flex-1 basis-64 text-sm text-fg-subtle">
       Separate labels with commas. Required labels with the same name are alternatives. Labels in
       use: <span class="mono">{[...storeLabels].sort().join(', ') || 'none'}</span>
     </p>

@@ -10,6 +10,7 @@ import {
   describeChange,
   describeDeletion,
   describeDryRun,
+  describeUsage,
   isSameRule,
   rulePath,
   type RuleForm,
@@ -42,6 +43,7 @@ export async function saveRule(
       return {
         consequences: [
           ...describeChange(spec, stored),
+          ...describeUsage(spec, status),
           ...effects.filter(({ severity }) => severity || affectsPlacement(spec)),
         ],
         isPossible: status.state !== 'unsatisfiable',

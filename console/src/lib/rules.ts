@@ -3,6 +3,7 @@
 import type { Consequence } from './feedback.svelte.ts';
 import { bytes as formatBytes, count, plural } from './format.ts';
 import { decodeUtf8, formatKey, parseKey, toBase64, toBytes } from './keys.ts';
+import { exactSize, parseByteLimit } from './size.ts';
 import type { Rule, RuleSpec, RuleStatus } from './types.ts';
 
 export type RuleForm = ReturnType<typeof toForm>;
@@ -18,9 +19,11 @@ export function toForm(rule?: Rule) {
     require: rule?.require.join(', ') ?? '',
     forbid: rule?.forbid.join(', ') ?? '',
     leader_preference: rule?.leader_preference.join(', ') ?? '',
+    quota: rule?.max_bytes == null ? '' : exactSize(rule.max_bytes),
   };
 }
 
+/** Throws if the quota is not a size. */
 export function toSpec(form: RuleForm): RuleSpec {
   const labels = (text: string) =>
     text
@@ -35,16 +38,18 @@ export function toSpec(form: RuleForm): RuleSpec {
     require: labels(form.require),
     forbid: labels(form.forbid),
     leader_preference: labels(form.leader_preference),
+    max_bytes: parseByteLimit('Quota', form.quota) || null,
   };
 }
 
-/** The fields that the editor changes, with their labels. It has none for the quota. */
+/** The fields that the editor changes, with their labels. */
 const FIELDS = [
   ['prefix', 'Key prefix'],
   ['replicas', 'Replicas'],
   ['require', 'Required labels'],
   ['forbid', 'Forbidden labels'],
   ['leader_preference', 'Leader preference'],
+  ['quota', 'Quota'],
 ] as const;
 
 /** Returns the `stored` rule with the fields that the user has changed since `initial`. */
@@ -52,13 +57,15 @@ export function applyEdits(initial: RuleForm, edited: RuleForm, stored?: Rule): 
   if (!stored) return toSpec(edited);
   const changed = FIELDS.filter(([field]) => edited[field] !== initial[field]);
   const edits = Object.fromEntries(changed.map(([field]) => [field, edited[field]]));
-  return { ...toSpec({ ...toForm(stored), ...edits }), max_bytes: stored.max_bytes };
+  const spec = toSpec({ ...toForm(stored), quota: '', ...edits });
+
+  // The API accepts quotas that the editor does not, such as 0.
+  return 'quota' in edits ? spec : { ...spec, max_bytes: stored.max_bytes };
 }
 
 /** Returns true if both rules have the same definition, or neither exists. */
 export function isSameRule(a?: Rule, b?: Rule): boolean {
-  const definition = (rule?: Rule) => JSON.stringify([toForm(rule), rule?.max_bytes]);
-  return definition(a) === definition(b);
+  return JSON.stringify(toForm(a)) === JSON.stringify(toForm(b));
 }
 
 function describeKeys(rule: RuleSpec): string {
@@ -66,10 +73,14 @@ function describeKeys(rule: RuleSpec): string {
   return prefix ? `keys that start with "${prefix}"` : 'all keys';
 }
 
+function hasPlacement(rule: RuleSpec): boolean {
+  const labels = [rule.require, rule.forbid, rule.leader_preference];
+  return rule.replicas != null || labels.some((list) => list?.length);
+}
+
 /** Returns false if the rule has only a quota. */
 export function affectsPlacement(rule: RuleSpec): boolean {
-  const labels = [rule.require, rule.forbid, rule.leader_preference];
-  return rule.max_bytes == null || rule.replicas != null || labels.some((list) => list?.length);
+  return rule.max_bytes == null || hasPlacement(rule);
 }
 
 /** Describes the result of replacing the `stored` rule, if there is one, with `spec`. */
@@ -86,9 +97,27 @@ export function describeChange(spec: RuleSpec, stored?: Rule): Consequence[] {
       ? `The rule places ${keys}, unless a longer prefix has a rule.`
       : 'The rule does not affect placement.',
   );
-  if (spec.max_bytes != null)
-    texts.push(`It keeps its quota of ${formatBytes(spec.max_bytes)}, which counts ${keys}.`);
-  return texts.map((text) => ({ text }));
+  if (spec.max_bytes != null) {
+    const verb = before.quota === after.quota ? 'keeps its' : 'gets a';
+    texts.push(`It ${verb} quota of ${after.quota}, which counts ${keys}.`);
+  }
+  const consequences: Consequence[] = texts.map((text) => ({ text }));
+
+  if (stored && !affectsPlacement(stored) && spec.max_bytes == null && !hasPlacement(spec))
+    consequences.push({
+      text:
+        "A rule without any settings overrides a shorter prefix's rule, so replicas may move. " +
+        'To remove only the quota, delete the rule instead.',
+      severity: 'warn',
+    });
+  return consequences;
+}
+
+/** Warns if the usage that a dry run reports has already reached the quota. */
+export function describeUsage({ max_bytes }: RuleSpec, { used_bytes }: RuleStatus): Consequence[] {
+  if (max_bytes == null || used_bytes == null || used_bytes < max_bytes) return [];
+  const text = `The keys already use ${formatBytes(used_bytes)}, so writes that add data will fail.`;
+  return [{ text, severity: 'warn' }];
 }
 
 export function describeDeletion(rule: Rule): Consequence[] {

@@ -22,7 +22,7 @@
 
 <Page
   title="Placement rules"
-  description="Replica count and location by key prefix. The longest matching prefix applies."
+  description="Replica count, location and quota by key prefix. The longest matching prefix places a key."
   failure={rules.failure}
 >
   {#snippet actions()}
