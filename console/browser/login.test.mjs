@@ -196,3 +196,40 @@ test('a user logs in with a password and sees the users', async () => {
   await screenshot('users');
   await close();
 });
+
+test("an admin edits a user's limits without undoing a concurrent change", async () => {
+  await createToken({ name: 'bulk', role: 'read-write', limits: { requests_per_second: 100 } });
+  const { page, close, screenshot } = await open('/users');
+  await logIn(page, root);
+  const row = page.locator('[data-user="token:bulk"]');
+  const dialog = page.getByRole('dialog');
+  const save = () => dialog.getByRole('button', { name: 'Save' }).click();
+
+  await row.getByText('100 requests/s').waitFor();
+  await row.getByRole('button', { name: 'Edit limits' }).click();
+  await dialog.getByLabel('Bytes per second').fill('fast');
+  await save();
+  await dialog.getByText('Bytes per second must be a size').waitFor();
+  await screenshot('limits-invalid');
+  await dialog.getByLabel('Bytes per second').fill('2MiB');
+  await fetch(`${cluster.console}/v1/users/token:bulk/limits`, {
+    method: 'PUT',
+    headers: { authorization: `Bearer ${root}` },
+    body: JSON.stringify({ concurrent_requests: 8 }),
+  });
+  await save();
+  for (const text of ['2 MiB/s', '100 requests/s', '8 concurrent'])
+    await row.getByText(text).waitFor();
+  await screenshot('limits');
+
+  // The server's error keeps the dialog open.
+  await row.getByRole('button', { name: 'Edit limits' }).click();
+  await dialog.getByLabel('Requests per second').clear();
+  const json = { title: 'Permission denied', detail: 'requires the admin role' };
+  await page.route('**/limits', (route) => route.fulfill({ status: 403, json }), { times: 1 });
+  await save();
+  await dialog.getByText(json.detail).waitFor();
+  await save();
+  await row.getByText('requests/s').waitFor({ state: 'detached' });
+  await close();
+});

@@ -2,11 +2,14 @@
   import KeyLabel from '../components/KeyLabel.svelte';
   import Page from '../components/Page.svelte';
   import { get } from '../lib/api';
+  import { runAction } from '../lib/feedback.svelte';
   import { bytes, percent, rate } from '../lib/format';
   import { toBytes } from '../lib/keys';
+  import { describeLimits, limitsInForce } from '../lib/limits';
   import { Poll } from '../lib/poll.svelte';
   import { session } from '../lib/session.svelte';
   import type { Credential, Role, UserUsage, Users } from '../lib/types';
+  import { editLimits } from '../lib/user-actions';
 
   /** Long, because the audit log records each request. */
   const INTERVAL_MS = 60_000;
@@ -39,7 +42,7 @@
 
 <Page
   title="Users and roles"
-  description="The same for all APIs. Change them with the holdfast command or etcdctl. Rates cover the last minute."
+  description="Rates cover the last minute. Change users and roles with the holdfast command or etcdctl."
   failure={access.failure}
 >
   {#if access.value}
@@ -47,11 +50,18 @@
       <table class="data-table">
         <thead>
           <tr>
-            <th>User</th><th class="num">ID</th><th>Roles</th><th>Password</th><th>
-              Credentials
-            </th><th class="num">Requests/s</th><th class="num">Share</th><th class="num">
-              In/s
-            </th><th class="num"> Out/s </th><th class="num">Throttled</th>
+            <th>User</th>
+            <th class="num">ID</th>
+            <th>Roles</th>
+            <th>Password</th>
+            <th>Credentials</th>
+            <th class="num">Requests/s</th>
+            <th class="num">Share</th>
+            <th class="num">In/s</th>
+            <th class="num">Out/s</th>
+            <th class="num">Throttled</th>
+            <th>Limits</th>
+            <th aria-label="Actions"></th>
           </tr>
         </thead>
         <tbody>
@@ -59,6 +69,7 @@
             {@const usage = client.usage}
             {@const user = 'id' in client ? client : undefined}
             {@const own = tokens.filter((token) => token.user === user?.name)}
+            {@const limits = user ? describeLimits(limitsInForce(user, own)) : []}
             <tr data-user={client.name}>
               <td class={user ? 'font-medium' : 'text-fg-muted'}>{client.name}</td>
               <td class="num">{user?.id ?? '–'}</td>
@@ -72,9 +83,23 @@
               <td class="num" class:text-warn={usage?.throttled}>
                 {usage ? percent(usage.throttled) : '–'}
               </td>
+              <td class="whitespace-nowrap">
+                {#each limits as limit}<div>{limit}</div>{:else}–{/each}
+              </td>
+              <td class="text-right">
+                {#if user}
+                  <button
+                    class="button small"
+                    {...session.adminAttrs}
+                    onclick={() => runAction(() => editLimits(user.name, () => access.refresh()))}
+                  >
+                    Edit limits
+                  </button>
+                {/if}
+              </td>
             </tr>
           {:else}
-            <tr><td colspan="10" class="text-fg-subtle">No users.</td></tr>
+            <tr><td colspan="12" class="text-fg-subtle">No users.</td></tr>
           {/each}
         </tbody>
       </table>
