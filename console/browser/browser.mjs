@@ -28,3 +28,22 @@ export const layoutDefects = (page) =>
     }
     return defects;
   });
+
+export const PHONE = { width: 375, height: 667 };
+
+/**
+ * Returns the page, panels and dialogs whose content is too wide for them. A panel that is meant to
+ * scroll, such as one with a wide table, is exempt.
+ */
+export const overflows = (page) =>
+  page.evaluate(async () => {
+    await document.fonts.ready;
+    // Charts adapt to their container only when a frame is rendered.
+    for (let i = 0; i < 2; i++) await new Promise(requestAnimationFrame);
+
+    const clips = (element) => getComputedStyle(element).overflowX !== 'visible';
+    return [...document.querySelectorAll('html, .panel, dialog[open]')]
+      .filter((box) => box.scrollWidth > box.clientWidth + 1)
+      .filter((box) => box.matches('dialog') || !clips(box))
+      .map((box) => `${box.localName}, ${box.scrollWidth} px: ${box.innerText.slice(0, 60)}`);
+  });

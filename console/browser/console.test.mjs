@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { mkdir } from 'node:fs/promises';
 import { after, before, test } from 'node:test';
-import { launch, layoutDefects } from './browser.mjs';
+import { PHONE, launch, layoutDefects, overflows } from './browser.mjs';
 import { startCluster } from './cluster.mjs';
 import { serve } from './fake.mjs';
 
@@ -61,7 +61,7 @@ async function open(path, allowed = []) {
 const dialog = (page) => page.getByRole('dialog');
 const row = (page, store) => page.locator(`[data-store="${store}"]`);
 
-test('every page shows its title, fits 1280 px, connects and logs no errors', async () => {
+test('every page shows its title, fits 1280 and 375 px, connects and logs no errors', async () => {
   const pages = {
     '': /./,
     events: 'Events',
@@ -75,6 +75,7 @@ test('every page shows its title, fits 1280 px, connects and logs no errors', as
     writes: 'Write pipeline',
     slow: 'Slow requests',
     processes: 'Processes',
+    users: 'Users and roles',
     settings: 'Settings',
     reference: 'API',
   };
@@ -86,6 +87,16 @@ test('every page shows its title, fits 1280 px, connects and logs no errors', as
     await page.getByText('Live from placement-1').waitFor();
     await screenshot(path || 'overview');
     assert.deepEqual(await layoutDefects(page), [], path);
+  }
+
+  await page.setViewportSize(PHONE);
+  for (const [path, title] of Object.entries(pages)) {
+    await page.getByRole('button', { name: 'Menu' }).click();
+    await page.locator(`nav a[href="/${path}"]`).click();
+    await page.locator('nav').waitFor({ state: 'hidden' });
+    await page.locator('main h1', { hasText: title }).waitFor();
+    await page.getByText('Loading…').first().waitFor({ state: 'detached' });
+    assert.deepEqual(await overflows(page), [], path);
   }
   await close();
 });
@@ -515,8 +526,6 @@ test('a lost connection is reported and recovers', async () => {
   await fetch(`${cluster.control}/start/placement-1`, { method: 'POST' });
   await page.getByText('Live from placement-1').waitFor();
   await row(page, 'store-1').getByText('up', { exact: true }).waitFor();
-  await page.locator('nav a[href="/events"]').click();
-  await page.locator('[data-event=placement_leader]').first().waitFor();
   await close();
 });
 

@@ -1,7 +1,7 @@
 // Tests of numbers, layout and colors against a mock cluster with large, known values.
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
-import { launch, layoutDefects } from './browser.mjs';
+import { PHONE, launch, layoutDefects, overflows } from './browser.mjs';
 import { serve } from './fake.mjs';
 
 const OUT = new URL('out/', import.meta.url).pathname;
@@ -196,6 +196,43 @@ for (const path of ['', 'stores/1', 'ranges', 'ranges/1', 'heat', 'operators', '
     assert.deepEqual(await layoutDefects(page), []);
   });
 }
+
+test('long lists, details and dialogs fit a phone', async (t) => {
+  const page = await open(t, '/');
+  await page.setViewportSize(PHONE);
+  const click = (selector) => page.locator(selector).first().click();
+  const fits = async (name, selector) => {
+    await page.locator(selector).first().waitFor();
+    assert.deepEqual(await overflows(page), [], name);
+    await page.screenshot({ path: `${OUT}phone-${name}.png` });
+  };
+  const visit = async (path, selector) => {
+    await click('button:text("Menu")');
+    await click(`nav a[href="/${path}"]`);
+    await fits(path, selector);
+  };
+
+  await fits('overview', '[data-event]');
+  await visit('heat', 'time');
+  await visit('writes', 'main li .num');
+  await visit('operators', 'a.operator-row');
+  await click('[role=tab]:has-text("Accepted")');
+  await fits('decisions', 'text=operator 12000');
+  await visit('slow', 'tbody button');
+  await click('tbody button');
+  await fits('slow-request', '[aria-label="Request details"]');
+  await visit('ranges', '[data-range]');
+  await click('[data-range="9"]');
+  await fits('range', 'text=Range 9');
+  const { y } = await page.getByLabel('Details of range').boundingBox();
+  assert.ok(y > 0 && y < PHONE.height / 2, `the details are at ${y} px`);
+  await visit('rules', '[data-rule]');
+  await click('button:text("Edit")');
+  await page.getByLabel('Key prefix').fill('x'.repeat(100));
+  await click('button:text("Review")');
+  await fits('dialog', 'dialog >> text=the rule allows 6');
+  await click('dialog[open] button:text("Close")');
+});
 
 for (const samples of [1, 150, 450]) {
   test(`time axes have at least three labels with ${samples} samples`, async (t) => {

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { mkdir } from 'node:fs/promises';
 import { after, before, test } from 'node:test';
-import { launch } from './browser.mjs';
+import { PHONE, launch, layoutDefects, overflows } from './browser.mjs';
 import { startCluster } from './cluster.mjs';
 
 const OUT = new URL('out/', import.meta.url).pathname;
@@ -221,6 +221,9 @@ test("an admin edits a user's limits without undoing a concurrent change", async
   for (const text of ['2 MiB/s', '100 requests/s', '8 concurrent'])
     await row.getByText(text).waitFor();
   await screenshot('limits');
+  assert.deepEqual(await layoutDefects(page), []);
+  await page.setViewportSize(PHONE);
+  assert.deepEqual(await overflows(page), []);
 
   // The server's error keeps the dialog open.
   await row.getByRole('button', { name: 'Edit limits' }).click();

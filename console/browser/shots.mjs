@@ -1,4 +1,4 @@
-// Takes screenshots of every page at two widths, in light and dark themes.
+// Takes screenshots of every page at three widths, in light and dark themes.
 //
 // Usage: `node browser/shots.mjs URL DIRECTORY [PAGE…]`
 import { mkdir } from 'node:fs/promises';
@@ -19,6 +19,7 @@ const PAGES = [
   'writes',
   'slow',
   'processes',
+  'users',
   'settings',
   'reference',
 ];
@@ -27,7 +28,7 @@ const [url = 'http://127.0.0.1:7410', directory = 'browser/out/shots', ...only] 
 
 await mkdir(directory, { recursive: true });
 const browser = await launch();
-for (const width of [1280, 800]) {
+for (const width of [1280, 800, 375]) {
   for (const colorScheme of ['light', 'dark']) {
     const context = await browser.newContext({ viewport: { width, height: 860 }, colorScheme });
     const page = await context.newPage();

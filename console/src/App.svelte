@@ -52,6 +52,8 @@
   const storeStates = $derived(live.stores.map((store) => `${store.id}${store.state}`).join());
   const health = $derived(live.health);
   let shortcuts = $state<Shortcuts>();
+  /** On a phone, the list of pages is hidden until the menu is opened. */
+  let isMenuOpen = $state(false);
 
   /** Pages that do not require read access to all keys. */
   const UNRESTRICTED_PAGES = ['data', 'leases', 'reference'];
@@ -107,8 +109,8 @@
       min-[1000px]:flex-col min-[1000px]:border-r"
   >
     <div
-      class="flex items-center gap-2.5 px-4 pt-3 pb-1 min-[1000px]:px-5 min-[1000px]:pt-5
-        min-[1000px]:pb-5"
+      class="flex items-center gap-2.5 px-4 pt-3 pb-1 max-[600px]:py-2 min-[1000px]:px-5
+        min-[1000px]:pt-5 min-[1000px]:pb-5"
     >
       <svg viewBox="0 0 32 32" class="size-6 shrink-0" aria-hidden="true">
         <rect width="32" height="32" rx="7" fill="var(--accent)" />
@@ -121,33 +123,44 @@
         {#if !session.needsLogin && session.may.read}
           <ConnectionStatus compact />
         {/if}
-        <UserMenu compact />
-        <button class="cursor-pointer hover:text-fg" onclick={() => theme.toggle()}>
-          {theme.isDark ? 'Light' : 'Dark'}
-        </button>
+        <div class="flex items-center gap-3 max-[600px]:hidden">
+          <UserMenu compact />
+          {@render themeButton()}
+          <button
+            class="cursor-pointer hover:text-fg"
+            aria-label="Keyboard shortcuts"
+            onclick={() => shortcuts?.open()}
+          >
+            <kbd class="rounded border border-line px-1">?</kbd>
+          </button>
+        </div>
         <button
-          class="cursor-pointer hover:text-fg"
-          aria-label="Keyboard shortcuts"
-          onclick={() => shortcuts?.open()}
+          class="button min-[600px]:hidden"
+          aria-controls="pages"
+          aria-expanded={isMenuOpen}
+          onclick={() => (isMenuOpen = !isMenuOpen)}
         >
-          <kbd class="rounded border border-line px-1">?</kbd>
+          Menu
         </button>
       </div>
     </div>
     <nav
+      id="pages"
       aria-label="Pages"
-      class="flex gap-0.5 overflow-x-auto px-2 pb-2 min-[1000px]:flex-col min-[1000px]:px-3"
+      class="grid-cols-2 gap-0.5 overflow-auto px-2 pb-2 max-[600px]:max-h-[65dvh] min-[600px]:flex
+        min-[1000px]:flex-col min-[1000px]:px-3 {isMenuOpen ? 'grid' : 'hidden'}"
     >
       {#each PAGES as page (page.path)}
         {@const isCurrent = route.page === page.path.slice(1)}
         <a
           href={page.path}
           class="flex shrink-0 items-center justify-between rounded-[5px] px-2.5 py-1.5
-            whitespace-nowrap
+            whitespace-nowrap max-[600px]:py-2.5
             {isCurrent
             ? 'bg-accent-soft font-semibold text-fg'
             : 'text-fg-muted hover:bg-inset hover:text-fg'}"
           aria-current={isCurrent ? 'page' : undefined}
+          onclick={() => (isMenuOpen = false)}
         >
           {page.name}
           {#if page.path === '/' && health && health.findings.length > 0}
@@ -166,15 +179,22 @@
         </a>
       {/each}
     </nav>
+    {#if isMenuOpen}
+      <div
+        class="flex justify-between gap-4 border-t border-line px-4.5 py-3 text-sm text-fg-subtle
+          min-[600px]:hidden"
+      >
+        {@render themeButton()}
+        <UserMenu />
+      </div>
+    {/if}
     <div class="mt-auto hidden flex-col gap-3 border-t border-line px-5 py-4 min-[1000px]:flex">
       {#if !session.needsLogin && session.may.read}
         <ConnectionStatus />
       {/if}
       <UserMenu />
       <div class="flex items-center gap-2 text-sm text-fg-subtle">
-        <button class="cursor-pointer hover:text-fg" onclick={() => theme.toggle()}>
-          {theme.isDark ? 'Light' : 'Dark'}
-        </button>
+        {@render themeButton()}
         <span aria-hidden="true">·</span>
         <button class="cursor-pointer hover:text-fg" onclick={() => shortcuts?.open()}>
           Shortcuts <kbd class="rounded border border-line px-1">?</kbd>
@@ -224,3 +244,9 @@
 </div>
 <ConfirmDialog />
 <Toasts />
+
+{#snippet themeButton()}
+  <button class="cursor-pointer hover:text-fg" onclick={() => theme.toggle()}>
+    {theme.isDark ? 'Light' : 'Dark'}
+  </button>
+{/snippet}

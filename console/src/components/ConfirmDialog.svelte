@@ -91,7 +91,7 @@
   aria-labelledby="confirm-title"
 >
   {#if confirmation}
-    <form onsubmit={submit} class="flex flex-col gap-4 p-5">
+    <form onsubmit={submit} class="flex flex-col gap-4 p-5 wrap-anywhere">
       <h2 id="confirm-title" class="text-lg">{confirmation.title}</h2>
       {#if isLoading}
         <p class="text-fg-subtle">Running a dry run…</p>

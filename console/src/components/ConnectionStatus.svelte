@@ -23,7 +23,7 @@
     <span class="size-2 shrink-0 animate-pulse rounded-full bg-warn"></span>Connecting…
   </p>
 {:else}
-  <div class="flex flex-col gap-1.5 text-sm" role="alert">
+  <div class="flex gap-1.5 text-sm {compact ? 'items-center' : 'flex-col'}" role="alert">
     <p class="flex items-center gap-2 font-semibold text-error">
       <span class="size-2 shrink-0 animate-pulse rounded-[1px] bg-error"></span>Connection lost
     </p>
@@ -42,6 +42,8 @@
         </a>
       {/each}
     {/if}
-    <button class="button small self-start" onclick={() => live.refresh()}>Retry now</button>
+    <button class="button small self-start max-[600px]:hidden" onclick={() => live.refresh()}>
+      Retry now
+    </button>
   </div>
 {/if}

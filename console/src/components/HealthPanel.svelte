@@ -20,14 +20,14 @@
   };
 </script>
 
-<div class="flex items-start gap-3.5">
+<div class="flex items-start gap-x-3.5 max-[600px]:flex-wrap">
   <span
     class="mt-2.5 size-3 shrink-0
       {health.severity === 'error' ? 'rounded-[2px]' : 'rounded-full'}
       {severityClasses[health.severity]}"
     aria-hidden="true"
   ></span>
-  <div>
+  <div class="min-w-0 flex-1 basis-64">
     <h1
       tabindex="-1"
       class="text-2xl outline-none {health.severity === 'error' ? 'text-error' : ''}"

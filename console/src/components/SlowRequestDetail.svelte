@@ -34,9 +34,13 @@
   aria-label="Request details"
   {@attach (section) => section.scrollIntoView({ block: 'nearest' })}
 >
-  <div class="flex items-baseline gap-3">
-    <h2 class="shrink-0 text-lg">{request.op} took {microseconds(request.us.total)}</h2>
-    {#if key.length > 0}<p><KeyLabel bytes={key} maxLength={200} /></p>{/if}
+  <div class="flex items-baseline gap-x-3 max-[700px]:flex-wrap">
+    <h2 class="min-w-0 text-lg max-[700px]:flex-1 min-[700px]:shrink-0">
+      {request.op} took {microseconds(request.us.total)}
+    </h2>
+    {#if key.length > 0}<p class="max-[700px]:order-last max-[700px]:w-full">
+        <KeyLabel bytes={key} maxLength={200} />
+      </p>{/if}
     <button class="button small ml-auto" onclick={onClose}>Close</button>
   </div>
   <dl class="grid gap-2 min-[700px]:grid-cols-3">
@@ -49,8 +53,11 @@
   </dl>
   <ol class="flex flex-col gap-2">
     {#each request.attempts as attempt}
-      <li class="grid grid-cols-[16rem_minmax(0,1fr)_5rem] items-center gap-x-3">
-        <div class="flex items-center gap-2">
+      <li
+        class="grid grid-cols-[minmax(0,1fr)_5rem] items-center gap-x-3
+          min-[700px]:grid-cols-[16rem_minmax(0,1fr)_5rem]"
+      >
+        <div class="flex items-center gap-2 max-[700px]:col-span-2">
           <span class="font-medium">{attempt.call}</span>
           {#if attempt.range_id !== null}
             <a class="link" href="/ranges/{attempt.range_id}">range {attempt.range_id}</a>
@@ -65,7 +72,7 @@
           ></div>
         </div>
         <span class="num">{microseconds(attempt.us)}</span>
-        <p class="col-start-2 flex flex-wrap gap-x-4 text-sm text-fg-subtle">
+        <p class="flex flex-wrap gap-x-4 text-sm text-fg-subtle min-[700px]:col-start-2">
           {#if attempt.failed}<span class="text-error">{attempt.failed}</span>{/if}
           {#each STAGES as [field, name] (field)}
             {@const us = attempt.store?.[field]}

@@ -9,7 +9,7 @@
 
 {#if session.principal?.name}
   <p
-    class="flex items-baseline gap-2 text-sm text-fg-subtle"
+    class="flex min-w-0 items-baseline gap-2 text-sm text-fg-subtle"
     data-principal={session.principal.name}
   >
     {#if !compact}

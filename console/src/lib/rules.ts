@@ -116,7 +116,7 @@ export function describeChange(spec: RuleSpec, stored?: Rule): Consequence[] {
 /** Warns if the usage that a dry run reports has already reached the quota. */
 export function describeUsage({ max_bytes }: RuleSpec, { used_bytes }: RuleStatus): Consequence[] {
   if (max_bytes == null || used_bytes == null || used_bytes < max_bytes) return [];
-  const text = `The keys already use ${formatBytes(used_bytes)}, so writes that add data will fail.`;
+  const text = `The keys already use ${formatBytes(used_bytes)}. Writes that add data will fail.`;
   return [{ text, severity: 'warn' }];
 }
 

@@ -96,7 +96,8 @@
             <li>
               <details>
                 <summary
-                  class="flex cursor-pointer items-baseline gap-3 px-4 py-1.5 hover:bg-inset"
+                  class="flex cursor-pointer items-baseline gap-x-3 px-4 py-1.5 hover:bg-inset
+                    max-[600px]:flex-wrap"
                 >
                   <span
                     class="mono w-14 shrink-0 font-semibold uppercase
@@ -105,7 +106,10 @@
                     {endpoint.method}
                   </span>
                   <span class="mono min-w-0 break-all">{endpoint.path}</span>
-                  <span class="ml-auto min-w-0 truncate pl-3 text-fg-subtle">
+                  <span
+                    class="min-w-0 text-fg-subtle max-[600px]:w-full min-[600px]:ml-auto
+                      min-[600px]:truncate min-[600px]:pl-3"
+                  >
                     {endpoint.summary}
                   </span>
                 </summary>
@@ -116,7 +120,10 @@
                     </p>
                   {/if}
                   {#if endpoint.parameters.length > 0}
-                    <dl class="grid grid-cols-[minmax(8rem,max-content)_1fr] gap-x-4 gap-y-1">
+                    <dl
+                      class="grid grid-cols-1 gap-x-4 gap-y-1
+                        min-[600px]:grid-cols-[minmax(8rem,max-content)_1fr]"
+                    >
                       {#each endpoint.parameters as parameter (parameter.name + parameter.in)}
                         <dt>
                           <code>{parameter.name}</code>{#if parameter.required}

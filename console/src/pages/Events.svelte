@@ -9,7 +9,7 @@
 
 <Page
   title="Events"
-  description="Failures, recoveries, new placement leaders and upgrades, newest first. Times are local."
+  description="Failures, recoveries, new placement leaders and upgrades. Times are local."
   failure={events.failure}
 >
   <section class="panel"><EventList events={events.value} failure={events.failure} /></section>

@@ -129,7 +129,10 @@
     {:else if map.times.length === 0 || map.buckets.length === 0}
       <p class="text-fg-subtle">No data in this time range.</p>
     {:else}
-      <div class="grid grid-cols-[8.5rem_minmax(0,1fr)] gap-x-2">
+      <div
+        class="grid grid-cols-[5rem_minmax(0,1fr)] gap-x-2
+          min-[600px]:grid-cols-[8.5rem_minmax(0,1fr)]"
+      >
         <div class="relative" style:height="{HEIGHT}px" aria-hidden="true">
           {#each labels as label (label.offset)}
             <span
@@ -152,8 +155,8 @@
           ></canvas>
           {#if hover}
             <div
-              class="pointer-events-none absolute z-20 w-60 rounded-md border border-line-strong
-                bg-panel p-2.5 text-sm shadow-[0_6px_20px_rgb(0_0_0/0.15)]"
+              class="pointer-events-none absolute z-20 w-60 max-w-full rounded-md border
+                border-line-strong bg-panel p-2.5 text-sm shadow-[0_6px_20px_rgb(0_0_0/0.15)]"
               style:left="{Math.min(hover.x + 12, Math.max(0, width - 244))}px"
               style:top="{Math.min(hover.y + 12, HEIGHT - 76)}px"
             >
@@ -172,13 +175,15 @@
             </time>
           {/each}
         </div>
-        <div class="col-start-2 flex justify-center pt-1.5 text-xs text-fg-subtle">
+        <div
+          class="col-[1/-1] flex justify-center pt-1.5 text-xs text-fg-subtle min-[600px]:col-[2]"
+        >
           <span class="flex items-center gap-2" title="Logarithmic scale">
             0
             <span class="flex overflow-hidden rounded-[2px]">
               {#each Array.from({ length: 24 }, (_, i) => i) as i (i)}
                 <span
-                  class="h-2 w-2"
+                  class="h-2 w-1.5 min-[600px]:w-2"
                   style:background="rgb({heatColor(i / 23, theme.isDark).join(' ')})"
                 ></span>
               {/each}

@@ -1,4 +1,5 @@
 <script lang="ts">
+  import { MediaQuery } from 'svelte/reactivity';
   import Page from '../components/Page.svelte';
   import VirtualList from '../components/VirtualList.svelte';
   import StatusBadge from '../components/StatusBadge.svelte';
@@ -16,6 +17,7 @@
   let tab = $state<'operators' | 'taken' | 'rejected'>('operators');
   let scheduler = $state('any');
 
+  const isNarrow = new MediaQuery('width < 700px');
   const log = new Poll(() => listAll<Decision>('/v1/decisions'));
   const allDecisions = $derived(
     [...(log.value ?? [])].sort((a, b) => b.at_ms - a.at_ms || b.id - a.id),
@@ -145,12 +147,12 @@
       <section class="panel">
         <h2 class="px-4 pt-3 pb-2">Recently finished</h2>
         <div class="operator-row border-b border-line pb-1 text-xs font-medium text-fg-subtle">
-          <span class="num">ID</span>
+          <span class="num narrow-hidden">ID</span>
           <span>Type</span>
           <span>Range</span>
-          <span>Details</span>
+          <span class="narrow-hidden">Details</span>
           <span>Result</span>
-          <span class="num">Duration</span>
+          <span class="num narrow-hidden">Duration</span>
           <span class="num"> Finished </span>
         </div>
         <VirtualList items={finished} key={(operator) => operator.id} rowHeight={50} height={550}>
@@ -161,19 +163,19 @@
                 hover:bg-inset
                 {selected?.id === operator.id ? 'bg-accent-soft' : ''}"
             >
-              <span class="num text-fg-subtle">{operator.id}</span>
+              <span class="num narrow-hidden text-fg-subtle">{operator.id}</span>
               <span class="truncate">{humanize(operator.kind)}</span>
               <span class="text-fg-muted">{operator.range_id}</span>
-              <span class="truncate text-fg-muted">{describeChange(operator)}</span>
+              <span class="narrow-hidden truncate text-fg-muted">{describeChange(operator)}</span>
               <span class="truncate"><StatusBadge state={operator.state} /></span>
-              <span class="num text-fg-subtle">
+              <span class="num narrow-hidden text-fg-subtle">
                 {operator.ended_ms ? duration(operator.ended_ms - operator.created_ms) : ''}
               </span>
               <span class="num text-fg-subtle">
                 {timeAgo(operator.ended_ms ?? operator.created_ms, live.now)}
               </span>
               <span
-                class="col-[2/-1] truncate text-sm text-fg-subtle"
+                class="col-[2/-1] truncate text-sm text-fg-subtle max-[700px]:col-span-full"
                 title={operator.reason ?? operator.why}
               >
                 {operator.reason ?? operator.why}
@@ -203,15 +205,20 @@
           {/each}
         </select>
       </div>
-      <VirtualList items={decisions} key={(decision) => decision.id} rowHeight={74} height={620}>
+      <VirtualList
+        items={decisions}
+        key={(decision) => decision.id}
+        rowHeight={isNarrow.current ? 140 : 74}
+        height={620}
+      >
         {#snippet row(decision)}
           <div class="flex h-full flex-col justify-center gap-0.5 border-t border-line/70 px-4">
-            <div class="flex items-baseline gap-3">
+            <div class="flex items-baseline gap-x-3 max-[700px]:flex-wrap">
               <span class="w-28 shrink-0 font-semibold">{humanize(decision.scheduler)}</span>
               <a class="link shrink-0" href="/ranges/{decision.range_id}">
                 range {decision.range_id}
               </a>
-              <span class="shrink-0 text-fg-muted">
+              <span class="max-w-full shrink-0 truncate text-fg-muted">
                 {decision.kind ? humanize(decision.kind) : 'no valid action'}
                 {describeChange(decision)}
               </span>
@@ -222,8 +229,10 @@
                 )}
               </span>
             </div>
-            <p class="truncate pl-31 text-sm text-fg-subtle" title={decision.why}>{decision.why}</p>
-            <div class="flex items-center gap-3 pl-31 text-sm">
+            <p class="truncate text-sm text-fg-subtle min-[700px]:pl-31" title={decision.why}>
+              {decision.why}
+            </p>
+            <div class="flex items-center gap-x-3 text-sm max-[700px]:flex-wrap min-[700px]:pl-31">
               {#if decision.operator_id !== null}
                 <a
                   class="link"
@@ -282,6 +291,15 @@
   @media (max-width: 999px) {
     .operator-row {
       grid-template-columns: 2.5rem 7rem 3rem minmax(5rem, 1fr) 6rem 4rem 4.5rem;
+    }
+  }
+  @media (width < 700px) {
+    .operator-row {
+      grid-template-columns: minmax(0, 1fr) 2.5rem 4.75rem 4.5rem;
+      column-gap: 0.5rem;
+    }
+    .narrow-hidden {
+      display: none;
     }
   }
 </style>

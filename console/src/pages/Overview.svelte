@@ -88,7 +88,7 @@
   <div class="px-4 py-3">
     <dt class="label">Approx. keys</dt>
     <dd class="text-xl font-semibold">
-      {count(keys)}<span class="ml-1.5 text-base font-normal text-fg-subtle">
+      {count(keys)}<span class="ml-1.5 inline-block text-base font-normal text-fg-subtle">
         {bytes(dataBytes)}
       </span>
     </dd>
@@ -127,7 +127,7 @@
   {#if charts.history.failure}<p role="alert" class="text-error">{charts.history.failure}</p>{/if}
   <TimeRangePicker />
 </div>
-<div class="mb-4 grid gap-4 min-[1000px]:grid-cols-2">
+<div class="mb-4 grid grid-cols-1 gap-4 min-[1000px]:grid-cols-2">
   <div class="panel">
     <Chart
       name="Throughput"
@@ -188,7 +188,7 @@
 <SequencerPanel />
 <BackupPanel />
 
-<div class="grid gap-4 min-[1000px]:grid-cols-[minmax(0,3fr)_minmax(0,2fr)]">
+<div class="grid grid-cols-1 gap-4 min-[1000px]:grid-cols-[minmax(0,3fr)_minmax(0,2fr)]">
   <section class="panel overflow-x-auto">
     <div class="flex items-baseline justify-between px-4 pt-3 pb-1">
       <h2>{noun}s</h2>
@@ -201,7 +201,7 @@
           <th>State</th>
           <th class="num">Ranges</th>
           <th class="num">Leaders</th>
-          <th class="w-[30%]"> Disk </th>
+          <th class="min-[600px]:w-[30%]"> Disk </th>
         </tr>
       </thead>
       <tbody>
@@ -217,12 +217,14 @@
             <td class="num">{count(store.leaders)}</td>
             <td>
               <div class="flex items-center gap-2">
-                <ProgressBar
-                  fraction={diskUsage}
-                  color={diskUsage > 0.9 ? 'error' : diskUsage > 0.8 ? 'warn' : 'accent'}
-                  label="Disk usage of {store.name}"
-                />
-                <span class="w-10 shrink-0 text-right text-sm text-fg-subtle">
+                <div class="flex-1 max-[600px]:hidden">
+                  <ProgressBar
+                    fraction={diskUsage}
+                    color={diskUsage > 0.9 ? 'error' : diskUsage > 0.8 ? 'warn' : 'accent'}
+                    label="Disk usage of {store.name}"
+                  />
+                </div>
+                <span class="shrink-0 text-right text-sm text-fg-subtle min-[600px]:w-10">
                   {store.capacity ? percent(diskUsage) : '–'}
                 </span>
               </div>

@@ -46,7 +46,7 @@
   failure={charts.history.failure}
 >
   {#snippet actions()}<TimeRangePicker />{/snippet}
-  <div class="grid gap-4 min-[1000px]:grid-cols-2">
+  <div class="grid grid-cols-1 gap-4 min-[1000px]:grid-cols-2">
     {#each roles as [role, title] (role)}
       <div class="panel min-w-0">
         <Chart

@@ -11,6 +11,7 @@
   import { bytes, count, plural, rate } from '../lib/format';
   import { parseKey } from '../lib/keys';
   import { live, type DecodedRange } from '../lib/live.svelte';
+  import { revealOnPhone } from '../lib/reveal';
   import { route } from '../lib/route.svelte';
 
   let sizeBy = $state<'ranges' | 'bytes' | 'traffic'>('ranges');
@@ -65,13 +66,13 @@
         <input
           class="field mono flex-1"
           type="search"
-          placeholder="Search by key or range ID (#12)"
+          placeholder="Key or range ID (#12)"
           aria-label="Search ranges"
           bind:value={searchText}
           spellcheck="false"
           autocomplete="off"
         />
-        <span class="w-28 shrink-0 text-sm text-fg-subtle">
+        <span class="shrink-0 text-sm text-fg-subtle min-[600px]:w-28">
           {searchText === '' ? '' : match ? `in range ${match.id}` : 'no match'}
         </span>
       </form>
@@ -102,17 +103,21 @@
   </section>
 
   <div
-    class="grid items-start gap-4 {selected ? 'min-[1200px]:grid-cols-[minmax(0,1fr)_23rem]' : ''}"
+    class="grid grid-cols-1 items-start gap-4 {selected
+      ? 'min-[1200px]:grid-cols-[minmax(0,1fr)_23rem]'
+      : ''}"
   >
     {#if selected}
-      <div class="min-[1200px]:order-2"><RangeDetail range={selected} /></div>
+      <div class="scroll-mt-16 min-[1200px]:order-2" {@attach revealOnPhone(route.itemId)}>
+        <RangeDetail range={selected} />
+      </div>
     {/if}
     <section class="panel @container min-w-0">
       <div class="flex flex-wrap items-center gap-3 px-4 pt-3 pb-2">
         <h2>
           {filtered.length === live.ranges.length ? 'All ranges' : plural(filtered.length, 'range')}
         </h2>
-        <div class="ml-auto flex gap-2">
+        <div class="ml-auto flex min-w-0 gap-2">
           <select class="field" bind:value={stateFilter} aria-label="Filter by state">
             <option value="all">All states</option>
             <option value="unhealthy"> Unhealthy </option>
@@ -135,12 +140,12 @@
         >
           <span role="columnheader" class="num">ID</span>
           <span role="columnheader"> Start key </span>
-          <span role="columnheader">Leader</span>
+          <span role="columnheader" class="narrow-hidden">Leader</span>
           <span role="columnheader" class="wide-only"> Replicas </span>
-          <span role="columnheader" class="num">Size</span>
+          <span role="columnheader" class="num narrow-hidden">Size</span>
           <span role="columnheader" class="num wide-only"> Keys </span>
-          <span role="columnheader" class="num">Reads/s</span>
-          <span role="columnheader" class="num"> Writes/s </span>
+          <span role="columnheader" class="num narrow-hidden">Reads/s</span>
+          <span role="columnheader" class="num narrow-hidden"> Writes/s </span>
           <span role="columnheader">State</span>
         </div>
         <VirtualList
@@ -163,7 +168,7 @@
             >
               <span role="cell" class="num text-fg-subtle">{range.id}</span>
               <span role="cell" class="truncate"><KeyLabel bytes={range.startKey} /></span>
-              <span role="cell" class="truncate">
+              <span role="cell" class="narrow-hidden truncate">
                 <StoreName id={range.leader_store} link={false} />
               </span>
               <span role="cell" class="wide-only flex gap-1">
@@ -179,10 +184,10 @@
                   ></span>
                 {/each}
               </span>
-              <span role="cell" class="num">{bytes(range.size_bytes)}</span>
+              <span role="cell" class="num narrow-hidden">{bytes(range.size_bytes)}</span>
               <span role="cell" class="num wide-only">{count(range.keys)}</span>
-              <span role="cell" class="num">{rate(range.reads_per_second)}</span>
-              <span role="cell" class="num">{rate(range.writes_per_second)}</span>
+              <span role="cell" class="num narrow-hidden">{rate(range.reads_per_second)}</span>
+              <span role="cell" class="num narrow-hidden">{rate(range.writes_per_second)}</span>
               <span role="cell" class="truncate">
                 <StatusBadge
                   state={range.operator_id !== null && range.state === 'ok'
@@ -215,6 +220,14 @@
       column-gap: 0.625rem;
     }
     .range-row .wide-only {
+      display: none;
+    }
+  }
+  @container (max-width: 37rem) {
+    .range-row {
+      grid-template-columns: 2.5rem minmax(0, 1fr) 7.5rem;
+    }
+    .range-row .narrow-hidden {
       display: none;
     }
   }

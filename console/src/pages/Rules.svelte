@@ -11,6 +11,8 @@
   import { session } from '../lib/session.svelte';
   import type { Rule } from '../lib/types';
 
+  const LABEL_COLUMNS = ['Required', 'Forbidden', 'Leader preference'];
+
   const rules = new Poll(() => listAll<Rule>('/v1/rules'));
   let editing = $state.raw<{ rule?: Rule } | null>(null);
 
@@ -22,7 +24,7 @@
 
 <Page
   title="Placement rules"
-  description="Replica count, location and quota by key prefix. The longest matching prefix places a key."
+  description="Replicas, location and quota by key prefix. The longest prefix places a key."
   failure={rules.failure}
 >
   {#snippet actions()}
@@ -34,15 +36,13 @@
     {/key}
   {/if}
   <section class="panel overflow-x-auto">
-    <table class="data-table">
+    <table class="data-table stacked">
       <thead>
         <tr>
           <th>Name</th>
           <th>Prefix</th>
           <th class="num">Replicas</th>
-          <th>Required</th>
-          <th>Forbidden</th>
-          <th>Leader preference</th>
+          {#each LABEL_COLUMNS as name (name)}<th>{name}</th>{/each}
           <th class="num">Quota used</th>
           <th>State</th>
           <th class="num">Ranges placed</th>
@@ -57,20 +57,24 @@
           {@const hasNotes = problems.length + warnings.length > 0}
           <tr data-rule={rule.name} class={hasNotes ? '*:border-b-0' : ''}>
             <td class="font-medium">{rule.name}</td>
-            <td>
+            <td data-label="Prefix">
               {#if prefix.length > 0}<KeyLabel bytes={prefix} maxLength={24} />{:else}all keys{/if}
             </td>
-            <td class="num">{replicas}{rule.replicas === null ? ' (default)' : ''}</td>
-            {#each [rule.require, rule.forbid, rule.leader_preference] as labels}
-              <td class="mono">
+            <td data-label="Replicas" class="num">
+              {replicas}{rule.replicas === null ? ' (default)' : ''}
+            </td>
+            {#each [rule.require, rule.forbid, rule.leader_preference] as labels, i}
+              <td data-label={LABEL_COLUMNS[i]} class="mono">
                 {#each labels as label}<div>{label}</div>{:else}–{/each}
               </td>
             {/each}
-            <td class="num">
+            <td data-label="Quota used" class="num">
               {rule.max_bytes == null ? '–' : `${used} of ${bytes(rule.max_bytes)}`}
             </td>
-            <td><StatusBadge {state} /></td>
-            <td class="num">{count(ranges - pending_ranges)} of {count(ranges)}</td>
+            <td data-label="State"><StatusBadge {state} /></td>
+            <td data-label="Ranges placed" class="num">
+              {count(ranges - pending_ranges)} of {count(ranges)}
+            </td>
             <td class="text-right whitespace-nowrap">
               <button
                 class="button small"
@@ -89,7 +93,7 @@
             </td>
           </tr>
           {#if hasNotes}
-            <tr>
+            <tr class="border-t-0 pt-0">
               <td colspan="10" class="pt-0 text-sm">
                 {#each problems as text}<p class="text-error">{text}</p>{/each}
                 {#each warnings as text}<p class="text-warn">{text}</p>{/each}

@@ -51,6 +51,8 @@
   const LABELS: Record<string, string> = {
     split_bytes: 'split size',
     merge_bytes: 'merge size',
+    history_retention_seconds: 'history retention time',
+    history_retention_bytes: 'history retention size',
     max_operators: 'max operators',
     max_operators_per_store: 'max operators per store',
   };
@@ -151,9 +153,11 @@
   title="Settings"
   description="Cluster-wide and stored on every placement member. Changes apply immediately."
 >
-  <div class="grid items-start gap-4 min-[1100px]:grid-cols-[minmax(0,3fr)_minmax(0,2fr)]">
+  <div
+    class="grid grid-cols-1 items-start gap-4 min-[1100px]:grid-cols-[minmax(0,3fr)_minmax(0,2fr)]"
+  >
     <form class="panel" onsubmit={save}>
-      <table class="data-table">
+      <table class="data-table stacked">
         <thead>
           <tr>
             <th>Setting</th>
@@ -176,7 +180,7 @@
                 <div class="flex items-center gap-2">
                   <input
                     {id}
-                    class="field num w-28
+                    class="field num w-28 max-[600px]:w-36
                       {drafts[id] !== undefined && drafts[id] !== String(setting.value)
                       ? '!border-accent'
                       : ''}"
@@ -247,7 +251,7 @@
           {/each}
         </ul>
       </section>
-      <section class="panel">
+      <section class="panel overflow-x-auto">
         <h2 class="px-4 pt-3 pb-1">Placement members</h2>
         <table class="data-table">
           <tbody>
@@ -278,7 +282,7 @@
           <dd>{live.cluster?.version}</dd>
         </dl>
       </section>
-      <section class="panel">
+      <section class="panel overflow-x-auto">
         <h2 class="px-4 pt-3 pb-1">Routers</h2>
         <table class="data-table">
           <tbody>

@@ -12,6 +12,7 @@
   import type { SlowRequest } from '../lib/types';
 
   const PARTS = ['router', 'network', 'store'] as const;
+  const PART_NAMES = { router: 'Router', network: 'Network', store: 'Store' };
   const REFRESH_MS = 5_000;
 
   const log = new Poll(() => listAll<SlowRequest>('/v1/slow-requests'), REFRESH_MS);
@@ -42,7 +43,7 @@
 >
   {#snippet actions()}
     <input
-      class="field w-56"
+      class="field w-full min-[600px]:w-56"
       type="search"
       aria-label="Filter"
       placeholder="Key, operation, principal or ID"
@@ -58,7 +59,7 @@
     {#key selected}<SlowRequestDetail request={selected} onClose={() => (selected = null)} />{/key}
   {/if}
   <section class="panel overflow-x-auto">
-    <table class="data-table whitespace-nowrap">
+    <table class="data-table stacked min-[600px]:whitespace-nowrap">
       <thead>
         <tr>
           <th>Time</th>
@@ -66,7 +67,7 @@
           <th>Key</th>
           <th class="num">Status</th>
           <th class="num">Total</th>
-          {#each PARTS as part (part)}<th class="num capitalize">{part}</th>{/each}
+          {#each PARTS as part (part)}<th class="num">{PART_NAMES[part]}</th>{/each}
         </tr>
       </thead>
       <tbody>
@@ -83,10 +84,17 @@
             <td>
               {#if key.length > 0}<KeyLabel bytes={key} maxLength={32} />{/if}
             </td>
-            <td class="num {request.status >= 500 ? 'text-error' : ''}">{request.status}</td>
-            <td class="num font-semibold">{microseconds(request.us.total)}</td>
+            <td data-label="Status" class="num {request.status >= 500 ? 'text-error' : ''}">
+              {request.status}
+            </td>
+            <td data-label="Total" class="num col-span-2 font-semibold">
+              {microseconds(request.us.total)}
+            </td>
             {#each PARTS as part (part)}
-              <td class="num {request.us[part] === longest ? 'font-medium' : 'text-fg-subtle'}">
+              <td
+                data-label={PART_NAMES[part]}
+                class="num {request.us[part] === longest ? 'font-medium' : 'text-fg-subtle'}"
+              >
                 {microseconds(request.us[part])}
               </td>
             {/each}

@@ -12,6 +12,7 @@
   import { launcher } from '../lib/launcher.svelte';
   import { live } from '../lib/live.svelte';
   import { Poll } from '../lib/poll.svelte';
+  import { revealOnPhone } from '../lib/reveal';
   import { route } from '../lib/route.svelte';
   import type { Store } from '../lib/types';
   import { session } from '../lib/session.svelte';
@@ -66,7 +67,7 @@
 
   <div class="flex min-w-0 flex-col gap-4">
     <div class="panel overflow-x-auto">
-      <table class="data-table">
+      <table class="data-table stacked">
         <thead>
           <tr>
             <th>Store</th>
@@ -89,8 +90,8 @@
               data-store={store.name}
               class={selected?.id === store.id ? 'bg-accent-soft/50' : ''}
             >
-              <td class="font-medium"><StoreName id={store.id} /></td>
-              <td>
+              <td data-label="Store" class="font-medium"><StoreName id={store.id} /></td>
+              <td data-label="State">
                 <StatusBadge
                   state={store.state}
                   title={node
@@ -98,16 +99,16 @@
                     : undefined}
                 />
               </td>
-              {#if upgrade}<td>{storeRelease(upgrade, store.name)}</td>{/if}
+              {#if upgrade}<td data-label="Release">{storeRelease(upgrade, store.name)}</td>{/if}
               <td class="text-sm text-fg-subtle max-[999px]:hidden">
                 {Object.entries(store.labels)
                   .map(([k, v]) => `${k}=${v}`)
                   .join(' ') || '–'}
               </td>
-              <td class="num"><StoreRanges {store} /></td>
-              <td>
+              <td data-label="Ranges" class="num"><StoreRanges {store} /></td>
+              <td data-label="Leaders">
                 <div class="flex items-center gap-2">
-                  <span class="num min-w-7 shrink-0">{count(store.leaders)}</span>
+                  <span class="num shrink-0 min-[600px]:min-w-7">{count(store.leaders)}</span>
                   <div class="flex-1 max-[999px]:hidden">
                     <ProgressBar
                       fraction={leaders > 0 ? store.leaders / leaders : 0}
@@ -117,7 +118,7 @@
                   </div>
                 </div>
               </td>
-              <td>
+              <td data-label="Disk">
                 <div
                   class="flex items-center gap-2"
                   title={store.capacity
@@ -232,13 +233,15 @@
     </div>
 
     {#if selected}
-      <StoreDetail store={selected} />
+      <div class="scroll-mt-16" {@attach revealOnPhone(route.itemId)}>
+        <StoreDetail store={selected} />
+      </div>
     {/if}
 
     {#if processes.length > 0}
       <section class="panel overflow-x-auto">
         <h2 class="px-4 pt-3 pb-1">Other launcher processes</h2>
-        <table class="data-table">
+        <table class="data-table stacked">
           <thead>
             <tr>
               <th>Name</th>
@@ -254,11 +257,15 @@
           <tbody>
             {#each processes as node (node.node_id)}
               <tr data-process={node.node_id}>
-                <td class="font-medium">{node.node_id}</td>
-                <td class="text-fg-muted">{node.role}</td>
-                <td><StatusBadge state={node.state === 'running' ? 'online' : node.state} /></td>
-                <td class="mono text-fg-muted">{node.http.replace('http://', '')}</td>
-                <td class="num text-fg-subtle">{node.pid ?? '–'}</td>
+                <td data-label="Name" class="font-medium">{node.node_id}</td>
+                <td data-label="Role" class="text-fg-muted">{node.role}</td>
+                <td data-label="State">
+                  <StatusBadge state={node.state === 'running' ? 'online' : node.state} />
+                </td>
+                <td data-label="Address" class="mono col-span-2 text-fg-muted">
+                  {node.http.replace('http://', '')}
+                </td>
+                <td data-label="PID" class="num text-fg-subtle">{node.pid ?? '–'}</td>
                 <td>
                   <div class="flex justify-end">
                     {#if node.state === 'running'}

@@ -42,12 +42,12 @@
 
 <Page
   title="Users and roles"
-  description="Rates cover the last minute. Change users and roles with the holdfast command or etcdctl."
+  description="Rates cover the last minute. Change users and roles with the CLI or etcdctl."
   failure={access.failure}
 >
   {#if access.value}
     <section class="panel mb-4 overflow-x-auto">
-      <table class="data-table">
+      <table class="data-table stacked">
         <thead>
           <tr>
             <th>User</th>
@@ -72,18 +72,22 @@
             {@const limits = user ? describeLimits(limitsInForce(user, own)) : []}
             <tr data-user={client.name}>
               <td class={user ? 'font-medium' : 'text-fg-muted'}>{client.name}</td>
-              <td class="num">{user?.id ?? '–'}</td>
-              <td>{user?.roles.join(', ') || '–'}</td>
-              <td>{user?.has_password ? 'set' : '–'}</td>
-              <td>{own.map(({ kind, name }) => `${kind} ${name}`).join(', ') || '–'}</td>
-              <td class="num">{usage ? rate(usage.requests) : '–'}</td>
-              <td class="num">{usage && total > 0 ? percent(usage.requests / total) : '–'}</td>
-              <td class="num">{usage ? bytes(usage.bytes_in) : '–'}</td>
-              <td class="num">{usage ? bytes(usage.bytes_out) : '–'}</td>
-              <td class="num" class:text-warn={usage?.throttled}>
+              <td data-label="ID" class="num">{user?.id ?? '–'}</td>
+              <td data-label="Roles">{user?.roles.join(', ') || '–'}</td>
+              <td data-label="Password">{user?.has_password ? 'set' : '–'}</td>
+              <td data-label="Credentials">
+                {own.map(({ kind, name }) => `${kind} ${name}`).join(', ') || '–'}
+              </td>
+              <td data-label="Requests/s" class="num">{usage ? rate(usage.requests) : '–'}</td>
+              <td data-label="Share" class="num">
+                {usage && total > 0 ? percent(usage.requests / total) : '–'}
+              </td>
+              <td data-label="In/s" class="num">{usage ? bytes(usage.bytes_in) : '–'}</td>
+              <td data-label="Out/s" class="num">{usage ? bytes(usage.bytes_out) : '–'}</td>
+              <td data-label="Throttled" class="num" class:text-warn={usage?.throttled}>
                 {usage ? percent(usage.throttled) : '–'}
               </td>
-              <td class="whitespace-nowrap">
+              <td data-label="Limits" class="col-span-2 whitespace-nowrap">
                 {#each limits as limit}<div>{limit}</div>{:else}–{/each}
               </td>
               <td class="text-right">

@@ -122,18 +122,21 @@
     <ol class="flex flex-col gap-2.5">
       {#each stages as stage, i (stage.name)}
         <li
-          class="grid grid-cols-[1.25rem_minmax(9rem,20rem)_minmax(4rem,1fr)_8.5rem] items-center
-            gap-x-3
+          class="grid grid-cols-[1.25rem_minmax(0,1fr)_7.5rem] items-center gap-x-3 gap-y-1
+            min-[600px]:grid-cols-[1.25rem_minmax(9rem,20rem)_minmax(4rem,1fr)_8.5rem]
             {stage.summary ? '' : 'opacity-55'}"
         >
           <span class="text-right text-sm text-fg-subtle">{i + 1}</span>
-          <div class="min-w-0">
+          <div class="min-w-0 max-[600px]:col-span-2">
             <p class="truncate font-medium">{stage.title}</p>
             <p class="text-xs text-fg-subtle">
               {stage.description}
             </p>
           </div>
-          <div class="relative h-5 rounded-[3px] bg-inset" aria-hidden="true">
+          <div
+            class="relative h-5 rounded-[3px] bg-inset max-[600px]:col-start-2"
+            aria-hidden="true"
+          >
             {#if stage.summary}
               <div
                 class="absolute inset-y-0 left-0 rounded-[3px] bg-accent opacity-35"
@@ -158,7 +161,7 @@
   </section>
 
   <div class="mb-2 flex justify-end"><TimeRangePicker /></div>
-  <div class="mb-4 grid gap-4 min-[1000px]:grid-cols-2">
+  <div class="mb-4 grid grid-cols-1 gap-4 min-[1000px]:grid-cols-2">
     <div class="panel">
       <Chart
         name="fsync p99 by store"
@@ -194,7 +197,7 @@
   </div>
 
   <section class="panel overflow-x-auto">
-    <table class="data-table">
+    <table class="data-table whitespace-nowrap">
       <thead>
         <tr>
           <th>Store</th>
