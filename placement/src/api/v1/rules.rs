@@ -113,6 +113,15 @@ fn changed_rule(name: &str, mut body: Value, rules: &Rules) -> Result<Rule, Prob
             outer.name
         )));
     }
+    let had_only_quota = stored.is_some_and(|it| !it.affects_placement());
+    let is_empty = rule.quota.is_none() && !rule.has_placement();
+    if let Some(outer) = outer.filter(|_| had_only_quota && is_empty) {
+        return Err(Problem::conflict(format!(
+            "without its quota, rule {name} would override the placement of rule {}: delete the \
+             rule instead",
+            outer.name
+        )));
+    }
     Ok(rule)
 }
 
@@ -216,5 +225,9 @@ mod tests {
         set(&mut rules, "inner", json!({"prefix": "ab"})).unwrap();
         assert!(set(&mut rules, "inner", json!({"max_bytes": 1})).is_err());
         set(&mut rules, "inner", json!({"max_bytes": 1, "replicas": 3})).unwrap();
+
+        // The reverse would move the replicas as well.
+        set(&mut rules, "inner", json!({"replicas": null})).unwrap();
+        assert!(set(&mut rules, "inner", json!({"max_bytes": null})).is_err());
     }
 }
