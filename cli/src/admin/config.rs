@@ -44,10 +44,15 @@ fn rows(settings: &Value) -> Vec<Vec<String>> {
 
 fn parse(setting: &str) -> Result<(String, Value), &'static str> {
     let (name, text) = parse_pair(setting)?;
-    Ok((
-        name,
-        serde_json::from_str(&text).unwrap_or(Value::String(text)),
-    ))
+    let value = match serde_json::from_str(&text) {
+        Ok(json) => json,
+        // The only list has the same form as in `rule set`.
+        Err(_) if name == "leader_preference" && !text.starts_with('[') => {
+            text.split(',').collect()
+        }
+        Err(_) => Value::String(text),
+    };
+    Ok((name, value))
 }
 
 #[cfg(test)]
@@ -63,6 +68,8 @@ mod tests {
             ("replication_factor".into(), json!(5))
         );
         assert_eq!(parse("mode=fast").unwrap(), ("mode".into(), json!("fast")));
+        let (_, labels) = parse("leader_preference=zone=a,zone=b").unwrap();
+        assert_eq!(labels, json!(["zone=a", "zone=b"]));
         assert!(parse("nothing").is_err());
     }
 }
