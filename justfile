@@ -126,6 +126,11 @@ book:
     mdbook build --dest-dir "{{target_dir}}/book"
     lychee --offline --include-fragments --no-progress "{{target_dir}}/book/**/*.html"
 
+# Serve the documentation at http://localhost:8400, to which the alerts link; needs `mdbook`
+[group("build")]
+serve-docs:
+    mdbook serve --port 8400 --dest-dir "{{target_dir}}/book"
+
 # Check the GitHub Actions workflows; needs `actionlint`
 [group("static checks")]
 workflows:

@@ -22,6 +22,7 @@ PAGES = [
         [
             "operations/backup.md",
             "glossary.md",
+            "operations/monitoring.md",
             "operations/runbook.md",
             "operations/restore.md",
             "operations/upgrade.md",
@@ -50,6 +51,7 @@ POLLED = (
     "curl -s $A/v1/ranges/1 ",
     'curl -s "$A/v1/ranges?',
     "holdfast rule ls",
+    "curl -s http://127.0.0.1:",
     # Routers learn of an exceeded or raised quota later than the placement driver.
     "curl -s -X PUT -d paid $H/v1/kv/orders/new-",
     "curl -fsS --oauth2-bearer $TOKEN -X PUT",
