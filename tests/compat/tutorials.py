@@ -40,6 +40,7 @@ PAGES = [
     ("holdfast up --ephemeral", ["guide/multi-tenancy.md"]),
 ]
 DEFAULT_PORT = 7400
+PORT_COUNT = 92
 CARGO_TIMEOUT = 3 * 3600
 
 # These commands show state that heartbeats update, so they are repeated until their output matches.
@@ -137,7 +138,7 @@ class Tutorial:
         self.sandbox = sandbox
         self.path = root / document
         self.fresh_clone = fresh_clone
-        self.port = port or (DEFAULT_PORT if fresh_clone else free_ports(70))
+        self.port = port or (DEFAULT_PORT if fresh_clone else free_ports(PORT_COUNT))
         environment = {
             name: value
             for name, value in os.environ.items()
@@ -221,7 +222,11 @@ class Tutorial:
         flags = first.partition(" -- up")[2].split()
         launcher = self.start_cluster("up", first.split() if self.fresh_clone else self.up + flags)
         for line, expected in others:
-            if line != "cargo test --workspace" or self.fresh_clone:
+            if line == "cargo run --release -- up --monitoring":
+                assert_equal(launcher.interrupt(), 0)
+                argv = line.split() if self.fresh_clone else [*self.up, "--monitoring"]
+                launcher = self.start_cluster("monitoring", argv)
+            elif line != "cargo test --workspace" or self.fresh_clone:
                 self.run_step(line, expected)
 
         # The steps that the documents give in prose: the console, Ctrl-C and a restart.
@@ -238,7 +243,7 @@ def follow_pages(sandbox, root):
     # Start all clusters first, so that the waits for them overlap.
     clusters = []
     for start, names in PAGES:
-        port = free_ports(70)
+        port = free_ports(PORT_COUNT)
         pages = [Tutorial(sandbox, root, f"docs/{name}", port=port) for name in names]
         clusters.append((start, pages, pages[0].spawn("up", pages[0].up + start.split()[2:])))
 
