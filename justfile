@@ -53,36 +53,11 @@ short-live-tests: browser-test (compat "tutorials" "three_hosts" "differential" 
 short-simulations:
     {{just_executable()}} optimized= sim-directed
 
-# Run the long checks, which take hours and need root and an idle machine
+# The parts take hours, and need root and an idle machine. `--status` lists their results.
+[doc("Run the long checks that have not passed on this commit yet: `just nightly faults`")]
 [group("suites")]
-nightly: (keep-going "nightly-release" "nightly-faults" "upgrade-test" "mutants" "endurance" \
-    "fuzz" "nightly-static")
-
-# Run the static checks that need another build
-[group("suites")]
-nightly-static: (keep-going "lint-features" "docs" "msrv")
-
-# Run the nightly checks of the release binary
-[group("suites")]
-nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "compat" \
-    "'compat differential --delay-ms 2 --requests 30000'" "deploy-test")
-
-# Run the nightly simulations and fault tests
-[group("suites")]
-nightly-faults: (keep-going "'sim --seeds 100'" "'sim --from 101 --seeds 100 --delay-ms 3'" \
-    "'sim --upgrade --seeds 50'" "sim-crash-points" \
-    "'faults --delay-ms 3'" "'faults --separate-roles'" "'faults --servers 5'" \
-    "'faults --degraded'" "'disk-faults 30'" "full-disk")
-
-# Runs each recipe even if an earlier one failed, and lists the failures at the end.
-[private]
-keep-going +recipes:
-    #!/usr/bin/env bash
-    failed=()
-    for recipe in {{recipes}}; do
-        {{just_executable()}} --timestamp $recipe || failed+=("$recipe")
-    done
-    [ ${#failed[@]} -eq 0 ] || { printf 'failed: just %s\n' "${failed[@]}"; exit 1; }
+nightly *args:
+    python3 -B .ci/nightly.py {{args}}
 
 # Tests on real processes often wait. This recipe gives the spare CPU time to work that does not
 # depend on real time, under `SCHED_IDLE` so that it does not disturb them.

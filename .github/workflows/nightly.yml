@@ -13,9 +13,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The parts of `just nightly`, each on its own machine, and the advisory check.
-        recipe: [nightly-release, nightly-faults, upgrade-test, mutants, endurance, fuzz,
-                 nightly-static, deny]
+        # The groups of `just nightly`, each on its own machine, and the advisory check.
+        recipe: [nightly release, nightly faults, nightly upgrade, nightly mutants,
+                 nightly endurance, nightly fuzz, nightly static, deny]
     uses: ./.github/workflows/checks.yml
     with:
       recipe: ${{ matrix.recipe }}

@@ -250,7 +250,10 @@ def main():
     parser = argparse.ArgumentParser(prog="just mutants", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="a patch (default: all)")
     parser.add_argument("--sim-only", action="store_true", help="skip the runs that need root")
+    parser.add_argument("--part", default="1/1", metavar="I/N", help="run only part I of N")
     options = parser.parse_args()
+    if not re.fullmatch(r"[1-9]\d*/[1-9]\d*", options.part):
+        parser.error("--part must be two numbers, as in 1/4")
     tests = ["sim"] if options.sim_only else ["sim", "faults"]
     patches = [PATCHES / f"{name}.patch" for name in options.names] or [*PATCHES.glob("*.patch")]
     for patch in patches:
@@ -272,7 +275,9 @@ def main():
     print(f"built in {time.monotonic() - started:.0f} s", flush=True)
 
     # Group the patches by crate to keep the rebuilds small.
-    patches.sort(key=patched_files, reverse=True)
+    patches.sort(key=lambda patch: (patched_files(patch), patch), reverse=True)
+    part, parts = map(int, options.part.split("/"))
+    patches = patches[len(patches) * (part - 1) // parts : len(patches) * part // parts]
     passed = set()
     pool = ThreadPoolExecutor(len(os.sched_getaffinity(0)))
     try:
