@@ -399,6 +399,7 @@ export interface components {
       leader_store: number | null;
       load: number;
       load_split: null | components['schemas']['LoadSplit'];
+      manual_split?: boolean;
       operator_id: number | null;
       read_bytes_per_second: number;
       reads_per_second: number;
@@ -584,6 +585,12 @@ export interface components {
       split: boolean;
       split_by_load: boolean;
     };
+    ScrapeTarget: {
+      labels: {
+        [key: string]: string;
+      };
+      targets: string[];
+    };
     Sequencer: {
       leader_store: number | null;
       range_id: number;
@@ -689,6 +696,7 @@ export interface components {
       key?: string | null;
       key_base64?: string | null;
       range_id?: number | null;
+      temporary?: boolean;
     };
     StatsSample: components['schemas']['IntervalStats'] & {
       at_ms: number;
@@ -920,6 +928,7 @@ export type SavedCredential = components['schemas']['SavedCredential'];
 export type SavedRule = components['schemas']['SavedRule'];
 export type SavedUser = components['schemas']['SavedUser'];
 export type Schedulers = components['schemas']['Schedulers'];
+export type ScrapeTarget = components['schemas']['ScrapeTarget'];
 export type Sequencer = components['schemas']['Sequencer'];
 export type SequencerReplica = components['schemas']['SequencerReplica'];
 export type Session = components['schemas']['Session'];
