@@ -12,7 +12,7 @@ import subprocess
 import urllib.request
 
 import tools
-from harness import HOLDFAST, TIMEOUT, command, free_ports, http_get, http_post, wait_for
+from harness import HOLDFAST, TIMEOUT, command, free_ports, http_get, http_post, log, wait_for
 
 # The number of ports from a server's base port on, and the offset of its admin API.
 SERVER_PORTS = 52
@@ -214,6 +214,13 @@ class Holdfast(Cluster):
         counts = {it["name"]: leaders.count(it["id"]) for it in self.cli_json("store", "ls")}
         return max(zip(self.routers, self.urls), key=lambda it: counts.get(it[0].name, 0))[1]
 
+    def kill_leader(self):
+        """Sends SIGKILL to the server that leads the most ranges, and returns its process."""
+        server = self.routers[self.urls.index(self.leader_url())]
+        server.kill()
+        log(f"killed {server.name}")
+        return server
+
     def store_urls(self):
         return [f"{self.scheme}://{store['http']}" for store in self.admin("stores")["items"]]
 
@@ -262,22 +269,23 @@ class Holdfast(Cluster):
     def cli_json(self, *arguments):
         return json.loads(self.cli(*arguments, "--output=json"))
 
-    def client_certificate(self, name, role):
+    def client_certificate(self, name, role, prefixes=()):
         """Returns the paths of a new certificate and its key. The cluster must use TLS."""
-        grant = [f"--name={name}", f"--certificate={name}", f"--role={role}"]
+        flags = [f"--prefix={prefix}" for prefix in prefixes]
+        grant = [f"--name={name}", f"--certificate={name}", f"--role={role}", *flags]
         self.cli("token", "create", *grant)
         cert, key = self.certificate("create-client", name)
-        self._wait_for_access(f"--cert={cert}", f"--cert-key={key}")
+        self.wait_for_access(f"--cert={cert}", f"--cert-key={key}", *flags[:1])
         return cert, key
 
     def token(self, name, role="read-write", prefix=None):
         """Returns a new token. The cluster must use TLS."""
         flags = [f"--prefix={prefix}"] if prefix else []
         token = self.cli("token", "create", f"--name={name}", f"--role={role}", *flags).strip()
-        self._wait_for_access(f"--token={token}", *flags)
+        self.wait_for_access(f"--token={token}", *flags)
         return token
 
-    def _wait_for_access(self, *flags):
+    def wait_for_access(self, *flags):
         """Waits until a new credential has reached every router."""
         count = [self.program, "kv", "count", f"--ca={self.ca}", *flags]
         for url in self.urls:
