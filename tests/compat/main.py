@@ -44,6 +44,8 @@ LARGE_TESTS = [
     "soak",
     "soak.ramp",
 ]
+# These need FUSE or a large program, so they also run only when named.
+APPLICATION_TESTS = ["juicefs"]
 # These need root and container tools. `just deploy-test` runs them.
 DEPLOY_TESTS = ["deploy.compose", "deploy.kubernetes", "deploy.systemd"]
 # These write to the repository, so they also run only when named.
@@ -76,7 +78,7 @@ def main():
     enter_virtual_environment()
     init()
 
-    known = DEFAULT_TESTS + LARGE_TESTS + DEPLOY_TESTS + GENERATORS
+    known = DEFAULT_TESTS + LARGE_TESTS + APPLICATION_TESTS + DEPLOY_TESTS + GENERATORS
     names = [argument for argument in sys.argv[1:] if argument in known] or DEFAULT_TESTS
     modules = {name: importlib.import_module(name) for name in names}
     parser = argparse.ArgumentParser(prog="just compat")
