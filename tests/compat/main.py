@@ -45,7 +45,7 @@ LARGE_TESTS = [
     "soak.ramp",
 ]
 # These need FUSE or a large program, so they also run only when named.
-APPLICATION_TESTS = ["juicefs"]
+APPLICATION_TESTS = ["juicefs", "milvus"]
 # These need root and container tools. `just deploy-test` runs them.
 DEPLOY_TESTS = ["deploy.compose", "deploy.kubernetes", "deploy.systemd"]
 # These write to the repository, so they also run only when named.

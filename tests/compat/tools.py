@@ -105,6 +105,7 @@ TOOLS = {
         from_npm,
         ["openapi-typescript@7.13", "openapi-fetch@0.15", "typescript@5.9", "@types/node@20"],
     ),
+    "milvus": (from_pypi, ["milvus==2.3.5"]),
     "patroni": (from_pypi, ["patroni[etcd3,psycopg3]==4.1.6"]),
     "postgresql": (from_conda_forge, ["postgresql=18"]),
     "python": (from_pypi, ["aetcd==1.0.0"]),
