@@ -1,6 +1,7 @@
 """Milvus keeps its metadata in Holdfast while a server is killed, and then restarts from it.
 
 The test uses Milvus's HTTP API, because the Python client would hide failures by retrying.
+Milvus locks one PID file per host, so no other standalone Milvus may be running.
 """
 
 import itertools
@@ -105,7 +106,6 @@ class Milvus:
             "DEPLOY_MODE": "STANDALONE",
             "LD_LIBRARY_PATH": str(directory / "bin"),
             "METRICS_PORT": str(port),
-            "TMPDIR": str(directory),
         }
         argv = [directory / "bin/milvus", "run", "standalone"]
         self.process = sandbox.spawn("milvus", *argv, cwd=directory, env=environment)
