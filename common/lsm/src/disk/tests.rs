@@ -310,7 +310,8 @@ fn reads_do_not_wait_for_a_manifest_update() {
         scope.spawn(|| {
             assert!(db.get(0, b"b").expect("read").is_some());
             assert_version(&*db.snapshot(0), 1);
-            assert_eq!(db.stats().entries, 7);
+            // The number of overwritten entries that a flush keeps depends on its timing.
+            assert!(db.stats().entries > KEYS.len() as u64);
             sender.send(())
         });
         read.recv_timeout(TIMEOUT).expect("the reads return");
