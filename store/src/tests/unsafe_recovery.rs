@@ -397,9 +397,13 @@ async fn lose_quorum_during_merge() -> (Cluster, SurvivingReplica) {
     else {
         panic!("{merge:?}");
     };
+
+    // A leader accepts proposals only for a moment after it has lost its quorum, and stopping a
+    // store can take longer. So the last follower is cut off first, and stopped afterwards.
     cluster.stop(2).await;
-    cluster.stop(3).await;
+    cluster.transfer_leader_to(FIRST, 1).await;
     let before = cluster.survivor(1).await;
+    cluster.isolate(3).await;
     let commit_merge = Command::CommitMerge(CommitMerge {
         bounds: before.descriptor.epoch.bounds,
         membership: before.descriptor.epoch.membership,
@@ -415,6 +419,7 @@ async fn lose_quorum_during_merge() -> (Cluster, SurvivingReplica) {
         );
     });
     cluster.await_uncommitted_entry(before.log_end).await;
+    cluster.stop(3).await;
     (cluster, before)
 }
 
