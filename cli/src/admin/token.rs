@@ -1,7 +1,10 @@
 //! `holdfast token`: manages access tokens and client certificate grants.
 
+use std::ffi::OsString;
+
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_client::admin::auth::{self, CreateTokenRequest, Credential, Limits};
+use holdfast_client::admin::key;
 use holdfast_common::text::units::Unit;
 use serde_json::{Map, Value, json};
 use x509_parser::time::ASN1Time;
@@ -52,7 +55,7 @@ pub(crate) struct CreateArgs {
     role: Option<TokenRole>,
     /// Restrict access to keys with this prefix (repeatable)
     #[arg(long = "prefix", value_name = "PREFIX")]
-    prefixes: Vec<String>,
+    prefixes: Vec<OsString>,
     /// Lifetime, such as 90s, 30m, 12h or 7d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_secs)]
     expires_in: Option<u64>,
@@ -151,6 +154,13 @@ const AUTH_ENABLED_NOTICE: &str = "authentication is enabled: all requests need 
     run `holdfast token require off` with this credential";
 
 async fn create(args: CreateArgs) -> CliResult {
+    let (mut prefixes, mut prefixes_base64) = (Vec::new(), Vec::new());
+    for prefix in &args.prefixes {
+        match key::encode(prefix.as_encoded_bytes()) {
+            (_, Some(base64)) => prefixes_base64.push(base64),
+            (text, None) => prefixes.push(text),
+        }
+    }
     let request = CreateTokenRequest {
         name: args.name,
         user: args.user,
@@ -159,8 +169,8 @@ async fn create(args: CreateArgs) -> CliResult {
             TokenRole::ReadWrite => auth::TokenRole::ReadWrite,
             TokenRole::ReadOnly => auth::TokenRole::ReadOnly,
         }),
-        prefixes: args.prefixes,
-        prefixes_base64: Vec::new(),
+        prefixes,
+        prefixes_base64,
         ttl_seconds: args.expires_in,
         certificate: args.certificate,
         limits: args.limits.into(),
