@@ -1,5 +1,9 @@
 //! The manifests of a location, and the search for those that a restore needs.
 //!
+//! A *location* is the directory, bucket prefix or snapshot file that holds the backups of a
+//! cluster. Each backup has one numbered *manifest*, which names its data files. A *position* is a
+//! revision and a time. The `format` module defines the files and the kinds of backup.
+//!
 //! Damage affects only the restore points that need the damaged file. It never causes a restore to
 //! an earlier point than the requested one.
 //!
@@ -310,8 +314,11 @@ impl RestorePoint {
         Ok(documents.pop().unwrap_or_default())
     }
 
-    /// Returns the last configuration that was saved up to the point. Users change without a new
-    /// revision, so of several configurations at a requested revision, only the first counts.
+    /// Returns the configuration of the last backup that ends at or before the point.
+    /// [`Self::config`] can be newer, because its backup can end long after the point.
+    ///
+    /// Users change without a new revision, so several backups can end at the same revision with
+    /// different users. If `target` names that revision, this uses the first of them.
     #[cfg(feature = "cluster")]
     pub(crate) async fn earliest_config(&self, catalog: &Catalog, target: Target) -> Result<Value> {
         let saved = self

@@ -1,5 +1,10 @@
 //! The files of a backup location. Performs no I/O.
 //!
+//! A *location* holds the backups of one cluster. Each backup has a *manifest*, which names its
+//! data files. A *chunk* is a data file of *entries*, which are puts and deletes. Full and
+//! differential backups come from a *scan* of all keys, and incremental ones (*increments*) from a
+//! watch.
+//!
 //! ```text
 //! LATEST                   Latest: names the newest manifest, so that its loss is detected
 //! OLDEST                   u64: the first manifest that was not pruned
@@ -34,8 +39,8 @@ pub(crate) const DATA: &str = "data";
 const MAGIC: &[u8] = b"HFBACKUP";
 const VERSION: u8 = 3;
 
-/// The encoded defaults of the fields that versions 2 and 3 appended to [`Latest`] and
-/// [`Manifest`].
+/// Versions 2 and 3 appended fields to [`Latest`] and [`Manifest`]. These bytes encode the defaults
+/// of those fields, and [`decode`] appends them to the body of an older file.
 const APPENDED_DEFAULTS: [u8; 5] = [0; 5];
 
 /// Maximum size of a file, before and after compression.
@@ -119,7 +124,8 @@ pub struct Manifest {
     pub start: Position,
     /// The position whose state this backup completes.
     pub end: Position,
-    /// Ascending positions between `start` and `end` of an incremental backup.
+    /// Ascending positions between `start` and `end` of an incremental backup. A restore to a time
+    /// looks up its revision here.
     pub timeline: Vec<Position>,
     /// The entries, in the order that `kind` defines.
     pub chunks: Vec<Chunk>,
@@ -127,14 +133,16 @@ pub struct Manifest {
     pub metadata: Metadata,
     /// See [`Latest::scope`].
     pub scope: Scope,
-    /// The history that the entries belong to. Without it, no increment may follow.
+    /// Lets the next backup check that the cluster still has these entries. Without it, no
+    /// increment may follow.
     pub origin: Option<Origin>,
     /// The chunks of the increments that were saved while a full backup was scanning. They bring
     /// its `chunks` from the revision of the scan to `end`.
     pub changes: Vec<Chunk>,
 }
 
-/// The evidence with which a later backup rules out a rollback.
+/// The evidence with which a later backup rules out a rollback of the cluster's disks to older
+/// copies. See `docs/internals/disk-rollback.md`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Origin {
     /// A [mark](holdfast_client::Client::mark) that the cluster committed after the entries were
@@ -208,7 +216,8 @@ impl Metadata {
 pub struct SavedLease {
     /// The lease ID, in decimal.
     pub id: String,
-    /// ID of the user toward whose share the lease counts.
+    /// ID of the user who granted the lease. It counts toward that user's share of the lease
+    /// limits.
     pub owner: Option<u64>,
     /// Time to live in seconds.
     pub ttl: u64,
@@ -381,7 +390,8 @@ pub fn decode<T: DeserializeOwned>(name: &str, file: &[u8]) -> Result<T> {
         .filter(|(size, _)| *size <= limit)
         .and_then(|(size, block)| lz4_flex::decompress(block, size).ok())
         .and_then(|mut body| {
-            // Postcard ignores the defaults that a type does not need.
+            // An older file lacks the appended fields. Postcard ignores trailing bytes, so the
+            // padding is harmless for types and versions that need less of it.
             if *version < VERSION {
                 body.extend(APPENDED_DEFAULTS);
             }

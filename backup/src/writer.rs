@@ -1,4 +1,8 @@
 //! Appends backups to a location: data files first, then the manifest, then `LATEST`.
+//!
+//! The manifest commits a backup, and `LATEST` names the newest manifest. A full or differential
+//! backup (a *scan*) saves its unfinished manifest as a *checkpoint*, from which a later writer
+//! resumes. The `format` module defines these files.
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -38,7 +42,8 @@ impl ChunkBuffer {
         sequence: u64,
     ) -> Result<Option<Chunk>> {
         let entries = std::mem::take(self).entries;
-        // A key can share its buffer with a whole page, which the manifest must not keep.
+        // A key can be a slice of a much larger buffer of scan results. Copy the bounds, so that
+        // the manifest does not keep that buffer in memory.
         let keys = || entries.iter().map(|entry| &entry.key[..]);
         let bounds = [keys().min(), keys().max()].map(|key| key.map(Bytes::copy_from_slice));
         let [Some(min_key), Some(max_key)] = bounds else {
@@ -205,7 +210,9 @@ impl Writer {
     /// backup, ignores a differential one, which may depend on damaged files.
     pub async fn checkpoint(&self, full: bool) -> Result<Option<Manifest>> {
         let checkpoint = if_intact(self.storage.read::<Manifest>(CHECKPOINT).await)?.flatten();
-        // Increments may have been committed since the scan began, but no full backup.
+        // A checkpoint has the number that was next when its scan began. Increments may have been
+        // committed during a full scan, so its number can be older, but it must follow the last
+        // full backup. A differential scan is valid only if nothing was committed since.
         let next = self.next_sequence();
         let base = self.last.as_ref().map(|last| last.base.sequence);
         let first = base.map_or(next, |base| base.saturating_add(1));
@@ -223,8 +230,9 @@ impl Writer {
     pub async fn discard_checkpoint(&self, sequence: u64) -> Result {
         self.storage.delete(CHECKPOINT).await?;
 
-        // An increment may have taken the number. If its manifest is damaged, its files are
-        // unknown, so all are kept.
+        // Data files are named after a sequence number. An increment that was committed during the
+        // scan has the same number, and its files must stay. If its manifest is damaged, those
+        // files are unknown, so all are kept.
         let mut kept = Vec::new();
         if sequence < self.next_sequence() {
             let manifest = self.storage.read(&manifest_name(sequence)).await;

@@ -1,15 +1,22 @@
 //! Takes full, differential and incremental backups of a cluster.
 //!
-//! A backup keeps a history hold on the oldest revision that it still needs. After a transient
-//! error it starts again from the files in the location, exactly as a new process would after a
-//! crash.
+//! A full or differential backup is a *scan* of all keys at one revision. An incremental backup (an
+//! *increment*) saves the watch events since the previous backup. Each is written as *chunks* of
+//! entries, and committed by a manifest that names them (`docs/adr/0031-logical-backups.md`).
+//!
+//! A backup keeps a *history hold* on the oldest revision that it still needs, so that the cluster
+//! does not compact it. After a transient error it starts again from the files in the location,
+//! exactly as a new process would after a crash.
 //!
 //! A continuous backup keeps saving increments while a full backup scans. The full backup is then
 //! committed after them, at their last revision, and lists their chunks as its changes.
 //!
-//! Revisions can repeat after a rollback of all disks. Every manifest therefore has a mark, and an
-//! increment follows it only if the cluster still has that mark. Otherwise a scan does. If all
-//! stores have restarted, the cluster must also still have the saved keys.
+//! If all disks of the cluster are rolled back to older copies, it reuses revisions for different
+//! writes, and an increment would mix two histories. Every manifest therefore has a *mark*, which
+//! is a position in the sequencer's log. An increment follows the manifest only if the cluster
+//! still has that mark. Otherwise the next backup is a scan. If all stores have restarted, the mark
+//! is not enough, and the backup also compares the saved keys with the cluster's
+//! (`docs/internals/disk-rollback.md`).
 
 use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
@@ -46,7 +53,8 @@ const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum number of sequencer leader changes that may discard reads before anything is saved.
+/// A change of the sequencer's leader can hide a rollback, so the backup then repeats its unsaved
+/// reads. This is the maximum number of immediate repeats while nothing gets saved.
 const MAX_TIMELINE_CHANGES: u32 = 32;
 
 /// The options of a backup.
@@ -146,7 +154,8 @@ impl Backup<'_> {
                 Err(error) => error,
             };
 
-            // The cluster is available, so neither the time limit nor a request to stop applies.
+            // A change of the sequencer's leader does not mean that the cluster is unavailable. So
+            // read again at once, even after the time limit or a request to stop.
             let changes = self.timeline_changes.get();
             if matches!(error, Error::TimelineChanged) && changes < MAX_TIMELINE_CHANGES {
                 self.timeline_changes.set(changes + 1);
@@ -247,7 +256,8 @@ impl Backup<'_> {
             },
         };
 
-        // A revision must name one state in the location, even if the cluster would reuse it.
+        // After a rollback, the cluster can be behind the backup and would reuse saved revisions. A
+        // revision must name one state in the location, so advance the cluster past them.
         let saved = writer.latest.position.revision;
         let mut end = self.source.position().await?;
         if end.revision <= saved {
@@ -269,7 +279,8 @@ impl Backup<'_> {
         }))
     }
 
-    /// Starts a series of reads, and compares the data if nothing else rules out a rollback.
+    /// Starts a series of reads, and determines whether the cluster still has the writes of the
+    /// last backup. If the mark and the running stores cannot prove that, compares the keys.
     async fn check_lineage(&self, writer: &Writer) -> Result<Lineage> {
         let lineage = self.source.begin_reads(writer.last.as_ref()).await?;
         let (Lineage::Unverified, Some(last)) = (lineage, &writer.last) else {
@@ -405,7 +416,8 @@ impl Backup<'_> {
 
     /// Scans the keys that `manifest` lacks, and commits it.
     async fn save_scan(&self, writer: &mut Writer, manifest: Manifest) -> Result {
-        // However the scan ends, it must not cancel an increment that is being committed.
+        // The scan and the increments run concurrently. `try_join` would cancel an increment in the
+        // middle of its commit if the scan failed, so `scan` returns its error inside `Ok`.
         let has_increments = self.has_increments(writer, &manifest);
         let sequence = manifest.sequence;
         let stop = &self.options.stop;
@@ -501,9 +513,12 @@ impl Backup<'_> {
         self.storage.delete_all(&unused).await
     }
 
-    /// Saves changes until the backup is finished, or returns the position at which a full backup
-    /// is due. That is the end of the last increment, so every revision stays restorable. During a
-    /// scan, it continues until one increment after `until` is cancelled.
+    /// Saves increments until the backup is finished, and returns `None`. If a full backup becomes
+    /// due first, returns the position for it. That is the end of the last increment, so every
+    /// revision stays restorable.
+    ///
+    /// During a scan, `until` is cancelled when the scan ends. This then saves one more increment,
+    /// and returns.
     async fn save_increments(
         &self,
         writer: &mut Writer,
@@ -578,8 +593,9 @@ impl Backup<'_> {
             return Ok(());
         }
 
-        // A manifest can end only at a sample that the feed has not passed. Otherwise its chunks
-        // would have changes beyond its end.
+        // Each sample is a position between `start` and `end`. A long increment is committed early
+        // at one of them, but only if no watch has copied changes beyond it. Otherwise the manifest
+        // would have changes after its end.
         let mut timeline = Vec::new();
         for sample in self.source.timeline(start, end).await? {
             feed.copy_through(writer, sample.revision).await?;

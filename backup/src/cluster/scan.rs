@@ -1,6 +1,7 @@
 //! Copies the rows at one revision into chunks, with one stream for each of several ranges.
 //!
-//! A chunk has all entries between its bounds. The checkpoint therefore needs only the list of
+//! A *chunk* is a data file with all entries between its first and last key. The scan saves its
+//! progress in a *checkpoint*, which is the unfinished manifest. That needs only the list of
 //! chunks: a resumed scan reads the keys between them, whatever the ranges are by then.
 
 use std::cell::{Cell, RefCell};
@@ -115,7 +116,8 @@ impl Scanner<'_> {
         self.checkpointed.set(checkpoint.chunks.len());
         let _guard = self.checkpoint_lock.lock().await;
 
-        // The origin must follow the reads of every listed chunk, so the list was copied first.
+        // The origin lets a resumed scan detect a rollback of the cluster. It covers only the reads
+        // before this call, so the list of chunks was copied first.
         checkpoint.origin = Some(self.source.confirm_reads().await?);
         self.storage.write(CHECKPOINT, &checkpoint).await?;
         (self.on_checkpoint)();

@@ -1,4 +1,12 @@
 //! The cluster that is being backed up: its position, its metadata and the backup's history hold.
+//!
+//! The *history hold* keeps the cluster from compacting the revisions that the backup still needs.
+//!
+//! This module also detects a rollback of the cluster's disks to older copies, after which
+//! revisions are reused for different writes. A *mark* is a position in the sequencer's log, and
+//! the cluster can tell whether its log still includes it. Each manifest has an *origin*: a mark
+//! that was committed after its entries were read, and the incarnations (process runs) of some
+//! stores. See `docs/internals/disk-rollback.md`.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -19,8 +27,8 @@ use crate::error::{Error, Result};
 use crate::format::{DataFile, Kind, Manifest, Metadata, Origin, Position, SavedLease};
 use crate::writer::Writer;
 
-/// Resolution of a manifest's timeline, in milliseconds. It adds to the inaccuracy of the cluster's
-/// time index.
+/// Resolution in milliseconds of a manifest's timeline, which maps times to revisions for a restore
+/// to a time. It adds to the inaccuracy of the cluster's own index of times.
 const TIMELINE_STEP_MS: u64 = 100;
 
 /// Average number of leases in a file. A hash of the ID selects the lease that ends a file, so a
@@ -41,7 +49,8 @@ const STORES_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) enum Lineage {
     /// The cluster has all saved writes.
     Intact,
-    /// The sequencer has lost nothing, but a store may have returned to an earlier snapshot.
+    /// The cluster has the saved mark, but the saved stores may all have restarted. A range may
+    /// therefore have been rolled back unnoticed.
     Unverified,
     /// No increment may follow, for this reason.
     Broken(&'static str),
@@ -96,8 +105,9 @@ impl<'a> Source<'a> {
 
         Ok(match (continuity, previous.zip(origin)) {
             (Continuity::Uninterrupted, _) => Lineage::Intact,
-            // A store that kept running reveals the rollback of any other, which is then rebuilt or
-            // discards the history.
+            // The log has the saved mark, but a range can still have lost writes. A store that has
+            // run since the manifest would have detected that, and the rolled-back store would have
+            // been rebuilt or have discarded the history. So one such store is enough.
             (Continuity::Extends, Some((_, origin))) => {
                 let running = self.store_incarnations().await;
                 if running.iter().any(|store| origin.stores.contains(store)) {
@@ -119,7 +129,8 @@ impl<'a> Source<'a> {
         Ok(Lineage::Broken("the cluster was rolled back"))
     }
 
-    /// Returns no incarnations if the placement driver is unavailable, which can only cost a scan.
+    /// Returns the incarnations of some stores. Returns none if the placement driver is
+    /// unavailable, which at worst causes an unnecessary comparison or scan of all keys.
     async fn store_incarnations(&self) -> Vec<String> {
         let stores = self
             .cluster
@@ -133,8 +144,10 @@ impl<'a> Source<'a> {
 
     /// Returns the origin to save with the results of the reads so far.
     ///
-    /// Scans and watches reconnect unnoticed, and a rollback can keep the start mark but lose
-    /// writes that they have returned. Only an unchanged sequencer leader rules that out.
+    /// Scans and watches reconnect without reporting it, so the cluster may have been rolled back
+    /// during the reads. Such a rollback can keep `start_mark` but lose writes that the reads have
+    /// returned. Only an unchanged sequencer leader rules that out, so this fails if it has
+    /// changed.
     pub(super) async fn confirm_reads(&self) -> Result<Origin> {
         let stores = self.store_incarnations().await;
         let start = self.start_mark.borrow().clone();

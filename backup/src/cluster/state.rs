@@ -77,7 +77,8 @@ impl State {
             state.changes.apply(entries).await?;
         }
 
-        // A manifest has only the compressed size of a chunk. LZ4 compresses at most 255 to 1.
+        // A manifest has only the compressed size of a chunk. So assume that the chunk is full,
+        // unless its file is too small for that even at LZ4's best ratio of 255 to 1.
         state.blocks = state.changes.blocks().await?;
         state.blocks.extend(state.full.iter().map(|chunk| Block {
             key: chunk.min_key.clone(),

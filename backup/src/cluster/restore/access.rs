@@ -24,7 +24,7 @@ const CREDENTIALS_PER_REQUEST: usize = 32;
 pub(super) struct SavedAccess {
     users: Vec<SavedUser>,
     roles: Vec<Role>,
-    /// Version 0.1 has only these.
+    /// The credentials in a backup of version 0.1, which has no users or roles.
     tokens: Vec<LegacyCredential>,
 }
 
@@ -73,7 +73,8 @@ impl SavedAccess {
         });
         omitted.extend(roles.keys().map(|name| format!("role {name:?}")));
 
-        // Users and roles that exist only for omitted tokens are of no use.
+        // `token create` makes a user and a role for each token. Drop those whose token was omitted
+        // above.
         let is_for_token = |name: &str| name.starts_with(TOKEN_NAME_PREFIX);
         self.users
             .retain(|it| !is_for_token(&it.name) || !it.credentials.is_empty());
@@ -269,7 +270,9 @@ fn restored_name(saved: &Role, existing: &[Role], is_granted: bool) -> String {
     let includes = |a: &Role, b: &Role| b.permissions.iter().all(|it| a.permissions.contains(it));
     let name = &saved.name;
     match existing.iter().find(|it| it.name == *name && name != ROOT) {
-        // An interrupted restore leaves a role without users that lacks some permissions.
+        // The saved name is safe if the existing role is equal. It is also safe if that role has no
+        // users and only lacks some permissions, as an interrupted restore leaves it. In any other
+        // case, use a new name.
         Some(other) if !includes(saved, other) || (is_granted && !includes(other, saved)) => {
             let tag = key_tag(json!(saved).to_string().as_bytes());
             format!("{name:.56}-restored-{tag}")

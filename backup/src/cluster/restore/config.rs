@@ -1,4 +1,7 @@
 //! The admin API requests of a whole restore: settings, placement rules, users and roles.
+//!
+//! Unlike keys, this *configuration* has no history. Each backup saves one copy of it, as of the
+//! time when that backup was taken.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -19,9 +22,12 @@ use crate::catalog::{RestorePoint, Target};
 use crate::cluster::connection::Cluster;
 use crate::error::Result;
 
-/// Enables authentication. If the user has no credential, first creates an admin token, because the
-/// backup has only hashes and the tokens themselves may be lost. Returns that token, and switches
-/// `admin` to it.
+/// Enables authentication. `is_anonymous` is true if that would lock out the client that runs the
+/// restore.
+///
+/// The backup has only hashes of tokens, and the tokens themselves may be lost. So if the client is
+/// anonymous, or no admin could log in, this first creates an admin token. It then returns that
+/// token, and switches `admin` to it.
 pub(super) async fn require_auth(
     cluster: &Cluster,
     admin: &mut AdminClient,
@@ -29,7 +35,9 @@ pub(super) async fn require_auth(
 ) -> Result<Option<String>> {
     if !is_anonymous {
         match admin.require_auth(true).await {
-            // The cluster needs an admin token, and the saved ones were all revoked later.
+            // The cluster refuses because no admin could log in, for example because the saved
+            // admin tokens were revoked later and so not restored. Continue below, which creates a
+            // token and tries again.
             Err(error) if error.is_conflict() => {}
             result => return Ok(result.map(|_| None)?),
         }
@@ -75,8 +83,16 @@ impl SavedConfig {
         self.settings["split_bytes"].as_u64().unwrap_or(u64::MAX)
     }
 
-    /// Reads the configuration at `point`, with the access rules from `source`. Whatever the
-    /// source, authentication stays on and certificates stay revoked.
+    /// Reads the configuration to restore at `point`. It combines three saved configurations:
+    ///
+    /// * `config` is from the backup that contains the point. It provides the settings and the
+    ///   placement rules.
+    /// * `before` is from the last backup that ends at or before the point.
+    /// * `newest` is from the newest intact backup in the location.
+    ///
+    /// `source` selects the users, roles and tokens: those of `before`, those of `newest`, or only
+    /// what all three grant. Whatever the source, authentication is on if any of the three has it
+    /// on, and certificates that `config` or `newest` revokes stay revoked.
     pub(super) async fn read(
         restore: &Restore,
         target: Target,
@@ -102,7 +118,8 @@ impl SavedConfig {
         config.auth_required |= newest.auth_required;
         config.revocations.extend(newest.revocations);
 
-        // The backup that contains a revision can be much newer than the revision.
+        // `config` was saved at the end of its backup, which can be long after the point. It can
+        // therefore grant access that did not exist at the point, which `before` does not have.
         let before = parse(point.earliest_config(catalog, target).await?)?;
         config.auth_required |= before.auth_required;
         let before = before.access.upgraded()?;

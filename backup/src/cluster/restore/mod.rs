@@ -178,8 +178,8 @@ pub(crate) async fn for_each_batch(
     Ok(total.get())
 }
 
-/// Compares each of the sorted `rows` with its record in the cluster, which is the second argument
-/// of `compare`. The result is `None` for an absent key.
+/// Scans the cluster over the span of the sorted `rows`, with `options` applied to the scan.
+/// Returns one result for each row: `compare(saved, live)`, or `None` if the cluster lacks its key.
 async fn compare_with_cluster(
     client: &Client,
     rows: &[ScanItem],

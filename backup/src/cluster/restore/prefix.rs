@@ -42,7 +42,9 @@ pub(super) async fn restore(
     }
     let state = State::read(&point, span).await?;
 
-    // Look for conflicts in a separate pass, so that a rejected restore has written nothing.
+    // If the cluster has no key with the prefix, nothing can conflict, and the span is pre-split
+    // for the load. Otherwise look for conflicts in a separate pass, so that a rejected restore has
+    // written nothing.
     if !has_keys(client, Scan::prefix(prefix.to_vec())).await? {
         if is_admin {
             let split_bytes = cluster.admin.config().await?["split_bytes"].as_u64();

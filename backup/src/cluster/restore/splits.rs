@@ -9,8 +9,9 @@ use crate::error::Result;
 /// Maximum number of pre-splits. The scheduler splits the rest during the load.
 const MAX_SPLITS: u64 = 10_000;
 
-/// Gives each range at most half of `split_bytes`, as a split by size would, and each of the
-/// `streams` its own range. Reports a warning if an operator fails, because the load works anyway.
+/// Splits the span of `state` so that each range will get at most half of `split_bytes`, as after a
+/// split by size. The load writes `streams` spans concurrently, so this aims for at least that many
+/// ranges. A failed split or scatter is only a warning, because the load works anyway.
 pub(super) async fn presplit(
     cluster: &Cluster,
     state: &State,

@@ -1,4 +1,11 @@
 //! Restores a whole backup into an empty cluster. Every step is safe to repeat.
+//!
+//! The restore is first recorded in the placement driver. That *record* names the source, the
+//! revision and the access rules, and lets a later attempt resume the same restore.
+//!
+//! Keys keep their original revisions. But clients may have seen later revisions of the source than
+//! the backup has, and those must not be used again. So the restore moves the cluster's revision
+//! above a *bound* on all that the source can have used (see `revision_bound`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -91,8 +98,11 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
     ));
 
     // Record the restore before the first write. A later attempt can then tell a partly loaded
-    // cluster from one that is in use. The check above is exact, unlike the placement driver's.
-    // A resumed restore is not forced, because another command may have finished it since.
+    // cluster from one that is in use.
+    //
+    // A new restore is forced, which skips the placement driver's check for keys. That check uses
+    // estimates, and the one above is exact. A resumed restore is not forced, because another
+    // command may have finished it since.
     let mut admin = cluster.admin.with_retries(cluster.timeout);
     admin
         .start_restore(&record, status.finished, is_new)
@@ -106,8 +116,8 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
             lease.owner = lease.owner.and_then(|old| owners.get(&old).copied());
         }
 
-        // Until authentication is on, others may have all rights. An anonymous `client` needs them
-        // too.
+        // Until authentication is on, other clients may have all rights to the restored keys, so
+        // enable it before the load. If that would lock out `client` itself, enable it afterwards.
         let is_anonymous = status.anonymous == Some(true);
         let mut token = None;
         if config.auth_required && !is_anonymous {
@@ -122,7 +132,7 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
         let load = async |rows| load_batch(client, rows, &leases, has_data).await;
         let keys = for_each_batch(&state, STREAMS, progress, load).await?;
 
-        // The bound has grown during the load.
+        // The bound grows with time and the load can take hours, so advance the revision again.
         if discard_history(client, &point, &config).await? >= LUA_EXACT_LIMIT {
             cluster.note("warning: revisions now have over 14 digits, which Lua clients round");
         }
@@ -183,9 +193,10 @@ fn check_target(
 /// earlier, can have used. `newest` is the backup's newest revision, and `age_ms` the time since
 /// the source was created.
 ///
-/// Restores from different files know nothing of each other. The bound orders them because it grows
-/// with time faster than any cluster's revision, and is the same for all backups of the source.
-/// That is why `newest` is rounded up.
+/// The same source can be restored several times from different backups, and a later restore cannot
+/// see the revisions that an earlier one has used. It must still start above them. So the bound
+/// grows with time faster than any cluster's revision. It must also not depend on the choice of
+/// backup, so `newest` is rounded to a multiple of `REVISION_MARGIN`.
 fn revision_bound(newest: u64, age_ms: u64) -> u64 {
     let count = age_ms
         .saturating_mul(REVISIONS_PER_MS)
@@ -243,7 +254,9 @@ async fn load_batch(
 
     if has_data {
         let total = rows.len();
-        // A leased key is sent again, because its lease may not list it yet.
+        // A key with the saved revision is already loaded. But a leased key is always sent again: a
+        // lease finds its keys through the spans that writes register with it, and may not have
+        // this key's span yet.
         let loaded = compare_with_cluster(client, &rows, Scan::keys_only, |saved, live| {
             Some(saved.revision == live.revision && saved.lease.is_none())
         });
