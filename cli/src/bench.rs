@@ -71,7 +71,8 @@ pub(crate) fn run(args: BenchArgs) -> CliResult {
         let message = "a response or the data was wrong: see the errors in the report";
         return Err(CliError::new(ExitKind::Other, message));
     }
-    // A server that is not a router returns 404 for every read.
+    // A server that is not a router returns 404 for every read, which would look like a successful
+    // run. So fail if every operation ended that way.
     if report.total.operations == report.not_found {
         let message = "no key was read or written: check the report, --router and --no-load";
         return Err(CliError::new(ExitKind::Other, message));
@@ -83,7 +84,7 @@ pub(crate) fn run(args: BenchArgs) -> CliResult {
 /// client cannot connect at its start.
 fn skip_unreachable(routers: &mut Vec<String>) {
     let is_reachable = |router: &String| {
-        // The target reports an invalid URL.
+        // Keep an invalid URL, so that `Target::holdfast` reports it.
         let Ok(url) = Url::parse(router) else {
             return true;
         };

@@ -46,7 +46,7 @@ fn parse(setting: &str) -> Result<(String, Value), &'static str> {
     let (name, text) = parse_pair(setting)?;
     let value = match serde_json::from_str(&text) {
         Ok(json) => json,
-        // The only list has the same form as in `rule set`.
+        // This is the only setting that is a list. Accept it with commas too, as `rule set` does.
         Err(_) if name == "leader_preference" && !text.starts_with('[') => {
             text.split(',').collect()
         }

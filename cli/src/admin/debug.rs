@@ -175,6 +175,7 @@ async fn add_cluster(
                 let active = stores.filter(|store| store.state != StoreState::Removed);
                 processes.extend(active.map(|store| (store.http, "store")));
             }
+            // Omit the keys of these requests from the bundle.
             ("slow-requests", Ok(Value::Array(requests))) => {
                 for request in requests.iter_mut().filter_map(Value::as_object_mut) {
                     request.retain(|field, _| !field.starts_with("key"));

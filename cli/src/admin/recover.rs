@@ -58,9 +58,9 @@ pub(super) async fn run(args: RecoverArgs) -> CliResult {
     ))
 }
 
-/// Waits for every recovery operator to finish and records its final state in `response`. An
-/// operator that the placement driver no longer knows finished while this was waiting for others,
-/// and keeps its original entry.
+/// Waits for every recovery operator to finish and records its final state in `response`. The
+/// placement driver retains only recently finished operators, so it may have forgotten one while
+/// this was waiting for others. That operator keeps its original entry.
 async fn wait_for_operators(api: &AdminClient, response: &mut Recovery) -> CliResult {
     for operator in response.operators.iter_mut().flatten() {
         match api.wait(operator.clone()).await {

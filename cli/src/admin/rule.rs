@@ -114,7 +114,9 @@ impl RuleArgs {
             }
         }
 
-        // Unlike one with only a quota, an empty rule overrides the placement of shorter prefixes.
+        // A rule with only a quota leaves the placement of its keys to the rules with shorter
+        // prefixes, but an empty rule overrides them. Removing the quota could thus move replicas,
+        // so reject that.
         let stored = json!(stored);
         let is_unset = |name: &&str| {
             let value = change.get(*name).unwrap_or(&stored[*name]);

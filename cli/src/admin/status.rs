@@ -124,7 +124,8 @@ async fn check_router(args: &AdminArgs, url: String) -> ProcessReadiness {
     let mut ready = None;
     let mut reason = None;
     if let Ok(api) = args.auth.admin_client(&url).map(|api| api.with_timeout(TIMEOUT))
-        // The client returns the same error for a 503 and for a failed connection.
+        // The client returns the same error for a 503 from `/ready` and for a failed connection. So
+        // ask `/livez` first, to tell a router that is not ready from an unreachable one.
         && api.get_bytes("/livez").await.is_ok()
     {
         reason = api

@@ -61,7 +61,8 @@ async fn finalize(args: &ChangeArgs) -> CliResult {
     let must_wait = !args.no_wait && status.state == UpgradeState::Finalizing;
     let mut reported = Vec::new();
     while must_wait && !is_finished(&status) {
-        // Every process lacks the version at first, so the first response is not reported.
+        // Right after the request, no process has the new version yet, so all would be listed as
+        // blockers. Report only the responses to later polls.
         clock::sleep(POLL_INTERVAL).await;
         status = api.polling().upgrade_status().await?;
         let blockers = status.blockers();
@@ -76,7 +77,8 @@ async fn finalize(args: &ChangeArgs) -> CliResult {
     print::line(&args.admin, &status, describe(&status))
 }
 
-/// A new placement leader knows that finalizing has ended only once all processes report.
+/// Returns true if finalizing has ended. A new placement leader cannot tell until every process has
+/// reported its release, so the state alone is not enough.
 fn is_finished(status: &UpgradeStatus) -> bool {
     let mut processes = status.processes.iter();
     status.state != UpgradeState::Finalizing && processes.all(|it| it.release.is_some())

@@ -25,7 +25,8 @@ pub(super) async fn run(args: InspectArgs, read_data: bool) -> CliResult {
     let catalog = Catalog::open(&args.location).await?;
     let report = Report::collect(&catalog, read_data, &Stderr).await?;
 
-    // While the cluster is idle, only LATEST advances.
+    // A backup of an unchanged cluster writes no manifest, and only advances the time in the
+    // `LATEST` file. So prefer that time if it is for the same revision.
     let newest = report.intervals.last().map(|last| {
         let confirmed = catalog.latest.as_ref().map(|latest| latest.position);
         confirmed

@@ -64,7 +64,8 @@ async fn affected_processes(admin: &AdminClient, revoked: &Serials) -> CliResult
         .chain(stores.map(|it| (it.http, it.name)))
         .collect();
 
-    // The request carries no credential, and a false certificate can only cause a question.
+    // This client does not verify certificates. That is safe, because it sends no credential, and
+    // only uses the certificate to decide whether to ask the user for confirmation.
     let client = reqwest::Client::builder()
         .no_proxy()
         .danger_accept_invalid_certs(true)

@@ -54,7 +54,8 @@ pub(super) type Serials = BTreeMap<String, BTreeSet<BigUint>>;
 
 /// Revokes certificates in the CA's list and in the cluster.
 pub(super) async fn run(args: RevokeArgs) -> CliResult {
-    // Connect first, because the client would reject a server whose certificate is in the new list.
+    // Build the client before the list changes. It reads `crl.pem` now, and would otherwise reject
+    // a server whose certificate is being revoked.
     let auth = AuthArgs::from_environment().with_tls_from_environment();
     let admin = args
         .placement
@@ -62,7 +63,8 @@ pub(super) async fn run(args: RevokeArgs) -> CliResult {
         .map(|url| auth.admin_client(url))
         .transpose()?;
 
-    // Ask before the list changes, because servers on this host may read that file.
+    // Compute the new list in memory, and ask for confirmation before writing it. Servers on this
+    // host may read that file, so the write itself can revoke a certificate.
     let path = args.crl.clone().unwrap_or(args.ca.join(tls::CRL_FILE));
     let mut new = read_list(&path)?;
     let mut added = None;

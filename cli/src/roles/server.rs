@@ -79,7 +79,8 @@ pub(crate) fn run(args: ServerRoleArgs) -> CliResult {
 }
 
 async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult {
-    // A server that joined and then failed would stay in the cluster, so check what can be checked.
+    // A server that joins and then fails to start would remain a member of the cluster. So look for
+    // such failures before it joins.
     check_can_start(&configs)?;
     drop_empty_labels(&mut configs.store);
     let RoleConfigs {
@@ -98,8 +99,8 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
     let threads = context.threads;
     let mut roles = RunningRoles::new(process.clone());
 
-    // The member goes first. It decides whether this server may join, and a rejected server must
-    // leave no trace in the cluster.
+    // The placement member starts first. It decides whether this server may join, and a rejected
+    // server must leave no trace in the cluster.
     let store_dir = store.data_dir.clone();
     roles.start(Role::Placement, Some(1), async move |process, stop| {
         let mut config = placement.clone();
@@ -133,7 +134,8 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
         exit = roles.next_exit() => match exit {
             // A failed store may still hold leases, so the process must exit at once.
             (Role::Store, Err(error)) => return Err(error),
-            // A duplicate must not finish its requests.
+            // The server is fenced: it has found that its cluster continues without it. It must not
+            // serve from its own copy any longer, so skip the graceful stop.
             (_, Err(error)) if error.downcast_ref().is_some_and(PlacementError::is_fenced) => {
                 return Err(error);
             }

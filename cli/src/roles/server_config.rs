@@ -20,7 +20,8 @@ pub(super) const STORE_DIR: &str = "store";
 
 const MIB: u64 = 1 << 20;
 const MIN_ROLE_BYTES: u64 = 128 * MIB;
-/// What the store gets before the router has its largest default budget.
+/// By default, the store gets half of the memory budget up to `STORE_BYTES`. The router gets the
+/// rest up to `ROUTER_BYTES`, and anything beyond that goes to the store.
 const STORE_BYTES: u64 = 1_024 * MIB;
 const ROUTER_BYTES: u64 = 4_096 * MIB;
 
@@ -290,8 +291,9 @@ impl Config {
         listen: &ServerAddress,
         advertise: &ServerAddress,
     ) -> anyhow::Result<ServerMember> {
-        // A configuration is used again after the loss of a disk. Where other hosts can join, it
-        // founds a cluster only if another server confirms that there is none.
+        // A server that has lost its disk restarts with the same configuration, and must not found
+        // a second cluster. So one that lists no other servers founds a cluster by itself only on
+        // loopback, where no other host can have joined it. Elsewhere it waits for `server init`.
         let alone = if advertise.is(IpAddr::is_loopback) || advertise.host == "localhost" {
             Founding::Alone
         } else {

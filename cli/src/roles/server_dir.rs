@@ -1,5 +1,10 @@
 //! `holdfast server init` and `holdfast server recover`: the one-time steps that make a server's
 //! data directory the start of a cluster.
+//!
+//! `init` lets an empty directory found a new cluster. `recover` continues a cluster that has
+//! permanently lost its quorum from the *survivors*, the servers whose data remains. It begins on
+//! one survivor, which creates a new cluster ID, and is then run on each of the others with the
+//! printed recovery ID. See `docs/operations/unsafe-recovery.md`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -84,6 +89,8 @@ struct RoleDirs {
 
 impl RoleDirs {
     fn open(dir: &Path) -> CliResult<Self> {
+        // A server has a subdirectory for each role. A separate role has its identity file at the
+        // top, and only a store has `data/` next to it.
         let (placement, store) = if !dir.join(IDENTITY_FILE).exists() {
             let placement = Some(dir.join(PLACEMENT_DIR)).filter(|it| it.exists());
             (placement, Some(dir.join(STORE_DIR)))
@@ -146,7 +153,8 @@ async fn begin(dirs: RoleDirs, args: &RecoverArgs) -> CliResult {
     let store = dirs.store.as_ref().and_then(DataDir::ids).map(|(_, id)| id);
     let plan = survivor.plan(store, &args.survivors).map_err(refusal)?;
 
-    // A repeated command only completes the recovery, which the other survivors may have joined.
+    // If an earlier run has already recovered this directory, this one only completes it. Skip the
+    // checks then, because other survivors may have joined the recovery and be running.
     if !survivor.is_recovered {
         check_others_are_down(&survivor, &plan).await?;
         print_preview(&survivor, &plan)?;
@@ -199,7 +207,9 @@ async fn follow(dirs: RoleDirs, id: RecoveryId, args: &RecoverArgs) -> CliResult
     ))
 }
 
-/// Any listener counts, so that a missing or expired certificate cannot hide a running server.
+/// Fails if another process of the old cluster accepts a connection, because that cluster may then
+/// still have a quorum. Any TCP listener counts, so that a missing or expired certificate cannot
+/// hide a running server.
 async fn check_others_are_down(survivor: &Survivor, plan: &RecoveryPlan) -> CliResult {
     let later = survivor.later_peers().iter().map(|it| (it, it));
     let others = plan.others.iter().map(|(name, address)| (name, address));

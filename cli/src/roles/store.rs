@@ -81,7 +81,8 @@ pub(crate) fn run(args: StoreRoleArgs) -> CliResult {
     )
 }
 
-/// Kubernetes expands a pod label that does not exist to an empty string.
+/// Removes the labels that have no value. Kubernetes expands a pod label that does not exist to an
+/// empty string.
 pub(super) fn drop_empty_labels(config: &mut holdfast_store::Config) {
     config.labels.retain(|label, value| {
         if value.is_empty() {

@@ -102,7 +102,8 @@ impl Launcher {
         let lock = lock_data_dir(&dir)?;
         holdfast_common::env::data_dir::make_private(&dir);
 
-        // The previous run overrides flags that would drop voters or turn authentication off.
+        // A restart with fewer flags must not drop placement voters or turn off TLS and
+        // authentication. So keep the member count and `--tls` of the previous run.
         let previous = ClusterFile::read(&dir)?.unwrap_or_default();
         args.placements =
             resolve_placement_count(args.placements, previous.count(MemberRole::Placement))?;
@@ -498,7 +499,9 @@ fn free_base_port() -> CliResult<u16> {
     let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     (0..1_000)
         .map(|_| 10_000 + clock::random_below(220) as u16 * 100)
-        // A launcher binds this port first. Probing its other ports could make a member fail.
+        // A probe briefly binds the port, which could make a starting member of another launcher
+        // fail. A launcher binds its control port before it starts any member, so probe that one
+        // first, and skip the block if it is taken.
         .filter(|base| is_free(base + plan::CONTROL_PORT_OFFSET))
         .find(|&base| (base..base + plan::PORT_COUNT).all(is_free))
         .ok_or_else(|| CliError::usage("no free ports from 10000 to 31999: set --base-port"))

@@ -111,8 +111,8 @@ pub(super) const PKI_DIR: &str = "pki";
 /// Returns the members in start order.
 ///
 /// If `bootstrap` is set, the first placement member gets `--bootstrap`. `existing` lists the
-/// stores of an earlier run by number and name, and no other store gets either. Stores whose
-/// numbers are in `removed` are not recreated.
+/// stores of an earlier run by number and name. They are kept, and a new store is omitted if its
+/// number or name is taken. Stores whose numbers are in `removed` are not recreated.
 pub(super) fn members(
     args: &UpArgs,
     dir: &Path,

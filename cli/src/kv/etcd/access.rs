@@ -1,5 +1,8 @@
 //! Copies users and roles through the Auth service of both clusters, and checks that the target is
 //! not more open than the source.
+//!
+//! The *source* is the etcd cluster that is imported, and the *target* is Holdfast. *Accounts* are
+//! the users and roles of either.
 
 use std::collections::BTreeSet;
 
@@ -66,8 +69,9 @@ impl<'a> Access<'a> {
             );
         }
 
-        // An etcd without authentication can still require client certificates. So does a router,
-        // unless it listens on loopback or runs with `--insecure`.
+        // An etcd without authentication can still require client certificates. A router does too,
+        // unless it listens on loopback or runs with `--insecure`. So if the import uses a
+        // certificate for etcd, warn if the router admits a client that has none.
         if !is_enabled && args.etcd_cert.is_some() {
             let anonymous =
                 Connection::new(&urls, [tls[0], None, None], Login::None, conn.timeout)?;
@@ -110,7 +114,7 @@ impl<'a> Access<'a> {
             self.skipped = skipped;
         }
 
-        // Most etcd clusters have no accounts, and the target may have many.
+        // Most etcd clusters have no accounts. Then skip reading the target, which may have many.
         if wanted == Accounts::default() && wanted == self.copied {
             return Ok(Vec::new());
         }
@@ -151,7 +155,8 @@ impl<'a> Access<'a> {
             ));
         }
 
-        // A user that etcd deleted after an earlier import looks like one of Holdfast's own.
+        // Users that only the target has are reported but not deleted. An earlier import may have
+        // copied such a user before etcd deleted it, but it may also be one of Holdfast's own.
         let current = read(&self.target).await.map_err(target_failure)?;
         let differences = wanted.differences(&current);
         let extra = current.extra_users(&wanted, &self.source.span);

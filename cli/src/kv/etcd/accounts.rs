@@ -1,4 +1,5 @@
-//! The users and roles of a cluster, and the changes that copy them. Performs no I/O.
+//! The users and roles (*accounts*) of a cluster, and the changes that copy them from etcd (the
+//! *source*) to Holdfast (the *target*). Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +36,8 @@ pub(super) enum Change {
 }
 
 impl Accounts {
-    /// Adds a role. etcd can list a range twice, and older versions accept empty ranges.
+    /// Adds a role. etcd can list a range twice, and two different types of access then merge into
+    /// read-write. Older versions also accept empty ranges, which are dropped.
     pub(super) fn add_role(&mut self, name: String, permissions: &[Permission]) {
         let mut grants = BTreeMap::new();
         for permission in permissions.iter().filter(|_| name != ROOT) {
@@ -140,6 +142,8 @@ pub(super) fn plan(
         if new == old || (name == ROOT && old.is_some()) {
             continue;
         }
+        // Changing the role is a conflict if a user that this import did not copy has it, or if the
+        // target's role is not the one that this import last copied.
         let mut holders = target
             .users
             .iter()
@@ -175,6 +179,9 @@ pub(super) fn plan(
         if new == old {
             continue;
         }
+        // Changing a user is a conflict if the target's user is not the one that this import last
+        // copied. The exception is a user with the root role on both sides, whose rights stay the
+        // same.
         let stays_admin = [new, old]
             .iter()
             .all(|roles| roles.is_some_and(|it| it.contains(ROOT)));

@@ -147,8 +147,8 @@ fn channel(url: &str, [ca, cert, key]: [Option<&Path>; 3]) -> anyhow::Result<Cha
 }
 
 pub(super) fn is_transient(status: &Status) -> bool {
-    // tonic reports broken connections as `Unknown`, `Internal` or `Cancelled`.
-    // A rejected watch has only a text.
+    // tonic reports broken connections as `Unknown`, `Internal` or `Cancelled`. etcd rejects a
+    // watch with a message but no status code, so an outdated token is also recognized by its text.
     matches!(
         status.code(),
         Code::Unavailable

@@ -1,4 +1,8 @@
 //! Copies the source's leases and keeps the copies alive.
+//!
+//! The *source* is etcd and the *target* is Holdfast. Applications renew their leases only at the
+//! source during the import, so the import renews each copy until the original has ended. If a copy
+//! ends too early, its keys are lost, and the import starts another *pass* over all keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +27,8 @@ const ENDED_LEASE_TTL: u64 = 60;
 pub(super) struct Leases<'a> {
     source: &'a Source,
     target: &'a Client,
-    /// True if leases without selected keys are copied too.
+    /// True if leases that have none of the imported keys are copied too. That is so without
+    /// `--prefix`.
     copy_all: bool,
     /// The keep-alive task of each lease, which finishes if the target no longer has the lease.
     tasks: BTreeMap<i64, AbortOnDropHandle<()>>,

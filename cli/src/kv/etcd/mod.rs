@@ -1,10 +1,13 @@
 //! `holdfast kv import --from-etcd`: copies a running etcd cluster and follows its changes.
 //! `docs/operations/migrate-from-etcd.md` describes the procedure.
 //!
-//! A pass makes the target equal to one revision of the source, and then applies the events of a
-//! watch. If the source compacts a revision that is still needed, or a lease ends too early on the
-//! target, another pass starts. It writes only the keys that differ. A pass ends by reading both
-//! sides again and comparing them.
+//! The *source* is etcd and the *target* is Holdfast. A *pass* makes the target equal to one
+//! revision of the source. With `--follow`, it then applies the events of a watch until the
+//! *cutover*: the user presses Ctrl-C, and the pass catches up with the source's current revision.
+//! A pass ends by reading both sides again and comparing them.
+//!
+//! If the source compacts a revision that is still needed, or a lease ends too early on the target,
+//! another pass starts. It writes only the keys that differ.
 //!
 //! Users and roles have no watch, so they are copied before the first pass and after the last.
 
@@ -414,7 +417,9 @@ impl Import<'_> {
         let mut goal = None;
         let mut last_put = None::<Position>;
         loop {
-            // The cutover ends at the revision that the source has when it starts.
+            // The cutover's `goal` is the revision that the source has when it starts. The watch
+            // never reaches that revision if it changed no key under the prefix. So once the watch
+            // is idle, `last_put` gives a second way to detect the end (see `find_last_put`).
             if goal.is_none() && cutover.is_cancelled() {
                 goal = Some(self.source.revision().await?);
             }
@@ -475,7 +480,8 @@ impl Import<'_> {
         for group in groups {
             self.advance(group.revision).await?;
             let writes: Vec<_> = group.writes.into_values().collect();
-            // Without pruning, a range can have keys that the import must keep.
+            // A revision that is too large for a transaction may still fit one range delete. That
+            // needs `prune`, because the span could otherwise have keys that the import must keep.
             let is_applied = writes::send_atomically(self.target, &writes).await?
                 || (self.prune && writes::send_as_range_delete(self.target, &writes).await?);
             if !is_applied {

@@ -1,12 +1,16 @@
 //! Decides which leased keys must keep their creation order.
 //!
-//! Locks and elections order their keys by create revision, and equal ones would give a lock two
-//! holders. Keeping two keys in order takes two consecutive requests, which is too slow for all
-//! leased keys. The import therefore orders only keys that can compete:
+//! etcd's locks and elections form a *queue* of leased keys, ordered by create revision. A copy
+//! gets a new create revision, and a wrong or equal one would give a lock two holders. Keeping two
+//! keys in order takes two consecutive requests, which is too slow for all leased keys. The import
+//! therefore orders only keys that can compete:
 //!
 //! * They have the same parent, which is the key up to its last `/`, and different leases.
 //! * They are named after their lease, as in etcd's recipes, or there are at most
 //!   [`MAX_CUSTOM_QUEUE`] of them. More are taken to be a registry.
+//!
+//! Each key gets a *rank* within its queue. Keys with the same rank may be written together, and a
+//! higher rank must be written later.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -1,4 +1,4 @@
-//! Reads the keys, changes and leases of an import's source.
+//! Reads the keys, changes and leases of an import's source, which is a running etcd cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -132,7 +132,9 @@ impl Source {
         let create = WatchCreateRequest {
             key: bound(self.span.start()),
             range_end: bound(self.span.end()),
-            // Older etcd versions omit the deletes at the compact revision, so start one earlier.
+            // If a watch starts exactly at the compact revision, older etcd versions omit the
+            // deletes of that revision. So start at `revision` instead of the next one, and drop
+            // its events below.
             start_revision: revision.max(1),
             ..WatchCreateRequest::default()
         };

@@ -1,4 +1,8 @@
 //! Groups the source's changes into transactions and batches, and sends them to the target.
+//!
+//! The *source* is etcd and the *target* is Holdfast. The leased keys of a lock or an election form
+//! a *queue*, and their copies must be created in the same order. The `queues` module gives each
+//! such key a *rank*, and a key must be written after those with a lower rank in its queue.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -102,8 +106,10 @@ pub(super) struct LeasedKey {
 pub(super) fn plan_rounds(mut keys: Vec<LeasedKey>, queues: &mut Queues) -> Vec<Vec<Write>> {
     keys.sort_by_key(|key| key.source_created);
     let mut rounds = vec![Vec::new()];
-    // For each queue: the latest rank, and the highest create revision on the target below that
-    // rank and including it.
+    // A copy from an earlier pass can stay if it was created after all copies of lower ranks. So
+    // track for each queue the `latest` rank, the highest create revision on the target among lower
+    // ranks (`floor`), and the `highest` one including that rank. A key that must be created counts
+    // as `u64::MAX`, so all keys of higher ranks are created again too.
     let mut seen = HashMap::<Bytes, (usize, u64, u64)>::new();
     for leased in keys {
         let key = &leased.write.key;
@@ -247,7 +253,8 @@ pub(super) async fn send_as_range_delete(target: &Client, writes: &[Write]) -> P
         return Ok(false);
     };
 
-    // After an error, the caller deletes each key. That also makes a delayed attempt fail.
+    // After an error, the caller deletes each key. The range delete could still arrive late, but it
+    // is conditional on the first key, so it then has no effect.
     let deleted = target.delete_range_if(&first.key, &last.key, record.revision);
     Ok(deleted.await.unwrap_or(false))
 }

@@ -74,7 +74,8 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
 
     let mut parser = args.parse;
     parser.format = parser.format.or(FileFormat::from_name(&file, None));
-    // A pipe can be read only once, so it is verified while its rows are written.
+    // A file is parsed completely (*verified*) before anything is written, which also finds its
+    // repeated keys. A pipe can be read only once, so it is verified while its rows are written.
     let is_file = file != Path::new("-") && file.is_file();
     if args.resume && !is_file {
         return Err(CliError::usage("--resume needs a file, not a pipe"));
@@ -104,7 +105,9 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
         let mut verified = verified;
         let mut seen = SeenKeys::default();
         let may_be_truncated = parser.read(source, &prefix, &mut |position, row| {
-            // A file sends only the last row of each key, so no delayed write can overwrite it.
+            // A retried write can take effect late, and overwrite a later row with the same key.
+            // For a file, the verification has found the last row of each key, so send only that
+            // one. With `--if-absent` the first row wins, so all are sent.
             let is_skipped = match &mut verified {
                 Some((_, superseded)) => superseded.next_row()? && !args.if_absent,
                 None => seen.add(&row.key).map(|()| false)?,

@@ -15,7 +15,8 @@ use super::writer::SharedSink;
 use crate::exit::CliResult;
 use crate::kv::rows::RawRow;
 
-/// Maximum number of parts. Each adds the time to parse half of the file.
+/// Maximum number of parts. Each reader first parses all rows before its part, which is half of the
+/// file on average.
 const MAX_PARTS: u64 = 8;
 
 /// Minimum size of the keys and values in a part.
@@ -39,7 +40,8 @@ impl KeyOrder {
 
     /// Returns the number of parts to read. A file that repeats keys must be written in order.
     pub(super) fn parts(&self, Totals { rows, keys }: Totals) -> u64 {
-        // In a random order, half of the keys ascend.
+        // In a random order, half of the keys ascend. A file counts as sorted, in either direction,
+        // if over three quarters or under one quarter do.
         let is_sorted = self.ascending.abs_diff(rows / 2) > rows / 4;
         if is_sorted && rows == keys {
             (self.bytes / PART_BYTES).clamp(1, MAX_PARTS.min(rows))
@@ -66,7 +68,8 @@ pub(super) fn read_all(
         };
         let mut count = 0;
         let result = read(&mut |position, row| {
-            // Only an error stops the parser.
+            // Only an error stops the parser, so raise one at the end of the part. It is ignored
+            // below.
             count += 1;
             ensure!(count <= end, "the part has ended");
             if count > start {
