@@ -153,8 +153,9 @@ impl Client {
         encoding::revision(&self.get_json(&path).await?)
     }
 
-    /// Keeps the compact revision from passing `revision` for `ttl` seconds (1 to 3,600). This
-    /// replaces an earlier hold with the same ID, and requires the admin role.
+    /// Creates a history hold, which keeps the compact revision from passing `revision` for `ttl`
+    /// seconds (1 to 3,600). This replaces an earlier hold with the same ID, and requires the admin
+    /// role.
     ///
     /// # Errors
     /// See [`Error`] and [`Error::is_compacted`]. The hold may exist despite an error.
@@ -168,11 +169,15 @@ impl Client {
     /// Adds a mark to the cluster's history. Returns the mark, and the relation of the history to a
     /// `previous` one. This requires the admin role.
     ///
+    /// If all disks are rolled back to older copies, the cluster reuses revisions for different
+    /// writes. A mark is a position in the history that is never reused, so a caller can detect
+    /// such a rollback by passing a mark that it has saved.
+    ///
     /// # Errors
     /// See [`Error`].
     pub async fn mark(&self, previous: Option<&str>) -> Result<(String, Continuity), Error> {
         let body = json!({"previous": previous}).to_string();
-        // A mark that the caller does not receive has no effect.
+        // The request is safe to repeat, because an extra mark whose response was lost is harmless.
         let response = self.post_repeatable("/v1/marks", body.into()).await?;
         let continuity = match response["continuity"].as_str() {
             Some("uninterrupted") => Continuity::Uninterrupted,

@@ -63,8 +63,8 @@ impl KeyGenerator {
         let width = |index: &usize| {
             self.with_sequence(*index, |sequence| sequence.next - sequence.done_below())
         };
-        // Pick the sequence with the smallest window. A purely random choice could pick one that a
-        // slow write is holding back.
+        // Pick the sequence whose next number is closest to its watermark. A purely random choice
+        // could pick one that a slow write is holding back.
         let start = rand::random_range(0..SEQUENCES);
         let candidates = (0..SEQUENCES).map(|offset| (start + offset) % SEQUENCES);
         let narrowest = candidates.min_by_key(width).unwrap_or(start);

@@ -14,7 +14,8 @@ pub struct IngestLease {
     pub id: u64,
     /// Time to live in seconds. It starts when the restore ends.
     pub ttl: u64,
-    /// ID of the user toward whose share the lease counts.
+    /// ID of the user who granted the lease. It counts toward that user's share of the lease
+    /// limits.
     pub owner: Option<u64>,
 }
 

@@ -16,7 +16,8 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use crate::error::Error;
 use crate::verifier::{RevokedSet, Verifier};
 
-/// ALPN protocols. The last is never selected; it asks a router for its node certificate.
+/// ALPN protocols. A server never selects `NODE`. Offering it asks a router for the certificate
+/// that it uses within the cluster, instead of the one for applications.
 pub(crate) const HTTP1: &str = "http/1.1";
 pub(crate) const HTTP2: &str = "h2";
 pub(crate) const NODE: &str = "holdfast-node";

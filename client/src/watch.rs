@@ -206,7 +206,8 @@ impl WatchState {
             };
             let index = conn.fragments;
             match conn.next_response(self.remaining.fragments).await {
-                // A new connection repeats an incomplete revision, in the same order.
+                // After a reconnect, the router sends an incomplete revision again from its start,
+                // in the same order. Skip the fragments that were already delivered.
                 Ok(response) if Some((response.revision, index)) <= self.last_fragment => {
                     self.conn = Some(conn);
                 }

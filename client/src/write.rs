@@ -14,8 +14,9 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IDEMPOTENCY_DONE: HeaderName = HeaderName::from_static("idempotency-done");
 const IDEMPOTENCY_WINDOW: HeaderName = HeaderName::from_static("idempotency-window-ms");
 
-/// Window of a generated key. It just outlasts the retries, because no later write releases the
-/// last keys of a client.
+/// Time for which a range keeps the outcome of a write with a generated key. The `Idempotency-Done`
+/// header of a later write usually releases it sooner, but nothing releases a client's last writes.
+/// So this is only slightly longer than the 100 seconds of retries.
 const GENERATED_KEY_WINDOW_MS: &str = "120000";
 
 /// Result of a put.

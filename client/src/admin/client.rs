@@ -39,9 +39,11 @@ pub struct AdminClient {
     members: Arc<[String]>,
     /// The index of the member that served the last request, or [`NO_MEMBER`].
     current: Arc<AtomicUsize>,
-    /// Asks for the node certificate, which matches the cluster's CA and addresses.
+    /// With TLS, asks for the node certificate, which the cluster's CA has issued for the process's
+    /// own address. A router can present a different certificate to applications.
     http: reqwest::Client,
-    /// With TLS, connects like an application. A router can have another certificate for those.
+    /// With TLS, used if `http` cannot connect. It asks for the certificate for applications, in
+    /// case the caller trusts only the CA of that one.
     fallback: Option<reqwest::Client>,
     /// Overrides the token of `http`.
     token: Option<Token>,

@@ -427,8 +427,10 @@ impl AdminClient {
 
     /// Records that a restore has started.
     ///
-    /// Without `force`, fails if the approximate key count of any range is above zero. Also fails
-    /// if [`RestoreStatus::finished`] is no longer `finished`.
+    /// Without `force`, fails if the approximate key count of any range is above zero, unless this
+    /// resumes a restore. `finished` is the [`RestoreStatus::finished`] count that the caller last
+    /// read. The call fails if it has changed, so that a late request cannot reopen a finished
+    /// restore.
     pub async fn start_restore(
         &self,
         restore: &Restore,

@@ -155,8 +155,9 @@ fn is_retryable(error: &Error) -> bool {
     error.is_transient() || error.is_conflict() || error.is_not_found()
 }
 
-/// Orders the splits by bisection. A range runs one operator at a time, and this way the keys of a
-/// round lie in different ranges.
+/// Groups the splits into rounds by bisection, so that a split of an earlier round lies between any
+/// two keys of a round. Those keys are then in different ranges and can be split concurrently,
+/// although a range runs only one operator at a time.
 fn split_rounds(keys: &[Vec<u8>]) -> Vec<Vec<Step<'_>>> {
     let mut rounds = Vec::new();
     let mut stride = 1;
