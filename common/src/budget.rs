@@ -1,8 +1,12 @@
 //! A bounded resource of one process, such as memory or scan slots, that principals share by the
 //! rule in [`fair_share::available`].
 //!
-//! Waiters are served in order of arrival, and new reservations do not overtake them. A waiting
-//! tenant delays only its own requests, because it may be waiting for its own share.
+//! A *principal* is the user to which a request is charged, and a *tenant* is one without admin
+//! rights.
+//!
+//! Waiters are served in order of arrival, and new reservations do not overtake them. The exception
+//! is a waiting tenant, which may only have used up its own share. It therefore delays only its own
+//! requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -125,7 +129,7 @@ impl Budget {
     }
 
     /// Returns true if the resource is used up, or if this principal's reservations delay a waiter.
-    /// A waiting tenant has no claim against a principal that holds less than it does.
+    /// A waiting tenant counts only if it holds no more than this principal does.
     pub fn is_contended(&self) -> bool {
         let usage = self.state.usage.lock();
         let held = usage.held_by(self.principal);
@@ -205,8 +209,9 @@ impl Reservation {
         self.amount
     }
 
-    /// Reserves `more` units. Returns false and reserves nothing if they are not available.
-    /// Only an empty reservation defers to waiters: any other is released sooner if it may grow.
+    /// Reserves `more` units. Returns false and reserves nothing if they are not available. An
+    /// empty reservation does not overtake waiters. Any other does, because its holder can then
+    /// finish and release it sooner.
     #[must_use]
     pub fn grow(&mut self, more: usize) -> bool {
         if more == 0 {

@@ -4,9 +4,9 @@
 //! it, and even an admin could not get in to stop that client. Fixed parts would waste the resource
 //! while most clients are idle. So a principal's share depends on how much the others use.
 //!
-//! A *tenant* is a credential without the admin role. A resource that rejects requests when it is
-//! full uses [`available`], and one that evicts entries uses [`eviction_victim`].
-//! `docs/guide/multi-tenancy.md` lists the resources.
+//! A *principal* is the user to which a request is charged, and a *tenant* is one without the role
+//! `root`. A resource that rejects requests when it is full uses [`available`], and one that evicts
+//! entries uses [`eviction_victim`]. `docs/guide/multi-tenancy.md` lists the resources.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! State that the roles of one process share. A server has three roles, and other processes one.
+//! State that the roles of one process share. A server has three roles (placement member, store and
+//! router), and other processes have one.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::telemetry::{Audience, stats};
 use crate::types::role::Role;
 use crate::types::stats::ProcessStats;
 
-/// Limits the reports that a store sends to other servers' members.
+/// Maximum length of [`Process::other_members`]. A store reports its WAL position to each of them.
 const MAX_OTHER_MEMBERS: usize = 4;
 
 /// A role's handle to its process. Clones share state.
@@ -79,8 +80,11 @@ impl Process {
         blocking::run(self.collect_stats).await.ok()
     }
 
-    /// Returns the RPC addresses of a few placement members on other servers. They can reveal a
-    /// disk rollback to a store that predates all other stores.
+    /// Returns the RPC addresses of a few placement members on other servers.
+    ///
+    /// A store detects a rollback of its disk by comparing its WAL position with other stores. A
+    /// disk that was restored to a time when it was the only store names none, so the store also
+    /// compares with these members.
     pub fn other_members(&self) -> Vec<Arc<str>> {
         self.other_members.lock().clone()
     }

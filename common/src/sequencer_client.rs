@@ -148,8 +148,9 @@ impl SequencerClient {
         Self { transport, callers }
     }
 
-    /// Allocates `count` consecutive revisions and then checks `uses`. Passes the result to `done`,
-    /// or an error after about 500 ms. A batch that is served out of order gets that time again.
+    /// Allocates `count` consecutive revisions. The sequencer then checks `uses`, the puts among
+    /// these writes that attach a key to a lease. Passes the result to `done`, or an error after
+    /// about 500 ms. A batch that is served out of order gets that time again.
     ///
     /// This method never calls or drops `done`, so the caller may hold a lock. Callbacks run one at
     /// a time in call order, with increasing revisions. They may call this method, and must not
@@ -210,8 +211,8 @@ impl SequencerClient {
         Ok(self.call(request, deadline).await?.current)
     }
 
-    /// Creates or renews a hold. Fails if its revision is not readable, or with
-    /// [`Error::TooManyHolds`].
+    /// Creates or renews a hold, which keeps a revision readable beyond the retention time. Fails
+    /// if its revision is not readable, or with [`Error::TooManyHolds`].
     pub async fn hold(&self, hold: Hold, deadline: Instant) -> Result<(), Error> {
         let request = Request::Hold(hold);
         self.call(request, deadline).await.map(drop)
@@ -231,8 +232,9 @@ impl SequencerClient {
     /// Sends a request to the lease service, and retries [`lease::Error::Unavailable`] until
     /// `deadline`.
     ///
-    /// Lease requests are frequent and may wait on the leader, so they are not hedged. They go only
-    /// to the known leader, and share the search for a new one through [`current`](Self::current).
+    /// Other requests are also sent to further stores if the leader is slow. Lease requests are
+    /// not, because they are frequent and may wait on the leader. They go only to the known leader,
+    /// and share the search for a new one through [`current`](Self::current).
     pub async fn lease(
         &self,
         request: lease::Request,

@@ -45,8 +45,8 @@ where
         return Some(true);
     };
 
-    // The file system's count of a file's bytes is not exact, so it only selects when to try a
-    // flush.
+    // Pad the file until a flush makes fjall start a new one. The file system's count of a file's
+    // bytes is not exact, so it only selects when to try a flush.
     let passes = ROTATION_BYTES / PADDING_BYTES as u64 + 1;
     for pass in 0..=passes {
         let file = current_file().await??;

@@ -87,7 +87,8 @@ pub struct Options {
     pub compression: bool,
 }
 
-/// How much [`Database::reclaim`] may write to free a byte.
+/// The effort that [`Database::reclaim`] spends on *dead* data: deleted, overwritten and garbage
+/// rows. Each mode accepts more writing per freed byte than the one before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReclaimMode {
     /// Keeps the files below about 1.2 times the live data.

@@ -113,8 +113,8 @@ pub trait RoleFields: Serialize + DeserializeOwned {
     /// The subdirectory that only this role has.
     const OWN_DIR: &str;
 
-    /// The format of the data directory. It rejects those of releases before 0.3. Later changes
-    /// depend on the cluster version instead.
+    /// The format of the data directory. It only serves to reject the directories of releases
+    /// before 0.3. Later changes of the format depend on the cluster version instead.
     const FORMAT: u32;
 
     /// Returns all fields as input for the checksum. The text is part of the format.
@@ -162,7 +162,9 @@ impl<T: RoleFields> Identity<T> {
     /// # Errors
     /// Fails on an I/O error, or if the directory is rejected. A rejected one is left unchanged.
     pub fn claim(dir: &Path, name: &str, fields: T) -> Result<Self, Error> {
-        // A wrong `--data-dir` must not be quarantined. A new process has only these entries.
+        // A corrupt `IDENTITY` leads to quarantine, which must not happen to an unrelated directory
+        // after a wrong `--data-dir`. So the directory must have this role's subdirectory, or only
+        // the entries that a new process creates first.
         let early_entries = [IDENTITY_FILE, "raft", "staging", "REVOKED"];
         let stored = Self::read(dir);
         if matches!(stored, Err(Error::Corrupt(..)))
@@ -299,8 +301,9 @@ impl<T: RoleFields> Identity<T> {
 }
 
 impl<T: RoleFields + Clone + Send + 'static> Identity<T> {
-    /// Syncs each state that `versions` learns to the file in `dir`, and only then raises the cell.
-    /// While that fails, for example on a full disk, the process keeps its old state.
+    /// Writes each new cluster version that `versions` learns of to the file in `dir`. The process
+    /// starts to use that version only once it is durable. While the write fails, for example on a
+    /// full disk, the process keeps its old version.
     ///
     /// Returns after `stop`, with no write in progress. Until then, the caller must hold the
     /// [`lock`] and must not write the file.

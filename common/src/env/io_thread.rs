@@ -1,4 +1,5 @@
-//! Dedicated threads for loops that block on the disk, such as the two committers.
+//! Dedicated threads for loops that block on the disk, such as those that commit writes to the Raft
+//! log and to the data engine.
 //!
 //! The simulation has a single thread, so such a loop must run there as a task. If it had a second
 //! version for that, the simulation would not test the code that ships. So the loop is an `async`

@@ -1,7 +1,8 @@
 //! Lets concurrent requests share one call to another process.
 //!
-//! Some requests, such as a readiness probe, need an answer from the placement leader and no
-//! rights. If each made its own call, a flood of them would occupy the leader's Raft thread.
+//! Some requests, such as a readiness probe, need a response from the placement leader, and any
+//! client may send them. If each made its own call, a flood of them would occupy the leader's Raft
+//! thread.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use super::clock::{self, Instant};
 /// Minimum time between the starts of two calls.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Runs one call at a time. Holds the start of the latest, and its result unless it was cancelled.
+/// Runs one call at a time. Holds the start time of the latest call, and its result unless it was
+/// cancelled.
 #[derive(Debug)]
 pub struct SharedCall<T>(Mutex<Option<(Instant, Option<T>)>>);
 

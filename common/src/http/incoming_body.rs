@@ -20,8 +20,11 @@ const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
 /// Number of paused bodies that leave enough of a connection's window for its other streams.
 const FREE_PAUSES: u32 = 3;
 
-/// The receive window of an HTTP/2 connection. It grows by the unread data of the bodies that wait
-/// for memory. They would otherwise block all streams, including those that they are waiting for.
+/// The receive window of an HTTP/2 connection.
+///
+/// A request that waits for memory *pauses* its body, whose unread data then occupies the window. A
+/// few such bodies would block all streams, including those whose memory they are waiting for. So
+/// the window grows with the number of paused bodies.
 #[derive(Clone, Default)]
 pub struct ConnWindow {
     paused: Arc<AtomicU32>,
@@ -100,7 +103,8 @@ impl IncomingBody {
         }
     }
 
-    /// Prepares to leave the body unread. May call `reserve` for the bytes that can still arrive.
+    /// Prepares to leave the body unread until the result is dropped. If that extends the
+    /// connection's window, calls `reserve` for the additional bytes that can arrive.
     ///
     /// # Errors
     /// `reserve` failed.

@@ -3,7 +3,8 @@
 //!
 //! * [`listener`] accepts connections, with or without TLS, and [`server`] serves them within the
 //!   port's limits. [`timeout_io`] and [`pace`] disconnect slow clients.
-//! * With the `axum` feature, `routes` serves an axum router. The router has its own service.
+//! * With the `axum` feature, `routes` serves the handlers of an `axum::Router`. The client port
+//!   does not use it, and implements [`server::HttpService`] itself.
 //! * [`incoming_body`] and [`body`] are the bodies of requests and responses.
 //! * [`client_addr`] and [`request_id`] identify a request in logs.
 //! * [`query`] and [`percent`] parse query strings and paths.

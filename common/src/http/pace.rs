@@ -1,4 +1,8 @@
 //! The minimum transfer rate of a client that holds a resource which other requests need.
+//!
+//! A request holds its memory or its scan slot until the client has sent the body or read the
+//! response, so a slow client could block others. Its transfer is therefore aborted if it is too
+//! slow while the resource is *contended*, that is, while its holder delays another request.
 
 use std::fmt::Debug;
 use std::future::poll_fn;

@@ -146,7 +146,8 @@ impl Charge {
             return !slot.evicted().is_cancelled();
         }
 
-        // A response has no size limit, so one that exceeds the share takes most of it instead.
+        // A response has no size limit, and one that exceeds the principal's share could never be
+        // sent. So a request is charged at most three quarters of that share.
         let share = self.memory.share(self.conn_state.owner.principal());
         held.reservation = None;
         held.reservation = share.reserve(held.bytes.min(share.limit() / 4 * 3));
@@ -194,7 +195,8 @@ pub async fn serve(port: Port<'_>, shutdown: CancellationToken) -> io::Result<Jo
     ))
 }
 
-/// Not part of the `async fn` above, whose callers would then each compile the whole server.
+/// Starts the server's task. This is a separate function, because each caller of the `async fn`
+/// above would otherwise compile the whole server again.
 fn spawn(
     listener: Listener,
     workers: Workers,
@@ -295,7 +297,8 @@ impl RouteService {
         let request = Request::from_parts(head, body.unwrap_or_default());
         let Ok(response) = self.routes.clone().oneshot(request).await;
 
-        // After a change, the client would take the error to mean that nothing was applied.
+        // If the response does not fit in memory, fail only a read. A request that may have changed
+        // something keeps its response, because a 503 would mean that nothing was applied.
         let response = response.map(into_body);
         if !charge.add(response.body().known_len().unwrap_or(0)) && is_safe {
             return Err(exhausted());

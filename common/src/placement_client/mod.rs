@@ -42,7 +42,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(25);
 /// Maximum backoff, before jitter.
 const MAX_BACKOFF: Duration = Duration::from_millis(800);
 
-/// Interval at which a process asks whether it has caught up.
+/// Interval at which a store or a member asks the leader whether its Raft replicas have caught up
+/// since its start.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of discovered members, in addition to the configured ones.
@@ -236,7 +237,8 @@ impl PlacementClient {
         }
     }
 
-    /// Keeps reporting the broken links of this process, which is registered at `address`.
+    /// Keeps reporting the broken links of this process: the peers that it reaches only through a
+    /// relay. `address` is the address under which the process is registered.
     pub async fn report_broken_links(&self, address: &str) -> Infallible {
         loop {
             clock::sleep(REPORT_INTERVAL).await;
@@ -252,13 +254,15 @@ impl PlacementClient {
     }
 
     /// Keeps reporting the statistics of `process`. A router passes the address under which it
-    /// registers. Of the roles of a server, only the store calls this.
+    /// registers. The three roles of a server share one process, so only its store calls this.
     pub async fn report_stats(&self, process: &Process, router: Option<&str>) -> Infallible {
         loop {
             let mut delay = STATS_INTERVAL;
 
-            // This does not wait for the upgrade to be finalized, because it changes no state and
-            // the console would be empty until then. A leader of release 0.4 scrapes the metrics.
+            // A new method is normally used only after the upgrade to its release is finalized, but
+            // the console would be empty until then. A report changes no replicated state, so it is
+            // sent unless the member is known to run a release before 0.5. Such a leader scrapes
+            // the metrics instead.
             let client = &self.0.client;
             if client.peer_supports(&self.target(), ClusterVersion::V0_5)
                 && let Some(stats) = process.stats().await
@@ -276,8 +280,12 @@ impl PlacementClient {
         }
     }
 
-    /// Asks a sole configured member for the others. They are the only relays of a process that
-    /// has not reached the leader yet, and a server configures only its own.
+    /// Learns the other members' addresses, if only one member is configured.
+    ///
+    /// If the link to the leader is broken, this process needs a relay to reach it. A router or a
+    /// new store learns of the stores from the leader, so at first only the other members can be
+    /// its relays. But the store and the router of a server are configured with just that server's
+    /// own member.
     pub async fn discover_members(&self) {
         if let [seed] = &self.0.seeds[..] {
             self.refresh_members(seed).await;

@@ -1,8 +1,10 @@
 //! Keeps the revoked certificates of a process and of its cluster equal.
 //!
-//! Both sets only grow, so each side adds what the other has. A CRL file on one host thus reaches
-//! all hosts, and a placement driver that has lost its state gets the revocations back. The same
-//! loop reports TLS files that fail to reload, because a revocation in one would have no effect.
+//! A process has the revocations from its own certificate revocation list (CRL) files, and the
+//! placement driver replicates those of the cluster. Both sets only grow, so each side adds what
+//! the other has. A CRL file on one host thus reaches all hosts, and a placement driver that has
+//! lost its state gets the revocations back. The same loop reports TLS files that fail to reload,
+//! because a revocation in one would have no effect.
 
 use std::convert::Infallible;
 use std::io::{self, Write};
@@ -17,7 +19,8 @@ use crate::proto::{self, method};
 use crate::security::tls::Tls;
 use crate::types::version::ClusterVersion;
 
-/// The copy in a data directory, which applies from a restart until a leader responds.
+/// The file in a data directory that holds a copy of the revoked certificates. After a restart, the
+/// process enforces it until a leader responds.
 const FILE: &str = "REVOKED";
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,12 +28,14 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of certificates in a request. The leader commits them in one Raft entry.
 const MAX_SENT: usize = 25_000;
 
-/// The exchange of one process. It does nothing without TLS.
+/// The state of one process's exchange of revocations with the placement leader. It does nothing
+/// without TLS.
 #[derive(Clone)]
 pub struct RevocationSync {
     tls: Option<Tls>,
     dir: Option<PathBuf>,
-    /// The leader's last response. `tls` includes these certificates.
+    /// The version of the access rules in the leader's last response. `replicated` has the
+    /// certificates of that response, and `tls` includes them.
     version: Option<u64>,
     replicated: Arc<RevokedCerts>,
     /// The number of certificates in [`FILE`], if it exists. `tls` includes them too.
@@ -65,7 +70,8 @@ impl RevocationSync {
     /// Repeats [`Self::exchange`] every second.
     pub async fn run(mut self, placement: &PlacementClient) -> Infallible {
         while self.tls.is_some() {
-            // Only the second request tells a new leader what it lacks, so that one must not wait.
+            // The first request to a leader only fetches its set. The second one sends what that
+            // set lacks, so it follows without a pause.
             let had_version = self.version.is_some();
             self.exchange(placement).await;
             if had_version || self.version.is_none() {
@@ -76,8 +82,11 @@ impl RevocationSync {
         std::future::pending().await
     }
 
-    /// Like [`Self::run`], but if no leader responds at first, the saved copy counts as
-    /// [synced](Tls::synced). Operators must be able to inspect a store in that state.
+    /// Like [`Self::run`], but does not depend on a leader.
+    ///
+    /// A store rejects requests for its diagnostics until it is [synced](Tls::synced), but
+    /// operators must be able to inspect it while there is no placement leader. So if the first
+    /// exchange fails, the saved copy counts as synced.
     pub async fn run_or_use_copy(mut self, placement: &PlacementClient) -> Infallible {
         self.exchange(placement).await;
         if let (Some(tls), Some(_)) = (&self.tls, self.saved) {

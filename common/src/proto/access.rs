@@ -1,7 +1,8 @@
 //! Users, roles and credentials: the access rules that the placement driver streams to routers, and
 //! the requests that change them.
 //!
-//! Nothing in the rules authenticates a client. They have only hashes of tokens and passwords.
+//! The rules have only hashes of tokens and passwords, so reading them does not let a process
+//! authenticate as a client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -36,9 +37,11 @@ pub enum AccessUpdate {
     /// Keepalive: the rules have not changed.
     Unchanged,
     /// Keepalive: the rules have not changed, and a majority of the stores knows of no newer ones.
-    /// They apply even if the router has seen a higher version, which a rollback has then lost.
+    /// If the router has seen a higher version, a disk rollback of the placement driver has lost
+    /// that version, so these rules apply nevertheless.
     Confirmed,
-    /// Like `Rules`, with the limits that its encoding omits. Since 0.4.
+    /// Like `Rules`, with the users' rate limits. The encoding of [`User`] cannot change, so it
+    /// omits [`User::limits`]. Since 0.4.
     RulesWithLimits(AccessRules, UserLimits),
     /// All exceeded storage quotas. Sent before the first rules and after each change. Since 0.4.
     ExceededQuotas(Vec<ExceededQuota>),
@@ -133,7 +136,8 @@ impl AccessRules {
 }
 
 /// Identifies a state of a user or a role: the time of its creation, or of the last change that
-/// withdrew access, and a random number. Routers use it to recognize a rollback.
+/// withdrew access, and a random number. Routers use it to recognize rules that a disk rollback has
+/// returned to an earlier state.
 pub type Generation = (u64, u64);
 
 /// A user. A client authenticates as one with its password, a token or a certificate.
@@ -233,7 +237,8 @@ impl KeyRange {
     }
 }
 
-/// A token of a user, or the expiry time and the limits of its certificates.
+/// A bearer token or a certificate name with which a client authenticates as a user, with its
+/// expiry time and its limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
     /// Assigned by the placement driver and never reused.

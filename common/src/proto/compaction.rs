@@ -1,4 +1,9 @@
-//! Manual compaction of a store, which the placement driver requests for an administrator.
+//! Manual compaction of a store, which the placement driver requests for an administrator
+//! (`docs/internals/storage.md`).
+//!
+//! It rewrites the store's files without their dead values: those that are deleted or overwritten
+//! and that the MVCC history no longer retains. This differs from etcd's `Compact`, which only
+//! discards history.
 
 use std::time::Duration;
 
@@ -23,11 +28,11 @@ pub enum CompactionState {
     /// No manual compaction was requested since the store started.
     #[default]
     Idle,
-    /// It starts when the current compaction ends.
+    /// It has been requested and has not started yet.
     Queued,
     /// It is running.
     Running,
-    /// It has finished, and no file has a value that was compacted before it started.
+    /// It has finished, and no file holds a value that was already dead when it started.
     Succeeded,
     /// Some files were not rewritten, for example for lack of space.
     Failed,

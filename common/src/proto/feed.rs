@@ -1,9 +1,12 @@
 //! Change feed messages (`docs/internals/watches.md`).
 //!
-//! A router [reads](FeedRequest) the changes between two cursors from the ranges' leaders. It
-//! also [subscribes](SubscriptionUpdate) to the span, so that the stores notify it of new changes
-//! and serve its reads from memory. The result of a read never depends on a subscription. One
+//! A router [reads](FeedRequest) the changes between two cursors from the ranges' leaders. It also
+//! [subscribes](SubscriptionUpdate) to the span, so that the stores notify it of new changes and
+//! serve its reads from memory. The result of a read never depends on a subscription. One
 //! [poll](PollRequest) shows which of any number of subscriptions need no read.
+//!
+//! A revision is *allocated* once the sequencer has issued it. A range has *resolved* a revision
+//! once it has applied every change up to it, and no other can appear.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -174,7 +177,8 @@ pub struct FeedResponse {
     /// Locks that block the reads of the failed ranges, so that the router can resolve them in
     /// parallel.
     pub locks: Vec<LockInfo>,
-    /// A random ID of the store's process. A new one makes the router check for a rollback.
+    /// The store's incarnation. If it changes, the store has restarted, possibly from an older copy
+    /// of its disk. The router then checks for a rollback before it uses the response.
     pub process: u64,
 }
 

@@ -1,8 +1,8 @@
 //! The postcard formats of messages, log entries, rows, tokens and hashes.
 //!
 //! Each format has its own version byte, so a change to one leaves the others as they are. A reader
-//! rejects any other version, so a new one needs a gate and a decoder for the old one
-//! (`docs/internals/upgrades.md`).
+//! rejects any other version, so a new one may be written only from the cluster version that
+//! introduces it, and the old one still needs a decoder (`docs/internals/upgrades.md`).
 
 use bytes::Bytes;
 use postcard::ser_flavors::Size;

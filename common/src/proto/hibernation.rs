@@ -3,6 +3,11 @@
 //!
 //! None of these messages changes a range's state. [`HibernateRequest`] and [`WakeRequest`] only
 //! stop and start timers, so a lost, duplicated or late message only causes delay.
+//!
+//! A hibernated leader sends no heartbeats, so it needs another way to keep its lease. A follower
+//! *fortifies* its leader by promising not to vote against it while the follower's store *supports*
+//! the leader's store. One [`SupportRequest`] renews that support for all ranges. When a follower
+//! withdraws, its store starts a new *support epoch*, which does not cover earlier fortifications.
 
 use serde::{Deserialize, Serialize};
 

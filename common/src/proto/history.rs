@@ -41,7 +41,8 @@ pub struct HistoryRequest {
     pub key: Key,
     /// The newest revision to include, as in [`super::kv::Consistency::Snapshot`].
     pub through: Revision,
-    /// The compact revision. The only older change to include is the put that is current at it.
+    /// The compact revision, below which history is no longer readable. Of the changes before it,
+    /// the page includes only the put whose value the key still had at that revision.
     pub compact: Revision,
     /// Maximum number of changes. The store caps it as for a scan.
     pub limit: u32,

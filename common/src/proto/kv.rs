@@ -1,4 +1,8 @@
 //! Key-value requests and responses between a router and a range's leader.
+//!
+//! A revision is *allocated* once the sequencer has issued it. A transaction across ranges uses
+//! two-phase commit (2PC), whose terms [`super::txn`] defines. `docs/internals/write-path.md`
+//! describes how requests are served.
 
 use std::cmp::Ordering;
 
@@ -48,7 +52,8 @@ pub enum Consistency {
     Recent {
         /// The lowest revision that the replica may choose.
         at_least: Revision,
-        /// An allocated revision, through which a replica catches up if it is below `at_least`.
+        /// An allocated revision. A replica that has not reached `at_least` first catches up to
+        /// this one.
         allocated: Revision,
     },
 }
@@ -453,8 +458,11 @@ pub struct WriteRequest {
     /// their outcomes, and must reject late duplicates.
     pub finished_below: u64,
     /// A revision that was allocated before the first attempt with this sequence number, so every
-    /// attempt gets a higher one. See [`Error::SessionEvicted`]. `None` for a write that is safe to
-    /// evaluate twice.
+    /// attempt gets a higher one. `None` for a write that is safe to evaluate twice.
+    ///
+    /// A range forgets the outcomes of the sessions that it evicts, so a retry could look new. If
+    /// no evicted session wrote after this revision, no attempt can have been forgotten. Otherwise
+    /// a write without a recorded outcome fails with [`Error::SessionEvicted`].
     pub known_revision: Option<Revision>,
     /// The key.
     pub key: Key,
@@ -467,8 +475,9 @@ pub struct WriteRequest {
 /// Has a range's leader list some keys and delete them in one log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteSpanRequest {
-    /// A delete of the first possible key of `span`, which identifies the request. The leader
-    /// replaces its key and its mutation with those of a transaction.
+    /// A placeholder that deletes the first possible key of `span`. Its session and sequence number
+    /// identify the request. The leader replaces its key and its mutation with those of the
+    /// transaction that deletes the listed keys.
     pub write: WriteRequest,
     /// The keys to delete. With `None`, the leader proposes a transaction whose condition fails.
     /// That returns the outcome of an earlier attempt, or keeps it from being applied later.
@@ -685,7 +694,7 @@ pub enum Error {
         /// Suggested delay before a retry, in milliseconds.
         retry_after_ms: u32,
     },
-    /// The disk guard rejects writes that need space.
+    /// The store is low on disk space, and rejects writes that need more.
     #[error("the store's disk is nearly full")]
     DiskFull,
     /// The range is temporarily unable to serve: it is electing a leader, recovering or shutting
@@ -714,9 +723,9 @@ pub enum Error {
     /// The key is locked by an unfinished transaction.
     #[error("key is locked by an unfinished transaction")]
     Locked(Box<LockInfo>),
-    /// The transaction started at or before the range's abort floor, usually because it or a later
-    /// transaction was aborted for blocking other requests. It can restart with a start time above
-    /// `floor`.
+    /// The transaction started at or before the range's [abort floor](super::txn), usually because
+    /// it or a later transaction was aborted for blocking other requests. It can restart with a
+    /// start time above `floor`.
     #[error("transaction aborted to unblock other requests")]
     TxnAborted {
         /// No transaction that started at or before this time can commit any more.

@@ -1,5 +1,6 @@
 //! Messages for client leases (`docs/internals/leases.md`). The system range stores the leases and
-//! the spans in which they may have keys. Routers delete the keys.
+//! the spans in which they may have keys. A lease has *ended* once it is revoked or has expired.
+//! Routers then delete its keys, and remove the lease.
 
 use std::time::Duration;
 
@@ -63,8 +64,10 @@ pub enum Op {
         nonce: u64,
         /// From 1 to [`crate::types::limits::MAX_LEASE_TTL_SECONDS`].
         ttl_seconds: u64,
-        /// A version from [`Error::StaleGrant`] that the sender had before it first sent this
-        /// request. With `None`, the request creates nothing and only obtains that version.
+        /// A delayed copy of this request must not bring back a lease that has been removed since.
+        /// So it carries a version of the leases, from [`Error::StaleGrant`], that the sender had
+        /// before its first attempt. With `None`, the request creates nothing and only obtains that
+        /// version.
         known_version: Option<u64>,
     },
     /// Restarts the TTL if the lease is open. Returns the lease.
@@ -77,9 +80,10 @@ pub enum Op {
     List(u32),
     /// Lets the lease accept keys in this span, if it is open. Returns the lease.
     Register(Span),
-    /// Moves the lease with this nonce from `Open` to `Revoked`. Returns the lease, which stays
-    /// open if the request names a put pause ([`Response::fence`]) that the lease has lost. Since
-    /// release 0.5, also returns [`Response::spans`].
+    /// Moves the lease with this nonce from `Open` to `Revoked`. The second field is the ID of a
+    /// put pause from [`Op::Fence`], if the sender has set one. If the lease no longer has that
+    /// pause, it stays open. Returns the lease. Since release 0.5, also returns
+    /// [`Response::spans`].
     Revoke(u64, Option<u64>),
     /// Removes the ended lease with this nonce, whose keys have been deleted.
     Remove(u64),
@@ -95,11 +99,13 @@ pub enum Op {
         ttl_seconds: u64,
     },
     /// Like `Spans`, but also starts a *put pause*, which delays puts with the lease for a second.
-    /// The lease loses the pause with its next put or leader. The names `Fence` and
-    /// [`Response::fence`] are part of the frozen format.
+    /// A router uses it while it checks a client's right to revoke the lease, so that no key is
+    /// attached between that check and the revocation. A put after that second, or a leader change,
+    /// removes the pause. The names `Fence` and [`Response::fence`] are part of the frozen format.
     Fence,
-    /// Reports a stored key of the lease after an unsafe recovery. An open lease gets a span that
-    /// contains the key. A lost lease returns as expired, with this nonce.
+    /// Reports a stored key of the lease after an unsafe recovery, which may have lost the lease or
+    /// one of its spans. An open lease gets a span that contains the key. A lost lease is recreated
+    /// as expired, with this nonce, so that routers delete its keys.
     Reattach(u64, Key),
     /// Like `Remove`, but waits briefly to share the log entry of another request. Needs cluster
     /// version 0.5.
@@ -159,7 +165,7 @@ pub enum Error {
     /// The principal has used its share of the leases.
     #[error("too many leases")]
     TooManyLeases,
-    /// The disk guard rejects grants.
+    /// The leader's store is low on disk space, and rejects grants.
     #[error("the store's disk is nearly full")]
     DiskFull,
     /// An earlier copy of the grant may have created a lease that has been removed since. Carries

@@ -1,5 +1,8 @@
 //! Range merge messages between the leaders of the source range and its left neighbor, the target
 //! (`docs/internals/split-merge.md`).
+//!
+//! The source first *freezes*: it commits an entry after which it rejects all reads and writes. The
+//! target then takes over its keys.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

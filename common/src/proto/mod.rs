@@ -106,7 +106,8 @@ pub mod method {
     /// placement members.
     pub const PLACEMENT_JOIN: u16 = 0x0305;
     /// [`super::placement::ProbeRequest`] → [`super::placement::MemberStatus`], between placement
-    /// members. Fencing uses it between any two releases, so it can never change or be removed.
+    /// members. A member learns from it that its cluster continues without it (fencing). That must
+    /// work between any two releases, so it can never change or be removed.
     pub const PLACEMENT_PROBE: u16 = 0x0306;
     /// [`super::access::WatchAccessRequest`] → a stream of [`super::access::AccessUpdate`]: the
     /// full rules initially and after each change, and keepalives in between.
@@ -155,7 +156,8 @@ pub mod method {
     /// `(Revision, u64)` → `Result<(), placement::Error>`, from a router: the revision of a backup
     /// that it has sent, and its time in milliseconds since the Unix epoch.
     pub const PLACEMENT_REPORT_BACKUP: u16 = 0x0332;
-    /// Asks whether a store or member has caught up since its start: `CatchUpRequest` → `bool`.
+    /// [`super::placement::CatchUpRequest`] → `Result<bool, placement::Error>`, from a store or a
+    /// placement member. True if the sender has caught up since its start.
     pub const PLACEMENT_HAS_CAUGHT_UP: u16 = 0x0333;
     /// [`super::revocation::SyncRequest`] → `Result<SyncResponse, placement::Error>`.
     pub const PLACEMENT_SYNC_REVOCATIONS: u16 = 0x0334;
@@ -232,16 +234,27 @@ pub mod method {
 
 /// Returns true if a process whose certificate has the role `caller` may invoke `method` on
 /// `callee`. This is the only authorization table for internal RPC. Anything not listed is denied.
+/// A *member* is a placement member.
 ///
-/// | caller | on a placement member | on a store |
+/// | caller | callee | methods |
 /// |---|---|---|
-/// | placement member | Raft, membership, map | steps, recovery status, checks, compactions |
-/// | store | map, access rules, registration, reports | Raft, store-to-store methods, point reads |
-/// | router | map, members, access rules, heartbeats, health, leave | reads, writes, probes |
-/// | admin tool | nothing | nothing |
+/// | member | member | Raft, membership, range map, catch-up check, history of statistics |
+/// | member | store | steps, recovery status, consistency checks, compactions |
+/// | store | member | registration, heartbeats, reports, range map, member list |
+/// | store | member | WAL position, restoring lost state, catch-up check |
+/// | store | store | Raft, store-to-store methods, point reads |
+/// | router | member | range map, member and store lists, heartbeats, health, leave |
+/// | router | member | reading and changing the access rules, backup configuration and reports |
+/// | router | store | reads, writes, change feeds, probes, read index |
+/// | admin tool | any | nothing |
 ///
-/// All three roles may also call the sequencer, but only stores may allocate revisions.
-/// Every process may use a relay, fetch revocations, and report broken links and TLS files.
+/// All but the admin tool may also:
+///
+/// * call the sequencer. Only stores may allocate revisions, and only stores and routers may use
+///   client leases.
+/// * connect through a relay. Only stores and placement members may accept such connections.
+/// * exchange revoked certificates with the placement driver, and report broken links, TLS errors
+///   and statistics to it.
 pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
     use method::{PLACEMENT_JOIN, PLACEMENT_PROBE, PLACEMENT_RETIRE_MEMBER, PLACEMENT_WATCH_MAP};
     let between_stores = matches!(

@@ -118,7 +118,8 @@ pub enum Error {
          store may still be needed, so move aside only the subdirectory `placement`"
     )]
     ServerRemoved(String),
-    /// A server's member was removed, but its store was not. The member must join under a new ID.
+    /// A server's placement member was removed from the cluster, but its store was not. The member
+    /// must join under a new ID.
     #[error("this server's placement member was removed, but its store is still in the cluster")]
     MustRejoin,
 }
@@ -149,14 +150,15 @@ pub enum MemberKind {
     /// `holdfast placement`. The member is listed in `--members` and always votes.
     #[default]
     Separate,
-    /// `holdfast server`. The leader chooses the member's slot and decides whether it votes.
+    /// `holdfast server`. The leader assigns the member's ID and decides whether it votes.
     Server {
         /// True if the server's store has its data.
         has_store: bool,
     },
 }
 
-/// Asks whether the sender has caught up since its start, so that another process may stop.
+/// Asks whether the sender's Raft replicas have caught up since its start. The sender is not ready
+/// until then, so that a rolling restart does not stop the next process too early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CatchUpRequest {
     /// A store, and the milliseconds since its start.
@@ -183,8 +185,8 @@ pub struct ProbeRequest {
     pub invitation: Option<Invitation>,
 }
 
-/// Tells a server that it belongs to the sender's cluster. Without data, it joins that cluster. If
-/// it has founded another, it stops.
+/// Notifies a server that the sender's cluster has a server with its name and address. If the
+/// receiver has no data, it joins that cluster. If it has founded a separate cluster, it stops.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
     /// The name of the invited server.
@@ -195,7 +197,7 @@ pub struct Invitation {
     pub sender: String,
     /// The sender's member ID.
     pub member: MemberId,
-    /// True if a leader has recently confirmed the sender.
+    /// True if a leader of its cluster has recently confirmed that the sender is a member.
     pub has_quorum: bool,
 }
 
@@ -214,7 +216,8 @@ pub struct MemberStatus {
     pub directory_id: u64,
     /// Its advertised RPC address.
     pub rpc_address: String,
-    /// The members that recoveries of its cluster have given up. They must stop.
+    /// The members that unsafe recoveries of its cluster have left out, each with its former
+    /// cluster. A member that finds itself in this list must stop.
     pub replaces: Vec<(ClusterId, MemberId)>,
 }
 
@@ -286,8 +289,8 @@ pub struct StoreStopping {
     pub incarnation: u64,
 }
 
-/// A store's disk space in bytes. Heartbeats report only usable space, which excludes the reserve
-/// and anything above the soft limit.
+/// A store's disk space in bytes. Heartbeats report only usable space. That excludes the free space
+/// that the store keeps in reserve, and anything above a configured limit on its size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capacity {
     /// Size of the file system, or 0 while unknown.
@@ -479,9 +482,10 @@ pub struct StoreHeartbeatResponse {
     pub history_retention_seconds: u64,
     /// Bytes of history that the store keeps regardless of its age.
     pub history_retention_bytes: u64,
-    /// The allocated IDs, for the store to retain.
+    /// The placement driver's ID counters. The store retains them and reports them in
+    /// [`StoreHeartbeat::seen`], which reveals a rollback of the placement driver's disk.
     pub ids: IdWatermarks,
-    /// The next [`SeenState::auth_required`].
+    /// The value for the store to retain and report as [`SeenState::auth_required`].
     pub auth_required: Option<bool>,
     /// True if most other stores reach this one only through a relay.
     pub is_behind_relays: bool,

@@ -88,7 +88,8 @@ pub struct AppendRequest {
     pub prev: Option<LogId>,
     /// The last entry known to be committed.
     pub commit: Option<LogId>,
-    /// The index up to which the leader retains entries for no follower.
+    /// The index up to which the leader no longer keeps entries for lagging followers. The receiver
+    /// keeps the later ones too, because it may be the next leader.
     pub released: u64,
     /// The entries that follow `prev`, in order. Their terms never decrease, and lie between the
     /// term of `prev` and `term`.
@@ -309,7 +310,8 @@ pub struct WalPositionReport {
     pub node: u64,
     /// The sender's last synced batch.
     pub position: WalPosition,
-    /// The peer's previous response, which the sender has found in its WAL.
+    /// The position in the peer's previous response, once the sender has checked that its WAL
+    /// contains it. Without this, a new incarnation cannot replace the peer's record.
     pub verified: Option<WalPosition>,
     /// The RPC address of a placement member. The receiver reports to it too, because a rollback
     /// may have erased its record of that member.

@@ -1,4 +1,7 @@
 //! Messages for relayed connections, which bypass a broken link (`docs/internals/relays.md`).
+//!
+//! If a client cannot reach an RPC server, both connect to a third process, the *relay*. It joins
+//! their two sockets into a *tunnel*, and copies bytes between them.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -75,8 +75,11 @@ impl RevokedCerts {
 pub struct SyncRequest {
     /// The version in the last response.
     pub version: Option<u64>,
-    /// Some of what the sender has beyond that response. A store's count only during an adoption,
-    /// because its key must not be able to lock others out.
+    /// Revoked certificates that the sender has and that response lacked, or some of them.
+    ///
+    /// A stolen store key must not be able to lock out other processes, so the leader ignores this
+    /// field from a store. The exception is a new placement driver that is adopting the stores of a
+    /// cluster, because they may then have the only copies.
     pub missing: RevokedCerts,
 }
 

@@ -1,5 +1,9 @@
 //! Messages for the sequencer, which allocates revisions and decides how much history is readable
 //! (`docs/internals/sequencer.md`).
+//!
+//! The *compact revision* is the oldest at which a read or a watch can start. A *hold* keeps it
+//! from advancing, for example during a backup. Revisions are divided into *generations*. An unsafe
+//! recovery of the sequencer starts a new one, so that no revision is allocated twice.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +39,8 @@ pub fn initial_revision(generation: u64) -> Revision {
     Revision(generation.saturating_mul(1 << GENERATION_BITS)).next()
 }
 
-/// Returns the highest target of [`Request::AdvanceTo`]. Half of the generation remains for writes.
+/// Returns the highest target of [`Request::AdvanceTo`]: the middle of the current generation, so
+/// that the other half remains for writes.
 pub fn advance_limit(current: Revision) -> Revision {
     Revision((generation_of(current) << GENERATION_BITS) | (1 << (GENERATION_BITS - 1)))
 }
@@ -57,11 +62,14 @@ pub fn skip_revisions(base: Revision, count: u64) -> Revision {
     Revision((generation_of(base) + offset / half).saturating_mul(size) | (offset % half))
 }
 
-/// Identifies a command in the sequencer's log. Unlike a revision or a Raft log ID, it is not used
-/// again after a rollback of all disks. The default is in no log.
+/// Identifies a command in the sequencer's log. The default value is in no log.
+///
+/// If all disks are restored from snapshots, the cluster uses the lost revisions and Raft log IDs
+/// again. It never uses a mark again. So a router or a backup can detect the rollback by checking
+/// that the log still includes a mark that it has seen (`docs/internals/disk-rollback.md`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
-    /// A random ID of the leader's term.
+    /// A random ID that each leader chooses for its term.
     pub timeline: u64,
     /// Increases with every command, across timelines.
     pub index: u64,
@@ -145,8 +153,9 @@ pub enum Request {
     Mark,
     /// Fails with [`Error::MarkLost`] or [`Error::MarkUnknown`] unless the log includes this mark.
     CheckMark(Mark),
-    /// Allows ingest writes. The argument is a recent revision. The request fails once that is no
-    /// longer retained, so a delayed duplicate cannot undo [`Request::EndRestore`].
+    /// Allows [ingest writes](super::kv::Mutation::Ingest), which load a backup. The argument is a
+    /// recent revision. The request fails once that is no longer retained, so a delayed duplicate
+    /// cannot undo [`Request::EndRestore`].
     BeginRestore(Revision),
     /// If ingest writes are allowed, disallows them and discards all history in one step.
     EndRestore,

@@ -1,4 +1,5 @@
-//! The statistics for the console: reports to the placement leader, and copies of its history.
+//! The statistics for the console. Every process reports its totals to the placement leader, which
+//! keeps a *history* of samples and events. The other placement members copy that history.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! The time that a store spent on a request, sent as an optional trailer of the response.
 //!
-//! A router learns only afterwards that a request was slow, so stores send the trailer without a
-//! request for it. It takes 10 to 20 bytes. Responses to gets, writes, scans, counts and history
-//! reads can have one. It is the source of the slow-request log, traces and `/v1/explain`.
+//! A router learns only afterwards that a request was slow, so it cannot ask for the timing in
+//! advance, and stores send it unrequested. It takes 10 to 20 bytes. Responses to gets, writes,
+//! scans, counts and history reads can have one. It is the source of the slow-request log, traces
+//! and `/v1/explain`.
 
 use std::slice;
 

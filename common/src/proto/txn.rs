@@ -2,6 +2,11 @@
 //!
 //! The range that owns a transaction's smallest key, the anchor, decides whether it commits. Its
 //! keys in other ranges, the secondary keys, are locked before that decision and updated after it.
+//!
+//! A router can fail while it holds locks, so a blocked request may abort the transaction. Its
+//! commit could still arrive afterwards, and must then be rejected. So each range has an *abort
+//! floor*: a timestamp that an abort raises. No transaction that started at or before it can commit
+//! there.
 
 use std::collections::BTreeMap;
 

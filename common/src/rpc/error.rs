@@ -91,7 +91,9 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns true if the peer belongs to another bootstrap with this process's certificates.
+    /// Returns true if the peer's cluster accepts the same certificates as this one, but was
+    /// bootstrapped separately. That happens if a placement driver loses its state and starts
+    /// again.
     pub fn is_other_bootstrap(&self) -> bool {
         matches!(self, Self::WrongCluster { ours, theirs } if ours.shares_trust_domain(*theirs))
     }

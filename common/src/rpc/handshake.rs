@@ -3,7 +3,8 @@
 //!
 //! The client sends `Hello`. The server responds with `Welcome`, or sends `Error` and closes the
 //! connection. `Hello` and `Welcome` both use the body encoded here, and their headers carry the
-//! sender's cluster ID. The check includes its bootstrap ID, which a certificate does not fix.
+//! sender's cluster ID. Two clusters can share certificates, so the check compares the whole ID,
+//! including the random half that is chosen at bootstrap.
 //!
 //! Every release must read every other's body, so that it can name the release to use. Later ones
 //! may only append fields:
@@ -90,7 +91,8 @@ impl PeerInfo {
         Self { versions, ..self }
     }
 
-    /// Checks that this process and `peer` both support the later of their states.
+    /// Checks that this process and `peer` both support the cluster version. If they know different
+    /// cluster versions, the later one counts.
     pub(super) fn check_versions(&self, peer: &Self) -> Result<(), HelloError> {
         let Some(state) = merge_known(self.versions.state(), peer.versions.state()) else {
             return Ok(());

@@ -1,5 +1,9 @@
 //! The first bytes on a socket that becomes one end of a relay's tunnel.
 //!
+//! Two processes that cannot connect to each other both connect to a third, the *relay*, which
+//! copies bytes between the two sockets (`docs/internals/relays.md`). Each presents a *ticket*, a
+//! random number from the relay that is valid once, by which the relay pairs the sockets.
+//!
 //! The preamble is not encrypted, because the TLS session that follows it is with the process at
 //! the other end. The role and the node ID are only for diagnostics, and have the same offsets as
 //! in a `Hello` frame.

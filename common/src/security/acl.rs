@@ -3,6 +3,10 @@
 //! An [`AccessTable`] indexes the access rules published by the placement driver. A request is
 //! mapped to a [`Principal`] once ([`AccessTable::authenticate`]). Each operation in it is then
 //! checked ([`Principal::authorize`]) before anything is proposed, never during apply.
+//!
+//! A client presents a token, a certificate or a *login*, which is a temporary token that it gets
+//! for a password (see [`login`](super::login)). The verified form of any of these is a [`Proof`].
+//! The principal keeps it, so that a long request can be checked against later rules.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -359,7 +363,9 @@ impl AccessTable {
         }
     }
 
-    /// Continues the logins whose TTLs the `previous` table has restarted.
+    /// Takes over the login cache of the `previous` table. Each use of a login restarts its TTL,
+    /// and only that cache records it. Without it, a change of the rules would end logins that are
+    /// still in use.
     #[must_use]
     pub fn replacing(self, previous: Option<&Self>) -> Self {
         let logins = previous.unwrap_or(&self).logins.clone();
@@ -420,8 +426,8 @@ impl AccessTable {
     /// certificate.
     ///
     /// The header takes precedence over the certificate, and must be valid even if no credential is
-    /// required. Only a login is then ignored, as in etcd. The certificate of a store, router or
-    /// placement member does not authenticate a client.
+    /// required. The exception is a login token, which is ignored in that case, as in etcd. The
+    /// certificate of a store, router or placement member does not authenticate a client.
     ///
     /// # Errors
     /// Returns the reason for rejecting the request.
@@ -577,8 +583,10 @@ impl AccessTable {
     }
 }
 
-/// Returns the principal for a certificate that needs no user. A renewal keeps its ID, and so does
-/// the creation of a `user` with its name, because leases and idempotency keys belong to that ID.
+/// Returns the principal for a certificate that has all rights without being a user. Leases and
+/// idempotency keys belong to the principal's ID, so that is derived from the kind and name of the
+/// certificate. It then stays the same if the certificate is renewed, or if a `user` with its name
+/// is created.
 fn with_all_rights(name: &str, proof: &Proof, user: Option<&User>) -> Principal {
     let digest = Sha256::digest(crate::proto::HASH.encode(proof));
     let id = u64::from_be_bytes(std::array::from_fn(|i| digest[i]));

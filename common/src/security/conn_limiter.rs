@@ -1,8 +1,9 @@
 //! The limits on what peers can use before they authenticate. Every port has one [`ConnLimiter`].
 //!
 //! No limit refuses a connection, because that would let a flood exclude legitimate clients.
-//! Instead, the address that uses the most loses the connection that has held the most for the
-//! longest time. [`password`](super::password) limits the hashing for logins.
+//! Instead, the limiter *evicts* (closes) an unauthenticated connection. It picks the host that
+//! uses the most memory, and that host's connection with the highest *cost*, which is its memory
+//! multiplied by its age. [`password`](super::password) limits the hashing for logins.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -49,7 +50,8 @@ const MAX_BUFFERED_BYTES: usize = 2 << 20;
 const MIN_MEMORY_BYTES: usize = 4 << 20;
 const MAX_MEMORY_BYTES: usize = 64 << 20;
 
-/// They also get at most this fraction of the file descriptors. A server has five ports.
+/// A port's unauthenticated connections get at most the file descriptor limit divided by this. A
+/// server has five ports.
 const DESCRIPTOR_DIVISOR: u64 = 8;
 
 /// Number of handshakes that start before the thread serves its other connections again.
@@ -232,8 +234,9 @@ impl ConnSlot {
         &self.evicted
     }
 
-    /// Records that `principal` was admitted on the connection, which ends its limits. The first
-    /// principal that is not anonymous keeps the connection.
+    /// Records that `principal` was admitted on the connection, which is then exempt from the
+    /// limits on unauthenticated ones. The connection belongs to the first principal that is not
+    /// anonymous.
     pub fn assign(&self, principal: PrincipalId) {
         let is_first = !self.is_authenticated.swap(true, Ordering::Relaxed);
         let gains_owner =

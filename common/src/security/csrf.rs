@@ -26,7 +26,8 @@ impl AllowedHosts {
     /// Creates the allowlist for a listener bound to `address`. `advertised` is a host with an
     /// optional port, or empty.
     pub fn new(address: SocketAddr, has_tls: bool, advertised: &str) -> Self {
-        // A container listens on a wildcard address, even if its port is published on loopback.
+        // A container listens on a wildcard address, even if its port is published only on
+        // loopback. So a loopback host in `advertised` also counts.
         let is_for_loopback = address.ip().is_loopback() || is_loopback(host_of(advertised));
         let restricted = is_for_loopback && !has_tls;
         Self {

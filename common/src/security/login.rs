@@ -23,7 +23,11 @@ const MAX_CACHED: usize = 65_536;
 /// The signed part of a login token.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Claims {
+    /// Identifies the password, and thus the user. Setting a password gives it a new generation,
+    /// which ends its logins.
     pub(super) password: Generation,
+    /// The number of times that authentication had been turned on. Turning it on again ends the
+    /// login.
     pub(super) times_enabled: u64,
     pub(super) issued_ms: u64,
     pub(super) ttl_ms: u64,

@@ -1,6 +1,6 @@
 //! Hashes and checks passwords, off the request threads and at a limited rate.
 //!
-//! No number of failures makes it refuse a login, because the attacker may share the user's
+//! Failed logins never lock out a user or an address, because an attacker may share the user's
 //! address. Wrong passwords take longer instead.
 //!
 //! The Argon2id output is the seed of an Ed25519 key, and the cluster stores only the public half.
@@ -39,8 +39,9 @@ const MAX_WAITING: usize = 1024;
 /// second.
 const MIN_GUESS_TIME: Duration = Duration::from_millis(80);
 
-/// Once a burst of wrong passwords is used up, their responses are delayed by this long. A client
-/// that keeps guessing then leaves time for others. The burst recovers by one per delay.
+/// A port responds to `FAILURE_BURST` wrong passwords without this delay, and regains one of those
+/// per `FAILURE_DELAY`. Beyond that, each response to a wrong password is delayed by this long. A
+/// client that keeps guessing then leaves time for others.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 const FAILURE_BURST: u32 = 10;
 
@@ -94,8 +95,8 @@ impl PasswordHasher {
         })
     }
 
-    /// Checks the password of the user `name`, and returns its signing key. It takes as long
-    /// without a `stored` password.
+    /// Checks the password of the user `name`, and returns its signing key. It computes the hash
+    /// even without a `stored` password, so that the time does not reveal whether the user exists.
     pub(super) async fn check(
         &self,
         (from, name): (IpAddr, &str),
@@ -108,7 +109,8 @@ impl PasswordHasher {
         if self.queue.lock().wrong.contains(&guess) {
             return Err(PasswordError::Wrong);
         }
-        // Invented names must not get a turn each.
+        // The queue serves user names in turn. All names without a password share one turn, or an
+        // attacker could get more turns by inventing names.
         let name = stored.map(|_| name);
         let source = [self.keys.hash_one(host), self.keys.hash_one((host, name))];
         let slot = self.slot(source).await?;

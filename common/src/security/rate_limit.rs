@@ -18,7 +18,8 @@ use parking_lot::{Mutex, RwLock};
 /// Minimum size into which a limited stream is divided, in bytes.
 const MIN_CHUNK_BYTES: usize = 256;
 
-/// Time for which an admitted request keeps its token. It equals the burst.
+/// A request takes a token from the bucket when it is admitted. If its body arrives later than
+/// this, it must take another one. This equals the burst.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A principal has exceeded one of its limits.
@@ -263,7 +264,8 @@ impl UserLimiter {
     }
 }
 
-/// The rates of a user, for work that neither a request nor its response shows.
+/// A handle to a user's rate limits. It charges the work of a request that the sizes of the request
+/// and the response do not reflect, such as the operations of a batch.
 #[derive(Clone, Debug)]
 pub struct Account(Arc<Mutex<LimitUsage>>);
 

@@ -149,8 +149,9 @@ pub fn choose_samples(
     let stride = parts.len().div_ceil(budget.max(1));
     let mut children = Vec::from_iter(parts.iter().map(|part| parent.enclosing_child(part)));
 
-    // Measuring all parts in which a child begins or ends finds every child. If there are too many,
-    // only the children that fill a whole group are estimated.
+    // `children` has `None` for each part that is not within one child prefix. Measuring all those
+    // parts finds every child. If there are too many, only the children that fill a whole group of
+    // `stride` parts are estimated.
     let finds_all = children.iter().filter(|child| child.is_none()).count() <= budget / 2;
     for run in children.chunk_by_mut(|one, other| one == other) {
         if !finds_all && run.len() < stride {

@@ -16,8 +16,9 @@ const WRITE_UNITS: u64 = 2;
 /// Number of bytes that cost one unit.
 pub const UNIT_BYTES: u64 = 4 << 10;
 
-/// A leader samples keys once its [leader load](Load::leader_units) exceeds this fraction of the
-/// mean per store. It is half of what a split requires.
+/// A range's leader samples the keys of its requests, to find a key at which to split the load. It
+/// starts once its [leader load](Load::leader_units) exceeds this fraction of the mean per store. A
+/// split by load requires twice as much.
 pub const SAMPLING_RATIO: f64 = 0.2;
 
 /// Returns the cost in units of `reads` reads totaling `bytes` bytes.

@@ -1,5 +1,9 @@
 //! The cluster version, which selects the formats and the behavior of all processes. See
 //! `docs/internals/upgrades.md`.
+//!
+//! In a rolling upgrade, the new binaries keep using the old version until an administrator
+//! *finalizes* the upgrade. That first raises the *required* version, which excludes the old
+//! binaries, and then the *active* version, which processes use.
 
 use std::fmt;
 
@@ -134,8 +138,9 @@ pub struct VersionReport {
     pub release: String,
     /// The versions that it supports.
     pub supported: SupportedVersions,
-    /// The state that it uses. A member or store has synced it to `IDENTITY`. Since 0.5, it reports
-    /// a version as active only once it has no replica or log entry of an earlier one.
+    /// The state that it uses. A member or store has synced it to the `IDENTITY` file in its data
+    /// directory. Since 0.5, it reports a version as active only once it has no replica or log
+    /// entry of an earlier one.
     pub synced: Option<VersionState>,
 }
 

@@ -1,5 +1,8 @@
-//! Reads values from blob files. lsm-tree does that only under the lock that manifest updates hold,
-//! and does not check the lengths in a blob's header.
+//! Reads values from blob files. A large value is stored there as a *blob*, and its SST entry holds
+//! only a *pointer* to it.
+//!
+//! lsm-tree's own reader is not used. It needs the lock that manifest updates hold, and does not
+//! check the lengths in a blob's header.
 //!
 //! ```text
 //! pointer  varints: offset | file ID | stored length | length
@@ -32,7 +35,8 @@ const CORRUPT: Error = Error::InvalidHeader("Blob");
 pub(super) struct BlobFile {
     pub(super) id: u64,
     pub(super) bytes: u64,
-    /// A lower bound for the bytes that no SST points to any more. Equals `bytes` if that is all.
+    /// A lower bound for the bytes that no SST points to any more. Equals `bytes` if all blobs are
+    /// dead.
     pub(super) dead_bytes: u64,
 }
 

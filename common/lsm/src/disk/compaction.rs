@@ -103,7 +103,9 @@ impl CompactionControl {
         self.is_stopped.load(Ordering::Relaxed)
     }
 
-    /// Counts `bytes` of a job's output in `unchecked`. Fails if the job must be aborted.
+    /// Adds `bytes` of a job's output to `unchecked`, the bytes since the last check of the free
+    /// space. Fails if the job must be aborted, because the disk is full or the database is
+    /// closing.
     pub(super) fn admit(&self, unchecked: &mut usize, bytes: usize) -> io::Result<()> {
         self.admit_if(unchecked, bytes, || self.has_space(0))
     }
@@ -142,7 +144,8 @@ impl CompactionControl {
             bytes,
             tombstone_bytes,
         };
-        // The filter checks the space no more often than this anyway.
+        // So few tombstones need no reservation. A compaction writes as much between two checks of
+        // the free space anyway.
         if tombstone_bytes < CHECK_BYTES as u64 {
             return Some(reservation(0, 0));
         }
@@ -195,8 +198,9 @@ impl CompactionControl {
     }
 }
 
-/// The strategy for fjall's worker. It would compact level 0 at 255 SSTs, but commits and
-/// ingestions stall long before that. It still moves an SST that overlaps no other.
+/// Returns the strategy for fjall's own worker, which in effect never compacts. It would compact
+/// level 0 at 255 SSTs, but commits and ingestions stall long before that. It still moves an SST
+/// that overlaps no other.
 pub(super) fn disabled() -> Arc<Leveled> {
     let strategy = Leveled::default().with_l0_threshold(u8::MAX);
     Arc::new(strategy.with_table_target_size(1 << 50))
@@ -219,7 +223,9 @@ pub(super) fn is_out_of_space(error: &LsmError) -> bool {
 // lsm-tree creates and calls a filter on the compacting thread, but passes it no context.
 thread_local! {
     static NEXT_FILTER: RefCell<Option<JobFilter>> = const { RefCell::new(None) };
-    /// Empty only while the thread's compaction writes its output.
+    /// The running compaction's lock on `SHAPE`. It is released when lsm-tree has chosen the input
+    /// and creates the filter, and taken again before the output is installed. So during a
+    /// compaction, this is empty only while the output is written.
     static SHAPE_GUARD: RefCell<Option<LevelGuard>> = const { RefCell::new(None) };
 }
 
@@ -236,7 +242,7 @@ impl Factory for FilterFactory {
     }
 }
 
-/// Empty on fjall's worker.
+/// The filter of a compaction. It is `None` on fjall's own worker, and then keeps every entry.
 struct OptionalFilter(Option<JobFilter>);
 
 struct JobFilter {
@@ -295,8 +301,8 @@ pub(super) fn run(shared: &FjallShared) -> Result<()> {
         let mut signals = shared.signals.lock();
         let is_open = |_: &mut BackgroundSignals| !shared.control.is_stopped();
         if outcome == Outcome::NoSpace {
-            // A failed attempt takes space from other writers, so most of the time is spent
-            // waiting.
+            // An attempt that runs out of space takes that space from other writers while it runs.
+            // So wait much longer than the attempt took.
             let delay = (8 * started.elapsed()).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
             shared.changed.wait_while_for(&mut signals, is_open, delay);
         } else {
@@ -325,8 +331,9 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
             continue;
         };
 
-        // The output may be much smaller than the input, which is worth a try before writes stall.
-        // Only its tombstones must then fit from the start.
+        // A compaction normally starts only if the disk has room for a copy of its input. But the
+        // output may be much smaller. So try anyway in a log, whose entries are mostly garbage, and
+        // if level 0 is about to stall writes. Only the tombstones must then fit from the start.
         let is_l0 = compaction.levels().contains(&0);
         let is_worth_trying = matches!(keyspace.kind, KeyspaceKind::Log(_))
             || (is_l0 && shape.levels[0].ssts >= URGENT_L0_SSTS);

@@ -78,8 +78,9 @@ pub(crate) struct FjallDatabase {
 pub(super) struct FjallShared {
     pub(super) keyspaces: Vec<Keyspace>,
     db: fjall::Database,
-    /// Held while a step of reclamation may block flushes, and while an ingestion waits for one.
-    /// All commits would otherwise wait for that step.
+    /// Held by a step of space reclamation that may block flushes, and by an ingestion while it
+    /// finishes. An ingestion waits for a flush with `writer` locked. If such a step blocked that
+    /// flush, all commits would wait for the step.
     pub(super) rewriting: Mutex<()>,
     pub(super) writer: Mutex<WalWriter>,
     pub(super) signals: Mutex<BackgroundSignals>,
@@ -165,7 +166,8 @@ impl FjallDatabase {
         for (name, kind) in &options.keyspaces {
             let blobs = matches!(kind, KeyspaceKind::Blobs).then(|| blobs.clone());
             let inner = db.keyspace(name, || create.clone().with_kv_separation(blobs))?;
-            // A version can only refer to sealed memtables that it has seen as active ones.
+            // Wait for the flushes that recovery has started. A `Version` gets its sealed memtable
+            // from the previous version, in which it was active, so the first one can have none.
             while inner.sealed_memtable_count() > 0 {
                 check_worker(&db, &control)?;
                 thread::park_timeout(FLUSH_POLL);
@@ -473,8 +475,8 @@ impl Database for FjallDatabase {
             changes.len() + shared.keyspaces.len(),
         );
         if shared.pads_next_commit.swap(false, Ordering::Relaxed) {
-            // All rows of a batch have one sequence number, so in the memtable the second of these
-            // replaces the first.
+            // The padding must reach the WAL but no SST. All rows of a batch have one sequence
+            // number, so in the memtable the empty value replaces the padding.
             for value in [wal_files::padding(), Bytes::new()] {
                 batch.insert(
                     &shared.keyspaces[0].inner,
@@ -484,7 +486,8 @@ impl Database for FjallDatabase {
             }
         }
         for (id, keyspace) in shared.keyspaces.iter().enumerate() {
-            // The sequence marker is never dropped either, so it can stand in for the sentinel.
+            // Each keyspace that the batch writes needs a row that compactions never drop; see
+            // `SENTINEL`. The WAL's sequence marker is such a row too, so it needs no sentinel.
             let mut writes = changes
                 .iter()
                 .filter(|write| write.keyspace == id)

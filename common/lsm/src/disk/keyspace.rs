@@ -1,5 +1,8 @@
 //! An LSM keyspace (column family): its current [`Version`], and the cleanup of older versions and
 //! of orphaned files.
+//!
+//! A *job* is a compaction, a rewrite or an ingestion. One that is aborted leaves *orphans*: SSTs
+//! and blob files that belong to no version.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -7,9 +7,12 @@ use parking_lot::{Condvar, Mutex};
 
 use super::levels::LEVELS;
 
-/// The lock on which levels are in use. A job holds it from its plan until lsm-tree has chosen the
-/// input, and while the output is installed, so that both see the same levels. Its holder must not
-/// wait for a level.
+/// An extra lock, after those of the levels, that protects the *shape* of the tree: which levels
+/// have SSTs.
+///
+/// A compaction is planned for one shape, and lsm-tree must see the same shape when it chooses the
+/// input. So a job holds this lock from its plan until that choice, and again while it installs its
+/// output. Its holder must not wait for a level.
 pub(super) const SHAPE: RangeInclusive<usize> = LEVELS..=LEVELS;
 
 #[derive(Default)]

@@ -5,6 +5,9 @@
 //! rewrites a bounded multiple of what it moves, whatever the size of a flush or of the keyspace,
 //! and rows with ascending keys reach the last level at once and stay there.
 //!
+//! The *top level* is the first one below level 0 that has SSTs. A *narrow* compaction writes many
+//! small SSTs, so that each can later move down with little free space (`reclaim::tombstones`).
+//!
 //! lsm-tree allows no custom strategy. Each compaction gets parameters with which one of the
 //! library's strategies can choose only the intended level.
 
@@ -35,7 +38,7 @@ const MAX_SSTS: u64 = 1_500;
 const MAX_LEVEL_BYTES: u64 = 512 << 20;
 
 /// Number of SSTs into which a narrow compaction cuts a level. One of them then overlaps so little
-/// of the next level that their merge fits in a reserve of 2 %.
+/// of the next level that their merge fits even if only 2 % of the disk is free.
 const NARROW_SSTS: u64 = 256;
 
 /// Smallest SST that a narrow compaction writes, in bytes.

@@ -1,4 +1,5 @@
-//! The size of the WAL.
+//! Lists fjall's WAL files, and provides the padding with which `erase` makes fjall start a new
+//! one.
 //!
 //! fjall starts a new WAL file only when it flushes a memtable while the current file is longer
 //! than [`ROTATION_BYTES`]. That size is fixed. Until then the file only grows, however much of it

@@ -90,8 +90,8 @@ impl OpenError {
 
 /// Returns true if a fjall error indicates corrupt data on disk rather than a failed I/O operation.
 ///
-/// That includes an unknown format version in one of fjall's files. `IDENTITY` has already shown
-/// that this build can read the directory.
+/// That includes an unknown format version in one of fjall's files. The data directory's `IDENTITY`
+/// file has already shown that this build can read the directory, so such a version is damage.
 pub fn is_corruption(error: &fjall::Error) -> bool {
     use fjall::{Error, LsmError};
     match error {

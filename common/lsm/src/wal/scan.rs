@@ -1,4 +1,8 @@
 //! Scans the batches of a WAL file and classifies an invalid tail as a torn write or as corruption.
+//!
+//! A *torn* batch was never synced, so nothing in it was acknowledged. A *corrupt* one was synced
+//! and damaged later. Both look the same, so the scan searches the rest of the file for a valid
+//! batch whose `SequenceMarker` shows that the invalid one had been durable.
 
 use std::fs::File;
 use std::io;

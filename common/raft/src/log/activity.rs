@@ -1,4 +1,6 @@
-//! The disk activity of one replica's log, to which the Raft transport adapts.
+//! The disk activity of one replica's log, to which the Raft transport adapts. Flow control needs
+//! to know about reads that wait for the disk. Elections need to know how long a vote takes to
+//! save, so that a new campaign does not start before the votes of the last one can arrive.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

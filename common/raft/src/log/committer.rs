@@ -54,7 +54,8 @@ pub(super) struct GrowthSignal {
 }
 
 impl GrowthSignal {
-    /// The task may sync the data engine each time, which smaller steps would not pay for.
+    /// The notified task may sync the data engine, so that it can purge logs. That is too expensive
+    /// to do after less growth than this.
     const MIN_STEP_BYTES: u64 = 2 << 20;
 
     pub(super) fn new(memtable_bytes: u64, grown: Arc<Notify>) -> Self {
@@ -181,7 +182,8 @@ impl LogCommitter {
             }
         }
 
-        // The sequence marker is part of the batch, so the WAL's checksum covers it.
+        // The sequence marker numbers the batch, which lets the next start detect a missing one. It
+        // is a row of the batch, so the WAL's checksum covers it.
         let batch_number = self.commits.load(Ordering::Relaxed) + 1;
         rows.push(self.marker_row(batch_number));
         dedup_keeping_last(rows);

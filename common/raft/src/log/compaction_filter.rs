@@ -1,13 +1,14 @@
 //! Compaction filter that removes purged entries without writing a tombstone for each.
 //!
-//! A purge writes one row, the group's new bounds. Once that row is durable, flushes and
-//! compactions drop the entries below the bounds. This can expose an overwritten entry, but only
-//! below the bounds, which readers never access.
+//! A purge removes entries from the start of a log, and writes only one row: the ID of the last
+//! purged entry. Once that row is durable, flushes and compactions drop the entries up to it. If an
+//! index was written twice, dropping the newer entry can expose the older one. That is harmless,
+//! because readers never access a purged index.
 //!
-//! The filter never drops tombstones, and recovery does not replay flushed entries.
-//! So an absent entry stays absent,
-//! [`LogEngine::drop_group`](super::LogEngine::drop_group) deletes the rest, and a new group with
-//! the same IDs sees nothing of the old one.
+//! When a group is dropped, a new group with the same IDs must see none of its entries.
+//! [`LogEngine::drop_group`](super::LogEngine::drop_group) deletes only the entries that it finds,
+//! so an absent entry must stay absent. It does, because the filter never drops tombstones, and
+//! recovery does not replay flushed entries.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -46,9 +46,9 @@ fn has_other_files(dir: &Path) -> Result<bool, OpenError> {
     Ok(entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != FILE_NAME)))
 }
 
-/// Returns the error for a file with other `content`. That is corruption, unless it names a later
-/// version. One that differs in a single bit is more likely damaged, because `IDENTITY` has already
-/// shown that this build can read the directory.
+/// Returns the error for a file with other `content`. That is corruption, unless it names another
+/// version. A single flipped bit can also give another version, and counts as corruption: the data
+/// directory's `IDENTITY` file has already shown that this build can read the directory.
 fn mismatch(dir: &Path, content: &[u8]) -> OpenError {
     let text = str::from_utf8(content).unwrap_or_default();
     let number = text.strip_prefix("holdfast raft log ");

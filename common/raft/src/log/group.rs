@@ -75,8 +75,8 @@ impl GroupInner {
 }
 
 impl GroupLog {
-    /// Returns the replica's fortification. A vote that would violate it is not saved until it has
-    /// expired.
+    /// Returns the replica's fortification: its promise not to vote against a hibernated leader. A
+    /// vote that would break the promise is not saved until the promise has expired.
     pub fn fortification(&self) -> Arc<Fortification> {
         Arc::clone(&self.group.fortification)
     }
@@ -258,8 +258,9 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         let started = clock::now();
         self.group.shared.queue.admit().await?;
 
-        // openraft saves a vote again once its candidate has won. That promises nothing new, and
-        // waiting for it would keep the new leader from sending heartbeats.
+        // openraft saves a vote a second time, as committed, once its candidate has won. The vote
+        // for that candidate is already durable, so do not wait for this write. The wait would keep
+        // the new leader from sending heartbeats.
         let durable = self.group.state.lock().vote;
         if durable.is_some_and(|durable| durable.leader_id == vote.leader_id) {
             return Ok(self.group.write(|state| {

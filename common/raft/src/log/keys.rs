@@ -1,5 +1,6 @@
 //! On-disk key layout of the Raft log. Tags are never reused. Integers are big-endian, so keys sort
-//! numerically.
+//! numerically. A *local record* is a small value that the process stores for itself, outside any
+//! Raft group.
 //!
 //! | keyspace | key | value ([`records`](super::records)) |
 //! |---|---|---|

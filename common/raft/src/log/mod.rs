@@ -1,5 +1,8 @@
-//! Raft log storage: the entries, votes and bounds of all Raft groups in a process, plus small
-//! process-local records.
+//! Raft log storage: the entries, votes and bounds of all Raft groups in a process, plus *local
+//! records*: small values that the process stores for itself, outside any group.
+//!
+//! A log's *bounds* are its last purged entry and its last entry. A *purge* removes entries from
+//! the start of a log, and a *truncation* removes conflicting entries from its end.
 //!
 //! # Write path
 //! An operation updates the group's in-memory state (`state`), where readers see it immediately,
@@ -256,8 +259,8 @@ impl LogEngine {
             .write(vec![intent], true, Some(PurgeFilterUpdate::Cancel(id)))
             .await?;
 
-        // The scan below misses the entries that a running flush omits, and a crash would restore
-        // them.
+        // A running flush omits purged entries, so the scan below would not find and delete them.
+        // If a crash interrupted that flush, the WAL would bring them back. So wait for it.
         let lsm = Arc::clone(&self.shared.database.lsm);
         blocking::run(move || lsm.await_flushes())
             .await

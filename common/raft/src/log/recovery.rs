@@ -85,7 +85,8 @@ pub(super) fn open(
     Ok((shared, committer))
 }
 
-/// Classifies a failed read. Corruption quarantines the store, which an I/O error must not do.
+/// Classifies a failed read. A store with corrupt data is quarantined and rebuilt, so an I/O error,
+/// which may be temporary, must not count as corruption.
 fn open_error(dir: &Path, error: Error) -> OpenError {
     if !error.is_corruption() {
         return OpenError::io(dir, error.into());

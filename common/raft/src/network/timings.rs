@@ -17,9 +17,9 @@ pub struct RaftTimings {
     /// Maximum election timeout. Also the leader lease duration, because openraft uses one value
     /// for both.
     pub election_max: Duration,
-    /// Time to wait for the response to a vote, an append or a part of a snapshot. It is only a
-    /// last resort: a connection loses nothing, and closes if the peer is dead. Sending a message
-    /// again would make a slow disk or link slower.
+    /// Time to wait for the response to a vote, an append or a part of a snapshot. It is long,
+    /// because a connection loses no message and closes if the peer is dead. A late response thus
+    /// means a slow disk or link, which a resend would only make slower.
     pub response_timeout: Duration,
     /// Maximum time for which a heartbeat waits to be batched with those of other groups.
     pub heartbeat_batch_delay: Duration,

@@ -6,6 +6,10 @@
 //! position of its last synced WAL batch to its peers. A peer persists the position and returns the
 //! one that it has on record. If the local WAL lacks that batch, the disk was rolled back.
 //!
+//! A process that was rolled back writes the same batch numbers again. So a *position* consists of
+//! a batch number and the *incarnation* that wrote it, a random number that is chosen at each
+//! start.
+//!
 //! The first exchange precedes the start of any Raft group. Peers that are unreachable then are
 //! checked when they return. See `docs/internals/disk-rollback.md`.
 
@@ -213,8 +217,8 @@ impl RollbackDetector {
             _ => recorded.insert(peer, report.position),
         };
 
-        // A synced write would change this process's own position, and two idle peers would report
-        // to each other forever.
+        // Do not sync the record. A sync would advance this process's own position, which it would
+        // then report, so two idle peers would report to each other forever.
         let key = [PEER_PREFIX, &peer.to_be_bytes()].concat();
         self.log.local_put_unsynced(&key, &report.position);
         report.position

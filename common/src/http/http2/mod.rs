@@ -51,7 +51,8 @@ impl<S: HttpService> Http2Connection<'_, S> {
     /// # Errors
     /// The socket failed, or the client violated the protocol.
     pub(super) async fn serve(&self, socket: TimeoutSocket) -> Result<(), ConnError> {
-        // `h2` no longer counts reset streams, and their futures end only when next polled.
+        // `h2` stops counting a stream once the client resets it, but its future stays in
+        // `requests` until it is next polled. So `requests` needs a limit of its own.
         let max_pending_requests = 2 * S::MAX_STREAMS as usize;
         let window = ConnWindow::default();
         let mut window_bytes = window.bytes();

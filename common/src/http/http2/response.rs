@@ -86,7 +86,8 @@ pub(super) async fn send(
             let result = Box::pin(send_long(long, &mut stream, pace, write_timeout)).await;
             result.inspect_err(|error| match error {
                 SendResponseError::Stream(_) => {}
-                // An etcd client does not resume its watches after `CANCEL`.
+                // A response with trailers is gRPC. It gets `INTERNAL_ERROR` instead, because an
+                // etcd client does not resume its watches after `CANCEL`.
                 SendResponseError::WriteTimeout if trailers.is_none() => {
                     stream.send_reset(Reason::CANCEL)
                 }

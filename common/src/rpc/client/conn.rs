@@ -489,7 +489,8 @@ impl FrameHandler for ClientConn {
         let Frame { header, body } = &frame;
         let id = header.request_id;
 
-        // The server sends these two unasked, even if nothing reaches it.
+        // Progress must show that both directions work. Pings and stream items do not, because the
+        // server sends them even if nothing reaches it.
         if !matches!(header.kind, FrameKind::Ping | FrameKind::StreamItem) {
             self.progress.fetch_add(1, Ordering::Relaxed);
         }
@@ -510,7 +511,8 @@ impl FrameHandler for ClientConn {
     }
 
     fn on_slow_transfer(&self) {
-        // The response to a ping is queued behind this data.
+        // A large frame is arriving, and the response to a ping would be queued behind it. So this
+        // counts as progress.
         self.progress.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -146,7 +146,8 @@ pub(super) async fn handshake(
     }
 
     if let Err(error) = shared.identity.check_versions(&peer) {
-        // Only the placement driver can make a process exit.
+        // A process exits when it learns of a cluster version that it does not support. So accept
+        // that version only from a placement member, and not from any other peer.
         if let (Role::Placement, Some(state)) = (peer.role, peer.versions.state()) {
             shared.identity.versions.learn(state);
         }

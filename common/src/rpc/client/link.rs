@@ -1,4 +1,8 @@
 //! The link to one peer: its current connection and its reconnect backoff.
+//!
+//! If the peer cannot be reached directly, the link *searches* for a relay: a third process that
+//! forwards the connection (`docs/internals/relays.md`). A connection that has completed its
+//! handshake over another path waits as the *standby* until it replaces the current one.
 
 use std::sync::Arc;
 use std::time::Duration;

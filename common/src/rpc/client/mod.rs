@@ -38,7 +38,7 @@ use crate::types::role::Role;
 use crate::types::version::{ClusterVersion, VersionCell};
 
 /// Selects which connection to a peer a call uses. Each lane has its own socket, so a snapshot on
-/// one lane cannot delay a heartbeat on the other (head-of-line blocking).
+/// one lane cannot delay a heartbeat on another (head-of-line blocking).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Latency-sensitive data: small requests and Raft appends.
@@ -255,7 +255,8 @@ impl Client {
     }
 
     /// Returns true if the fast lane to `addr` has stopped carrying data, for example because large
-    /// packets are lost. The control lane may still work, and must then not claim that all is well.
+    /// packets are lost. The control lane may still work. A leader must then stop its heartbeats,
+    /// or its followers would not elect one that can replicate.
     pub fn is_stalled(&self, addr: &str) -> bool {
         self.link(addr, Lane::Fast).is_stalled()
     }

@@ -1,9 +1,11 @@
 //! Path selection for an open connection: it moves to a relay when it stalls, and back when the
-//! direct link works again (`docs/internals/relays.md`). It also follows its host name to another
-//! process.
+//! direct link works again (`docs/internals/relays.md`). It is also replaced if its host name now
+//! resolves to another process.
 //!
-//! A connection is given up only after a handshake over another path. A slow or paused peer
-//! responds over none, so the timeouts here can be much shorter than the keepalive timeout.
+//! A missing response can also mean that the peer is slow or paused, and closing the connection
+//! would then fail its calls for nothing. Such a peer does not respond through a relay either. So a
+//! connection is replaced only after a handshake over another path, and the timeouts here can be
+//! much shorter than the keepalive timeout.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

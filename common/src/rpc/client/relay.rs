@@ -1,5 +1,9 @@
 //! Both ends of a relayed connection: dialing a server through a relay, and accepting connections
 //! through relays (`docs/internals/relays.md`).
+//!
+//! Here a *server* is any process that serves RPCs: a store or a placement member. Each is also a
+//! *relay* for the others. The client and the server both connect to the relay, and present a
+//! *ticket* from it. The relay then joins their sockets into a *tunnel*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -101,8 +105,9 @@ impl Topology {
 }
 
 impl Client {
-    /// Sets the RPC addresses and names of the stores, for this client and all that share its
-    /// origin. A store without a name serves as a relay, but cannot be reached through one.
+    /// Sets the RPC addresses and names of the stores, for this client and all others that derive
+    /// from the same [`Client::new`]. A store without a name serves as a relay, but cannot be
+    /// reached through one.
     pub fn set_stores<'a>(&self, stores: impl IntoIterator<Item = (&'a str, Option<&'a str>)>) {
         let mut names = BTreeMap::new();
         for (address, name) in stores {

@@ -62,7 +62,8 @@ pub trait Service: Send + Sync + 'static {
     /// it to process those requests as a batch.
     fn flush(&self, _conn: ConnId) {}
 
-    /// Called when the handshake rejects a peer from another bootstrap of the cluster.
+    /// Called when the handshake rejects a peer whose cluster ID differs only in the bootstrap ID.
+    /// Its cluster was created separately, but can use the same certificates.
     fn rejected_other_bootstrap(&self, _peer: &PeerInfo) {}
 
     /// Called once when the connection closes. No more requests arrive on it, and responses to it
@@ -111,8 +112,8 @@ pub struct ServerConfig {
     /// certificate: on a plaintext connection a peer can claim any role, so the check would be
     /// useless.
     pub is_method_allowed: fn(Role, u16) -> bool,
-    /// This process's client and advertised address. If set, the server also accepts connections
-    /// through every relay that the client knows.
+    /// This process's RPC client and its advertised address. If set, the server also accepts
+    /// connections through every relay that the client knows (`docs/internals/relays.md`).
     pub listen_on_relays: Option<(Client, String)>,
 }
 

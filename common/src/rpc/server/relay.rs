@@ -3,6 +3,11 @@
 //!
 //! Both processes connect to the relay, so neither has to accept connections, and a caller cannot
 //! make the relay dial an address. The relay only copies bytes.
+//!
+//! A server keeps a `RELAY_LISTEN` stream open. When a client calls `RELAY_OPEN`, the relay sends
+//! the server a *notice* on that stream. The notice has a *ticket*, a random number that is valid
+//! once, which the server presents on a new socket. The client then gets a ticket of its own and
+//! does the same. The two sockets are the ends of a *tunnel*.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -73,7 +73,8 @@ impl OwnChain {
             check_dates(certificate, now).map_err(invalid)?;
         }
 
-        // Peers have their own roots. Further CAs in the file can be cross-signatures.
+        // Choose the certificates to send. Omit roots, because peers have their own. Include the
+        // file's other CA certificates, which can be cross-signatures that some peers need.
         let further = in_file
             .iter()
             .filter(|it| it.is_ca() && !chain.contains(it) && check_dates(it, now).is_ok());
@@ -88,8 +89,9 @@ impl OwnChain {
         })
     }
 
-    /// Returns the name of an issuer whose certificate was lost when this chain replaced `old`.
-    /// The roots that clients trust are unknown, so only the old chain shows what they need.
+    /// Detects a renewal that omits an intermediate certificate. Returns the name of the issuer at
+    /// which this chain breaks off, if `old` went beyond it. The roots that clients trust are
+    /// unknown, so only the old chain shows what they need.
     pub(super) fn lost_issuer(&self, old: &Self) -> Option<&str> {
         let issuer = self.unknown_issuer.as_ref()?;
         let mut old_intermediates = old.key.cert[1..].iter().flat_map(|der| parse(der));
@@ -100,8 +102,9 @@ impl OwnChain {
     }
 }
 
-/// Links the process's own certificates, whose algorithms only its clients need to support. Must
-/// not be used to verify a peer.
+/// Returns true if `issuer` appears to have signed `certificate`. This only orders the process's
+/// own chain, whose algorithms only its clients need to support. It accepts a signature that it
+/// cannot check, so it must not be used to verify a peer.
 fn is_issued_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
     certificate.issuer().as_raw() == issuer.subject().as_raw()
         && matches!(

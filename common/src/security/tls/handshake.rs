@@ -23,7 +23,9 @@ use super::chain::parse;
 use super::material::{PeerKind, TlsMaterial, VerifiedPeer};
 use super::trust::Rejection;
 
-/// A client offers this ALPN protocol to get a router's node certificate. It is never selected.
+/// A router can present a separate certificate to its clients. A process of the cluster needs the
+/// router's certificate from the cluster CA instead, and asks for it by offering this ALPN
+/// protocol. The protocol is never selected.
 const NODE_PROTOCOL: &[u8] = b"holdfast-node";
 
 /// Maximum number of CA names that a server sends. Clients limit the size of a handshake message.
@@ -49,7 +51,8 @@ pub(super) struct Handshake {
 impl Handshake {
     /// Prepares a handshake. The client of an HTTP server needs no certificate.
     pub(super) fn new(material: Arc<TlsMaterial>, kind: PeerKind, is_http: bool) -> Arc<Self> {
-        // Without hints, a client offers whichever certificate it has.
+        // The hints are the names of the trusted CAs, from which a client chooses its certificate.
+        // If there are too many, send none. A client then offers whichever certificate it has.
         let anchors = || material.roots(kind).flat_map(|roots| &roots.anchors);
         let mut ca_hints = Vec::new();
         if anchors().count() <= MAX_CA_HINTS {

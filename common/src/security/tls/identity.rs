@@ -168,7 +168,9 @@ impl CertIdentity {
         uri.parse()
     }
 
-    /// Checks that this identity belongs to the trust domain of cluster `ours`.
+    /// Checks that this identity belongs to the trust domain of cluster `ours`. That is the low
+    /// half of a cluster ID, which stays the same if a cluster is created again with its old
+    /// certificates.
     ///
     /// # Errors
     /// Returns [`Error::Cluster`] if it does not.

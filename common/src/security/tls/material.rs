@@ -1,4 +1,9 @@
 //! The contents of a process's TLS files, and the decision of who a peer is.
+//!
+//! There can be two CAs. The *cluster CA* issues the *node* certificates, with which processes
+//! identify themselves to each other, and those of admins. A router may also trust a *client CA*,
+//! whose certificates only name a user, and may present a separate *public* certificate to its
+//! clients. The client CA must never be able to issue a node or admin certificate.
 
 use std::sync::Arc;
 
@@ -103,7 +108,9 @@ impl TlsMaterial {
             let cas = &client_roots.as_ref().unwrap_or(&node.roots).certificates;
             let chain = OwnChain::read((cert, key), cas, now)?;
 
-            // A chain also gets shorter when its CA drops a cross-signature.
+            // Reject a renewal that has lost an intermediate certificate, which clients may need.
+            // But a chain also gets shorter when its CA drops a cross-signature. So keep the old
+            // chain only until it expires, and accept the new one after a restart.
             let usable = old.and_then(|old| old.public.as_ref().filter(|it| now <= it.not_after));
             if let Some(issuer) = usable.and_then(|old| chain.lost_issuer(old)) {
                 let reason = format!(
@@ -255,7 +262,9 @@ impl NodeMaterial {
             roots,
         };
 
-        // Peers that still have a certificate like the old one accept only its intermediates.
+        // A process accepts only the intermediate CAs of its own certificate (`verify_member`).
+        // Peers that have not been renewed yet would thus reject a certificate from other
+        // intermediates, so do not switch to one.
         let issuer = |node: &Self| parse(&node.path.issuers[0]).map(|it| names(&it));
         let is_accepted_by =
             |old: &Self| match new

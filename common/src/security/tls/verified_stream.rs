@@ -48,7 +48,8 @@ enum Direction {
     Write,
 }
 
-/// Checks a connection's certificate for a request that was read before the stream failed.
+/// A handle for checking that a connection's certificate is still trusted. A request may have been
+/// read before the stream failed, so its handler can check again with this.
 #[derive(Clone, Debug, Default)]
 pub struct PeerTrust(Option<Arc<Mutex<PeerChain>>>);
 

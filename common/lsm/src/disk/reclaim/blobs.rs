@@ -1,4 +1,5 @@
-//! Frees the dead values in blob files.
+//! Frees the dead values in blob files. A large value is stored there as a *blob*, and its SST
+//! entry holds only a *pointer* to it. The parent module defines rounds and steps.
 //!
 //! A compaction that drops a pointer counts its blob as dead, and lsm-tree deletes a file once all
 //! its blobs are. So a round first merges all pointers into the last level. Each step then compacts
@@ -150,7 +151,8 @@ impl Round<'_> {
 
     /// Deletes the files without live values, and publishes the dead bytes of the others.
     fn drop_dead_files(&self) -> Result<()> {
-        // lsm-tree deletes them at the end of any later compaction. Level 1 is empty or small.
+        // lsm-tree deletes such files only at the end of a compaction. Any compaction will do, so
+        // run one on level 1, which is empty or small.
         if self
             .keyspace
             .version()
@@ -194,7 +196,8 @@ impl Round<'_> {
     /// Returns the first of `files` whose live values fit in one step. Unless that is a single
     /// file, it leaves half of the free space to the writers.
     fn next_step(&self, version: &Version, files: &[BlobFile]) -> HashSet<u64> {
-        // Each step rewrites all pointers, which would be most of the work of a smaller one.
+        // Each step rewrites all pointers, however few values it moves. So a lack of spare space
+        // does not shrink a step below the size of the pointers.
         let pointers = version.shape.bytes();
         let spare = match self.mode {
             ReclaimMode::LowSpace | ReclaimMode::OutOfSpace => u64::MAX,

@@ -1,5 +1,6 @@
-//! Estimates dead data by sampling. It needs no counters, so it also holds after a restart. A wrong
-//! estimate can only waste work or leave space in use.
+//! Estimates the dead data in a keyspace's files: rows that are deleted, overwritten or garbage. It
+//! samples the keys of each SST, and looks them up in the newer data. It needs no counters, so it
+//! also holds after a restart. A wrong estimate can only waste work or leave space in use.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -60,7 +61,8 @@ pub(super) struct SstUsage {
     pub(super) unneeded_bytes: u64,
 }
 
-/// The last key of a block. A row is the last with a probability that is proportional to its size.
+/// A sampled row: the last one of a block, whose key is in the block index. A row is the last with
+/// a probability that is proportional to its size.
 struct Sample {
     key: Box<[u8]>,
     block: BlockHandle,
@@ -149,7 +151,9 @@ impl Estimator {
                         || is_dropped
                         || (is_stale && search(newer, key, SeqNo::MAX)?.is_some());
 
-                    // Every rewrite ends its SST with padding, so another would gain nothing.
+                    // Padding is the tombstone with which a rewrite ends its SST. It hides no row,
+                    // but does not count as unneeded, because another rewrite would only add it
+                    // again.
                     let is_known = sample.is_dead || sample.is_unneeded || sample.is_padding;
                     if is_stale && sample.is_tombstone && !is_known {
                         sample.is_unneeded = search(&rest[1..], key, SeqNo::MAX)?.is_none();

@@ -1,4 +1,5 @@
-//! The manual round of a keyspace without blobs, which leaves no dead value in any SST.
+//! The round of space reclamation that `holdfast store compact` runs on a keyspace without blobs.
+//! It leaves no dead value in any SST.
 //!
 //! An automatic round works from samples, and would miss one deleted secret among a million live
 //! rows. This one merges the upper levels, which drops their dead rows. It then reads each SST of

@@ -1,4 +1,5 @@
-//! Space reclamation: frees the dead data that no compaction is about to reach.
+//! Space reclamation: frees the *dead data* (deleted, overwritten and garbage rows) that no
+//! compaction is about to reach. See `docs/internals/storage.md`.
 //!
 //! A *round* [estimates](estimate) the dead part of every file, and rewrites the worst files in
 //! *steps*. A step needs space only for the live data of a few SSTs, or for the blob pointers and
@@ -30,7 +31,8 @@ use crate::{KeyspaceKind, ReclaimMode};
 /// space has been freed, so this is close to the 30 at which commits stall.
 const MAX_L0_RUNS: usize = 24;
 
-/// Due compactions that run between two steps. They move the rows that a step has kept down again.
+/// Due compactions that run between two steps. A step copies live rows to level 0, and these
+/// compactions move them down again.
 const COMPACTIONS_PER_STEP: usize = 4;
 
 /// Serves requests for a round until the database closes or fails.
@@ -84,7 +86,8 @@ pub(super) fn run(shared: &FjallShared) -> Result<()> {
     }
 }
 
-/// Flushes, because only a durable write lets a step drop the rows that it replaces.
+/// Flushes the memtables, if level 0 has room. A power failure can undo a write that is only in a
+/// memtable, so a step cannot drop the row that such a write replaces until it is flushed.
 fn flush(shared: &FjallShared, keyspaces: &[Keyspace]) -> Result<bool> {
     Ok(keyspaces.iter().all(has_room_in_l0) && shared.flush(keyspaces)?)
 }
@@ -95,8 +98,12 @@ fn has_room_in_l0(keyspace: &Keyspace) -> bool {
     version.l0_runs < MAX_L0_RUNS && version.shape.levels[0].ssts < STALL_SSTS / 2
 }
 
-/// Returns the dead fraction from which a file is rewritten, given that of its keyspace. A routine
-/// round that `has_started` continues to a lower fraction, so that rounds are infrequent.
+/// Returns the fraction of a file that must be dead for the file to be rewritten. `keyspace` is the
+/// usage of the whole keyspace.
+///
+/// A routine round rewrites more files once a sixth of the keyspace is dead. If it `has_started`,
+/// it continues down to a tenth, so that rounds are infrequent. `OutOfSpace` rewrites only the
+/// cheap files, because it can merge the tombstones instead.
 fn threshold(mode: ReclaimMode, keyspace: Usage, has_started: bool) -> f64 {
     let tolerated = if has_started { 0.1 } else { 1.0 / 6.0 };
     match mode {

@@ -20,8 +20,9 @@ use crate::disk::level_locks::SHAPE;
 use crate::disk::reached;
 use crate::file::{SST_DIR, remove_if_exists};
 
-/// True for a tombstone that is older than every row, and so deletes nothing. Scans must hide it,
-/// because its key may never have been written.
+/// Returns true for *padding*: a tombstone that only extends a rewritten SST beyond the key range
+/// that is dropped. It is older than every row, so it deletes nothing. Scans must hide it, because
+/// its key may never have been written.
 pub(in crate::disk) fn is_padding(entry: &InternalValue) -> bool {
     entry.key.seqno == 0 && entry.is_tombstone()
 }

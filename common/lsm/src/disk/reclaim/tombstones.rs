@@ -6,8 +6,9 @@
 //! because the tombstones take as much space as their rows did.
 //!
 //! An ordinary compaction does not fit, because the few SSTs with the tombstones each overlap a
-//! large part of the last level. So they are cut into narrow SSTs on their way down. Each pass
-//! frees space for more deletes, and the next one frees more.
+//! large part of the last level. So a *pass* cuts them into many narrow SSTs on their way down,
+//! each of which overlaps little. Each pass frees space for more deletes, and the next one frees
+//! more.
 
 use fjall::Result;
 

@@ -234,7 +234,8 @@ impl StagedFile {
     }
 
     /// Reads the file back to compute its checksum. Must be called only once. The file is not
-    /// synced, because a restart deletes it, so it may never have to be written to the disk.
+    /// synced, because a restart would delete it anyway. It may thus be removed before the kernel
+    /// has to write it to the disk.
     async fn checksum(&mut self) -> io::Result<u64> {
         let file = self.open().await?;
         // Close the handle, because the state machine removes the file when it installs it.

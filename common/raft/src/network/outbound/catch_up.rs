@@ -4,7 +4,8 @@
 //! in hundreds of groups. If all of those streams read and sent as much as they may, the leader
 //! would do nothing else, and other appends would wait behind them for seconds. So streams to
 //! lagging followers share one [`Window`] per store, and read no entries until they hold a permit
-//! from it. Followers that keep up bypass the window. See
+//! from it. An append counts against the window with its *weight*: its size, but at least a minimum
+//! for each entry. Followers that keep up bypass the window. See
 //! `docs/adr/0019-follower-catch-up-limit.md`.
 
 use std::pin::Pin;
@@ -33,8 +34,9 @@ pub(super) const MAX_APPEND_WEIGHT: usize = WINDOW_BYTES / 2;
 /// A follower that lags by less than this many weighted bytes bypasses the window.
 const SMALL_LAG: usize = 16 * MIN_ENTRY_WEIGHT;
 
-/// Polling interval for a stream that waits for a permit or holds an unused one. Nothing else wakes
-/// it when the purge watermark passes its follower or when another stream's read ends.
+/// Polling interval for a stream that waits for a permit or holds an unused one. Two events do not
+/// wake such a stream: the leader decides to purge entries that its follower lacks, or another
+/// stream's disk read ends.
 pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The bytes that may be in flight to one store's lagging followers, granted in FIFO order.
@@ -116,7 +118,8 @@ impl CatchUp {
         }
     }
 
-    /// Returns true if the stream may poll its input. Otherwise the task is woken when it may.
+    /// Returns true if the stream may poll its input, the appends from openraft. Otherwise the task
+    /// is woken when it may.
     pub(super) fn poll_admit(&mut self, lag: Lag, context: &mut Context<'_>) -> bool {
         if lag == Lag::Small {
             return true;

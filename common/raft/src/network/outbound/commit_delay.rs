@@ -72,7 +72,8 @@ impl CommitDelay {
             }
         }
 
-        // Only an uncommitted entry guarantees that openraft will send another commit index.
+        // Repeat the old commit index only if this append has an uncommitted entry. openraft sends
+        // another commit index when that entry commits. Otherwise none might follow.
         let last = rpc.entries.last().map(|entry| entry.log_id);
         let due = self.sent_at.zip(self.allowed());
         if rpc.leader_commit < last

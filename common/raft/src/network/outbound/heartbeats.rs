@@ -152,7 +152,9 @@ impl HeartbeatBatcher {
             return fail_all(pending, &SendFailure::NoAddress(self.store));
         };
 
-        // A leader that cannot send entries must not keep its followers from electing another.
+        // Heartbeats have their own connection, which may work while the one for appends is
+        // stalled. A leader that cannot send entries must not keep its followers from electing
+        // another, so it sends no heartbeats either.
         if shared.client.is_stalled(&address) {
             return fail_all(pending, &SendFailure::Stalled);
         }

@@ -60,7 +60,8 @@ struct OutboundShared {
     heartbeat_batchers: heartbeats::HeartbeatBatchers,
     /// Flow control windows for [lagging followers](catch_up), one per store.
     catch_up_windows: PerStore<Semaphore>,
-    /// Held by the one group that probes an unreachable store while others have snapshots for it.
+    /// One lock per store. Groups that have a snapshot for an unreachable store take turns to hold
+    /// it, so that only one of them probes the store at a time.
     snapshot_probes: PerStore<Mutex<()>>,
     /// See [`Outbound::set_campaigns_last`].
     campaigns_last: AtomicBool,
@@ -95,6 +96,7 @@ impl Outbound {
     }
 
     /// Sets whether the replicas of this process delay their campaigns, so that others are elected.
+    /// A store does that while it is unfit to lead, for example because its disk is slow.
     pub fn set_campaigns_last(&self, is_last: bool) {
         self.0.campaigns_last.store(is_last, Ordering::Relaxed);
     }

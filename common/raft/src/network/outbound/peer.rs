@@ -114,7 +114,7 @@ impl PeerReplica {
     /// is down would read a full append from the log, for every group.
     ///
     /// The request is an empty batch of heartbeats. It reaches no Raft group, so it cannot renew
-    /// the lease of a leader that should stay silent.
+    /// the lease of a leader whose heartbeats are suppressed.
     async fn probe(&mut self) -> Result<(), SendFailure> {
         if self.is_paused() {
             return Err(SendFailure::ReplicationPaused);
@@ -295,8 +295,8 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        // Let the other voters go first. This one must campaign in the end, because its log may be
-        // the only one that can win.
+        // This store is unfit to lead, so let the other voters campaign first. This replica must
+        // still campaign in the end, because its log may be the only one that can win.
         let shared = &self.group.shared;
         if shared.campaigns_last.load(Ordering::Relaxed) {
             clock::sleep(2 * shared.timings.election_max).await;
@@ -315,7 +315,8 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         // After each failure, openraft takes a new snapshot, which costs a commit of the data
-        // engine. So if the follower cannot take this one, release it and fail only once it can.
+        // engine. So if the follower is paused or unreachable, release this snapshot at once, but
+        // return the error only when the follower can receive the next one.
         let mut cancel = std::pin::pin!(cancel);
         let probed = tokio::select! {
             biased;

@@ -64,7 +64,8 @@ pub(super) struct Pipeline<'s, T: Transport, S> {
     /// Fires at or before that deadline. Entries usually replace the delayed append, so letting the
     /// timer fire early is cheaper than resetting it for each commit.
     timer: Pin<Box<clock::Sleep>>,
-    /// Wakes a stream whose follower does not respond, which may come to block a purge.
+    /// Wakes the stream periodically while its follower does not respond. The leader may meanwhile
+    /// want to purge the entries in flight, and the stream must then end.
     recheck: Pin<Box<clock::Sleep>>,
     in_flight: VecDeque<InFlight<T::Call>>,
     bytes_in_flight: usize,
@@ -223,7 +224,8 @@ where
     /// Returns true if the stream is waiting to replicate entries that the leader wants to purge.
     fn blocks_purge(&mut self) -> bool {
         match (self.in_flight.front(), *self.transport.lag()) {
-            // A follower that is receiving a snapshot is still sent empty appends.
+            // An empty append needs no entries, so it does not count. A follower that is receiving
+            // a snapshot is still sent those.
             (Some(oldest), _) => {
                 oldest.last != oldest.prev && self.purge_watermark.is_past(oldest.prev)
             }
@@ -264,8 +266,10 @@ where
             let last = oldest.last;
             let bytes = oldest.bytes;
             let response = match response {
-                // openraft would resend the append at once, forever. An error makes it back off,
-                // and its next heartbeat lets the follower detect the rollback.
+                // The follower lacks an entry that it has acknowledged, so its disk was rolled
+                // back. After a conflict, openraft would resend the append at once, forever. An
+                // error makes it back off, and its next heartbeat lets the follower detect the
+                // rollback.
                 Ok(AppendResponse::Conflict(_)) if oldest.must_match => {
                     Err(SendFailure::LogReverted)
                 }

@@ -24,8 +24,10 @@ struct Indices {
 }
 
 impl PurgeWatermark {
-    /// Records that the leader retains the entries up to `index` for no follower. Its appends carry
-    /// the index, so that a follower that takes over has what the others need, and no more.
+    /// Records that the leader no longer keeps the entries up to `index` for lagging followers.
+    ///
+    /// Its appends carry this index, and each follower keeps the entries after it. A follower that
+    /// becomes the leader then has the entries that the others still need.
     pub fn release(&self, index: u64) {
         self.0.released.fetch_max(index, Ordering::Relaxed);
     }
