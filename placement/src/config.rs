@@ -74,7 +74,8 @@ pub const INIT_FILE: &str = "INIT";
 /// How the placement member of a server finds its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerMember {
-    /// RPC addresses of members, possibly including this one.
+    /// The *seeds*: the RPC addresses of the members that `--join` or `--initial-cluster` names.
+    /// They may include this one.
     pub seeds: Vec<String>,
     /// When an empty data directory founds a cluster.
     pub founding: Founding,
@@ -85,13 +86,21 @@ pub struct ServerMember {
 }
 
 /// The condition under which a server without data founds a cluster.
+///
+/// A server that has lost its disk looks like a new one. If it founded a second cluster, its
+/// clients would find all keys missing. So the servers of a cluster keep sending an *invitation* to
+/// each member that is not connected. A server without data that receives one joins the sender's
+/// cluster instead of founding its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Founding {
-    /// Unless it is invited. Only for a server that advertises a loopback address.
+    /// It founds one unless an invitation arrives within a short wait. This applies to a server
+    /// that has no seeds and advertises a loopback address.
     Alone,
-    /// Once [`INIT_FILE`] exists, unless it is invited first.
+    /// It founds one once [`INIT_FILE`] exists, unless an invitation arrives first. This applies to
+    /// a server that has no seeds and advertises any other address.
     OnRequest,
-    /// If it is the first seed, and all others confirm that they have no cluster.
+    /// It founds one if it is first in `--initial-cluster`, and all other servers in that list
+    /// confirm that they have no cluster.
     IfFirst,
     /// It only joins.
     Never,
@@ -208,7 +217,8 @@ impl ConfiguredMembers {
         self.list.iter().map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the RPC address of a member's slot, regardless of the ID's generation.
+    /// Returns the RPC address of a member. Its ID encodes its *slot*, which is its position in the
+    /// list. A replacement gets a new ID in the same slot, and so has the same address.
     pub fn address(&self, member_id: MemberId) -> Option<&str> {
         let (_, address) = self.list.get(MemberSlot::of(member_id).position()?)?;
         Some(address)

@@ -129,8 +129,8 @@ pub(super) fn role(rights: &Rights) -> auth::TokenRole {
     }
 }
 
-/// Returns the key prefixes of a user, none for all keys, or `None` unless its permissions are
-/// prefixes.
+/// Returns the key prefixes that a user may access. An empty list means all keys. Returns `None` if
+/// the user is unknown, has no permissions, or has one that is not a prefix.
 pub(super) fn prefixes(rules: &AccessRules, user: &str) -> Option<Vec<Vec<u8>>> {
     let user = rules.users.get(user)?;
     let ranges = Vec::from_iter(rules.permissions(user).map(|it| &it.keys));

@@ -50,7 +50,8 @@ pub struct AdminState {
     /// Requires credentials even if the replicated access rules do not.
     require_auth: bool,
     access_table: Arc<Mutex<Option<Arc<AccessTable>>>>,
-    /// The call to the leader that readiness probes share.
+    /// The call that asks the leader whether this member is still in the cluster. Concurrent
+    /// `/ready` requests share it.
     pub(super) membership_check: Arc<SharedCall<Option<bool>>>,
     pub(super) hasher: Arc<PasswordHasher>,
 }
@@ -128,8 +129,9 @@ impl AdminState {
         }
     }
 
-    /// Returns true if `authorization` has the token that an adoption wrote to the data directory,
-    /// and the access rules have not been replaced since.
+    /// An *adoption* replaces a lost placement driver with one that has no users. So that an
+    /// administrator can still authenticate, it writes a token to the data directory. Returns true
+    /// if `authorization` has that token, and authentication has not been turned on or off since.
     pub(super) fn is_adoption_token(&self, authorization: &str) -> bool {
         let hash = hash_token(authorization.trim_start_matches("Bearer "));
         let state = self.member.get().map(|member| member.state());

@@ -28,7 +28,8 @@ pub(crate) fn has_caught_up(id: StoreId, uptime: Millis, view: &ClusterView<'_>)
     let has_reported =
         view.heartbeat_age(id) < uptime && !view.awaits_report(id) && !view.is_unresponsive(id);
 
-    // A new cluster has no range yet that could wait.
+    // While a new cluster creates its first ranges, they are not in the map, so the check below
+    // would pass too early.
     let mut operators = view.state.operators.running();
     let is_founding =
         operators.any(|it| matches!(it.intent.kind, OperatorKind::CreateFirst { .. }));

@@ -160,7 +160,9 @@ pub(crate) fn redundancy_warnings(view: &ClusterView<'_>) -> Vec<String> {
 }
 
 fn no_range_map(view: &ClusterView<'_>) -> Option<String> {
-    // A new cluster that has ranges of its own was bootstrapped on purpose.
+    // A foreign store belongs to a cluster that was bootstrapped separately with the same
+    // certificates. If this cluster has no ranges, that suggests a placement driver that lost its
+    // state and was bootstrapped again. If it has ranges, the new cluster is intended.
     let foreign = view.reports.foreign_stores.active(view.now);
     let foreign = foreign.filter(|_| view.state.map.is_empty());
     let unknown = view.reports.unknown_stores.active(view.now).chain(foreign);

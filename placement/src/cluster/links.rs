@@ -1,4 +1,7 @@
 //! Broken links, as reported by the processes that use a relay in their place. Performs no I/O.
+//!
+//! A process that cannot connect to another reaches it through a third, the *relay*
+//! (`docs/internals/relays.md`). Here, *client* and *server* are the two ends of such a connection.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +18,8 @@ const BROKEN_TTL_MS: Millis = 3_000;
 // Otherwise one lost report would make a broken link look repaired.
 const _: () = assert!(BROKEN_TTL_MS as u128 > 2 * REPORT_INTERVAL.as_millis());
 
-/// Time for which a report keeps leaders away. It is long, so that an intermittent fault does not
-/// move them back and forth.
+/// Time for which a report counts toward making its server unfit to lead. It is long, so that an
+/// intermittent fault does not move leaders back and forth.
 const LEADER_TTL_MS: Millis = 60_000;
 
 /// One end of a link.

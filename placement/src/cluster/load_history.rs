@@ -106,8 +106,9 @@ impl LoadHistory {
         };
 
         // A new placement leader has no history, and would gather the leaders that its predecessor
-        // has just spread. So it takes the mode from the last such operator. It does not know the
-        // hold time, and assumes that the load may be periodic.
+        // has just spread. So it takes the mode from the last finished operator of the two
+        // schedulers: `hot` spreads, and `gather_leaders` gathers. It does not know the hold time,
+        // and assumes that the load may be periodic.
         if old.wall_ms == 0 {
             let finished = view.state.operators.finished();
             let mut sources = finished.map(|operator| operator.intent.source.as_str());

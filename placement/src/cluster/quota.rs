@@ -135,8 +135,9 @@ impl RecentHistory {
         let expired = allowance as f64 * elapsed / retention_ms.max(1) as f64;
         let added = reported_bytes.saturating_sub(self.reported_bytes) as f64;
 
-        // A new leader or a split makes all history look new. With the cap, a prefix that adds none
-        // is free again after one retention time.
+        // After a leader change or a split, the reported size can jump, and old history then counts
+        // as added. The cap limits the harm: a prefix that adds no history is back within its
+        // allowance after one retention time.
         let cap = reported_bytes.min(allowance.saturating_mul(2)) as f64;
         Self {
             bytes: ((self.bytes - expired).max(0.0) + added).min(cap),
@@ -172,7 +173,8 @@ impl HistoryTracker {
             next.recent.insert(prefix.clone(), recent);
 
             // Slow the prefix if its recent history exceeds the allowance, or if its live records
-            // exceed the quota by as much. Each router gets an equal part of the rate.
+            // exceed the quota by more than the allowance. Each router gets an equal part of the
+            // rate.
             let excess = usage.bytes.saturating_sub(quota.max_bytes);
             if excess.max(recent.bytes as u64) > allowance {
                 next.limits.push(HistoryLimit {

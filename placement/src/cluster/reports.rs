@@ -28,7 +28,8 @@ use super::tls::TlsReports;
 use super::unknown_stores::UnknownStores;
 use super::view::{Millis, count_by_store};
 
-/// Number of stale bounds entries tolerated before they are pruned.
+/// `StoreReports::bounds` keeps entries of ranges that no longer have a leader. They are pruned
+/// once it has this many entries more than twice the number of leaders.
 const MAX_STALE_BOUNDS: usize = 256;
 
 /// Time within which a new leader is normally reported after a leader transfer, or after the split
@@ -71,7 +72,8 @@ pub struct StoreReports {
     pub(crate) tls: TlsReports,
     /// Stores that are missing from the replicated state.
     pub(crate) unknown_stores: UnknownStores,
-    /// Stores of another bootstrap of the cluster that have tried to connect.
+    /// Stores that have tried to connect with valid certificates, but belong to a cluster that was
+    /// bootstrapped separately.
     pub(crate) foreign_stores: UnknownStores,
 }
 
@@ -96,7 +98,8 @@ pub struct StoreReport {
     pub versions: VersionReport,
     /// The latest report of each replica.
     pub replicas: BTreeMap<ReplicaId, ReplicaReport>,
-    /// The ranges with many indexed keys that the store leads.
+    /// The ranges that the store leads and that have many *indexed keys*: keys with a TTL or a
+    /// lease.
     pub indexed_keys: BTreeMap<RangeId, IndexedKeys>,
 }
 
@@ -107,7 +110,8 @@ pub struct RangeLeader {
     pub store: StoreId,
     /// The leader's replica ID.
     pub replica: ReplicaId,
-    /// Generation of the range. Raft terms restart in each generation.
+    /// Generation of the range: the number of its unsafe recoveries. Each starts a new Raft group,
+    /// whose terms restart.
     pub generation: u64,
     /// Raft term of the leader.
     pub term: u64,
@@ -148,8 +152,9 @@ impl StoreReports {
 
         self.count_served(heartbeat);
 
-        // Collect the ranges that the store may no longer lead, before updating its replicas.
-        // The checks for a previous report and for removals save a scan of all leaders.
+        // `claims` holds, for each affected range, the store's claim to lead it, or `None` for no
+        // claim. Start with `None` for the ranges whose leader's report is replaced or removed.
+        // That needs a scan of all leaders, so skip it if no report is.
         let is_incremental = expected.is_some() && !heartbeat.full;
         let is_replaced = !is_incremental && self.stores.remove(&heartbeat.store).is_some();
         let removed = &heartbeat.removed_replicas;

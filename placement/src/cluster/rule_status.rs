@@ -75,8 +75,8 @@ pub(crate) fn evaluate<'a>(
     statuses
 }
 
-/// Splits `span` at the rules' bounds, and returns the rule that places each part, and those with
-/// only a quota that match it.
+/// Divides `span` into parts at the rules' bounds. For each part, returns the rule that decides its
+/// placement, followed by each matching rule that has only a quota.
 fn rules_of_parts<'a>(rules: &'a Rules, span: &'a Span) -> impl Iterator<Item = &'a Rule> {
     let starts = rules
         .split_keys(span)
@@ -234,8 +234,9 @@ impl<'a> RuleStatus<'a> {
         usable.sum::<usize>() >= self.replicas
     }
 
-    /// Returns true if the sequencer has no quorum without voters that this rule excludes and that
-    /// its own rule does not move.
+    /// An administrator may exclude stores with a rule in order to shut them down. But every write
+    /// also needs the sequencer, which may follow another rule. Returns true if its quorum depends
+    /// on stores that this rule excludes and that the sequencer's rule still allows.
     fn needs_excluded_stores(&self, rules: &Rules, view: &ClusterView<'_>) -> bool {
         let own = rules.for_sequencer(view.state.settings.replication_factor);
         let stays_excluded =

@@ -107,10 +107,11 @@ impl SpaceTracker {
             return false;
         }
 
-        // If another program has filled the disk, or the data has outgrown it, nothing is gained. A
-        // stale replica is then better than none, because a quorum may yet need it. The estimate is
-        // low on purpose: deleting 2 % of a large store must be enough. If it is too low, the store
-        // ends up with the replicas that fit, and those are up to date.
+        // Rebuilding helps only if the current data of the store's ranges fits on it. It does not
+        // if another program has filled the disk, or the data has outgrown it. A stale replica is
+        // then better than none, because a quorum may yet need it. `needed` is a low estimate on
+        // purpose, so that even deleting 2% of a large store's data allows a rebuild. If it is too
+        // low, the store ends up with the replicas that fit, and those are up to date.
         let capacity = report.capacity;
         let needed = STORE_OVERHEAD_BYTES.saturating_add(self.disk_bytes(data.live_bytes, view));
         if needed >= capacity.used.saturating_add(capacity.available) {
@@ -145,7 +146,9 @@ impl SpaceTracker {
             return false;
         }
 
-        // A store without any room does not report how much it lacks. It drops its own history.
+        // A store reports 0 available bytes however many it lacks, so it is unknown whether
+        // dropping the history would be enough. Skip such a store, which drops its own history
+        // anyway.
         let stores = view.state.stores.values();
         let mut eligible = stores.filter(|store| view.is_eligible(store, range));
         eligible.any(|store| {

@@ -41,7 +41,8 @@ const GONE: StoreCondition = StoreCondition {
     is_full: false,
 };
 
-/// A voter's ability to form a quorum in place of another voter, from best to worst.
+/// The state of a voter, from best to worst. It shows how well the range could rely on this voter
+/// for a quorum if another one stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum VoterState {
     Ready,

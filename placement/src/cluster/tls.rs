@@ -1,4 +1,8 @@
 //! Problems with TLS files and revocations, as reported by the processes. Performs no I/O.
+//!
+//! This also tracks the recovery of the revoked certificates after an *adoption*, in which a new
+//! placement driver takes over existing stores. It starts without that list, and collects it from
+//! the stores' copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +27,8 @@ const MAX_DETAIL_CHARS: usize = 512;
 pub(crate) struct TlsReports {
     /// The reasons why files fail to reload.
     pub(crate) reload_errors: LastingProblems,
-    /// The number of revoked certificates that a process has sent and the cluster has not taken.
+    /// For each process, the number of revoked certificates that it has sent but that were not
+    /// added to the replicated list.
     pub(crate) unreplicated: LastingProblems,
     /// True once enough stores have [confirmed](Self::confirm) the revoked certificates.
     pub(crate) has_store_revocations: bool,
@@ -33,8 +38,9 @@ pub(crate) struct TlsReports {
 impl TlsReports {
     /// Records that the cluster has all revoked certificates of `store`.
     ///
-    /// A store that was down has an old copy, so one is not enough. A majority of the voters of one
-    /// of the `ranges` includes a store that was up whenever that range was available.
+    /// A store that was down has an old copy, so one store is not enough. The list counts as
+    /// complete once the confirmed stores are a majority of the voters of any of the `ranges`.
+    /// Whenever that range was available, at least one of them was up.
     pub(crate) fn confirm<'a>(
         &mut self,
         store: StoreId,

@@ -1,4 +1,9 @@
 //! The decisions of a rolling upgrade (`docs/internals/upgrades.md`). Performs no I/O.
+//!
+//! The cluster has two versions: every binary must support the *required* one, and processes use
+//! the *active* one. Once all processes run the new release, an administrator *finalizes* the
+//! upgrade. That raises `required`. When every member and store has *synced* that to its data
+//! directory, no old binary can start there, and the leader raises `active`.
 
 use holdfast_api::upgrade::{UpgradeProcess, UpgradeRole, UpgradeState, UpgradeStatus};
 use holdfast_common::types::version::{
@@ -98,7 +103,8 @@ fn target(view: &ClusterView<'_>) -> ClusterVersion {
 pub(crate) fn status(view: &ClusterView<'_>) -> UpgradeStatus {
     let version = view.state.version;
     let target = target(view);
-    // Silence does not count, or every new leader would report an upgrade.
+    // Finalizing lasts until the processes have the new state. One that has not reported is ignored
+    // here, or every new placement leader would at first report an upgrade.
     let is_finalizing = version.active < version.required
         || participants(view).any(|it| it.synced().is_some() && it.lacks(version))
         || participants(view).any(|it| it.is_router_behind(version));
@@ -175,7 +181,8 @@ pub(crate) fn next_state(
 ) -> Option<VersionState> {
     let version = view.state.version;
 
-    // A report is ahead only after an adoption, or a rollback of the placement driver's disk.
+    // A process can have synced a later version than the replicated one if the placement driver has
+    // lost state, through an adoption or a disk rollback. Catch up with it, `required` first.
     let synced = participants(view).filter_map(|it| it.synced());
     let synced = synced.filter(|it| it.required <= supported.newest);
     let highest = synced.fold(version, VersionState::merge);
@@ -187,7 +194,8 @@ pub(crate) fn next_state(
         });
     }
 
-    // If the version was active before, the stores synced it then. The members may be new.
+    // If a process reports the required version as active, it was activated before that loss, and
+    // all stores had synced it by then. So wait only for the members, which may be new.
     let was_active = highest.active == required;
     let has_synced =
         |it: Participant<'_>| !it.lacks(version) || (was_active && it.role == UpgradeRole::Store);

@@ -95,7 +95,8 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    /// Returns a copy of the view for a scheduler that is backing off from these ranges.
+    /// Returns a copy of the view for a scheduler that must leave these ranges alone for now, for
+    /// example because its last operator on them failed.
     pub fn with_backoff(&self, backed_off: HashSet<RangeId>) -> Self {
         Self {
             backed_off,
@@ -104,8 +105,9 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    /// Returns a copy of the view in which these stores are penalized: they receive a missing
-    /// replica only if no other store can.
+    /// Returns a copy of the view in which these stores are *penalized*, because a step that gave
+    /// them a replica has recently timed out. They receive a missing replica only if no other store
+    /// can.
     pub fn with_penalized(&self, penalized: HashSet<StoreId>) -> Self {
         Self {
             backed_off: self.backed_off.clone(),
@@ -303,8 +305,9 @@ impl<'a> ClusterView<'a> {
         stores.filter(move |store| self.is_valid_target(store, range))
     }
 
-    /// Like [`Self::candidates`], but lets the replica use a store's [`headroom`], and its snapshot
-    /// the store's reserve while it is installed.
+    /// Like [`Self::candidates`], but requires only the replica's own size to be free. The replica
+    /// may then use the store's [`headroom`]. While its snapshot is installed, that may also use
+    /// the disk reserve, which the store keeps beyond the space that it reports as available.
     pub(crate) fn last_resorts(&self, range: &Descriptor) -> impl Iterator<Item = &'a StoreRecord> {
         let needed = self.replica_bytes(range.id);
         self.state.stores.values().filter(move |store| {

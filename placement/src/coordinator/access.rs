@@ -1,4 +1,8 @@
 //! Commits changes to the access rules, for the admin API and for routers.
+//!
+//! The rules include the revoked certificates. A process can also read revocations from its own
+//! files, so each process keeps exchanging its list with the leader. An *adoption* replaces a lost
+//! placement driver with one that has no rules, and then recovers the list from the stores.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,8 +76,9 @@ pub(crate) async fn sync_revocations(
         (new, is_current, state.awaits_access_rules())
     };
 
-    // A store's key must not be able to lock others out. But after an adoption, the stores may have
-    // the only copies.
+    // An attacker with a store's private key must not be able to revoke the certificates of others.
+    // So a store's additions are accepted only after an adoption, when the stores may have the only
+    // copies.
     let is_store = sender.role == Role::Store;
     let count = new.count();
     if count == 0 {
@@ -99,7 +104,8 @@ pub(crate) async fn sync_revocations(
         }
     }
 
-    // Other processes admit certificates once they have a response.
+    // A process starts to accept certificates once it has a response. After an adoption the list
+    // may still be incomplete, so until then only stores get one, because they must supply it.
     if !is_store && member.awaits_revocations() {
         return Err(Error::Unavailable(AWAITS_REVOCATIONS.to_owned()));
     }

@@ -249,7 +249,8 @@ async fn update_stats(
     let history = scans.run(|| member.with_view(leader, observe_load)).await;
     leader.reports.lock().history = history;
 
-    // One view serves all three, so that they agree with each other and share one scan.
+    // Compute the health, the metrics and the conditions for events from one view, so that they
+    // agree with each other and share one scan.
     let group = member.group_status();
     let assess = |view: &ClusterView<'_>| {
         let health = ClusterHealth::evaluate(view, group);
@@ -613,7 +614,8 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
             let Some((store, step)) = action.and_then(|_| next_command(operator, view)) else {
                 continue;
             };
-            // The store's first heartbeat may reveal that the step comes from rolled-back state.
+            // This member may have restarted from an older copy of its disk, and the step may then
+            // be outdated. A store's first heartbeat reveals that, so wait for it.
             if view.reports.store(store).is_none() {
                 continue;
             }

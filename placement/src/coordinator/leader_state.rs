@@ -120,7 +120,7 @@ impl LeaderState {
         self.wake.notified().await;
     }
 
-    /// Records a store that was rejected with [`Error::UnknownStore`].
+    /// Records a store that was rejected with [`Error::StateLost`].
     pub fn record_unknown_store(&self, store: StoreId, name: &str, now: Millis) {
         if self.reports.lock().unknown_stores.record(store, name, now) {
             tracing::error!(
@@ -163,8 +163,9 @@ impl LeaderState {
             .collect();
         self.dirty_replicas.lock().extend(dirty_replicas);
 
-        // Abandoned replicas come first, so that the limit drops other steps instead. Every
-        // response repeats the due steps, which makes up for lost messages.
+        // A replica is abandoned if unsafe recovery has replaced its Raft group. Destroying it is
+        // urgent, so those steps come first and the limit drops others instead. Every response
+        // repeats the due steps, which makes up for lost messages.
         let view = ClusterView::new(&state, &reports, now, self.since);
         let mut steps = replica_checker::abandoned_replica_steps(&heartbeat.replicas, &view);
         steps.extend(self.due_steps(heartbeat.store, &view));
@@ -244,6 +245,9 @@ pub(crate) fn is_long_pause(waited: Duration, store_down_after_ms: u64) -> bool 
 /// Returns the seconds and the bytes of history that the stores keep.
 fn history_retention(view: &ClusterView<'_>) -> (u64, u64) {
     let settings = &view.state.settings;
+    // A placement driver that has adopted a cluster has lost the settings, and its defaults could
+    // discard history. 0 seconds leaves the sequencer's retention as it is. The second case is a
+    // missing replica that fits on a store only without the history.
     if view.state.awaits_settings() {
         (0, u64::MAX)
     } else if view.reports.space.is_history_in_the_way && settings.schedulers.repair {

@@ -1,4 +1,11 @@
 //! A running placement member: the state shared by its RPC service, admin API and coordinator.
+//!
+//! Several methods protect access control while the replicated state may be incomplete:
+//!
+//! * A *rollback* is a restart from an older copy of the disk. A member that is the only voter can
+//!   detect it only from the stores' heartbeats (`docs/internals/disk-rollback.md`).
+//! * An *adoption* starts a new placement driver for existing stores (`fsm/adoption.rs`). The
+//!   access rules are lost, but each store remembers whether authentication was on.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -31,7 +38,7 @@ use crate::stats::history::History;
 /// Time without a leader after which the access rules are stale, as for a router by default.
 const ACCESS_STALE_AFTER: Duration = Duration::from_secs(900);
 
-/// Interval at which a member asks the leader to confirm it.
+/// Interval at which a member asks the leader to confirm that it is still in the member list.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A member that has not acknowledged a Raft heartbeat for this long may be down.
@@ -159,7 +166,8 @@ impl Member {
         }
     }
 
-    /// Returns the fitness of the store on a member's server, which only the leader knows.
+    /// Returns the fitness to lead of the store on a member's server. Only the leader has the
+    /// reports for that. Without them, or without such a store, the result is `Fit`.
     pub(crate) fn fitness_of(&self, id: MemberId) -> Fitness {
         let of_store = |view: &ClusterView<'_>| {
             let member = view.state.members.get(&id).filter(|it| it.is_server)?;
@@ -180,8 +188,9 @@ impl Member {
         }
     }
 
-    /// Returns true if this leader must require credentials although its rules do not, because an
-    /// adoption has lost rules that may have. Followers leave the decision to the leader.
+    /// Returns true if this leader must require credentials although its rules do not. After an
+    /// adoption the rules are empty, but authentication may have been on. So it counts as on unless
+    /// the stores report that it was off. Followers leave the decision to the leader.
     pub(crate) fn is_locked_by_adoption(&self) -> bool {
         let has_lost_rules = self.state().awaits_access_rules();
         has_lost_rules
@@ -265,6 +274,9 @@ impl Member {
         });
 
         let count = state.members.len();
+        // An even count after a removal means that a replacement is missing. Servers choose their
+        // voters from any number of members, so with servers that is reported only if two members
+        // are left and both vote.
         let is_incomplete = count.is_multiple_of(2)
             && !state.removed_members.is_empty()
             && ((count, voters) == (2, 2) || !state.members.values().any(|it| it.is_server));
@@ -353,8 +365,10 @@ impl Member {
         confirmed_at.is_none_or(|at| at.elapsed() > 3 * CONFIRM_INTERVAL)
     }
 
-    /// Returns true unless a leader has confirmed this process recently, or does so now. As on
-    /// a router, rules that admit anonymous clients do not expire.
+    /// Returns true if this member may have missed changes to the access rules: no leader has
+    /// confirmed its membership within `ACCESS_STALE_AFTER`, and none does so now. If the rules
+    /// have admitted the client as anonymous, one confirmation since the start is enough, as on a
+    /// router.
     pub(crate) async fn has_stale_access_rules(&self, is_anonymous: bool) -> bool {
         let confirmed_at = *self.confirmed_at.read();
         confirmed_at.is_none_or(|at| !is_anonymous && clock::now() - at > ACCESS_STALE_AFTER)

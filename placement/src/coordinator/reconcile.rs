@@ -1,8 +1,9 @@
 //! Reconciles the placement group's Raft membership with the replicated member list. An admitted
 //! member becomes a learner, then a voter once it has caught up. A removed member leaves the group.
 //!
-//! Separate members always vote. Servers fill the group up to three voters, or five if ranges have
-//! that many. The other servers remain learners, and replace a voter that is down or leaving.
+//! A member that runs as a separate process always votes. The members that are part of servers fill
+//! the group up to three voters, or five if ranges have that many. The other servers remain
+//! learners, and replace a voter that is down or leaving.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -118,6 +119,8 @@ impl Group {
         if wanted == self.voters || !has_quorum {
             return None;
         }
+        // The leader does not demote itself. If it should lose its vote, it first makes the other
+        // changes, and then transfers its leadership.
         if wanted.insert(self.leader) && wanted == self.voters {
             return Some(Change::StepDown);
         }
@@ -234,7 +237,9 @@ async fn apply(member: &Member, change: Change) -> Result<(), Box<dyn std::error
 }
 
 /// Transfers leadership, if this member has it, so that the others need not wait for an election
-/// timeout. The successor is on one of the fittest servers, which must be `fitter_than` this value.
+/// timeout. The successor is the reachable voter whose server has the best [`Fitness`] to lead, and
+/// among those the one with the longest log. With `fitter_than`, its fitness must exceed that
+/// value.
 ///
 /// Returns false if no transfer began, for example because no such successor is reachable.
 pub async fn transfer_leadership(member: &Member, fitter_than: Option<Fitness>) -> bool {

@@ -106,9 +106,10 @@ pub fn abandoned_replica_steps(reports: &[ReplicaReport], view: &ClusterView<'_>
 /// Returns the replicas whose last report was stale when it arrived but would update the range map
 /// now.
 ///
-/// A range recovered from a replica that missed a merge has a smaller span than before, and the
-/// replica that holds the remaining keys reported them long ago. The search only runs while the map
-/// has holes.
+/// A *hole* is a span that no range in the map covers. Suppose that range B was merged into A, and
+/// unsafe recovery then restores A from a replica that missed the merge. B's keys become a hole. A
+/// surviving replica of B has them, but it was reported long ago, when the map ignored it as stale.
+/// So while the map has holes, this checks all stored reports again.
 pub fn reports_filling_holes(view: &ClusterView<'_>) -> BTreeSet<(StoreId, ReplicaId)> {
     let map = &view.state.map;
     if map.is_empty() || map.holes().is_empty() {

@@ -76,8 +76,9 @@ pub fn check_progress(
     }
 }
 
-/// Returns the intent to create an initial range on another store, if the chosen store left the
-/// cluster without reporting it.
+/// One store is chosen to create each *initial range* of a new cluster: the first user range and
+/// the system range. If that store has left the cluster without reporting the range, this returns
+/// the intent to create it on another store.
 pub fn reassign_initial_range(view: &ClusterView<'_>) -> Option<OperatorIntent> {
     let (range, departed) = bootstrap::abandoned_range(view.state)?;
     let descriptor = Descriptor::unknown(range);

@@ -72,9 +72,10 @@ pub(super) fn is_done(step: &OperatorStep, range: RangeId, view: &ClusterView<'_
             StoreHealth::Suspect => view.is_unresponsive(replica.store),
             StoreHealth::Down => true,
         },
-        // If the range is not in the map, the left neighbor's log may have ended with their
-        // merge, so the range was recovered as part of the neighbor. A range created from
-        // scratch has yet to appear.
+        // Unsafe recovery is done once the map lists the new replica. If the range is not in the
+        // map, it depends on whether a replica survived (`from`). If one did, the left neighbor's
+        // log may have ended with their merge, so the range was recovered as part of that neighbor.
+        // If none did, the range is created empty and has yet to appear.
         OperatorStep::Recover { request, .. } => match descriptor {
             Some(_) => member(request.to).is_some(),
             None => request.from.is_some(),
@@ -199,7 +200,8 @@ pub(super) fn failure_reason(
             if view.store_health(replica.store) == StoreHealth::Down {
                 return Some(format!("store {name} is down"));
             }
-            // Repairs of user ranges may be waiting for this operator.
+            // Do not wait for the timeout if the sequencer's new replica is unreachable. Repairs of
+            // user ranges may be waiting for this operator.
             if is_catch_up && view.state.map.is_system(range) && view.is_voter_down(range, replica)
             {
                 return Some(format!("the leader cannot reach store {name}"));
@@ -240,8 +242,10 @@ fn split_failure_reason(
         .then(|| format!("the range's bounds changed: version is {version}, expected {bounds}"))
 }
 
-/// Returns the reason why a range cannot be merged, if there is one. Freezing increments the bounds
-/// version once, and unfreezing increments it again.
+/// Returns the reason why a range cannot be merged, if there is one. `bounds` is the bounds version
+/// for which the merge was planned. A merge first *freezes* the range, which increments that
+/// version. If it is rolled back, it unfreezes the range, which increments it again
+/// (`docs/internals/split-merge.md`).
 fn merge_failure_reason(range: &Descriptor, bounds: u64, view: &ClusterView<'_>) -> Option<String> {
     if range.epoch.bounds > bounds + 1 {
         return Some("the merge was rolled back because not all replicas caught up".to_owned());

@@ -3,6 +3,10 @@
 //!
 //! Changes follow etcd's rules. In addition, no change may remove the last admin who can
 //! authenticate while authentication is on.
+//!
+//! Routers cache the rules, and replace them with those of a higher version. That matters in two
+//! cases in which this state is lost. An *adoption* (`adoption.rs`) starts a new placement driver
+//! with empty rules. A *disk rollback* (`rollback.rs`) brings back old ones.
 
 use std::collections::VecDeque;
 use std::slice::from_ref;
@@ -69,7 +73,8 @@ impl AccessControl {
         id <= self.last_id
     }
 
-    /// Returns true if these rules have not replaced the lost ones yet.
+    /// Returns true after an adoption, until authentication is turned on or off. The adoption has
+    /// raised `last_id`, but the version is still low, so routers keep their cached rules.
     pub(crate) fn is_behind_lost_rules(&self) -> bool {
         self.rules.version < MIN_ADOPTED_ID && self.last_id >= MIN_ADOPTED_ID
     }
@@ -95,8 +100,9 @@ impl AccessControl {
         self.applied.iter().find(|it| it.0 == nonce).map(|it| it.1)
     }
 
-    /// Applies a change once. `now` is its time and its nonce. Returns the ID of the user or
-    /// credential that it adds, or else 0.
+    /// Applies a change. `now` holds its wall-clock time and its *nonce*, a random number by which
+    /// a retry is recognized and gets the first result. Returns the ID of the user or credential
+    /// that the change adds, or else 0.
     ///
     /// # Errors
     /// The rules have not changed. See [`AccessError`].
@@ -117,9 +123,10 @@ impl AccessControl {
             "users, roles, tokens and revocations exceed 8 MiB: delete some users or tokens",
         )?;
 
-        // Routers may have rules from before a loss of this state. A higher version replaces them,
-        // which must not turn authentication off unless an administrator asks for that: see
-        // `starting_after`. etcd counts every grant.
+        // After an adoption, routers still use the lost rules, and a higher version would replace
+        // them. That must not turn authentication off by accident. So the version jumps to
+        // `last_id`, which is above the lost versions, only while authentication is on or when an
+        // administrator sets it. As in etcd, a grant raises the version even if it changes nothing.
         let replaces_lost =
             self.is_behind_lost_rules() && matches!(change, AccessChange::SetRequired(_));
         let is_grant = matches!(change, AccessChange::GrantPermission(..));
@@ -137,7 +144,8 @@ impl AccessControl {
         Ok(id)
     }
 
-    /// Returns the size of the rules. Without limits, it is the size that version 0.3 computes.
+    /// Returns the encoded size of the rules and of the users' rate limits. If no user has a rate
+    /// limit, this is the size that version 0.3 computes.
     fn encoded_len(&self) -> usize {
         let limits = self.rules.user_limits();
         let entries = limits.iter().map(|entry| proto::encoded_len(&entry));
@@ -431,7 +439,9 @@ impl AccessControl {
         let index = credentials.iter().position(|it| it.id == id);
         let revoked = credentials.remove(index.ok_or(AccessError::CredentialNotFound(id))?);
 
-        // A certificate is valid for as long as its user exists.
+        // A user named `token:NAME` exists only for its tokens, so delete it with the last one. A
+        // certificate authenticates the user that it names even without a credential, so revoking
+        // that credential must delete the user too.
         let is_unused = revoked.user.starts_with(TOKEN_NAME_PREFIX)
             && !credentials.iter().any(|it| it.user == revoked.user);
         if is_unused || !is_token(&revoked) {
@@ -441,8 +451,9 @@ impl AccessControl {
         }
     }
 
-    /// Never changes another user or turns authentication on, because either could lock out the
-    /// admin who is restoring. A token whose name is in use is renamed.
+    /// Adds a user and its credentials from a backup. It never changes another user or turns
+    /// authentication on, because either could lock out the admin who is restoring. A token whose
+    /// name is in use is renamed.
     fn restore_user(
         &mut self,
         mut name: String,
@@ -525,7 +536,9 @@ fn is_token(credential: &Credential) -> bool {
     matches!(credential.authenticator, Authenticator::Token(_))
 }
 
-/// Starts a new generation of a user, which differs from all others that the same change starts.
+/// Gives a user a new generation, which identifies its state since it was created or last lost
+/// access. Routers use it to recognize a rollback. One change can renew several users, so the
+/// user's ID keeps their generations distinct.
 fn renew(user: &mut User, (time_ms, nonce): Generation) {
     user.generation = (time_ms, nonce ^ user.id);
 }

@@ -1,4 +1,7 @@
 //! RPC addresses of the placement members, by slot.
+//!
+//! A [`MemberSlot`] is a place in the member list. A member that is replaced passes its slot to a
+//! successor with a higher ID, so the book keeps only the latest member of each slot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

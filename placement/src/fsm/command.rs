@@ -2,13 +2,18 @@
 //! I/O.
 //!
 //! Every member applies the same commands in the same order, so the result must depend only on the
-//! command and the state. Timestamps in commands are for display only. Any command may be proposed
-//! twice (after a lost response or a leader change); the duplicate either has no effect or is
-//! rejected.
+//! command and the state. Apply reads no clock: a command that needs the time carries it. Any
+//! command may be proposed twice (after a lost response or a leader change); the duplicate either
+//! has no effect or is rejected.
 //!
 //! Members may run different releases, so a change to these rules or their limits must depend on
 //! the state's version. Policy therefore belongs on the leader: it plans operators and validates
 //! settings and placement rules. Apply reads no setting.
+//!
+//! Some commands recover from a loss of this state. An *adoption* (`adoption.rs`) starts a new
+//! placement driver for the stores of an existing cluster. A *rollback* (`rollback.rs`) is a
+//! restart from an older copy of the disk. `member_slot.rs` explains the *slot* and the
+//! *generation* in a member ID.
 
 use std::collections::BTreeSet;
 
@@ -385,7 +390,9 @@ impl ClusterState {
                 *member_id
             }
 
-            // This state may be an old one, so ignorance of a member does not prove its removal.
+            // The sender claims an ID that this state does not list for it, and has no record of
+            // removing. The leader's disk may have been rolled back to before the sender joined, so
+            // return an error that it retries.
             (_, Some((_, id))) if !was_removed => {
                 return Err(Error::Unavailable(format!(
                     "member {id} is unknown to a leader whose disk may have been rolled back"
@@ -417,6 +424,8 @@ impl ClusterState {
         self.removed_members.contains(&id) || MemberSlot::generation(id) < self.first_generation()
     }
 
+    /// Returns the lowest generation of any present or removed member. It is 0 unless the cluster
+    /// was adopted, and lower generations then belong to the lost placement driver.
     fn first_generation(&self) -> u64 {
         let ids = self.members.keys().chain(&self.removed_members);
         ids.map(|id| MemberSlot::generation(*id))
@@ -591,8 +600,9 @@ impl ClusterState {
         }
     }
 
-    /// Marks an earlier store with the name of the adoptable store `id` as lost. A name is reused
-    /// only after its store has left the cluster, and a rollback can lose the record of that.
+    /// Handles a store `id` that is missing from this state after an adoption or a rollback, and
+    /// has the name of a store with a lower ID. A name is reused only after its store has left the
+    /// cluster, so the record of that was lost. Marks the earlier store as lost.
     fn retire_predecessor(&mut self, id: StoreId, name: &str, changes: &mut StateChanges) {
         let earlier = self.store_named(name).filter(|store| store.id < id);
         if let Some(earlier) = earlier.filter(|_| self.is_adoptable_store(id)) {

@@ -1,4 +1,8 @@
 //! Encoding of placement member IDs: `slot + 100 * generation`.
+//!
+//! A member that has lost its data directory has lost its votes, so its replacement needs a new ID.
+//! It keeps the *slot*, which is its place in the member list, and takes the next unused
+//! *generation*. For example, the successive members in slot 2 have the IDs 2, 102 and 202.
 
 use holdfast_common::types::ids::MemberId;
 

@@ -1,5 +1,13 @@
 //! Recovery of the replicated state after a disk rollback, from the state that stores retain.
 //! Performs no I/O. See `docs/internals/disk-rollback.md`.
+//!
+//! A placement driver with one member has no peer to recover from if it restarts from an older copy
+//! of its disk. It would allocate used IDs again and accept revoked credentials. So the stores
+//! retain its *watermarks*: its ID counters and the version of its access rules. A store that has
+//! seen higher ones proves a rollback.
+//!
+//! `holdfast server recover` continues a cluster from the servers that survive the loss of a
+//! quorum. Their state may be behind too, so it is also repaired here.
 
 use std::collections::BTreeSet;
 
@@ -53,8 +61,9 @@ impl ClusterState {
             self.access
                 .continue_from(seen.access_version, auth_required);
 
-            // The lost changes may have withdrawn any of these. Version 0.3 keeps them, and every
-            // release must apply its log alike.
+            // The lost changes may have removed any user, role or credential, so delete them all.
+            // Release 0.3 did not, and all releases must apply a log in the same way, so this
+            // depends on the cluster version.
             if self.version.active >= ClusterVersion::V0_4 {
                 let rules = &mut self.access.rules;
                 rules.users.clear();
@@ -69,8 +78,10 @@ impl ClusterState {
         true
     }
 
-    /// Continues as `cluster`, with only the member `old_id` and the stores in `survivors`. Returns
-    /// the member's new ID, which starts a new Raft group. Other members can join that as new ones.
+    /// Rewrites the state for `holdfast server recover`. The cluster gets the ID `cluster`,
+    /// `old_id` becomes its only member, and all stores except `survivors` are given up as lost.
+    /// Returns the member's new ID, which starts a new Raft group. Other members can join that as
+    /// new ones.
     pub(crate) fn keep_only(
         &mut self,
         old_id: MemberId,
@@ -108,15 +119,17 @@ impl ClusterState {
 
     /// Returns the stores that [`Self::keep_only`] gave up and that still have replicas.
     ///
-    /// Their ranges are recovered without a further question. So a survivor that is lost later must
-    /// not count, because the operator has not accepted the loss of its writes.
+    /// The leader runs unsafe recovery on their ranges automatically, because the administrator has
+    /// accepted the loss of these stores. That does not extend to a survivor that is lost later, so
+    /// the result must not include it.
     pub(crate) fn abandoned_stores(&self) -> BTreeSet<StoreId> {
         let recovery = &self.recovery;
         let was_given_up = |id: &StoreId| {
             if recovery.survivor.is_some() {
                 *id != recovery.survivor
             } else {
-                // A store has no record if it joined after the state that survived.
+                // `keep_only` cleared the directory ID of each store that it gave up. A store has
+                // no record at all if it joined after the state that survived.
                 self.stores.get(id).is_none_or(|it| it.directory_id == 0)
             }
         };

@@ -67,10 +67,12 @@ impl Deref for ReplicatedSettings {
     }
 }
 
-/// Returns the settings with which the member `founder` creates or adopts a cluster. An adoption
-/// disables all schedulers, because the cluster's own settings are lost.
+/// Returns the settings with which the member `founder` creates a cluster, or adopts one whose
+/// placement state is lost (see `fsm::adoption`). An adoption disables all schedulers, because the
+/// cluster's own settings are lost too.
 pub fn initial(founder: MemberId) -> SettingValues {
     let mut settings = Settings::default();
+    // The founder of a new cluster has generation 0. Only an adoption uses a later one.
     if MemberSlot::generation(founder) > 0 {
         settings.schedulers = Schedulers::OFF;
     }

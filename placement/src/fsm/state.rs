@@ -63,7 +63,8 @@ pub struct ClusterState {
     pub created_ms: Option<u64>,
     /// The result of the last `holdfast server recover`.
     pub recovery: RecoveryRecord,
-    /// The hash of the token that opens the admin API after an adoption.
+    /// The hash of the token that opens the admin API after an adoption, which rebuilds a lost
+    /// placement driver from the stores but cannot restore the users (see `fsm::adoption`).
     pub adoption_token: Option<[u8; 32]>,
     /// The splits and moves that the schedulers must not undo. A snapshot has them in a section of
     /// their own.
@@ -76,7 +77,8 @@ pub struct ClusterState {
 pub struct RecoveryRecord {
     /// The members that were given up, with the cluster's ID at that time.
     pub replaces: Vec<(ClusterId, MemberId)>,
-    /// The store that survived, if it was the only one. Release 0.4 gives up all others.
+    /// The store that survived if it was the only one, and otherwise `StoreId::NONE`. Release 0.4
+    /// gives up all stores but this one.
     pub survivor: StoreId,
     /// The stores below this ID existed before the recovery.
     pub first_new_store: StoreId,

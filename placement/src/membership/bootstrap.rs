@@ -14,8 +14,11 @@
 //! acknowledged. Once an administrator removes it, it can join under a new member ID, which has
 //! never voted.
 //!
-//! **Servers** have no member list. The leader assigns their slots, and removes the predecessor of
-//! a server that has lost its directory. See [`Founding`] for when a server bootstraps.
+//! **Servers** have no member list. The leader assigns their slots (the positions that such a list
+//! would give them), and removes the predecessor of a server that has lost its directory. See
+//! [`Founding`] for when a server bootstraps. A server also keeps probing the members to which it
+//! has no connection, with an *invitation* that names its cluster. An invited server with an empty
+//! directory joins that cluster instead of founding another.
 //!
 //! **Restart.** A member announces itself at every start. This updates its addresses, and lets a
 //! member that was removed in the meantime find out.
@@ -58,8 +61,9 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time spent looking for the leader before logging a message and trying again.
 const JOIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for which a server on loopback waits for an invitation. This only saves its user a step:
-/// a later invitation stops the server.
+/// Time for which a server waits for an invitation before it founds a cluster. Safety does not
+/// depend on the wait, because a later invitation stops the server. The wait only saves the user
+/// from having to clear the directory and join by hand.
 const INVITATION_TIME: Duration = Duration::from_millis(1_200);
 
 /// Reason why a member cannot bootstrap or join a cluster.
@@ -147,8 +151,8 @@ pub struct Bootstrapper<'a> {
     pub config: &'a Config,
     /// All configured members.
     pub peers: &'a ConfiguredMembers,
-    /// RPC client for contacting them. Raft needs another, because the handshakes of this one may
-    /// carry no cluster ID.
+    /// RPC client for contacting them. It may open connections before the cluster ID is known, so
+    /// Raft must use another client.
     pub client: &'a Client,
     /// The status returned to probes, updated as the phase changes.
     pub status: &'a SharedStatus,
@@ -172,7 +176,8 @@ impl Bootstrapper<'_> {
             None => {}
         }
 
-        // A setting that could stay in place would adopt again if this directory were ever lost.
+        // If a server accepted `--adopt` at every start, the flag could stay in its configuration.
+        // It would then adopt the cluster again if this directory were ever lost.
         if self.config.server.is_some()
             && self.config.adopt.is_some()
             && matches!(dir.phase(), JoinPhase::Admitted { .. })
@@ -259,7 +264,8 @@ impl Bootstrapper<'_> {
             }
         };
 
-        // The request is used up. Usually there was none.
+        // Remove the file from `holdfast server init`, if there is one, so that it cannot cause a
+        // second founding later.
         if self.config.server.is_some() {
             let _ = std::fs::remove_file(self.config.data_dir.with_file_name(INIT_FILE));
         }
@@ -432,7 +438,8 @@ impl Bootstrapper<'_> {
         let listed = self.peers.initial_member_id(&self.config.name);
         let member = listed.unwrap_or(MemberId(1));
 
-        // Certificates can outlive a cluster. A new bootstrap ID keeps its remaining processes out.
+        // A new cluster may use the certificates of an earlier one, whose processes may still run.
+        // So the cluster ID gets a new random half, the bootstrap ID, which keeps them out.
         let random = clock::random_id();
         let trust_domain = self.cert_cluster.unwrap_or(ClusterId(random));
         let cluster = adopted.unwrap_or(trust_domain.with_bootstrap_id(random));

@@ -1,4 +1,8 @@
-//! Whether a server with an empty data directory founds a cluster or joins one. Performs no I/O.
+//! Decides whether a server with an empty data directory founds a cluster or joins one. Performs no
+//! I/O.
+//!
+//! Each server probes all servers in `--initial-cluster`, including itself. If another one has a
+//! cluster, it joins. Otherwise the first in the list founds one, once all have responded.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +12,15 @@ use holdfast_common::proto::placement::MemberStatus;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     Join,
-    /// This server is first in the list. It must say so to probes before it asks the others again,
-    /// so that of two servers with differently ordered lists, at least one sees the other.
+    /// This server is first in its list, but another may be first in a differently ordered list. So
+    /// it must report `bootstrapping` in its responses to probes, and then probe the others again.
+    /// Of two such servers, at least one then sees the other.
     Announce,
     Found,
     /// The server with this name is also first in its own list.
     Conflict(String),
-    /// The server with this name responded twice, perhaps in place of one that has data.
+    /// Two listed addresses reached the server with this name. The server that one of them should
+    /// reach has not responded, and may hold a cluster's data.
     Duplicate(String),
     Wait,
 }

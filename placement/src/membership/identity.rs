@@ -144,7 +144,8 @@ impl RoleFields for MemberFields {
 pub struct DataDir {
     path: PathBuf,
     identity: Identity<MemberFields>,
-    /// Never ahead of the file.
+    /// The member's versions. The cluster version in it is raised only after `IDENTITY` has
+    /// recorded it.
     versions: VersionCell,
     /// Holds the lock.
     _lock: File,
@@ -312,8 +313,9 @@ impl DataDir {
         self.identity.fields.phase
     }
 
-    /// Returns the RPC addresses of the other members at the time when this one had to rejoin. The
-    /// server that founded a cluster has no others in its configuration.
+    /// Returns the RPC addresses of other members that were saved when this one was invited, had to
+    /// rejoin, or took part in a recovery. The server that founded a cluster has no peers in its
+    /// configuration, so it could not rejoin without them.
     pub fn peers(&self) -> &[String] {
         &self.identity.fields.peers
     }

@@ -1,5 +1,8 @@
 //! The list of placement members by slot, and their addresses.
 //!
+//! A member's *slot* is its position in the list, and is part of its member ID. A replacement for a
+//! removed member takes the same slot under a new ID.
+//!
 //! `--members` lists the members that a process was first started with. Members added later are in
 //! the replicated state, and before that in the Raft log. Existing members therefore need no
 //! configuration change, and find the new ones even after a restart with their original flags.

@@ -20,8 +20,9 @@
 //! The choice of store takes effect when a command is applied to the replicated state. Successive
 //! placement leaders and duplicate commands therefore cannot choose two stores.
 //!
-//! After an adoption or a rollback, the system range may exist without any record of it. Only
-//! unsafe recovery assigns it to a store then.
+//! If the placement state was rebuilt from the stores (an adoption) or its disk was rolled back,
+//! the system range may exist without any record of it. Only unsafe recovery assigns it to a store
+//! then.
 
 use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};

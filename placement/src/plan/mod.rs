@@ -289,7 +289,8 @@ fn add_learner_steps(
         )));
     }
 
-    // The proposer checks the system range.
+    // This finds only the rules of user ranges. For the system range, the scheduler or the admin
+    // API has checked the rule.
     if let Some(rule) = state.rules.for_span(&range.span)
         && !rule.allows(store)
     {

@@ -4,6 +4,9 @@
 //! would create two Raft groups for one range. The operator therefore has no timeout and cannot be
 //! cancelled. Only a recovery that declares the chosen survivor's store lost can supersede it, in a
 //! later generation.
+//!
+//! A *generation* is the part of a range's epoch that each unsafe recovery raises. Replicas of an
+//! earlier generation belong to an abandoned Raft group, and must neither vote nor serve.
 
 use holdfast_common::proto::recovery::RecoverRequest;
 use holdfast_common::proto::sequencer::MAX_GENERATION;

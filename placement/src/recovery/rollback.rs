@@ -1,5 +1,10 @@
 //! The placement leader's part in recovering from a rollback of its own disk, which store
 //! heartbeats reveal. See `docs/internals/disk-rollback.md`.
+//!
+//! A member whose disk is restored to an older state could allocate IDs a second time, or accept
+//! revoked credentials. So the stores retain the ID counters, the version of the access rules and
+//! the authentication switch that they have seen. If a heartbeat shows newer values than the leader
+//! has, the leader rejects it, and the store sends back what it has retained.
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::{Error, StoreHeartbeat};

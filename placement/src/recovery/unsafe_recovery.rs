@@ -5,6 +5,10 @@
 //! surviving replicas report: the log that is most up to date by Raft's election rule contains
 //! every committed entry that any survivor has (`docs/operations/unsafe-recovery.md`). A range that
 //! could reach a quorum without the lost stores is left alone.
+//!
+//! Each recovery starts a new *generation* of the range's epoch, which shuts out the replicas of
+//! the old Raft group. The sequencer's generation also determines which revisions it allocates. A
+//! range's *bounds version* is the part of its epoch that splits and merges raise.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +23,9 @@ use holdfast_common::types::revision::Revision;
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::operator::{Operator, RecoverySpec, SYSTEM_RANGE};
 
-/// Generations that a sequencer skips if its last one is unknown. Stores have no trace of a
-/// generation in which they applied no write.
+/// Generations that a sequencer skips if the system range is missing from the map. Its last
+/// generation must then be derived from the highest revision on the stores, which does not show
+/// later generations in which they applied no write.
 const SKIPPED_GENERATIONS: u64 = 16;
 
 /// Reason for leaving a range alone.
@@ -170,9 +175,9 @@ fn decide_missing_sequencer(
 
 /// Completes the plan for the system range, given the highest revision on the surviving stores.
 ///
-/// The range holds no user data, so it is recreated without `create_empty` if the map shows that
-/// no replica survives. Its generation determines its revisions, and must exceed every generation
-/// in use even if the map is out of date.
+/// The range holds no user data, so if the map shows that no replica survives, it is recreated even
+/// if the request has not set `create_empty`. Its generation determines its revisions, and must
+/// exceed every generation in use even if the map is out of date.
 ///
 /// A store needs the sequencer to recover a user range, so those are blocked if it stays down.
 pub fn plan_sequencer(
@@ -347,10 +352,11 @@ fn decide(
             max_epoch.max(max_possible_epoch(survivor))
         });
 
-    // If its log goes beyond `max_epoch`, the survivor keeps more than the span it is given. Its
-    // log may be ahead of this range's map entry and still lack the split that gave keys to another
-    // range. Only a log that later took those keys back has a higher bounds version than that
-    // range.
+    // If the survivor's log ends at a higher bounds version than `max_epoch`, its store assumes an
+    // unreported split or merge, and keeps the survivor's own span instead of `span`. But the log
+    // can be ahead of this range's map entry and still lack the split that gave keys to the next
+    // range. Both would then own those keys. So raise the version to that of the next range. Only a
+    // log that later took the keys back exceeds it.
     max_epoch.bounds = max_epoch.bounds.max(next_bounds);
 
     let survivor = Replica {

@@ -1,6 +1,9 @@
 //! The `balance` scheduler: moves replicas to free disk space, to spread them over zones, and to
 //! balance bytes, in that order.
 //!
+//! Below, one store is *fuller* than another if its replicas weigh more relative to its capacity.
+//! It is *nearly full* if less than 5% of that capacity is free.
+//!
 //! **Disk space.** A store whose disk is nearly full moves replicas to any store that is less full,
 //! however much data that store holds.
 //!

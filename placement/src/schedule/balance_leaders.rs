@@ -1,8 +1,8 @@
 //! The `balance_leaders` scheduler: follows `leader_preference`, and balances large leader counts,
 //! which bounds the elections after a store fails.
 //!
-//! A store keeps up to [`MAX_GATHERED`] leaders whatever the others have. Leaders that are gathered
-//! or were transferred by an administrator stay too.
+//! A store keeps up to [`MAX_GATHERED`] leaders whatever the others have. A leader also stays if
+//! `gather_leaders` wants it near the sequencer, or if an administrator has transferred it.
 //!
 //! If `leader_preference` ranks stores by label, leadership moves to a voter on a more preferred
 //! store. Counts are then balanced among equally preferred stores.

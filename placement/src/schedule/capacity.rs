@@ -3,8 +3,9 @@
 //! The space of a removed replica is reclaimed only by compaction, which may happen much later. If
 //! only free space counted, a nearly full store would keep shedding replicas until it was empty,
 //! and get them all back later. So replicas never move to a *fuller* store: one whose replicas
-//! weigh more relative to its usable capacity (used plus free bytes). Compaction does not change
-//! that sum. The rule is not applied between nearly empty stores, or small disks would stay empty.
+//! weigh more relative to its usable capacity (used plus free bytes). A replica's weight is its
+//! size plus a small constant. Compaction does not change that sum. The rule is not applied between
+//! nearly empty stores, or small disks would stay empty.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,8 @@ pub(super) struct ProjectedSpace(BTreeMap<StoreId, StoreSpace>);
 
 #[derive(Clone, Copy, Debug)]
 struct StoreSpace {
-    /// Bytes that should stay free.
+    /// Bytes that should stay free, so that replicas can move away before the store rejects puts.
+    /// See `headroom`.
     reserve: u64,
     /// Free bytes.
     free: u64,

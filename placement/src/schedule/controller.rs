@@ -16,8 +16,9 @@ use crate::plan::is_sequencer_repair;
 /// timed out.
 const BACKOFF_MS: Millis = 60_000;
 
-/// The same for a failed repair, which leaves a range with too few replicas, and for a leader
-/// transfer of `evacuate`, for which a drain or a fault waits.
+/// The shorter backoff for urgent work. It applies after a failed repair, because the range still
+/// has too few replicas. It also applies after a leader transfer of `evacuate`, because a drain is
+/// waiting for that transfer.
 const URGENT_BACKOFF_MS: Millis = 10_000;
 
 /// Time for which a store is penalized after a new replica on it timed out. A penalized store

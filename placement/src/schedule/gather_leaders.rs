@@ -4,6 +4,10 @@
 //! Such leaders get revisions without a network call, and their entries share messages and fsyncs.
 //! A range without a voter on that store goes to a voter in the same zone. No replica is moved.
 //!
+//! The cluster is *spreading* from the time that a store has been saturated until all stores have
+//! been quiet for a while (`cluster::load_history`). A range counts as *written* if it has had
+//! writes recently. See `docs/internals/load-balancing.md`.
+//!
 //! Leaders move in rounds. A round adds only as much estimated utilization as keeps the target well
 //! below busy, and the next one waits until the effect has been measured.
 
@@ -59,8 +63,10 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         let share = view.reports.load(range.id)?.leader_units() / loads.get(&from)?.max(1.0);
         let cost = source.own() * share;
 
-        // A transfer within a CPU pool adds no work to it. If the pool is the bottleneck, the
-        // target's share of it does not matter either.
+        // A CPU pool is the cgroup or the set of CPUs that a store runs on. If both stores share
+        // one, the transfer adds no work to it, so only the target's own utilization must fit. If
+        // the pool is already above the limit and the target's disk is not, the pool is the
+        // bottleneck wherever the leader is, so the transfer is allowed too.
         let fits = if source.pool.is_some() && source.pool == target.pool {
             f64::from(target.pool_percent) > MAX_TARGET_PERCENT
                 && f64::from(target.disk_percent) <= MAX_TARGET_PERCENT

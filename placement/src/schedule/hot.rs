@@ -1,8 +1,13 @@
 //! The `hot` scheduler: moves load off overloaded stores (like PD's hot region scheduler).
 //!
-//! It acts only while the cluster is spreading (`cluster::load_history`), and moves data only to a
-//! less utilized store. Targets in the sequencer's zone come first, and until that zone is busy,
-//! its stores may stay above the cluster's mean load.
+//! A store's *utilization* is the percentage in use of its busiest resource, and decides whether to
+//! act. *Load* is a weighted rate of requests and bytes, and decides what to move. The *fair share*
+//! is the mean leader load per store. See `docs/internals/load-balancing.md`.
+//!
+//! The scheduler acts only while the cluster is *spreading*, which starts once a store has been
+//! saturated: it is busy while another has headroom (`cluster::load_history`). It moves data only
+//! to a less utilized store. Targets in the sequencer's zone come first, and until that zone is
+//! busy, its stores may stay above the cluster's mean load.
 //!
 //! It prefers leader transfers, which move load without moving data. If none of the store's ranges
 //! has a voter on a lightly loaded store, it moves a replica and the leadership to such a store.
@@ -87,7 +92,8 @@ pub(super) fn stuck_stores(view: &ClusterView<'_>) -> BTreeSet<StoreId> {
     let view = &view.with_backoff(HashSet::new());
     let plan = HotPlan::new(view);
     let overloaded = plan.sources();
-    // Smaller ranges help only if another store could take them.
+    // `split_by_load` splits the ranges of these stores. That helps only if a much less utilized
+    // store could take the parts.
     let has_peers = |store: StoreId| {
         view.state.stores.keys().any(|other| {
             let mut led = plan.led_ranges.get(&store).into_iter().flatten();
@@ -182,7 +188,9 @@ impl<'a> HotPlan<'a> {
     /// Returns true if `to` may have more headroom than `from`, and no scheduler would move the
     /// range's leader away from it again.
     fn is_target(&self, range: &Descriptor, from: StoreId, to: StoreId) -> bool {
-        // Batches grow with the load, so of two busy stores, the one with less load can do more.
+        // The target must normally be clearly less utilized. But batches grow with the load, so two
+        // stores can both be near their limit at very different loads. The one with less load can
+        // then still do more, unless they run on the same CPUs (the same `pool`).
         let [source, target] = [from, to].map(|store| self.view.reports.utilization(store));
         let are_busy_separately =
             source.pool != target.pool && source.own() >= BUSY_PERCENT + MARGIN_PERCENT;

@@ -83,8 +83,9 @@ fn merge_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a Lea
     }
     let stats = view.reports.leader_stats(range.id)?;
 
-    // While load is spread, a range that is idle but was written recently may be between two
-    // bursts. Otherwise any range on a store with little load is cold.
+    // While the schedulers spread load over the stores (`cluster::load_history`), a range that is
+    // idle but was written recently may be between two bursts, so it is not cold. At other times, a
+    // range is cold if it is idle or its leader's store has little load.
     let history = &view.reports.history;
     let is_idle = stats.load().operations() <= IDLE_OPS_PER_SECOND;
     let is_cold = if history.is_spreading() {

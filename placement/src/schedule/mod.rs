@@ -128,9 +128,11 @@ fn schedulers(settings: &Settings) -> [(&'static str, bool, Propose); 10] {
     let on = &settings.schedulers;
     [
         (source::REPAIR, on.repair, repair::propose),
-        // It acts only on explicit requests and faults. Resume a store to stop its evacuation.
+        // `evacuate` has no switch, because it acts only on stores that are being drained or
+        // decommissioned. Resume a store to stop its evacuation.
         (source::EVACUATE, true, evacuate::propose),
-        // A quota is enforced only after its splits. The moves obey `on.repair`.
+        // `rules` has no switch either, because a rule's quota is enforced only once the ranges are
+        // split at its bounds. Its replica moves obey `on.repair`.
         (source::RULES, true, rules::propose),
         ("split", on.split, split::propose),
         ("split_by_load", on.split_by_load, split_by_load::propose),

@@ -5,9 +5,13 @@
 //! entries then crosses zones for its revision. The sequencer therefore moves instead. Its own
 //! preference comes first. Among equally ranked stores, it follows the rules of the written ranges.
 //!
-//! A transfer delays all writes, and rules can name different zones. So the sequencer follows rules
-//! only if it joins more than twice as many ranges as it leaves. Each move then lowers its own rank
-//! or the number of ranges that are kept from it, and neither depends on where the sequencer is.
+//! A transfer delays all writes, and rules can name different zones. A move *joins* a recently
+//! written range if the range's rule would let the new store lead it but not the old one, and
+//! *leaves* it in the opposite case. The sequencer follows rules only if it joins more than twice
+//! as many ranges as it leaves.
+//!
+//! The sequencer cannot move back and forth. Each move takes it to a store that its own preference
+//! ranks better, or that fewer ranges avoid, and neither measure depends on where it is now.
 
 use std::collections::BTreeMap;
 

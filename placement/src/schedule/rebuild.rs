@@ -5,6 +5,9 @@
 //! has no room for a snapshot. It would stay full forever. Removing one of its replicas frees
 //! space, and repair later adds a new one. Meanwhile the range has one copy fewer, so a store loses
 //! only one replica at a time, and only if the other voters are a healthy quorum.
+//!
+//! A voter is *stuck* if it is behind, has acknowledged nothing for a while, and its store has no
+//! room for a snapshot.
 
 use std::collections::BTreeMap;
 

@@ -237,7 +237,9 @@ fn add_voter(
 ) -> Proposal {
     let mut scores = rank_targets(range, replaced, view);
     if scores.is_empty() {
-        // `balance` cannot undo this until another store has space, which is then a better target.
+        // No store has enough free space, so use one that will be nearly full afterwards. `balance`
+        // cannot move the replica away again until another store has space, and that store is then
+        // a better place for it.
         scores = rank_stores(view.last_resorts(range), range, replaced, view);
     }
     let change = match (replaced.map(|it| it.store), choose_target(&scores, view)) {
@@ -248,9 +250,9 @@ fn add_voter(
     Proposal::new(range, change, reason, scores)
 }
 
-/// Picks the best store in the top tier that is below `max_operators_per_store`, or else the best
-/// store. Repairs thus do not queue for the emptiest store, which other stores may be unable to
-/// reach.
+/// Picks the best store that is below `max_operators_per_store`, among those that differ from the
+/// best only in their replica counts (its tier). If there is none, picks the best store. Repairs
+/// thus do not queue for the emptiest store, which other stores may be unable to reach.
 fn choose_target(scores: &[StoreScore], view: &ClusterView<'_>) -> Option<StoreId> {
     let best = scores.first()?;
     let limit = view.state.settings.max_operators_per_store as usize;

@@ -14,7 +14,8 @@ use crate::operator::{Operator, OperatorKind, source};
 /// takes priority.
 const SAME_ZONE_COST: f64 = 1e6;
 
-/// Cost of a penalized store. It exceeds any zone cost.
+/// Cost of a store that is penalized because a new replica on it has recently timed out. It exceeds
+/// any zone cost.
 const PENALTY_COST: f64 = 1e9;
 
 /// Maximum lag, in log entries, of the target of a leader transfer.
@@ -128,8 +129,9 @@ pub(super) fn count_zone_peers(
         .count()
 }
 
-/// Returns by how many the replica on `from` has fewer peers in its zone after a move to `to`, or
-/// `None` if it has more.
+/// Returns the gain in zone spread from moving the replica on `from` to `to`: the number of the
+/// range's other replicas in its old zone, minus the number in its new zone. Returns `None` if that
+/// would be negative.
 pub(super) fn zone_gain(
     range: &Descriptor,
     from: StoreId,
@@ -159,7 +161,8 @@ pub(super) fn is_zone_skewed<'z>(
 }
 
 /// Returns the stores that could take over a range's leadership: those that are active and up, and
-/// whose voter is nearly caught up. None is less fit than the leader's store or another candidate.
+/// whose voter is nearly caught up. Of these, returns only the fittest, and none that is less fit
+/// than the leader's store. A full disk, a slow disk or the need for relays makes a store less fit.
 pub(super) fn leader_candidates(range: &Descriptor, view: &ClusterView<'_>) -> Vec<StoreId> {
     let Some(leader) = view.leader(range.id) else {
         return Vec::new();

@@ -4,8 +4,9 @@
 //! to move from its overloaded store to one with headroom. Or it spends most of the time applying
 //! writes, which is serial, while its store could do more in parallel.
 //!
-//! A store at its limit hides how much demand there is. Its range is then split into the stores'
-//! fair shares at once, which `hot` and `balance` scatter. Any other range is halved.
+//! A store at its limit hides how much demand there is. Its range is then split at once into parts
+//! of about one *fair share*, the mean leader load per store. `hot` and `balance` then move the
+//! parts to other stores. Any other range is halved.
 //!
 //! The load must be sustained, and the leader must have found a key that really divides the
 //! requests. If a single key receives the load, the scheduler only reports that key.

@@ -1,10 +1,11 @@
 //! Store load: the work of a store's replicas, of its leaders and of the sequencer, projected to
 //! when the running operators are done. Performs no I/O.
 //!
-//! Utilization decides whether load moves at all. Load, in units per second
-//! (`common::types::load`), then apportions a store's work to its ranges. Decisions show it
-//! relative to the mean. Only the leaders' part moves without data, so thresholds are fractions of
-//! its mean, the *fair share*.
+//! *Utilization*, the percentage in use of a store's busiest resource, decides whether load moves
+//! at all. *Load*, in units per second (`common::types::load`), then apportions a store's work to
+//! its ranges. Decisions show it relative to the mean. Only the leaders' part moves without data,
+//! so thresholds are fractions of its mean, the *fair share*. Load is balanced only while the
+//! cluster is *spreading*, which starts once a store has been saturated (`cluster::load_history`).
 //!
 //! Three schedulers use it without undoing each other's work. `hot` moves load only off
 //! *overloaded* stores, and each of its changes narrows the gap between two stores.

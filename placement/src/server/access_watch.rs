@@ -41,8 +41,10 @@ pub(crate) async fn stream_rules(
             return Some(error);
         }
 
-        // Rules that admit every client may be from before authentication was turned on. One
-        // accepted heartbeat has to suffice, or stores that are down would block healthy ranges.
+        // The disk of a sole member may have been rolled back to a time before authentication was
+        // turned on, which only the stores can reveal. So do not send rules that admit every client
+        // until a store's heartbeat has been accepted. One has to suffice, or stores that are down
+        // would block healthy ranges.
         if let Err(error) = member.check_not_rolled_back()
             && member.with_view(leader, |view| view.reports.stores().next().is_none())
             && !member.state().access.rules.auth_required
@@ -51,7 +53,8 @@ pub(crate) async fn stream_rules(
             return Some(error);
         }
 
-        // A router admits certificates as soon as it has the rules.
+        // A router admits clients with certificates as soon as it has the rules. So send none while
+        // this member may still lack some of the revoked certificates.
         if member.client.uses_tls() && member.awaits_revocations() {
             return Some(Error::Unavailable(AWAITS_REVOCATIONS.to_owned()));
         }
@@ -99,8 +102,9 @@ pub(crate) async fn stream_rules(
     }
 }
 
-/// Returns true if the rules are the cluster's own. A store's report is accepted only after its
-/// authentication switch was restored.
+/// Returns true if a majority of the stores knows of no newer rules, and no adoption has lost the
+/// rules. Counting the reports is enough: if a store has seen newer state, its report is accepted
+/// only after that state has been restored (`recovery::rollback`).
 fn are_rules_confirmed(view: &ClusterView<'_>) -> bool {
     !view.state.awaits_access_rules()
         && 2 * view.reports.stores().count() > view.state.live_stores().count()

@@ -1,5 +1,8 @@
 //! Keeps a server from serving as a second copy of its cluster (`docs/adr/0044-servers.md`).
 //!
+//! Each server keeps probing the members to which it has no connection. The probe carries an
+//! *invitation*, which tells the receiver that it belongs to the sender's cluster.
+//!
 //! Raft protects a server that needs the votes of others. Three kinds of server do not:
 //!
 //! * One that has lost its disk and founded a new cluster. The old cluster's invitation stops it.
@@ -149,8 +152,10 @@ pub(super) async fn run(
         .as_ref()
         .is_some_and(|it| it.founding == Founding::Alone);
     loop {
-        // The sender may be left over from an earlier cluster. It stops no server that has a quorum
-        // with others, and needs a quorum itself to stop a cluster that an operator has founded.
+        // An invitation from another cluster suggests that this server has founded a duplicate. But
+        // the sender may instead be left over from an earlier cluster. So ignore it if a recovery
+        // has given the sender up, or if this cluster has other voters. If an operator has asked
+        // for this cluster to be founded, also ignore a sender without a quorum.
         if let Some(invitation) = status.take_invitation()
             && let Invitation {
                 cluster, sender, ..
@@ -203,7 +208,8 @@ async fn invite(
     let invitation = Some(invitation);
     let status = send_probe(prober, &address, ProbeRequest { invitation }).await?;
     if status.cluster == Some(member.cluster) {
-        // Only a new handshake shows that it has joined.
+        // The peer is in this cluster, but a connection from before it joined has no cluster ID.
+        // Reconnect, or the check above would keep inviting it.
         if connection().is_some_and(|peer| !peer.cluster_id.is_some()) {
             member.client.disconnect(&address);
         }

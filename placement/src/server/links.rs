@@ -1,4 +1,7 @@
 //! Broken links on a placement member: it reports its own, and as the leader records all reports.
+//!
+//! A link is *broken* if one process cannot reach another directly. A third process then relays
+//! their traffic (`docs/internals/relays.md`).
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -201,8 +201,9 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         }
 
         let (cluster, member_id) = tokio::select! {
-            // If a member refuses this release, it seems to be down, and an adoption could go ahead
-            // beside the running cluster. So check for a refusal first.
+            // A member that refuses the handshake because of this binary's version looks as if it
+            // were down. An adoption could then start a second placement driver beside the running
+            // one. So check for a refusal first.
             biased;
             error = versions.refused() => break Err(error.into()),
             joined = bootstrapper.bootstrap_or_join(&mut dir) => joined?,
@@ -467,8 +468,9 @@ impl MemberParts<'_> {
             member: member.clone(),
             config: self.config.clone(),
             configured: self.peers.clone(),
-            // A founder's configuration names no peers. If it has rejoined, its log is empty too
-            // until it has announced itself, so it also needs the peers that its directory saved.
+            // The server that founded the cluster has no peers in its configuration. If it has just
+            // rejoined, its log is empty too, and stays so until it has announced itself. So it
+            // also needs the peers that its directory has saved.
             seeds: [&self.config.seeds(), dir.peers()].concat(),
             prober: self.prober.clone(),
             status: self.status.clone(),

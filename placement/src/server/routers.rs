@@ -137,8 +137,8 @@ pub(super) async fn deregister(member: Arc<Member>, incarnation: u64) -> Result<
     member.group.propose(&command).await.map(drop)
 }
 
-/// Records a snapshot as the latest backup, unless that would hide a newer one or end the
-/// monitoring of a continuous one.
+/// Records a completed etcd `Snapshot` call as the latest backup, unless that would hide a newer
+/// backup or end the monitoring of a continuous one.
 pub(super) async fn report_backup(
     member: Arc<Member>,
     (revision, time_ms): (Revision, u64),
@@ -177,7 +177,8 @@ pub(super) async fn change_access(
     member.check_not_rolled_back()?;
     member.group.read_barrier().await?;
 
-    // An earlier attempt may have withdrawn the client's own rights.
+    // This may be a retry of a change that has withdrawn the client's own rights. So a request
+    // whose nonce already has a recorded result is allowed too.
     let is_allowed = {
         let access = &member.state().access;
         let principal =

@@ -513,15 +513,18 @@ async fn register_store(
     }
 }
 
-/// Rejects a binary that the handshake has admitted only because this member has yet to sync the
-/// cluster version. A retry then fails in the handshake, which makes the sender exit.
+/// Rejects a sender whose binary does not support the cluster version. The handshake normally does
+/// that, but it uses this member's saved version, which can lag behind the replicated state. Once
+/// that has caught up, the sender's retry fails in the handshake, which makes the sender exit.
 fn check_version(member: &Member, sender: &PeerInfo) -> Result<(), Error> {
     let state = member.state();
     let theirs = sender.versions.state();
     let version = theirs.map_or(state.version, |it| it.merge(state.version));
     let mut checked = sender.versions.supported().check(version);
 
-    // An adoption by too new a release would otherwise finalize the upgrade of the old stores.
+    // A store from before an adoption knows the cluster's real version. Check that this binary
+    // supports it, or an adoption by too new a release would finalize the upgrade of the old
+    // stores.
     if let Some(theirs) = theirs
         && sender.role == Role::Store
         && state.is_adoptable_store(sender.node_id.into())

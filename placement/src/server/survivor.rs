@@ -67,7 +67,8 @@ impl FromStr for RecoveryId {
 
 /// The locked directory of a stopped member, and its copy of the placement state.
 pub struct Survivor {
-    /// The state after the whole log. Any of its entries may have been acknowledged.
+    /// The state after applying the whole log. That includes the entries that this member does not
+    /// know to be committed, because the leader may have acknowledged any of them.
     pub state: ClusterState,
     /// The term and index of the last entry in that state. By Raft's election rule, the copy with
     /// the highest has every committed entry that any other has.
@@ -174,7 +175,9 @@ impl Survivor {
         })
     }
 
-    /// Returns the addresses of peers that have shown this directory to be out of date.
+    /// Returns all peer addresses that the directory has recorded, for example after a disk
+    /// rollback or an earlier recovery. They can include members that this copy of the state does
+    /// not list.
     pub fn later_peers(&self) -> &[String] {
         self.dir.peers()
     }
@@ -194,7 +197,9 @@ impl Survivor {
         if !self.is_recovered {
             id.cluster = id.cluster.with_bootstrap_id(clock::random_id());
 
-            // The new state has no other members. If a newer copy turns up, this one joins it.
+            // Another survivor may turn out to have a newer copy. The recovery is then repeated
+            // there, and this member must join it. The recovered state lists no other members, so
+            // save the other survivors' addresses now.
             let others = self
                 .state
                 .members
@@ -277,7 +282,8 @@ pub async fn follow(
             );
         }
 
-        // The configuration of a founder names no peers.
+        // The server that founded the cluster has no peers in its configuration, and its state is
+        // about to be set aside. So save the other survivors' addresses, through which it rejoins.
         let others = own
             .state
             .members
@@ -291,7 +297,9 @@ pub async fn follow(
         return Ok(());
     }
 
-    // A survivor that was started too early has been fenced by the recovered one.
+    // If this server was started before this step, it has learned from the recovered one that its
+    // cluster was replaced, and has recorded that it must not serve (see `fencing`). Clear that
+    // record too, because the server now joins the recovered cluster.
     dir.set_phase_and_peers(JoinPhase::RolledBack { cluster, member }, peers)?;
     dir.set_fence(None)?;
     Ok(dir.reset(member)?)

@@ -31,8 +31,9 @@ use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::bootstrap::{self, SharedStatus, announce};
 use crate::membership::identity::DataDir;
 
-/// Minimum time between two leadership transfers by one member while it stays behind relays. The
-/// other members may have the same problem.
+/// Minimum time between two leadership transfers by one member while most stores reach it only
+/// through relays. The other members may have the same problem, and leadership would then keep
+/// moving.
 const MIN_RESIGNATION_INTERVAL_MS: u64 = 600_000;
 
 /// Time after which a new leader has heard from the stores that need relays to reach it.
@@ -249,8 +250,11 @@ pub(super) async fn wait_for_failure(log: &LogEngine, raft: &Raft<PlacementState
     }
 }
 
-/// Transfers leadership if most stores cannot reach this member directly, because relays do not
-/// carry its admin API, or if another voter is on a fitter server.
+/// Transfers leadership in two cases:
+///
+/// * Most stores reach this member only through relays, which do not carry its admin API.
+/// * This member's server is unfit to lead, for example because of a slow or full disk, and another
+///   voter is on a fitter one.
 async fn resign_when_unfit(member: Arc<Member>) -> Infallible {
     let me = crate::cluster::links::Process::Member(member.id);
     let mut next_resignation = 0;
@@ -263,7 +267,8 @@ async fn resign_when_unfit(member: Arc<Member>) -> Infallible {
         let is_behind_relays = member.with_view(&leader, |view| view.is_behind_relays(&me));
         let now = member.now();
 
-        // The earlier fault has ended, so it must not delay the response to the next one.
+        // The stores have had time to report, and most reach this leader directly. The fault behind
+        // its last transfer has thus ended, and must not delay the response to the next one.
         if !is_behind_relays && now >= leader.since + LINK_REPORT_DELAY_MS {
             next_resignation = now;
         }

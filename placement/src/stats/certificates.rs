@@ -14,8 +14,8 @@ const WARNING_MS: u64 = 14 * 86_400_000;
 pub(crate) struct CertificateExpiries(BTreeMap<Source, u64>);
 
 impl CertificateExpiries {
-    /// Records a report. A process keeps its time when it stops reporting, because an expired
-    /// certificate has that effect.
+    /// Records a report. The entry stays when its process stops reporting, because an expired
+    /// certificate may be the reason why it has stopped.
     pub(crate) fn record(&mut self, source: Source, expiry_ms: Option<u64>) {
         match expiry_ms {
             Some(expiry_ms) => self.0.insert(source, expiry_ms),

@@ -1,5 +1,8 @@
 //! The samples of the last day, at three resolutions, and the latest events.
 //!
+//! A *sample* holds the cluster's request rates and latencies over one interval (see
+//! `stats::sample`). Each resolution is one *series*, and the events are another.
+//!
 //! Every member has a history in memory. The leader adds to its own, and the other voters copy what
 //! they lack. It therefore survives a failover and a rolling restart, but not a restart of all
 //! voters at once. It is not in the Raft log, which would otherwise never be idle.

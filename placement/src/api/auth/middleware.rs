@@ -55,7 +55,8 @@ const IDENTITY_HEADER: HeaderName = HeaderName::from_static("x-holdfast-identity
 #[derive(Clone, Copy)]
 pub(crate) struct UnverifiedToken;
 
-/// Limits the audit lines of successful logins. One with a token needs no password hash.
+/// Limits the audit lines of successful logins. A login with a token computes no password hash, so
+/// a client can repeat it very quickly.
 static LOGIN_LOG: LogLimit = LogLimit::new(100);
 
 /// Interval at which a proxied watch rechecks its session.
@@ -128,7 +129,8 @@ pub(crate) async fn authorize(
     check_rights(&request, &principal, action)?;
     remote.assign(principal.id())?;
 
-    // A client could hold back the body, and use its rights and its allowance long afterwards.
+    // A client could send the headers, and the body only after it has lost its rights or used up
+    // its rate limit. So check both again once the body has arrived.
     let (principal, body) = if body.is_end_stream() {
         (principal, Bytes::new())
     } else {
@@ -142,7 +144,10 @@ pub(crate) async fn authorize(
         (principal, body)
     };
 
-    // An admin certificate does not depend on the rules, and replaces a lost admin token.
+    // After a restart, a sole member may have old access rules from a rolled-back disk, and a
+    // change would hide that. So reject changes until the stores have confirmed the rules. An admin
+    // certificate is exempt: it does not depend on the rules, and is needed to replace a lost admin
+    // token.
     let path = request.uri().path();
     let is_change = !request.method().is_safe();
     if is_change
@@ -194,7 +199,9 @@ async fn identify(
         table.authenticate(header, identity, clock::wall_ms())
     };
 
-    // While authentication is off, a leader that requires no credential ignores logins.
+    // A token that this follower does not know may be new, so it leaves the decision to the leader.
+    // That is not safe for a login token while authentication is off: a leader that requires no
+    // credential would ignore the token and admit the request.
     let leader_can_verify =
         table.rules().auth_required || !header.is_some_and(|it| it.contains(LOGIN_PREFIX));
     match authenticated {

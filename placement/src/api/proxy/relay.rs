@@ -47,8 +47,8 @@ const BROWSER_ORIGIN_HEADERS: [&str; 3] = ["origin", "referer", "sec-fetch-site"
 #[derive(Clone, Copy)]
 pub(crate) struct Proxied;
 
-/// Prepares to forward a request of `client`: charges a connection to it, and names the client for
-/// the audit log of the next process.
+/// Prepares to forward a request of `client`. Reserves the memory of the outgoing connection as
+/// part of the request, and names the client for the audit log of the next process.
 pub(crate) fn prepare(
     mut request: Request,
     client: Option<SocketAddr>,

@@ -2,6 +2,8 @@
 //!
 //! Both are reached through the member that served the page, so the console makes no cross-origin
 //! requests.
+//!
+//! The *launcher* is the `holdfast up` process, which runs the processes of a local cluster.
 
 use std::sync::atomic::Ordering;
 
@@ -59,7 +61,9 @@ pub(crate) async fn router(
     State(admin): State<AdminState>,
     request: Request,
 ) -> Result<Response, Problem> {
-    // While authentication is off, a router on loopback gives all rights to this member's clients.
+    // This member may require credentials although authentication is off in the cluster. A router
+    // on loopback then admits every request, so this proxy would give any client full access to the
+    // data. Allow only admins in that case.
     let table = admin.access_table();
     if table.is_required() && !table.rules().auth_required {
         let deny = |principal: &str, denied| {

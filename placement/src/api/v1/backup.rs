@@ -1,4 +1,9 @@
 //! Handlers for the configuration that a backup saves, and for the status of backups and restores.
+//!
+//! A restore loads its keys with *ingest* writes, which store records at past revisions and so
+//! change what earlier snapshots contain (`docs/internals/mvcc.md`). Two Raft groups track it. The
+//! placement driver has a *record* of the unfinished restore, and the sequencer allows ingest
+//! writes only between its start and its end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,7 +86,7 @@ pub(crate) async fn report(
 ) -> Reply<BackupStatus> {
     let status = state::BackupStatus {
         revision: parse_number("revision", &request.revision)?,
-        // A time in the future would suppress the alert.
+        // A time in the future would suppress the alert on the age of the last backup.
         time_ms: request.time_ms.min(clock::wall_ms()),
         is_continuous: request.continuous,
     };
@@ -135,7 +140,8 @@ pub(crate) async fn begin_restore(
 
     let _guard = ctx.member.restore_lock.lock().await;
 
-    // A late request must not reopen a restore that has ended since its sender looked.
+    // `finished` is the number of finished restores that the client last saw. If it has changed,
+    // this request was delayed, and must not reopen a restore that has ended since.
     ctx.member.group.read_barrier().await?;
     if finished != ctx.state().finished_restores {
         return Err(Problem::conflict(
@@ -143,7 +149,8 @@ pub(crate) async fn begin_restore(
         ));
     }
 
-    // The counts are estimates as of the last heartbeats, so a caller can override them.
+    // A new restore needs an empty cluster. The key counts are estimates as of the last heartbeats,
+    // so a caller can override the check.
     let force = query.flag("force")?;
     let has_keys = ctx.with_view(|view| {
         let mut stats = view
@@ -203,7 +210,9 @@ async fn allow_ingest(ctx: &LeaderContext) -> Result<(), Problem> {
             .map_err(unfinished)?
             .current;
 
-        // Another leader may have finished the restore. If one does so later, it discards `recent`.
+        // This member may have lost its leadership, and another leader may have finished the
+        // restore. The read barrier then fails. If the restore ends after the barrier, that
+        // discards the revision `recent`, and the sequencer rejects `BeginRestore`.
         ctx.member.group.read_barrier().await?;
         sequencer
             .call(Request::BeginRestore(recent), deadline)

@@ -15,7 +15,8 @@ use crate::api::state::{AdminState, LeaderContext};
 
 /// `GET /v1/revocations`
 pub(crate) async fn list(State(admin): State<AdminState>, _: NoQuery) -> Json<Page<Revocation>> {
-    // A long list is slow to render, and the Raft thread would wait for a lock on the state.
+    // A long list is slow to render. Use the access table's copy, because holding the lock on the
+    // replicated state would block the Raft thread.
     Json(Page {
         items: render(&admin.access_table().rules().revoked),
         next_cursor: None,

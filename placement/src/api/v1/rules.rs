@@ -103,7 +103,10 @@ fn changed_rule(name: &str, mut body: Value, rules: &Rules) -> Result<Rule, Prob
     }
     let rule = Rule::new(name, parse_change(&spec, body)?)?;
 
-    // An empty rule overrides the placement of a shorter prefix. One with only a quota does not.
+    // An *empty* rule has neither a quota nor placement fields. It overrides the rule of a shorter
+    // prefix, and so gives its keys the default placement. A rule with only a quota overrides
+    // nothing. Adding or removing just the quota would thus move data unexpectedly, so reject both
+    // changes.
     let was_empty = stored.is_some_and(|it| it.quota.is_none() && !it.has_placement());
     let outer = rules.matching(rule.span.start()).find(|it| it.name != name);
     if let Some(outer) = outer.filter(|_| was_empty && !rule.affects_placement()) {

@@ -112,8 +112,9 @@ pub(crate) async fn set_limits(
 
 /// Returns the limits of the user `name` with those in `body` replaced. Performs no I/O.
 ///
-/// A user's limits override those of its credentials, so the first change starts from the latter.
-/// It fails if they differ in a limit that `body` does not name.
+/// A user without limits of its own is limited by those of each credential. Once it has its own,
+/// they replace those. So the limits that `body` does not name are copied from the credentials, and
+/// the change fails if the credentials differ in one of them.
 fn changed_limits(name: &str, body: Value, rules: &AccessRules) -> Result<Limits, Problem> {
     let user = rules.users.get(name);
     let user = user.ok_or_else(|| AccessError::UserNotFound(name.to_owned()))?;

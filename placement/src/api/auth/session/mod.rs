@@ -136,7 +136,8 @@ pub(crate) async fn log_in(
         }
     };
 
-    // A password has already been charged.
+    // Charge a login with a token to the user's rate limit. `check_password` has already charged a
+    // login with a password.
     let user = principal.usage_id().filter(|_| has_token);
     let credential = principal.credential().map(|it| it.id);
     let login = ready(Ok::<_, Problem>(()));
