@@ -208,7 +208,9 @@ impl From<AuthError> for Problem {
                 Self::new(ProblemCode::Unauthenticated, detail)
             }
             AuthError::Denied(AccessDenied::Forbidden) => Self::new(ProblemCode::Forbidden, detail),
-            // A client that has lost some rights resumes its streams with the others.
+            // The remaining denial means that the client lost some rights during the request.
+            // Return a retryable error, so that it resumes its streams with the rights that it
+            // still has.
             AuthError::Denied(_) | AuthError::RulesNotLoaded | AuthError::RulesStale => {
                 Self::new(ProblemCode::Unavailable, detail)
             }

@@ -1,5 +1,10 @@
 //! Keeps a rollback of all disks from restoring access that this router saw withdrawn. Performs no
 //! I/O.
+//!
+//! If all disks are restored from snapshots, the placement driver sends older access rules, which
+//! may include a user, role, password or credential that has since been revoked. So the router
+//! remembers what has disappeared from the rules, and removes it from later ones. It also keeps
+//! authentication enabled. Both last until the router restarts (`docs/internals/disk-rollback.md`).
 
 use std::collections::BTreeSet;
 
@@ -8,13 +13,15 @@ use holdfast_common::proto::access::{AccessRules, Generation};
 /// Maximum number of revocations that are recorded individually.
 const MAX_REVOKED: usize = 65_536;
 
-/// The generation of a user, role or password, or the creation time and the ID of a credential.
+/// Identifies something that grants access. For a user, role or password, this is its generation,
+/// which changes whenever access is withdrawn. For a credential, it is the creation time and the
+/// ID.
 type Identity = Generation;
 
 /// The restrictions that earlier access rules impose on later ones.
 #[derive(Default)]
 pub(super) struct Revocations {
-    /// The version, the switch and the contents of the rules in force.
+    /// The version of the rules in force. The next three fields describe those rules too.
     version: u64,
     auth_required: bool,
     times_enabled: u64,
@@ -47,14 +54,17 @@ impl Revocations {
             }
         }
 
-        // After a loss of state, enough changes raise the version above the old one.
+        // A higher version alone does not prove that the rules are newer: after a rollback, enough
+        // changes raise the version above the old one. Rules that disable authentication must also
+        // have seen it enabled at least as often as the rules in force.
         let is_newer = rules.version > self.version
             && (rules.auth_required || rules.times_enabled >= self.times_enabled);
         self.overrides_auth =
             !rules.auth_required && (self.overrides_auth || (self.auth_required && !is_newer));
         rules.auth_required |= self.overrides_auth;
 
-        // What older rules lack was lost, not revoked.
+        // An identity that is missing from newer rules was revoked. One that is missing from older
+        // rules was only lost in the rollback.
         if is_newer {
             self.revoked.extend(self.active.difference(&active));
         }

@@ -59,7 +59,8 @@ impl StorageQuotas {
         *self.exceeded.write() = exceeded;
     }
 
-    /// Replaces the history limits. A prefix whose rate is unchanged keeps its debt.
+    /// Replaces the history limits. A prefix whose rate is unchanged keeps the delay that its
+    /// earlier puts have built up.
     pub(super) fn set_history_limits(&self, limits: Vec<HistoryLimit>) {
         let mut paced = self.paced.write();
         let with_debt = |limit: HistoryLimit| {
@@ -80,8 +81,9 @@ impl StorageQuotas {
 
     /// Returns true if the quota of exactly `prefix` has a history limit.
     ///
-    /// Its keys can then not take space from each other. That ends the growth from a put which
-    /// recreates a record while a concurrent transaction is using the record's space.
+    /// At a quota, a transaction may normally add data if it frees as much in other keys. A
+    /// concurrent put can recreate a freed record, so the usage can still grow. Under a history
+    /// limit, freed space does not count, which ends that growth.
     pub(crate) fn is_limited(&self, prefix: &[u8]) -> bool {
         self.paced.read().iter().any(|it| it.limit.prefix == prefix)
     }

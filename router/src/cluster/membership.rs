@@ -215,7 +215,8 @@ impl Membership {
                 self.placement
                     .call(method::PLACEMENT_ROUTER_HEARTBEAT, &heartbeat, deadline);
             let result = call.await.map(|summary: ClusterSummary| {
-                // A router has no data directory to sync the state to.
+                // A store syncs a new cluster version to disk before it uses it. A router has no
+                // data directory, so it adopts a supported version at once.
                 let versions = self.placement.versions();
                 match versions.supported().check(summary.version) {
                     Ok(()) => versions.raise(summary.version),

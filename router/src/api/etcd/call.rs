@@ -1,4 +1,8 @@
 //! The context of one gRPC call: its principal, deadline, rate limits and budgets.
+//!
+//! The *principal* is the authenticated client. A call is *long-lived* if it streams or waits for
+//! as long as the client wants, like `Watch` or `Lock`. The memory pools are those of
+//! `api::memory`.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -70,7 +74,8 @@ pub(super) struct CallState {
 }
 
 impl Drop for CallState {
-    /// Charges what the call has only compared, counted or filtered out, even if it has failed.
+    /// Charges the rate limits for the bytes that the call read but did not send, because it only
+    /// compared, counted or filtered them. This applies even if the call has failed.
     fn drop(&mut self) {
         let unsent = *self.unsent_bytes.get_mut();
         self.requester.charge_read(unsent.max(0).cast_unsigned());
@@ -102,7 +107,9 @@ impl CallState {
         let authorization = ctx.head.headers.get(AUTHORIZATION);
         let identity = conn_state.identity.as_ref();
 
-        // The client may have had any response of this router on an earlier connection.
+        // A serializable read must not be older than a response that the client has seen. On a new
+        // connection, that could be any earlier response of this router, so start at the highest
+        // revision that the router knows.
         let seen_revision = conn_state.seen_revision.clone();
         if seen_revision.load(Ordering::Relaxed) == 0 {
             seen_revision.fetch_max(ctx.service.sender.known_revision().0, Ordering::Relaxed);
@@ -213,7 +220,8 @@ impl CallState {
 
     fn lacks_leader(&self, data_path: &DataPath) -> bool {
         match self.method.op {
-            // Leases expire while the sequencer works, so their clients must be able to renew them.
+            // Leases keep expiring as long as the sequencer works, even if user ranges are down.
+            // Their clients must then be able to renew them, so only the sequencer counts here.
             RequestOp::Lease => data_path.sequencer == Verdict::Failing,
             _ => data_path.is_failing(),
         }

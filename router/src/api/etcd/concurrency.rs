@@ -208,13 +208,16 @@ struct Contender {
     /// The revision of this call's put. A retry with the same lease keeps the key's place but
     /// changes this revision, so that a late cleanup cannot release the lock that the retry got.
     mod_revision: i64,
-    /// False if the client may hold the lock.
+    /// The key may exist from an earlier call with the same lease, through which the client holds
+    /// the lock. Canceling this call must not release that lock. So this is true only if this call
+    /// created the key or has seen an older contender, and only until its wait has ended.
     deletes_on_drop: bool,
 }
 
 impl Contender {
     async fn join(call: Call, mut request: PutRequest) -> Result<Self, Status> {
-        // The comparison saves a new contender the read of its previous record.
+        // If the key exists, its `create_revision` is its place in the queue, so the put must
+        // return the previous record. That costs a read, which the comparison avoids for a new key.
         let key = request.key.clone();
         let absent = TargetUnion::CreateRevision(0);
         let create = Op::RequestPut(request.clone());

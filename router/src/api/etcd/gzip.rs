@@ -72,7 +72,9 @@ pub(super) async fn read_request(
     let len = declared_len(&compressed, limit)?;
     call.begin_writing(len.saturating_sub(compressed.len()))?;
     let decompress_within = async |bytes: usize| {
-        // Empty blocks take much CPU time without output, and the work outlives a canceled call.
+        // A large input of empty DEFLATE blocks takes much CPU time without any output, and the
+        // work continues if the call is canceled. So reserve at least the size of the input, which
+        // limits how many of them run at once.
         let bytes = bytes.max(compressed.len());
         let memory = call.reserve_decoding(bytes).await?;
         let input = compressed.clone();
@@ -84,7 +86,8 @@ pub(super) async fn read_request(
     };
     let (message, memory) = decompress_within(len).await?;
 
-    // Other requests must not wait for a call without a time limit.
+    // A call such as `Lock` can wait indefinitely, and other requests queue for the decoding pool.
+    // So move the charge to the pool for streams, for which no request waits.
     if call.method.is_long_lived() {
         call.keep_stream_memory(len)?;
         return Ok((message, None));

@@ -314,7 +314,8 @@ async fn read_body(ctx: &mut RequestContext<'_>, call: &Call) -> Result<Received
         call.check_credential()?;
     }
 
-    // Other uploads must not wait for a call without a time limit.
+    // A call such as `Lock` can wait indefinitely, and other requests queue for upload memory. So
+    // move the charge to the pool for streams, for which no request waits.
     if method.is_long_lived() {
         call.keep_stream_memory(received.bytes.len())?;
         received.reservation.clear();
@@ -339,8 +340,9 @@ async fn request_frames(ctx: &mut RequestContext<'_>, call: &Call) -> Result<Fra
 }
 
 async fn unary_response(call: &Call, mut reply: Box<dyn Reply>) -> Result<Response<Body>, Status> {
-    // After a write, the client would take the memory error to mean that nothing was applied. Its
-    // rows are already charged, so only the headers of its operations can exceed the budget.
+    // Only a read fails if its response does not fit in memory. After a write, the client would
+    // take that error to mean that nothing was applied. The excess is small: the rows are already
+    // charged, so only the headers of the operations are not.
     let method = call.method;
     let memory = &call.response_memory;
     let size = reply.size();

@@ -86,7 +86,8 @@ struct Snapshot {
     call: Call,
     revision: Revision,
     time_ms: u64,
-    /// A mark that precedes all reads.
+    /// A position in the sequencer's log from before the first read. If the log no longer has it at
+    /// the end, the cluster was rolled back meanwhile (`docs/internals/disk-rollback.md`).
     mark: Mark,
     /// The lease after which the listing continues, until it ends.
     lease_cursor: Option<LeaseId>,
@@ -96,7 +97,8 @@ struct Snapshot {
     _slot: OwnedSemaphorePermit,
 }
 
-/// Unlike an export, an interrupted snapshot cannot be resumed.
+/// Releases the hold that keeps the snapshot's revision from being compacted. A hold that is only
+/// dropped lasts a while longer, so that an export can resume, but a snapshot cannot be resumed.
 struct ReleaseOnDrop(Option<HistoryHold>);
 
 impl Drop for ReleaseOnDrop {
@@ -124,7 +126,8 @@ impl Snapshot {
         let hold = hold.map_err(|error| Status::unavailable(Problem::from(error).detail))?;
         let _hold = ReleaseOnDrop(Some(hold));
 
-        // This call has already been retried, so the code is one that clients report at once.
+        // The placement client has already retried until the deadline. So a failure gets a code
+        // that etcd clients report at once instead of retrying.
         let placement = &call.service.membership.placement;
         let config = placement.call(method::PLACEMENT_BACKUP_CONFIG, &(), call.deadline());
         let config = config.await.map_err(|error| {

@@ -3,6 +3,10 @@
 //! A request charges rows as they arrive. If the pool refuses, the request drops its rows, releases
 //! its locks and its memory, waits for more than it needed, and reads again. A waiting request
 //! therefore holds nothing that another response needs.
+//!
+//! There are two pools (`docs/internals/router-memory.md`). Any response can use the *shared* pool,
+//! `responses`. A small one can also use the *small* pool, so that it need not queue behind large
+//! ones. Either way, the charge counts against the share of the request's principal (its client).
 
 use std::sync::Arc;
 
@@ -113,8 +117,10 @@ impl ResponseMemory {
             return Ok(false);
         };
 
-        // Doubling bounds the repeated reads. The amount stays below the limit, which is available
-        // only while no other response is in memory. A small response must remain small.
+        // Reserve up to twice the refused size, so that a growing response is read again only a few
+        // times. Stay below the pool's limit, because the whole pool is free only while no other
+        // response is in memory. If the response qualifies for the small pool, stay within that
+        // size.
         let spare = match self.max_small_bytes().checked_sub(needed) {
             Some(spare) => spare,
             None => self.limit().saturating_sub(needed) / 2,

@@ -1,12 +1,15 @@
 //! Authorizes the use of a lease. As in etcd, that needs rights to all of its keys. The one
 //! exception is a renewal by the lease's owner.
 //!
-//! A lease without keys would pass that check for every user who knows its ID. So only its owner
-//! may attach the first key, and its other uses need a [part in it](Requester::takes_part_in).
+//! A lease without keys would pass that check for every user who knows its ID. So only its *owner*,
+//! the user who granted it, may attach the first key. For other uses, a user must [take
+//! part](Requester::takes_part_in) in the lease: own it, or have rights to one of its keys.
 //!
-//! A client with rights to all keys needs no check. For others, the router reads the spans in which
-//! the lease may have keys, and looks for one key in the parts that are outside the client's
-//! rights. Such a client registers only spans that it may write, so normally no part remains.
+//! Before a key is attached, a span that contains it is *registered* with the lease, so the lease
+//! has keys only in those spans (`docs/internals/leases.md`). A client with rights to all keys
+//! needs no check. For any other (a *restricted* client), the router reads the spans, and looks for
+//! one key in the parts that are outside the client's rights. Such a client registers only spans
+//! that it may write, so normally no part remains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -174,7 +177,9 @@ impl Requester {
         id: LeaseId,
         deadline: Instant,
     ) -> Result<Option<Revision>, Problem> {
-        // A put pause delays other clients, so only a principal that passes the check may start it.
+        // Revoking for a restricted client starts a put pause, which delays other clients' puts
+        // with the lease. So check the rights first, and let only a principal that passes start
+        // one.
         self.authorize_lease(AccessAction::Write, id, deadline)
             .await?;
         let _slot = self.reserve_txn()?;
@@ -197,6 +202,8 @@ impl Requester {
         }
 
         let leases = self.leases(deadline);
+        // Another user could attach a key between the check and the revocation. So start a put
+        // pause (`Op::Fence`), check again, and revoke only if no put has ended the pause.
         loop {
             let response = leases.call(id).send(Op::Fence).await?;
             let lease = only_lease(&response)?;
@@ -339,7 +346,8 @@ impl Requester {
             return Ok(());
         };
 
-        // A stream can gain the right to the key meanwhile, and the search must then continue.
+        // The call in the loop normally fails. But the principal of a long-lived stream can gain
+        // the right to the key meanwhile, and the search must then continue.
         while let Some(key) = self.find_denied_key(action, &existing, deadline).await? {
             self.authorize_leased_key(action, &key)?;
         }
@@ -365,7 +373,8 @@ impl Requester {
                 .find(|it| it.contains(key.as_ref()));
             if let Some(span) = span.filter(|_| !spans.contains(key.as_ref())) {
                 spans.insert(span.clone());
-                // Deleting the keys would otherwise lock what lies between the permissions.
+                // A transaction locks at most `MAX_LOCK_SPANS` spans. With more, deleting the
+                // lease's keys would also lock the keys between the principal's permissions.
                 if rights
                     .write
                     .iter()

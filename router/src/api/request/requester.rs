@@ -1,5 +1,9 @@
 //! Authorization, the audit log and resource reservations for the client of a request. Each
 //! decision is made here, before anything is sent to a store.
+//!
+//! The *principal* is the identity under which the client was authenticated. A *tenant* is a user
+//! without the role `root`, and may use only a *share* of each resource. The audit log shows a key
+//! only as its *tag*, a short hash.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;

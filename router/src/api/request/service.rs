@@ -29,8 +29,9 @@ use crate::data::watch::Feeds;
 use crate::metrics::{RejectionReason, RouterMetrics};
 use crate::problem::{Problem, ProblemCode};
 
-/// Maximum number of in-flight operations of all tenants. It equals a store's request limit per
-/// connection, and each tenant gets only a share, so no tenant can exhaust that limit.
+/// Maximum number of in-flight operations of all tenants (users without the role `root`). It equals
+/// a store's request limit per connection, and each tenant gets only a share, so no tenant can
+/// exhaust that limit.
 const MAX_IN_FLIGHT_OPS: usize = 65_536;
 
 /// Maximum number of concurrent exports. Each one holds back the compact revision.

@@ -1,4 +1,5 @@
-//! Charges the work of a request that exceeds its size to the user's rate limits and usage metrics.
+//! Charges the user's rate limits and usage metrics for work that the size of a request and its
+//! response does not reflect.
 //!
 //! A request of a few bytes can copy a large value, compare many keys or delete them. If only the
 //! bodies of requests and responses counted, such requests would bypass the limits.

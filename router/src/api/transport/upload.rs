@@ -177,8 +177,9 @@ impl<'a> Upload<'a> {
             return Ok(());
         }
 
-        // No holder of upload memory waits for these two pools. Paused bodies leave half of each
-        // for its other users.
+        // While this body waits, its unread HTTP/2 data stays in memory. Charge that to the pool
+        // for streams, or else the one for watches. No holder of upload memory waits for these two,
+        // so this cannot deadlock. Paused bodies leave half of each for its other users.
         let _paused = body.pause(|bytes| {
             memory::reserve_leaving(&pools.streams.share(principal), bytes, 2)
                 .or_else(|_| memory::reserve_leaving(&pools.watches.share(principal), bytes, 2))

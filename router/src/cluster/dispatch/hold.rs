@@ -85,8 +85,9 @@ async fn maintain(
         }
     };
     let deadline = clock::now() + RENEWAL_INTERVAL;
-    // The client may still lose the last rows and resume. After a long export, only the hold keeps
-    // its revision readable, so it is left to expire.
+    // The client may still lose the last rows and resume. After a short export, the normal
+    // retention keeps its revision readable. After a long one only the hold does, so it is left to
+    // expire.
     if is_released
         && started.elapsed() < Duration::from_secs(MIN_RETENTION_SECONDS)
         && let Err(error) = sequencer.release(hold.id, deadline).await

@@ -67,8 +67,9 @@ impl<'a> LeaseCall<'a> {
     }
 }
 
-/// Registers the range of each key with its lease, so that the lease accepts any key there. Errors
-/// are ignored, because the sequencer checks the leases again at the write's next attempt.
+/// Registers the range of each key with its lease. A lease accepts keys only in its registered
+/// spans, which is where routers look for them when it ends. Errors are ignored, because the
+/// sequencer checks the leases again at the write's next attempt.
 pub(super) async fn register(sender: &RequestSender, keys: Vec<(LeaseId, Key)>, deadline: Instant) {
     let mut spans = BTreeMap::new();
     for (id, key) in keys {

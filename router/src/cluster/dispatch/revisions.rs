@@ -3,6 +3,11 @@
 //!
 //! A store trusts that a snapshot revision has been allocated. Otherwise a later write could appear
 //! below it, so every revision that comes from a client is checked here.
+//!
+//! The router also remembers the highest revision that it knows to be allocated, its *known
+//! revision*, and the last *mark*, which is a position in the sequencer's log. If the sequencer no
+//! longer has one of them, all disks were *rolled back* to snapshots
+//! (`docs/internals/disk-rollback.md`).
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -174,8 +179,10 @@ impl RequestSender {
     /// Returns the consistency for a read of `key`'s range on the nearest replica, by a client that
     /// has `seen` a revision. The read includes the writes that this router has acknowledged.
     ///
-    /// The last write of an idle range can be older than the history. The client may watch from the
-    /// revision of the read, so that must lie in the newer half of the history.
+    /// The client may start a watch at the revision of the read. The last write of an idle range
+    /// may already be compacted, so the revision must also lie in the newer half of the history.
+    /// The client may watch from the revision of the read, so that must lie in the newer half of
+    /// the history.
     pub(crate) fn recent(&self, key: &[u8], seen: Revision) -> Consistency {
         let RevisionBounds {
             current, compact, ..
@@ -296,7 +303,9 @@ impl RequestSender {
         let seen = *self.known_revisions.mark.lock();
         let mut bounds = self.revision_bounds(deadline).await?;
 
-        // A sequencer of an earlier generation was not rolled back, but replaced.
+        // A current revision below the known one shows a rollback, but only within one generation.
+        // Each unsafe recovery starts a new generation of revisions, and a sequencer of an earlier
+        // one was replaced, not rolled back.
         let mut is_lost =
             bounds.current < known && generation_of(bounds.current) == generation_of(known);
         let follows = |new: Mark, old: Mark| new.timeline == old.timeline && new.index >= old.index;

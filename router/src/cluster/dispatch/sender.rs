@@ -278,7 +278,8 @@ impl RequestSender {
             };
 
             let failure = match result {
-                // A retry would only return the same revision.
+                // The write got a revision that was already used, so the cluster was rolled back.
+                // Report an unknown outcome, because a retry would only return the same revision.
                 Ok(response) if operation.reuses_revision(&response) => {
                     self.known_revisions.suspect_rollback.notify_one();
                     return Err(INVALID_RESPONSE);

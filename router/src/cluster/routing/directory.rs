@@ -377,8 +377,9 @@ impl RoutingTable {
             }
         }
 
-        // A new placement leader's map replaces the cached routes. After a rollback of all disks,
-        // those have epochs that no descriptor would exceed. Stores correct a map that only lags.
+        // The first map of a new stream replaces the cached routes, even those with higher epochs.
+        // After a rollback of all disks, no descriptor would exceed the cached epochs, so the old
+        // routes would stay forever. If the map only lags, the stores' rejections correct it.
         let is_initial_map = event.version.stream != state.map_stream;
         if event.version.number > 0 {
             state.map_stream = event.version.stream;

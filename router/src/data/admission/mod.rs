@@ -203,7 +203,9 @@ pub(crate) struct AdmittedTxn<'a> {
     idempotency_key: Option<IdempotencyKey>,
     /// The error for `then` and for `otherwise`, if that branch would exceed a quota.
     exceeded: [Option<Problem>; 2],
-    /// Further conditions under which `then` does not increase the usage of a quota.
+    /// *Guards*: conditions that the router adds to the transaction. At a quota, `then` may add
+    /// data only if it also frees as much. The guards ensure that the records that it shrinks or
+    /// deletes have not changed since the check.
     guards: Vec<(Key, Condition)>,
     delay: Duration,
 }
@@ -285,8 +287,9 @@ impl AdmittedTxn<'_> {
             storage::check(client, &changes, |_| Consistency::Linearizable, deadline).await
         };
 
-        // Further conditions can guard only `then`, and not with an idempotency key: the range
-        // would record the changed transaction, and then reject a retry of the original.
+        // A failed condition selects `otherwise`, so guards can protect only `then`. They cannot be
+        // combined with an idempotency key: the range would record the changed transaction, and
+        // then reject a retry of the original.
         if let Verdict::Exceeds(problem, guards) = check(&txn.then).await? {
             let is_new = |guard: &_| !txn.conditions.contains(guard);
             match guards.map(|it| Vec::from_iter(it.into_iter().filter(is_new))) {
@@ -355,7 +358,8 @@ impl AdmittedTxn<'_> {
                 return Ok(result);
             }
 
-            // The second round tells a failed guard from a failed condition.
+            // Either a guard or one of the client's conditions has failed, and nothing was written.
+            // To find out which, run again without the guards and with `then` refused.
             let detail = "a key changed while the storage quota was being checked: retry";
             let changed = Problem::new(ProblemCode::Unavailable, detail);
             if self.txn.conditions.is_empty() {
@@ -389,7 +393,7 @@ pub(crate) async fn admit_locked(
         Some((_, revision)) => Consistency::Snapshot(*revision),
         None => Consistency::Linearizable,
     };
-    // The locks make guards unnecessary.
+    // The locked records cannot change before the commit, so no guards are needed.
     let verdict = storage::check(client, &changes, at_lock, deadline).await?;
     if let Verdict::Exceeds(problem, None) = verdict {
         return Err(problem);

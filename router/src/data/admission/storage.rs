@@ -5,6 +5,9 @@
 //! admitted. Other puts need space that the same transaction frees: for example, a rename deletes
 //! one key and puts another. The freed records must not change before the commit, or many
 //! concurrent transactions could use the same space.
+//!
+//! Overwrites add history without adding to the usage. A prefix with too much history therefore
+//! gets a *history limit* in bytes per second, which `pace` enforces by delaying responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,7 +46,9 @@ pub(super) type Change<'a> = (&'a Key, Option<usize>);
 pub(super) enum Verdict {
     /// No put grows its record under a quota that has been reached.
     Fits,
-    /// Some put does. If other changes free enough space, they do so under these conditions.
+    /// Some put does, and this is its error. The list is present if the other changes free enough
+    /// space. It has the conditions that the freed records are unchanged, which must hold at the
+    /// commit.
     Exceeds(Problem, Option<Vec<(Key, Condition)>>),
 }
 
@@ -178,9 +183,10 @@ pub(super) fn pace<'a>(
 /// Admits a write that exceeds a quota if it may be the retry of one that was applied, and
 /// otherwise fails with `exceeded`.
 ///
-/// Changes `idempotency_key` so that the write can only get a recorded outcome, because the record
-/// may expire before the write arrives, and a client can arrange that. The caller passes the
-/// write's error through [`explain_rejection`].
+/// The range's record of the idempotency key may expire before the write arrives, and a client can
+/// arrange that. The write would then be applied as new, beyond the quota. So this sets the key's
+/// window to 0, with which a write can only get a recorded outcome. The caller passes the write's
+/// error through [`explain_rejection`].
 pub(super) async fn admit_retry(
     sender: &RequestSender,
     key: &Key,

@@ -1,5 +1,9 @@
 //! Keys and bytes by [child prefix](holdfast_common::types::du). Every range is measured, because
-//! any of them can hold a large child. The ranges share a budget of blocks.
+//! any of them can hold a large child.
+//!
+//! To bound the work, the ranges share a *budget*: the number of SST blocks that the stores may
+//! read. A range that is larger than its share reads a sample and returns an estimate. A range is
+//! *mixed* if it can hold keys of several children.
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};

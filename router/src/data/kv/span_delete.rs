@@ -1,4 +1,7 @@
 //! Deletes that a range's leader serves in one log entry (`docs/internals/transactions.md`).
+//!
+//! If one range holds the span, its leader lists the keys and deletes them without locks. It gives
+//! up if there are too many, or if another write interferes. The caller then uses span locks.
 
 use bytes::Bytes;
 use holdfast_common::env::clock::Instant;
@@ -46,7 +49,9 @@ pub(in crate::data) async fn delete_span(
             if error.code != ProblemCode::OutcomeUnknown {
                 return Ok(None);
             }
-            // An earlier attempt may have been applied, so ask the range for its outcome.
+            // The leader has given up, but an earlier attempt may have been applied. A request
+            // without a span deletes nothing. It returns the outcome of that attempt, or else uses
+            // up the sequence number so that the attempt can no longer apply.
             op.span = None;
             sender.send(&mut op, deadline).await.map_err(|_| error)?
         }
@@ -60,7 +65,8 @@ pub(in crate::data) async fn delete_span(
     match (committed.conditions_met, committed.reads) {
         (false, _) => Ok(None),
         (true, Some(_)) => Ok(Some((revision, response.keys.into()))),
-        // The range does not remember how many keys the original of a duplicate has deleted.
+        // This is the recorded outcome of an earlier attempt, which lacks the number of keys. Count
+        // them in the history, just before the delete.
         (true, None) => match count_at(sender, span, revision.previous(), deadline).await {
             Ok(keys) => Ok(Some((revision, keys))),
             Err(_) => Err(RequestError::new(

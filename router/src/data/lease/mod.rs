@@ -4,6 +4,9 @@
 //! routers delete the keys. A router reports a lease as not found only after that deletion has
 //! committed, except in [`Leases::keep_alive_with_max_wait`].
 //!
+//! A lease is *open* until it expires or is revoked. Its ID can then be granted again, so each
+//! grant has a *nonce*, a number that distinguishes it from other grants of that ID.
+//!
 //! `revocation` deletes the keys of ended leases.
 
 mod revocation;
@@ -56,7 +59,9 @@ impl<'a> Leases<'a> {
     /// # Errors
     /// The ID is in use, or the caller has too many leases.
     pub(crate) async fn grant(self, id: LeaseId, ttl_seconds: u64) -> Result<Lease, RequestError> {
-        // If the client chose the ID, the first request only obtains the current version. A
+        // A late copy of a grant could bring back a lease that has ended. So a grant carries the
+        // version of the leases that the router knows, and is rejected as stale if it may be such a
+        // copy. If the client chose the ID, the first request only obtains the current version. A
         // rejection of the second then means that a duplicate is possible, not that the cached
         // version was old.
         let cached_version = self.sender.known_lease_version();
@@ -192,6 +197,9 @@ impl<'a> Leases<'a> {
 
     /// Like [`Self::revoke`], but returns `None`, and changes nothing, if `lease` has lost the put
     /// `pause`.
+    ///
+    /// The caller has paused the puts with the lease while it checked the client's rights to its
+    /// keys. If the pause has ended, a key may have been attached since that check.
     pub(crate) async fn revoke_if_paused(
         self,
         lease: Lease,

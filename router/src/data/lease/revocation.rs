@@ -1,5 +1,9 @@
 //! Deletes the keys of leases that have expired or were revoked. Any number of routers may do so
 //! for the same lease at once.
+//!
+//! The system range does not know a lease's keys, only the *spans* in which it may have any. A
+//! router lists the keys in those spans, deletes them at one revision, and then removes the lease
+//! (`docs/internals/leases.md`).
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -116,7 +120,8 @@ pub(super) async fn clean_up_in_one_range(
     spans: &[Span],
     deadline: Instant,
 ) -> Option<Deleted> {
-    // No spans prove nothing, because earlier releases return none.
+    // An empty list does not prove that the lease has no keys, because stores of earlier releases
+    // return no spans.
     let (first, last) = spans.first().zip(spans.last())?;
 
     // Leave time for the deletion under locks.
@@ -187,7 +192,8 @@ async fn try_clean_up(
 /// Runs the `deletion` of this many `keys` when earlier ones leave room for it.
 ///
 /// An election can restart TTLs, so many leases can expire together. If their deletions all queued
-/// at a range, every other write would wait for all of them. A slow one lets the next start.
+/// at a range, every other write would wait for all of them. A deletion that takes longer than
+/// [`LOCKED_WAIT`] gives up its turn and continues.
 async fn paced<T>(
     sender: &TxnSender,
     keys: usize,

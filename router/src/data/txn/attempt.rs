@@ -1,6 +1,9 @@
 //! One 2PC attempt under one transaction ID: lock the secondaries, commit at the anchor, then
 //! commit the secondaries.
 //!
+//! The *anchor* is the transaction's smallest key, and its range decides the outcome. The
+//! *secondaries* are the keys in other ranges (`docs/internals/transactions.md`).
+//!
 //! Once the commit has been sent and may have arrived, the locks may be released only after asking
 //! the anchor range ([`NextStep::Resolve`]). Every other request of such a transaction may safely
 //! be repeated or arrive late.

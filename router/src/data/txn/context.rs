@@ -106,7 +106,7 @@ pub(super) struct TxnOutcome {
 
 impl TxnOutcome {
     /// Combines the anchor range's response with the `reads` of the secondaries, which are the keys
-    /// that `condition` defers.
+    /// that were locked before the commit. `condition` names the first of them.
     pub(super) fn new(
         txn: &Txn,
         condition: &Condition,

@@ -1,5 +1,8 @@
 //! The coordinator of transactions on a known set of keys. It chooses how each attempt locks, and
 //! uses the idempotency key to determine whether a failed attempt or an earlier request committed.
+//!
+//! The *anchor range* holds the transaction's smallest key. It decides the outcome and stores the
+//! idempotency key (`docs/internals/transactions.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -47,8 +50,9 @@ pub(super) async fn execute(
     reservation: impl Send + 'static,
     mut reserve_reads: ReserveReadBytes,
 ) -> Result<TxnOutcome, RequestError> {
-    // With an idempotency key, the conditions may fail because of the request's own earlier write.
-    // Only the anchor range can tell.
+    // A transaction that writes nothing if its conditions fail can check them on a snapshot first,
+    // without locks. That does not work with an idempotency key: the request may be a retry, whose
+    // own earlier write makes the conditions fail. Only the anchor range can tell.
     let txn = &ctx.txn;
     if ctx.idempotency_key.is_some()
         || txn.conditions.is_empty()
@@ -72,7 +76,8 @@ pub(super) async fn execute(
         None => commit_with_locks(sender, ctx, reservation, reserve_reads).await,
     };
 
-    // An error counts too. On a full disk, for example, only the check can give a result.
+    // Count an error as a failure too, so that later transactions run the check. On a full disk,
+    // for example, locks are rejected, and only the check can give a result.
     let has_succeeded = outcome.as_ref().is_ok_and(|it| it.succeeded);
     manager.failures.record(!has_succeeded);
     outcome
@@ -157,7 +162,8 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
         };
 
         // Later attempts lock sequentially and wait for conflicting locks, so that no transaction
-        // starves. They must start after the abort floor, or the anchor range rejects them too.
+        // starves. After an abort, the anchor range rejects every transaction that started at or
+        // before `floor`, so later attempts must start after it.
         self.order = LockStrategy::Sequential;
         if let AttemptFailure::TxnAborted { floor } = error.failure {
             sender.manager.advance_clock(floor);
@@ -203,10 +209,12 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
     }
 }
 
-/// Returns true if a transaction with an idempotency key may have been committed by an earlier
-/// request. The anchor range then aborts any other attempt with that key. No other failure may be
-/// reported as "not applied" until this has been checked, and after the first attempt it has not
-/// been checked yet.
+/// Returns true if the router must look up the idempotency key after this failure, because an
+/// earlier request may have committed the transaction.
+///
+/// That is so after an abort, which is how the anchor range rejects a duplicate that holds locks.
+/// It is so before the router reports a failure as "not applied". It is also so after the first
+/// attempt (`is_first`), so that a client's retry gets its result without further attempts.
 fn may_have_committed_before(next: NextStep, error: &RequestError, is_first: bool) -> bool {
     match next {
         NextStep::Restart => is_first || matches!(error.failure, AttemptFailure::TxnAborted { .. }),

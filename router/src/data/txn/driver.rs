@@ -2,6 +2,10 @@
 //!
 //! It runs attempts, each under a new transaction ID, until one commits, another would not help, or
 //! the client stops waiting. An attempt is repeated only if it has not committed and never will.
+//!
+//! An attempt commits in the *anchor range*, which holds the transaction's smallest key. Its
+//! *cleanup* then writes and releases the locked keys, or only releases them after a failure
+//! (`docs/internals/transactions.md`).
 
 use std::ops::ControlFlow;
 
@@ -49,8 +53,9 @@ pub(super) fn after_lock_failure(error: &RequestError, has_stray_locks: bool) ->
     }
 }
 
-/// Returns the next step after the commit failed. The code takes precedence over the last failure,
-/// because an earlier copy of the request may still be applied.
+/// Returns the next step after the commit failed. If the error's code is `OutcomeUnknown`, the
+/// reason for the last rejection does not matter, because an earlier copy of the request may still
+/// be applied.
 pub(super) fn after_commit_failure(error: &RequestError) -> NextStep {
     match (error.code, error.failure) {
         (ProblemCode::OutcomeUnknown, _) => NextStep::Resolve,

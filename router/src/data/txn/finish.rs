@@ -3,6 +3,10 @@
 //!
 //! Each request names a span and carries all writes in it. The router tracks keys, not ranges, so a
 //! split or a merge only changes where the next span ends.
+//!
+//! A commit leaves the keys that the transaction has locked unwritten, except some in the range of
+//! its *anchor*, which is its smallest key. That range stores the remaining writes as a *decision*,
+//! so that any router can apply them (`docs/internals/transactions.md`).
 
 use std::time::Duration;
 
@@ -45,7 +49,8 @@ const MAX_CONCURRENT_LISTINGS: usize = 16;
 pub(super) struct Unfinished {
     id: TxnId,
     revision: Revision,
-    /// The puts and deletes of single keys, in key order.
+    /// The puts and deletes of single keys, in key order, each with its position in the
+    /// transaction.
     writes: Vec<(u32, Action)>,
     /// The span deletes, in key order.
     span_deletes: Vec<(u32, Action)>,
@@ -54,8 +59,11 @@ pub(super) struct Unfinished {
 }
 
 impl Unfinished {
-    /// Creates the work for the `pending` actions, which are none for an aborted transaction, and
-    /// for other `locked` spans. It omits the keys that the commit has `finished`.
+    /// Collects the keys that are still to be written or released.
+    ///
+    /// `pending` has the actions of a committed transaction on its locked keys, and is empty for an
+    /// aborted one. `locked` has spans to release even if no action names them. `finished` is the
+    /// span that the commit itself has already written and released, and is left out of both.
     pub(super) fn new(
         id: TxnId,
         pending: SecondaryActions,
@@ -86,7 +94,8 @@ impl Unfinished {
         }
     }
 
-    /// Returns true if the anchor range keeps a decision, as it does for pending writes.
+    /// Returns true if the anchor range has a decision that the caller must `forget` afterwards.
+    /// A commit stores one only if it leaves writes to be applied.
     pub(super) fn has_decision(&self) -> bool {
         !self.writes.is_empty() || !self.span_deletes.is_empty()
     }
@@ -143,8 +152,9 @@ impl Unfinished {
             self.send(sender, preceding, &self.writes).await?;
             rest = part.after(&deleted);
 
-            // Locked keys do not change, so a page has all the keys that are left to delete. It may
-            // also have new keys, if another router was faster, but those are not locked.
+            // Locked keys do not change, so a page has all the keys that are left to delete. If
+            // another router has already finished the span, the page may have keys that were
+            // written since. The store skips those, because the transaction has no lock on them.
             let mut lister = KeyLister::new(&[deleted], lease, None);
             while let Some((page, covered)) = lister
                 .next_page(sender, clock::now() + CLEANUP_TIMEOUT)
@@ -255,6 +265,8 @@ impl Operation for FinishOp<'_> {
     }
 
     fn is_valid_response(&self, outcome: &WriteOutcome) -> bool {
+        // A finish step has no result of its own. The store reports its success as `WasAbsent`,
+        // whether or not the keys exist.
         *outcome == WriteOutcome::WasAbsent
     }
 }

@@ -5,6 +5,10 @@
 //! holders too. Once the same transaction has been blocking this router for a while, the router
 //! asks its anchor range for the outcome, and then commits its secondaries or releases its locks.
 //!
+//! The *anchor range* holds the transaction's smallest key, and aborts the transaction unless it
+//! has committed. A slow transaction could thus be aborted on every attempt, so each lock carries a
+//! *grace period* for which other routers wait in addition (`docs/internals/transactions.md`).
+//!
 //! The number of concurrent resolutions is limited. Transactions that cannot be resolved, for
 //! example because a range has no leader, must not starve the others.
 

@@ -1,5 +1,8 @@
 //! The requests of the 2PC protocol: lock, commit, and the status and cleanup requests to the
 //! anchor range.
+//!
+//! The *anchor range* holds the transaction's smallest key and decides its outcome
+//! (`docs/internals/transactions.md`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,7 +29,8 @@ use crate::cluster::routing::range_cache::CachedRoute;
 use crate::data::kv::point::{WriteOp, lane_for_size};
 use crate::problem::ProblemCode;
 
-/// Commits at the anchor range, which executes the actions that `condition` does not defer.
+/// Commits at the anchor range, which executes the actions on the keys that are not locked.
+/// `condition` names the first locked key, if there is one.
 ///
 /// # Errors
 /// The failure is `CrossRange` if the anchor range does not hold all keys of those actions.

@@ -17,12 +17,13 @@ use super::lock_order::ContentionTracker;
 use super::lock_resolver::resolve_txn;
 use crate::cluster::dispatch::sender::RequestSender;
 
-/// Maximum number of the router's own transactions with a deferred cleanup, and the number of
-/// retries for each. The backoff starts at the cleanup timeout and doubles.
+/// Maximum number of the router's own transactions with a deferred cleanup: one that has failed to
+/// release its locks, and is retried in the background.
 const MAX_DEFERRED_CLEANUPS: usize = 64;
 
 /// Number of keys of ended leases that a router deletes at a time.
 pub(crate) const MAX_REVOKING_KEYS: usize = 1_024;
+/// Number of retries of a deferred cleanup. The backoff starts at the cleanup timeout and doubles.
 const MAX_CLEANUP_RETRIES: u32 = 6;
 
 /// Maximum number of in-flight cross-range transactions, including those whose clients have
@@ -116,8 +117,9 @@ impl TxnManager {
     }
 }
 
-/// Deletes a finished transaction's decision at the end of the current interval. No request waits
-/// for that, and the deletions that reach a range together share a Raft entry.
+/// Deletes a finished transaction's decision (its commit record) at the end of the current
+/// interval. No request waits for that, and the deletions that reach a range together share a Raft
+/// entry.
 pub(super) async fn forget_in_batch(sender: TxnSender, id: TxnId, anchor: Key) {
     // At the limit and during a shutdown, the transaction's own permit covers the request.
     let tasks = sender.manager.detached_tasks.clone();

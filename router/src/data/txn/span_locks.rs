@@ -1,7 +1,9 @@
 //! Transactions under span locks: lock first, then read, compute the writes and commit.
 //!
-//! They serve requests whose keys or values depend on the data, such as range deletes. All keys are
-//! locked, and the commit finishes those of the anchor range (`docs/internals/transactions.md`).
+//! They serve requests whose keys or values depend on the data, such as range deletes. A *span
+//! lock* covers all keys of a span, including absent ones. The commit goes to the range of the
+//! smallest locked key, the *anchor*. Unlike in other transactions, the keys of that range are
+//! locked too, and the commit writes and releases them (`docs/internals/transactions.md`).
 
 use std::mem;
 use std::ops::ControlFlow;

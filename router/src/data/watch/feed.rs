@@ -1,5 +1,10 @@
 //! Feeds: one for each watched span, which reads new changes and passes them to its watchers.
 //!
+//! A feed has passed on all changes before its *resolved* cursor, and must read through its
+//! *target* revision. A store's *notice* of a change raises the target. So does a *poll*, in which
+//! the router periodically asks the stores which feeds may have changes. A key's *frontier* is the
+//! revision through which it has been polled (`docs/internals/watches.md`).
+//!
 //! A feed has a task only while it has something to read. An idle feed advances without any work,
 //! by this invariant: **a key has no changes between the target of a feed that contains it and the
 //! key's frontier.** A poll preserves it by raising the targets before the frontier.

@@ -1,4 +1,7 @@
 //! Encodes events in small pieces, so that a stalled client holds no copy of a large value.
+//!
+//! Stores *omit* large values from their pages of changes. Such a value is taken from the router's
+//! shared cache, one piece at a time.
 
 use std::collections::VecDeque;
 use std::mem;

@@ -1,5 +1,11 @@
 //! Polls: one request per store shows which feeds may have changes, and advances all others.
 //!
+//! A *feed* reads the changes to one watched span. An idle feed gets no notices from the stores,
+//! and a notice can be lost. So the router periodically polls the watched ranges through the
+//! current revision, the *poll target*. It wakes the feeds that a store reports, and then raises
+//! the range's *frontier*, the revision through which it has been polled. An idle feed's position
+//! is the lowest frontier of its keys (`docs/internals/watches.md`).
+//!
 //! Each range advances by itself. A range that has failed is polled in a separate request, so that
 //! it does not delay the other ranges of its store.
 
@@ -236,7 +242,8 @@ async fn call(feeds: &Arc<Feeds>, group: &Group) -> Result<PollResponse, Attempt
         .filter(|it| it.ranges.len() == group.len())
         .ok_or(AttemptFailure::ConnectionLost)?;
 
-    // The store cannot report the changes that a rollback or an unsafe recovery has lost.
+    // A store that has lost changes in a rollback or an unsafe recovery would report none. So check
+    // for both before the response advances any feed.
     let served = group
         .iter()
         .zip(&response.ranges)

@@ -162,7 +162,8 @@ impl Reader {
         self.source.sender.check_retained(after)?;
 
         // Pages are large only for a backlog. Without spare memory the read still proceeds, with a
-        // small page. Inside a revision, the watchers may hold that memory until they get the rest.
+        // small page. A page that continues a revision has the usual size even then, because the
+        // watchers may hold the budget's memory until they get the rest of that revision.
         let memory = self
             .window
             .and_then(|_| reserve_spare(&self.budget, MAX_FEED_PAGE_BYTES))
@@ -230,8 +231,9 @@ impl Reader {
 
     /// Returns the cursor up to which to request the page that begins at `start`.
     fn page_limit(&self, start: &FeedCursor) -> FeedCursor {
-        // A span delete continues in key order, so finish the current range first. All other ranges
-        // would read pages that are dropped. A stale route only changes where the page ends.
+        // If `start` has a key, the last page ended inside a revision, such as a large span delete.
+        // Its changes continue in key order, so read only to the end of that key's range. The pages
+        // of all other ranges would be dropped. A stale route only changes where the page ends.
         let routing = &self.source.sender.routing;
         let key = RouteKey::At(&start.key);
         if !start.key.is_empty()

@@ -1,9 +1,15 @@
 //! Detects a rollback of all disks before a watch uses a response from the new history
 //! (`docs/internals/disk-rollback.md`).
 //!
-//! A rollback restarts the stores, so only the responses of a new process need a check. The
-//! sequencer's marks miss a rollback of about a second, so the process must also have the last
-//! change that this router read from each range.
+//! If all disks are restored from snapshots, the cluster allocates the lost revisions again, and a
+//! watch would mix two histories. A rollback restarts the stores, so only the responses of a new
+//! store process need a check. It has two parts:
+//!
+//! * The sequencer's log must still include the last *mark* (a position in that log) that the
+//!   router has seen.
+//! * The disks' snapshots can be about a second apart, so a range can lose a change although the
+//!   mark is intact. The process must therefore also have the last change that this router read
+//!   from each range.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +32,8 @@ pub(super) struct RollbackDetector(Mutex<Seen>);
 
 #[derive(Default)]
 struct Seen {
-    /// The last checked process of each store, and whether that check followed a change.
+    /// The last checked process of each store, and whether the response that prompted that check
+    /// had any changes.
     processes: BTreeMap<StoreId, (u64, bool)>,
     /// The last change read from each range, and the process that is known to have it.
     changes: BTreeMap<Key, (Revision, u64)>,
@@ -49,8 +56,10 @@ impl RollbackDetector {
             return Ok(());
         };
 
-        // The first write after a restart reserves revisions. Get a later mark than that command's,
-        // because losing it would make the sequencer reuse them.
+        // Check a new process at its first response, and again at its first response with changes.
+        // The first write after a restart makes the sequencer reserve revisions in its log. The
+        // router needs a mark from after that entry, because a rollback that lost the entry would
+        // make the sequencer reuse those revisions.
         let (checked, now) = (
             self.0.lock().processes.get(&store).copied(),
             (process, !changes.is_empty()),

@@ -1,5 +1,9 @@
 //! A worker's subscriptions: one stream of notices from each store that has a replica of a watched
 //! range. Followers send nothing, but any of them may become a leader.
+//!
+//! A *feed* reads the changes to one watched span, and has a *subscription* on each such store. A
+//! *notice* names the subscriptions that have new changes, and wakes their feeds. A *subscriber* is
+//! one worker thread's stream and subscriptions on one store (`docs/internals/watches.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;

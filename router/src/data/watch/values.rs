@@ -1,8 +1,9 @@
 //! The values of changes, of which a router keeps one copy for all its watchers.
 //!
-//! A value that pages omit is read when a watcher needs it, into a cache of bounded size. Watchers
-//! only copy small pieces out of it. The cache can therefore evict a value that a stalled client
-//! has half received, and read it again when that client continues.
+//! Stores omit large values from their pages of changes, and send the others *inline*. An omitted
+//! value is read when a watcher needs it, into a cache of bounded size. Watchers only copy small
+//! pieces out of it. The cache can therefore evict a value that a stalled client has half received,
+//! and read it again when that client continues.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -131,7 +132,9 @@ impl Values {
                 len,
             };
 
-            // In discarded history, the same key and revision may have had another value.
+            // After a rollback, the same key and revision can have another value. The rollback
+            // discards the history, so reuse an entry only if the snapshots of both reads are still
+            // retained.
             let reuse = |value: &OmittedValue| {
                 let (known, _) = &mut *value.0.lock();
                 let is_same = known.snapshot.min(snapshot).next() >= sender.known_retained();

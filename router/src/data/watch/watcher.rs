@@ -1,4 +1,9 @@
 //! One client's position in the changes to a span.
+//!
+//! A *feed* reads pages of changes once for all watchers of a span, and queues them as *batches* in
+//! each watcher's *inbox*. If the inbox lacks the changes after the watcher's cursor, the watcher
+//! reads that *gap* from the stores itself. It passes the changes to its client in *chunks*. Large
+//! values are *omitted* from pages, and read just before delivery (`docs/internals/watches.md`).
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -257,7 +262,9 @@ impl Watcher {
             (count, bytes) = (count + len, bytes + size);
             rest[..len].iter().for_each(&mut visit);
 
-            // Without memory for a large revision, its later pages are only visited for now.
+            // A large revision can span many pages. If there is no memory to hold them, show the
+            // later ones to `visit` and drop them. The chunk reads them again when it delivers
+            // them.
             let fits = batch.is_retainable && held.len() < table_limit(usize::MAX, 2);
             if dropped_from.is_none() && (fits || held.is_empty()) {
                 held.push_back((batch.clone(), index..index + len));
@@ -295,8 +302,9 @@ impl Watcher {
     }
 }
 
-/// Fails `read` after a minute, because it blocks the other watches of a stream. Counts timeouts,
-/// so that the pause of a slow client is only one of them.
+/// Fails `read` after a minute, because it blocks the other watches of a stream. A slow client can
+/// keep this future from being polled for a long time, which must not fail the read. So this counts
+/// timeouts of one second, and such a pause is only one of them.
 async fn within_a_minute<T>(
     read: impl Future<Output = Result<T, RequestError>>,
 ) -> Result<T, RequestError> {

@@ -69,8 +69,9 @@ pub(super) struct Evaluation {
     pub range_deleted_keys: usize,
     /// The spans of the deletes so far.
     deleted: SpanSet,
-    /// Size of the keys that range deletes have added to the writes. Once they fill an entry, a
-    /// range delete names the span of its other keys, so that its memory use is bounded.
+    /// A range delete adds one write for each key that it finds, and this is the size of those keys
+    /// so far. Once they would fill a Raft entry, it adds one `DeleteSpan` for all its other keys
+    /// instead, so that its memory use is bounded.
     listed_bytes: usize,
     /// One response per executed operation. It is `None` for a range read until [`Self::respond`].
     responses: Vec<Option<Response>>,
@@ -254,7 +255,8 @@ impl Evaluation {
         }))
     }
 
-    /// Evaluates a delete. For a single key, `read` is `None` if the key is known to exist.
+    /// Evaluates a delete. For a single key, `read` is `Some` with the result of reading the key,
+    /// or `None` if a comparison has proved that it exists.
     async fn delete(
         &mut self,
         delete: &Delete,

@@ -1,5 +1,13 @@
 //! Authorizes a transaction, and runs it as a snapshot read, as a native transaction, or under
 //! span locks.
+//!
+//! * A transaction without writes is a *snapshot read* at the current revision.
+//! * One that compares and writes only single keys usually becomes a *native transaction*:
+//!   Holdfast's own kind, whose conditions the stores evaluate.
+//! * For any other, the router takes *span locks* on all keys that it may compare or write,
+//!   evaluates it, and commits the resulting writes. A lone delete of a small span needs no locks.
+//!
+//! See `docs/internals/etcd-api.md`.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -128,7 +136,8 @@ async fn commit(
         plan(&mut evaluation, txn, Some(bounds)).await?;
         Ok((bounds.current, evaluation))
     } else if let Some(native) = native_txn(txn)
-        // Only the branch that is taken can exceed a quota, and it is known only under locks.
+        // If a put falls under a storage quota that has been reached, it matters whether its branch
+        // is taken. The router knows that only if it evaluates the transaction under locks.
         && !admission::is_at_quota(call.requester(), native.actions())
     {
         commit_native(call, native, authorized, deadline).await
@@ -198,6 +207,9 @@ async fn lock_if_needed(
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     let _latches;
+    // If only the success branch writes, a failed comparison needs no locks, so try a snapshot
+    // first. Concurrent compare-and-swaps of one key would all pass that check, and all but one
+    // would then lock in vain. The latches make them take turns on this router.
     if txn.compared_spans().next().is_some() && !has_writes(&txn.failure) {
         let written: SpanSet = txn.all_ops().filter_map(Op::written_span).collect();
         let swapped = txn

@@ -1,4 +1,11 @@
 //! The snapshot reads of one request, with their memory and scan slots.
+//!
+//! A *scan slot* is a permit for one store call of a large scan, and limits how many run at once.
+//! Rows are *charged* to the router's memory budget (`api::memory`).
+//!
+//! etcd reports the number of keys in the whole span with every page of a list. Counting them each
+//! time would take quadratic time, so the router caches the count that remains after a page, for
+//! the client's next request (`docs/internals/etcd-api.md`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,16 +40,19 @@ use crate::problem::ProblemCode;
 /// Bytes of keys and values that a request may scan before it needs a scan slot.
 const SMALL_SCAN_BYTES: usize = 64 * 1024;
 
-/// Bytes that a tenant's comparisons may read under locks. They also block the writers of keys that
-/// it may only read. A row counts as at least the second value.
+/// Maximum bytes that the comparisons of a tenant (a user without the role `root`) may read under
+/// locks. Those locks block other writers, even of keys that the tenant may only read. A row counts
+/// as at least `MIN_ROW_BYTES`.
 const MAX_COMPARED_BYTES: usize = 64 << 20;
 const MIN_ROW_BYTES: usize = 512;
 
-/// Time limit for counting the pages that other routers served. The request does not need their
-/// ranges, so it must succeed even if they are unavailable.
+/// Time limit for counting the keys of a list's pages that other routers served, which are
+/// subtracted from a cached count. The request does not read their ranges, so it must succeed even
+/// if they are unavailable.
 const SKIPPED_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time limit for each page of a recent read. The leader then serves the request.
+/// Time limit for each page of a recent read, which the nearest replica serves at a revision that
+/// it has reached. After a timeout, the leader serves the request.
 const RECENT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Maximum number of concurrent reads of one transaction. Each may receive a value or a page before

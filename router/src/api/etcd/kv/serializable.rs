@@ -75,8 +75,9 @@ async fn read_with_quorum(
 ) -> Result<RangeResponse, Status> {
     let sender = call.sender();
 
-    // A router that has just started does not know which writes it acknowledged before. They are
-    // all below the first revision that it gets from the sequencer.
+    // A client must see its own writes, but a router that has just started does not know which ones
+    // it acknowledged before. They are all below the first revision that it gets from the
+    // sequencer, so it reads the nearest replica only once it has a recent revision.
     if range.revision().is_none()
         && sender.routing.cluster_version() >= ClusterVersion::V0_5
         && sender.has_revision_newer_than(MAX_REVISION_AGE)
@@ -110,7 +111,8 @@ async fn quorum_lost(call: &Call, span: &Span) {
         clock::sleep(wait / 4).await;
         let deadline = clock::now() + wait;
         if probe(deadline).await.is_none() {
-            // A request can fail early, together with an older one in its batch.
+            // The probe can share a batch with an older request, and fail at that one's deadline.
+            // So wait out the full time before giving up on the quorum.
             return clock::sleep_until(deadline).await;
         }
     }

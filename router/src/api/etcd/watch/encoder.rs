@@ -1,5 +1,9 @@
 //! Encodes a response with events in pieces, as the client reads them. A generated encoder would
 //! need a copy of all its events and values for each watcher.
+//!
+//! A `Chunk` holds the events of one response, and a *piece* is a part of their encoding. An event
+//! may arrive with an *omitted* value, of which it has only the size. The router reads such a value
+//! separately when it encodes the event.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -47,7 +51,8 @@ impl EventFilter {
     }
 }
 
-/// The number and the size of a response's events. A gRPC frame starts with its length.
+/// The number and the size of a response's events. They are needed before the first piece, because
+/// a gRPC frame starts with its length.
 #[derive(Default)]
 pub(super) struct EventTotals {
     pub filter: EventFilter,

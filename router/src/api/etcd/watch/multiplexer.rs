@@ -1,5 +1,11 @@
 //! The watches of one stream. They wait for changes concurrently, but responses are built one at a
 //! time and only on demand, so they do not pile up for a slow client.
+//!
+//! A *progress* response has no events, and tells the client that it has all events up to a
+//! revision. The client can request one for the whole stream (see `Barrier`). A watch with
+//! `progress_notify` also gets one periodically while it is idle, a *notification*. Watchers get
+//! their changes from *feeds*, which the router advances by polling the stores
+//! (`docs/internals/watches.md`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -477,7 +483,8 @@ impl Multiplexer {
             self.wait(id, watcher)
         }
 
-        // The stream waits for the byte limit only when it sends a message.
+        // Filtered events count toward the user's byte limit, but the stream waits for that limit
+        // only when it sends a message. So wait here if the filters have left nothing to send.
         self.call.charge_read(totals.filtered_bytes);
         if let Some(limit_guard) = &self.call.limit_guard
             && totals.filtered_bytes > 0
@@ -543,8 +550,9 @@ impl Multiplexer {
     fn notify_idle(&mut self) {
         self.notify_at = clock::now() + self.call.service.feeds.progress_interval;
 
-        // Progress must not pass a pending barrier, whose response comes later. Nor does it pass
-        // the polls, so that the other idle watches can follow in the next round.
+        // The revisions of a stream's progress responses never decrease. So a notification must not
+        // exceed a pending barrier, whose response comes later. Nor may it exceed the revision that
+        // the polls bring all idle watches to, or the others could not report in the next round.
         let limit = match &self.barrier {
             Some(barrier) => barrier.revision,
             None => self

@@ -1,4 +1,7 @@
 //! `/v1/holds/{id}`: history holds that a client renews itself, as a backup does.
+//!
+//! A *hold* keeps the cluster from compacting the history at a revision, until the hold is released
+//! or its TTL ends.
 
 use holdfast_common::proto::sequencer::{Error, Hold, MAX_HOLD_TTL_MS};
 use http::{Method, Response, StatusCode};

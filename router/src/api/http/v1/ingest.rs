@@ -135,7 +135,8 @@ impl Ingest {
     /// with another revision.
     async fn execute(self, requester: &Requester, deadline: Instant) -> Result<usize, Problem> {
         let sender = &requester.service.sender;
-        // Leases go first, because replacing an ended lease deletes its keys.
+        // Restoring a lease that has ended first deletes its keys. So restore the leases before
+        // writing the records, which could otherwise be deleted too.
         let restore = move |(id, (caller, ttl))| {
             Leases {
                 sender,

@@ -1,5 +1,10 @@
 //! `POST /v1/marks`: lets a backup prove that the cluster was not rolled back
 //! (`docs/internals/disk-rollback.md`). Only for admins.
+//!
+//! If all disks are restored to an earlier state, the cluster allocates the lost revisions again,
+//! so revisions cannot reveal a rollback. A *mark* can. It is a position in the sequencer's log,
+//! together with a *timeline*: a random ID of the leader's term. A client sends the mark of its
+//! previous response, and learns whether the log still includes it.
 
 use holdfast_common::proto::sequencer::{Error, Mark, Request};
 use http::Response;

@@ -271,8 +271,9 @@ pub(crate) struct ScanResponder {
     /// Timeout for each page of a stream.
     timeout: Duration,
     gzip: Option<GzipStream>,
-    /// An export's hold. It is released when the export completes, or fails before its first chunk.
-    /// After any other failure, it remains until it expires, so that the client can resume.
+    /// The hold that keeps an export's revision from being compacted. It is released when the
+    /// export completes, or fails before its first chunk. After any other failure, it remains until
+    /// it expires, so that the client can resume.
     pub hold: Option<HistoryHold>,
     /// True once the last chunk of a stream has been produced.
     is_ended: bool,
@@ -289,7 +290,8 @@ impl ScanResponder {
         timeout: Duration,
         permit: Reservation,
     ) -> Result<Self, Problem> {
-        // A byte limit slows a stream by what it sends, so compression would let it read far more.
+        // A user's byte rate limit slows a stream by the bytes that it sends. With compression, the
+        // user could read far more than the limit, so such a user gets none.
         let is_compressed = gzip::is_accepted(&ctx.head.headers) && !ctx.has_byte_limit;
         Ok(Self {
             requester: ctx.requester.clone(),

@@ -120,7 +120,8 @@ struct WatchResponder {
     watch: Watch,
     projection: Projection,
     output: Output,
-    /// The resolved revision, if it is above the last ID sent.
+    /// The revision up to which all changes have been delivered, if it is above the last event ID.
+    /// A `progress` event reports it, so that the client can resume from there.
     progress: Option<Revision>,
     is_ended: bool,
     requester: Requester,
@@ -173,7 +174,9 @@ impl WatchResponder {
         let metrics = &self.requester.service.metrics;
         if let Err(problem) = result {
             metrics.record_stream_error(RequestOp::Watch, Some(problem.code.status()));
-            // An `end` event would complete the partial one. The client gets the error on resuming.
+            // If the client has received only part of an event, the empty line of an `end` event
+            // would complete it. So just close the stream. The client gets the error when it
+            // resumes.
             if is_partial {
                 return None;
             }
