@@ -1,9 +1,15 @@
 //! Serves change feed requests (`docs/internals/watches.md`).
 //!
-//! A read first resolves the requested revision in each range, as a snapshot read does. It then
-//! takes the changes from the [subscription's buffer](crate::fsm::change_feed) if that is complete,
-//! and from the history on disk otherwise. A poll uses the same sources to find the subscriptions
-//! that need a read.
+//! A router has a *subscription* for each span that it watches, and its *subscriber* is the stream
+//! on which it gets notices of changes. A leader *publishes* the changes that it has proposed to
+//! the subscriptions' buffers. Other changes, such as those applied as a follower, are only on
+//! disk.
+//!
+//! A *read* returns the changes between two cursors. It first *resolves* the last revision in each
+//! range: it waits until every change up to that revision is applied, as a snapshot read does. It
+//! then takes the changes from the [subscription's buffer](crate::fsm::change_feed) if that is
+//! complete, and from the history on disk otherwise. A *poll* uses the same sources to find the
+//! subscriptions that need a read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -285,8 +291,9 @@ impl Poll {
         span: &Span,
         after: Revision,
     ) -> Result<Revision, Error> {
-        // A lock may still become a change. Locks come first, so that the later steps find the
-        // change of one that has just been released.
+        // A locked key may still be written at a revision up to `through`, so report the
+        // subscriptions that overlap it. Check the locks first: if one is released meanwhile, the
+        // later steps find its change.
         let locks = replica.shared.read().locks.clone();
         for (key, lock) in locks.blocking_reads(span) {
             if lock.revision < self.through {
@@ -359,7 +366,8 @@ impl Poll {
         }
     }
 
-    /// Returns `None` if the subscriber has closed, because earlier steps may have missed it too.
+    /// Returns the response, or `None` if the subscriber has closed. The earlier steps may then
+    /// have found none of its subscriptions, and a response would wrongly report no changes.
     fn finish(self, ranges: Vec<Result<Revision, Error>>) -> Option<PollResponse> {
         let subscriptions = self.host.ctx.subscriptions.lock();
         let subscriber = subscriptions.subscriber(self.subscriber)?;

@@ -1,5 +1,8 @@
 //! Target side of a range merge (`CommitMerge`): the left range subsumes its right neighbor
 //! (`docs/internals/split-merge.md`).
+//!
+//! The right neighbor is the *source*. It first *freezes*, which stops its requests, and then
+//! *yields*, after which the merge can no longer be rolled back. It then asks the target to commit.
 
 use std::sync::Arc;
 
@@ -39,8 +42,9 @@ impl Host {
             return Err(StepError::NotLeader(target.range));
         }
 
-        // The range that ends at the source's start key may have merged it long ago and split those
-        // keys off again since.
+        // The request may be a late duplicate: the target merged the source long ago, and has since
+        // split at the same key again. It then looks like the right target, but has no source
+        // replica to subsume.
         if request.freeze_index.is_some() && self.replica(request.source).is_none() {
             return Err(busy("this store has no replica of the merge source"));
         }
@@ -76,9 +80,11 @@ impl Host {
     /// Checks that `step` does not conflict with a merge.
     ///
     /// While a range is frozen, neither its membership nor its left neighbor's may change, because
-    /// each store needs a replica of both. A range that has yielded may have to move to wherever
-    /// its neighbor is by now. Once the two are on the same stores it must stay. Otherwise they
-    /// could end up on different stores with neither able to change.
+    /// each store needs a replica of both.
+    ///
+    /// A range that has yielded cannot roll back. If its left neighbor has moved to other stores in
+    /// the meantime, it must be allowed to follow. Once the two are on the same stores, it must
+    /// stay. Otherwise they could end up on different stores with neither able to change.
     pub(super) fn check_merge_allows(
         &self,
         replica: &Replica,

@@ -1,8 +1,12 @@
 //! Source side of a range merge (TiKV's `PrepareMerge` and `RollbackMerge`), driven by the source's
 //! leader (`docs/internals/split-merge.md`).
 //!
-//! The next action depends only on the range's [`MergeState`] and on whether this leader
-//! started the merge. So any leader of a range that is frozen or has yielded can continue.
+//! The *source* merges into its left neighbor, the *target*. It first *freezes*: it stops serving
+//! requests, but can still roll back. Once all its replicas have the freeze entry, it *yields*,
+//! which rules out a rollback, and asks the target to commit the merge.
+//!
+//! The next action depends only on the range's [`MergeState`] and on whether this leader started
+//! the merge. So any leader of a range that is frozen or has yielded can continue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -110,7 +114,7 @@ impl Replica {
         }
         self.send_to_target(None).await?;
 
-        // The freeze fixes the state that the target inherits.
+        // No write applies after the freeze, so the target inherits the state as of that entry.
         let started = clock::now();
         let (frozen, result) = self
             .propose_in_term::<MergeResult>(term, &Command::Freeze { bounds }, || {})

@@ -1,4 +1,8 @@
 //! Range split: chooses the split key and proposes the split with the split gate closed.
+//!
+//! The *split gate* blocks requests for the keys of the right half until the outcome of the split
+//! is known. Without it, this leader could serve stale values of keys that the new range has
+//! already overwritten on other stores (`docs/internals/split-merge.md`).
 
 use std::sync::Arc;
 

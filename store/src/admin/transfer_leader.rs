@@ -5,6 +5,10 @@
 //! vote before the transfer starts. If it still fails to take over, for example because it was just
 //! killed, this replica tries other voters for as long as it remains leader. Voters ignore the
 //! lease during a transfer, so this replica revokes its lease first.
+//!
+//! A store's *fitness* ranks it as a place for a leader. It is lower while the store is stopping,
+//! is low on disk space, has a slow disk or is reached through relays. The *core* is openraft's
+//! task that runs the Raft protocol for a replica.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -118,8 +122,10 @@ impl Replica {
         (has_fast_quorum && self.match_index(self.id) < last).then_some(to)
     }
 
-    /// Returns true if this replica is the leader, unless it has started a transfer while its disk
-    /// is slow. Its core would then not respond until it had persisted the new leader's term.
+    /// Returns true if this replica is the leader and can be expected to respond.
+    ///
+    /// A replica that has started a transfer may still appear to lead while its core waits to
+    /// persist the new leader's term. On a slow disk that takes long, so it does not count.
     pub(crate) fn is_serving_leader(&self) -> bool {
         self.is_leader()
             && !(self.ctx.statuses.local().is_slow
@@ -171,8 +177,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Starts a transfer and revokes the lease of the term in which it started, which may be later
-    /// on each call.
+    /// Starts a transfer, and revokes the lease of the term in which it started. This replica may
+    /// have been elected again since an earlier call, so each call looks up the term.
     async fn start_transfer(&self, to: ReplicaId) -> Result<(), Fatal<TypeConfig>> {
         self.revoke_all_leases();
         let started = self.raft.trigger().transfer_leader(to).await;

@@ -75,9 +75,11 @@ impl Host {
             return Err(busy(stopping_reason()));
         };
 
-        // Stores collect garbage behind the compact revision. If the sequencer is unavailable, they
-        // all stop at about the same GC revision. A manual compaction erases part of the changes at
-        // that revision itself.
+        // Each store drops old history on its own schedule, so compare only the history that all
+        // still have. No store drops any above the sequencer's compact revision. If the sequencer
+        // is unavailable, use this store's GC revision, because all stores then stop at about the
+        // same one. Start one revision later, because a manual compaction erases part of the
+        // changes at the compact revision itself.
         let bounds = self.ctx.sequencer.current(clock::now() + RPC_TIMEOUT).await;
         let gc_revision = self.ctx.engine.gc_revision();
         let history_from = bounds.map_or(gc_revision, |bounds| bounds.compact.max(gc_revision));

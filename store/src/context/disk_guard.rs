@@ -1,14 +1,17 @@
 //! Disk guard: measures the disk, rejects puts before it fills up, and sets the limits of the
 //! [disk budget](crate::storage::disk_budget), which paces all other writes.
 //!
-//! Once its free space is below the reserve, a store still serves deletes and reads, moves replicas
-//! away and compacts; a full disk would stop all of these. When a quarter of the reserve is used as
-//! well, the store is *almost full* (TiKV's `AlmostFull`). It notifies the other stores, which then
-//! send it as little as they can (see [peer disk status](crate::health)).
+//! The *reserve* is the free space below which a store rejects puts. The store then still serves
+//! deletes and reads, moves replicas away and compacts; a full disk would stop all of these. When a
+//! quarter of the reserve is used as well, the store is *almost full* (TiKV's `AlmostFull`). It
+//! notifies the other stores, which then send it as little as they can (see [peer disk
+//! status](crate::health)).
 //!
-//! A preallocated reserve file holds space that nothing else can take. If the file system nearly
-//! fills up anyway, because of another process, the guard deletes the file so that compaction and
-//! deletes can free more.
+//! An optional *soft limit* on the size of the data directory also makes the store reject puts.
+//!
+//! Apart from the reserve, a small preallocated *reserve file* holds space that nothing else can
+//! take. If the file system nearly fills up anyway, because of another process, the guard deletes
+//! the file so that compaction and deletes can free more.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -41,7 +44,8 @@ const RESERVE_FILE: &str = "RESERVE";
 /// Size of the reserve file, in bytes.
 const RESERVE_BYTES: u64 = 32 << 20;
 
-/// Bounds of the time for which the size of a refused snapshot also applies to the next offers. The
+/// Bounds of the time for which a store remembers that a Raft snapshot did not fit. During that
+/// time, it accepts another snapshot for the replica only if it has room for the refused one. The
 /// range may shrink meanwhile, as it does within seconds of a delete on a full cluster. So the time
 /// starts short, and doubles with each attempt that does not fit.
 const MIN_REFUSAL_TIME: Duration = Duration::from_secs(4);
@@ -119,8 +123,9 @@ impl DiskLimits {
     /// Returns the limits of the disk budget, given what the databases need on a file system of
     /// `total` bytes.
     ///
-    /// Deletes leave the space that reclamation works in. Puts also leave what the deletes will
-    /// write before anything is freed: the rest of the WAL files, and one step of `step_bytes`.
+    /// A limit is the free space below which a kind of write slows down. Deletes must leave the
+    /// space that flushes and reclamation need. Puts must also leave room for what deletes write
+    /// before any space is freed: the rest of the WAL files, and `step_bytes`.
     fn budget_limits(&self, needs: DiskNeeds, step_bytes: u64, total: u64) -> Limits {
         let deletes = disk_budget::MIN_FREE_BYTES + needs.working_bytes;
         // A file system that is too small for the WAL files must still be able to hold some data.
@@ -272,8 +277,8 @@ impl DiskGuard {
     /// The received file is as large as the replica will be, so it must not make the store reject
     /// puts. Installing it takes as much again, but only briefly, so that part may use the reserve.
     ///
-    /// A snapshot's size is known only at its end. So an offer, which has 0 bytes, needs room for
-    /// the previous attempt, if that has just failed to fit.
+    /// A snapshot's size is known only at its end, and `bytes` is 0 when the sender first offers
+    /// it. If the previous attempt has just failed to fit, the offer needs room for that attempt.
     pub(crate) fn admit_snapshot(&self, replica: ReplicaId, bytes: u64) -> bool {
         let mut refused = self.refused_snapshots.lock();
         refused.retain(|_, refusal| refusal.at.elapsed() < FORGET_REFUSAL_AFTER);

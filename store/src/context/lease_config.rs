@@ -7,8 +7,9 @@ use crate::hibernation::state::suspend;
 /// Smallest safety margin of a lease.
 const MIN_MARGIN: Duration = Duration::from_millis(20);
 
-// A suspend within the tolerance goes unnoticed. If it exceeded the margin, a leader could serve a
-// stale read after its followers have elected another.
+// The process does not notice a suspend of the machine that is shorter than the tolerance. If such
+// a suspend exceeded the margin, a leader could serve a stale read after its followers have elected
+// another.
 const _: () = assert!(MIN_MARGIN.as_micros() > suspend::TOLERANCE_US as u128);
 
 /// Lease duration and safety margin.

@@ -40,8 +40,8 @@ pub struct AppliedState {
     /// The range descriptor, or `None` while the replica is uninitialized (before its first
     /// snapshot).
     pub descriptor: Option<Arc<Descriptor>>,
-    /// See [`RangeState::version`]. A leader's next entry applies at this version or its stamp,
-    /// whichever is higher.
+    /// See [`RangeState::version`]. Each entry is stamped with its leader's cluster version. The
+    /// next entry applies at this version or at its stamp, whichever is higher.
     pub version: Option<ClusterVersion>,
     /// The last applied log entry.
     pub applied: Option<LogId>,

@@ -1,7 +1,11 @@
 //! Subscriptions: buffers of the changes that this store has applied as a leader and that routers
 //! have not read yet (`docs/internals/watches.md`). Performs no I/O.
 //!
-//! A buffer is a cache of the history on disk. It holds every *published* change to its span above
+//! A *subscription* is a span that a router watches, and a *subscriber* is the router thread that
+//! owns it. When a leader applies an entry that it proposed, it *publishes* the changes: each
+//! matching subscription buffers them, and its subscriber gets a *notice*.
+//!
+//! A buffer is a cache of the history on disk. It holds every published change to its span above
 //! some revision. Each replica separately tracks the highest revision that it applied without
 //! publishing, for example as a follower. A read that starts below either goes to disk.
 
@@ -197,8 +201,8 @@ impl Subscriptions {
         true
     }
 
-    /// Drops a subscriber's unused buffers. No later read acknowledges the last changes of a
-    /// subscription that has become idle.
+    /// Drops a subscriber's unused buffers. A read normally frees the changes before its start, but
+    /// no read follows the last changes of a subscription that has become idle.
     pub(crate) fn trim(&mut self, id: SubscriberId) {
         self.drop_buffers(id, |buffer| {
             let left = buffer.trims_left;
@@ -273,7 +277,8 @@ impl Subscriptions {
                 subscriber.unsent.insert(id, *latest);
                 subscriber.signal.notify_one();
 
-                // Half of the memory is reserved for buffers within their equal share.
+                // One busy subscription must not take the memory of all others. So a buffer that
+                // exceeds an equal share may grow only while half of the memory is free.
                 let limit = if buffer.bytes + change.size() <= equal_share {
                     self.max_bytes
                 } else {

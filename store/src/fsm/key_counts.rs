@@ -88,7 +88,8 @@ impl KeyCounts {
             keys.filter(move |key| key.first() == Some(&tag))
         };
 
-        // A restore writes records without history, which changes the counts of past revisions.
+        // For an ordinary change, `rows` has one record and one undo row, which is its history. A
+        // restore writes records without undo rows, which changes the counts of past revisions too.
         if keys(RECORD).count() != keys(UNDO).count() {
             return self.reset(last_revision);
         }
@@ -134,7 +135,8 @@ impl KeyCounts {
         }
     }
 
-    /// Returns the first step of counting `span`, which must be resolved at `revision`.
+    /// Returns the first step of counting `span`. The span must be *resolved* at `revision`: all
+    /// its changes up to that revision are applied.
     pub(crate) fn first_step(&self, span: &Span, revision: Revision) -> CountStep {
         let start = &span.start()[..];
         if let Some(counted) = self.spans.get(start).filter(|it| span.covers(&it.span)) {
@@ -172,8 +174,9 @@ impl KeyCounts {
             self.reset(self.newest);
         }
 
-        // Changes were not logged by key, so any since the scan's revision may be in this span.
-        // The next scan then completes the count.
+        // The span was not tracked until now. If any key has been created or deleted since the
+        // scan's revision, it may be in this span, and the current count is unknown. Track the span
+        // from here on, so that the next scan completes the count.
         let counted = CountedSpan {
             span: span.copied(),
             keys: (revision >= self.newest).then_some(keys),

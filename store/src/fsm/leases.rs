@@ -34,12 +34,14 @@ pub(crate) struct LeaseCounters {
 /// The replicated part of a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeaseRow {
+    /// Distinguishes this grant from other grants of the same lease ID.
     pub nonce: u64,
     pub owner: PrincipalId,
     pub ttl_seconds: u64,
     pub state: LeaseState,
-    /// The deadline on the lease clock. While it is set, a keep-alive must be logged, unless
-    /// it is [`PAUSED`].
+    /// The logged deadline on the lease clock, which later leaders keep. Without one, a new leader
+    /// restarts the TTL, because keep-alives normally change only the leader's memory. While it is
+    /// set, a keep-alive must therefore be logged, unless it is [`PAUSED`].
     pub checkpoint_ms: Option<u64>,
     /// The spans in which the lease accepts keys. They never shrink.
     pub spans: SpanSet,

@@ -31,8 +31,9 @@ pub struct ReplicaIdentity {
 pub struct RangeState {
     /// The replica that owns this copy of the state.
     pub identity: ReplicaIdentity,
-    /// The highest stamp of any entry applied while the range was not frozen. It alone selects the
-    /// apply rules and the row formats.
+    /// The highest *stamp* of any entry applied while the range was not frozen for a merge. An
+    /// entry's stamp is the cluster version that was active on its leader. This field alone selects
+    /// the apply rules and the row formats (`docs/internals/upgrades.md`).
     pub version: ClusterVersion,
     /// The range's span, epoch and members.
     pub descriptor: Arc<Descriptor>,

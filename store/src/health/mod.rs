@@ -1,8 +1,8 @@
 //! Keeps a degraded store from degrading its ranges (`docs/adr/0018-fitness-to-lead.md`).
 //!
-//! A store broadcasts its problems to its peers. While it is unfit to lead, it transfers its
-//! leaders to fitter stores and campaigns last. Leaders pause replication to a store that is almost
-//! full or in a write stall, unless the quorum needs it.
+//! A store broadcasts its problems to its peers. Some make it *unfit to lead*, such as a slow or
+//! full disk. It then transfers its leaders to fitter stores and campaigns last. Leaders pause
+//! replication to a store that is almost full or in a write stall, unless the quorum needs it.
 
 mod slow_disk;
 

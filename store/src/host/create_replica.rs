@@ -150,8 +150,9 @@ impl Host {
         let membership = StoredMembership::new(Some(initial), range_row::membership_of(&members));
 
         let now = TxnTimestamp(clock::wall_ms().saturating_mul(1_000));
-        // The record of aborted transactions was lost with the data, so abort all earlier ones. The
-        // first range has lost nothing.
+        // A generation above 0 means that unsafe recovery is recreating a lost range. It no longer
+        // knows which transactions it had aborted, so it treats all that started until now as
+        // aborted. A range that is created with the cluster has lost nothing.
         let floor = if epoch.generation() > 0 {
             now
         } else {

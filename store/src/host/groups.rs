@@ -78,9 +78,11 @@ impl RaftGroups<RangeStateMachine> for Host {
             return true;
         }
 
-        // The log writes an entry to its WAL and to an SST. Decoding it to find its kind is
-        // needed only on a disk that is short of space. The commands that precede a new leader's
-        // first entry or a membership change get the last of the space.
+        // Choose the disk budget's limit for these entries. If they include a new leader's blank
+        // entry or a membership change, they may use the last of the space. Otherwise the limit
+        // depends on whether they have a put. Finding that out means decoding them, so skip it
+        // while the disk has room for any kind. The bytes count twice, because the log writes an
+        // entry to its WAL and to an SST.
         let budget = self.ctx.engine.disk_budget();
         let kind = if commands.clone().count() < entries.len() {
             WriteKind::Finish
@@ -120,8 +122,10 @@ impl RaftGroups<RangeStateMachine> for Host {
     }
 
     fn accept_first_chunk(&self, replica: ReplicaId, file: &Path) -> Result<(), String> {
-        // A replica that has missed a split still covers both halves. Until it has caught up, the
-        // right half's snapshots would only take the space and the slots that its own needs.
+        // Reject an overlapping snapshot before the rest of it is sent. For example, a local
+        // replica that has missed a split still covers both halves, so no snapshot of the right
+        // half can be installed yet. Receiving one would only take the disk space and the transfer
+        // slots that the lagging replica needs for its own snapshot.
         let Ok(header) = snapshot::read_header(file) else {
             return Ok(());
         };

@@ -316,8 +316,8 @@ impl Host {
         let machine = RangeStateMachine::open(identity, self.ctx.engine.clone(), host).await?;
         let shared = machine.shared();
 
-        // An applied position that no leader wrote is the replica's initial position, and has no
-        // log entry.
+        // A range that was just created, for example by a split, starts with an applied log ID of
+        // term 0. No leader wrote that entry, so the log must be given it as its starting point.
         let origin = shared
             .get()
             .applied

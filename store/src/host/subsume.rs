@@ -1,6 +1,9 @@
 //! This store's part of [subsumption](crate::lifecycle::subsume): removes the source replica of a
 //! merge, either when the merge is applied locally or when a snapshot that includes the merge
 //! displaces it.
+//!
+//! A snapshot *displaces* a local replica if installing it deletes that replica's rows, because its
+//! range was merged away (`docs/internals/split-merge.md`, "Leftover source replicas").
 
 use std::io;
 use std::sync::Arc;

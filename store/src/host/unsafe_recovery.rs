@@ -138,7 +138,8 @@ impl Host {
         };
         validate_order(&survivor, &order)?;
 
-        // A request that is rejected below must leave the history alone.
+        // Invalidating the history affects all clients. Skip it if the survivor's log has already
+        // changed, because the request is then rejected below.
         if self
             .log_end(range, order.from)
             .is_ok_and(|end| end == order.log_end)

@@ -1,6 +1,9 @@
 //! Durable store-local state: replica tombstones, and intents for replicas that are being
-//! destroyed, subsumed by a merge or replaced by unsafe recovery. The records are stored in the
-//! Raft log engine, which syncs every write.
+//! destroyed, subsumed by a merge or replaced by unsafe recovery.
+//!
+//! A *tombstone* keeps a destroyed replica from being created again. An *intent* is written before
+//! an operation with several steps and deleted after it, so that startup can finish what a crash
+//! interrupted. Both are stored in the Raft log engine, which syncs every write.
 //!
 //! IDs in keys are 8 bytes, big endian. Values are in the [`proto::ROW`] format.
 //!
@@ -33,7 +36,8 @@ const SUBSUMING: &[u8] = b"takeover/";
 const RECOVERING: &[u8] = b"recovering/";
 
 /// Number of tombstones that are kept. A tombstone stops a delayed operator step or split from
-/// creating its replica again, and neither is delayed until this many others have been destroyed.
+/// creating its replica again. The limit assumes that neither is delayed for as long as this store
+/// takes to destroy this many other replicas.
 const MAX_TOMBSTONES: usize = 65_536;
 
 /// Intent to replace a surviving replica with a new sole voter that inherits its data; see [unsafe

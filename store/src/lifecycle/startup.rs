@@ -69,7 +69,9 @@ pub(crate) async fn recover(db: &Databases) -> Result<LocalReplicas, Error> {
         check_log_covers_data(stored.range, stored.replica, stored.applied, bounds)?;
     }
 
-    // A log without data is valid only if no entry was purged from it.
+    // Classify the logs that have no range row. One that was never purged belongs to a replica that
+    // waits for its first snapshot. One that starts at the initial log ID belongs to a split child
+    // whose row was lost. Any other has purged entries that the data lacks.
     for (range, replica) in db.log.groups()? {
         if db.local_state.is_tombstoned(replica)
             || replicas

@@ -2,11 +2,11 @@
 //! (`docs/internals/split-merge.md`).
 //!
 //! The order of steps makes a crash safe at any point. The target replica waits until the source's
-//! Raft group has stopped on this store, the source's log is applied up to the freeze and synced,
-//! and the subsume intent is recorded. One write batch then transfers the source's rows to the
-//! target. If startup finds the intent but no range row for the source, that batch is durable and
-//! startup finishes destroying the source. If it finds the row, the batch was lost and the entry is
-//! applied again.
+//! Raft group has stopped on this store, the source's log is applied up to the freeze, and the
+//! *subsume intent*, a synced record in the Raft log engine, is written. One write batch then
+//! transfers the source's rows to the target. If startup finds the intent but no range row for the
+//! source, that batch is durable and startup finishes destroying the source. If it finds the row,
+//! the batch was lost and the entry is applied again.
 //!
 //! A target replica that missed the merge may receive its result in a snapshot. The snapshot then
 //! [displaces](prepare_displace) the local source replica with the same steps, taking the place of

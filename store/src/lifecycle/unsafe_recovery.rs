@@ -158,7 +158,8 @@ async fn write_successor_row(
 
     let successor = RangeRow {
         replica: intent.to,
-        // The lost replicas may have raised the ceiling, so the survivor's state is of no use.
+        // In the system range, the lost replicas may have allocated revisions that the survivor
+        // never saw. So the sequencer starts over in the new generation's revisions.
         sequencer: SequencerState::initial(&span, intent.epoch),
         applied: Some(initial),
         membership: StoredMembership::new(Some(initial), range_row::membership_of(&[sole_voter])),

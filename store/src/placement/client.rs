@@ -118,8 +118,10 @@ pub(crate) async fn track_catch_up(
 
 /// Records that the leader has not confirmed the store yet.
 ///
-/// A separate store serves without the placement driver, so it is ready while there is none to ask.
-/// A server is not: an election would let a rolling restart go on before it has its replicas.
+/// `has_leader` is true if the placement driver has a leader. A store in a process of its own
+/// serves without the placement driver, so it counts as ready while there is no leader to ask. A
+/// server does not, or a placement election would let a rolling restart continue before the
+/// server's replicas have caught up.
 fn record_wait(process: &Process, has_leader: bool) {
     process.set_catching_up(Role::Store, has_leader || process.is_server());
 }

@@ -12,8 +12,10 @@
 //!   snapshot arrives. Otherwise it needs another one and never catches up under load. openraft
 //!   does not handle this.
 //!
-//! A follower retains what its leader has not *released*, because it may lead next. If the log of a
-//! store exceeds its budget, each replica retains only an equal share for lagging followers.
+//! A follower may become the leader, and would then need the same entries for the others. So the
+//! leader sends the index up to which it has *released* entries, meaning that it no longer keeps
+//! them for any follower, and followers purge only that far. If the log of a store exceeds its disk
+//! budget, each replica retains only an equal *share* of that budget for lagging followers.
 //!
 //! Limits apply to both entries and bytes, whichever is reached first, since one entry can be a
 //! megabyte.
@@ -42,9 +44,10 @@ const PIGGYBACK_DIVISOR: u64 = 4;
 const LAG_ENTRIES: LogEntryCount = log_entries(20_000, 400);
 /// The same limit in bytes.
 const LAG_BYTES: u64 = 16 << 20;
-/// A large range is costly to send, so both limits count once for each this many bytes of it.
+/// A snapshot of a large range is costly, so such a range retains more: both lag limits are
+/// multiplied by the range's size divided by this.
 const LAG_RANGE_BYTES: u64 = 64 << 20;
-/// Maximum number of times that they count.
+/// Upper bound of that multiplier.
 const MAX_LAG_FACTOR: u64 = 4;
 /// Bounds on [`LogPositions::snapshot_retain_bytes`].
 const SNAPSHOT_RETAIN_BYTES: (u64, u64) = (64 << 20, 512 << 20);
@@ -245,7 +248,8 @@ impl LogRetention {
             .max(by_share)
             .min(log.applied);
 
-        // openraft also takes snapshots for followers that are down or busy.
+        // Keep the entries after a snapshot in flight. openraft also takes snapshots for followers
+        // that are down or busy, so `share` still applies until a receiver has accepted it.
         self.snapshot_in_flight.map_or(upto, |(index, _)| {
             let by_share = if log.snapshot_accepted >= index {
                 0

@@ -80,7 +80,8 @@ pub(crate) struct RaftGroup {
     pub(crate) follower_reads: FollowerReads,
     /// Index up to which entries are no longer sent to any follower.
     pub(crate) purge_watermark: PurgeWatermark,
-    /// Fortification that this replica has given or received.
+    /// Fortification that this replica has given or received: a follower's promise not to vote
+    /// against a hibernated leader, on which that leader's lease depends.
     pub(crate) fortification: Arc<Fortification>,
 }
 

@@ -26,8 +26,9 @@ impl Replica {
     /// Returns true if writes that consume space must be rejected: the local disk is nearly full,
     /// or the quorum needs a store that is almost full.
     pub(crate) fn is_disk_full(&self) -> bool {
-        // Leader transfers follow the store's status, which lags the disk guard by up to a tick.
-        // Asking the guard here would reject puts before a transfer could be expected.
+        // Use the store's published status, and not the disk guard, which is up to a tick ahead.
+        // Leader transfers follow the status. With the guard, a put could fail with `DiskFull` just
+        // before `expects_fitter_leader` would have made it retry.
         self.ctx.statuses.local().is_low || self.quorum_disk_full.load(Ordering::Relaxed)
     }
 
@@ -63,7 +64,9 @@ impl Replica {
             }
         };
 
-        // If the quorum cannot do without all of them, full disks take precedence.
+        // Each of `stores` is almost full or in a write stall. Try to pause them all. If that
+        // leaves no quorum, pause only the full ones, and reject writes for the stall. If that
+        // leaves none either, pause no store, and reject the writes that consume space.
         let mut full = stores.clone();
         full.retain(|store| self.ctx.statuses.of(*store).is_almost_full);
         let all = pause(stores);
@@ -74,8 +77,10 @@ impl Replica {
         self.quorum_stalled
             .store(is_needed && paused.is_some(), Ordering::Relaxed);
 
-        // While the range rejects puts, its new entries are deletes, which a full follower needs
-        // most. But one that is paused already would first get all the puts that it has missed.
+        // While the range rejects puts, its new entries are deletes, which free space on a full
+        // follower. So do not start to pause a full follower now. One that is already paused stays
+        // paused if the quorum allows it, because it would have to store all the puts that it has
+        // missed before it got to the deletes.
         if self.is_disk_full() {
             let is_paused = |store: &StoreId| {
                 let stored = self.stored_membership();

@@ -1,4 +1,9 @@
 //! The in-memory state of the sequencer's leader during one term. Performs no I/O.
+//!
+//! The leader allocates revisions from memory, up to a *ceiling* that it has committed to the log.
+//! It also runs the *sequencer clock*, the elapsed time by which history ages, and periodically
+//! logs a *sample* of the current revision and time for the *time index*, which maps times to
+//! revisions. See `docs/internals/sequencer.md`.
 
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::sequencer::{Error, RevisionBounds};
@@ -36,7 +41,8 @@ const MAX_FUTURE_MS: u64 = 1_000;
 #[derive(Debug)]
 pub(super) struct Counter {
     pub term: u64,
-    /// A random ID of the term, whose number can repeat after a rollback.
+    /// A random ID of the term. The term's number is not unique, because it can repeat after all
+    /// disks were rolled back (`docs/internals/disk-rollback.md`).
     pub timeline: u64,
     /// The sequencer clock as of the last call to [`refresh`](Self::refresh).
     pub clock_ms: u64,

@@ -3,6 +3,10 @@
 //!
 //! The leader confirms its leadership after each request arrives, and then serves it from the
 //! [`Counter`]. An allocation needs no log entry while it stays below the committed ceiling.
+//!
+//! The sequencer also decides how much history the cluster keeps. To *compact* is to raise the
+//! oldest readable revision, and a *hold*, which a backup or an export takes, stops that at its
+//! revision.
 
 mod counter;
 mod leases;
@@ -111,7 +115,8 @@ impl Sequencer {
 
     /// Returns `None` unless this store is a working leader.
     async fn tick(&self) -> Option<()> {
-        // Followers discard the setting, which may be outdated by the time they lead.
+        // Take the retention time from the last heartbeat response. A follower takes it too and
+        // drops it, because it may be outdated by the time that follower leads.
         let seconds = self
             .host()?
             .ctx
@@ -366,8 +371,11 @@ impl Leader<'_> {
         self.with_counter(|counter, state| counter.bounds(state))
     }
 
-    /// Commits `op` in this term's timeline. In an earlier one, it could take the mark of a command
-    /// that a rollback has lost.
+    /// Commits `op`, after starting this term's *timeline* if necessary.
+    ///
+    /// Clients detect a rollback of all disks by a *mark*: a timeline's random ID and a count of
+    /// commands (`docs/internals/disk-rollback.md`). If `op` continued an earlier term's timeline,
+    /// it could get the same mark as a command that a rollback has lost.
     async fn commit(&self, op: SequencerOp) -> Result<(), Rejection> {
         let (own, last) =
             self.with_counter(|counter, state| (counter.timeline, state.timelines.last()))?;

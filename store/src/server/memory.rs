@@ -48,6 +48,8 @@ impl MemoryBudget {
     /// Divides `total` bytes. The sum is reached only in the worst case: every memtable is full,
     /// and as many await flushing as are allowed before a write stall.
     pub(crate) fn new(total: u64) -> Self {
+        // The components get fixed fractions of `divided`, which grows more slowly than `total`
+        // above the default budget. The rest goes to the block cache, less what the memtables take.
         let divided = total.min(DEFAULT_BYTES).max(total / 4);
         let part = |sixty_fourths: u64| divided / 64 * sixty_fourths;
         let data_memtable = (total / 16).min(MAX_DATA_MEMTABLE_BYTES);

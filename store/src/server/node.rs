@@ -189,7 +189,8 @@ impl Store {
         // delete the survivor's data.
         let supported = client.versions().supported();
         let db = Databases::load(store, supported, engine.clone(), log.clone())?;
-        // Raft passes on only the text of a database's error.
+        // openraft keeps only the text of a database's error, so ask the databases themselves
+        // whether the cause was corruption.
         let classify =
             |error| corruption(&engine, &log).map_or(Error::Replica(error), Error::Corrupt);
         let recovery = async {
@@ -342,7 +343,8 @@ fn start_background_tasks(host: &Arc<Host>, sequencer: Arc<Sequencer>, config: &
     let starting = host.clone();
     tasks.spawn(async move { starting.end_startup_embargo().await });
 
-    // This does not depend on a detection, whose evidence an earlier start may have erased.
+    // Discard the history even if this start has detected no rollback. An earlier start with
+    // `accept_rollback` may have erased the evidence.
     if config.accept_rollback {
         tasks.spawn(discard_history(ctx.clone()));
     }

@@ -49,8 +49,9 @@ const ALLOWANCE_DIVISOR: u64 = 64;
 /// large disk, one step of reclamation needs hundreds of megabytes.
 const LAST_ALLOWANCE_BYTES: u64 = 1 << 20;
 
-/// Puts may use the space for reclamation divided by this. It is enough for those that were in
-/// flight when the disk filled, and which block the deletes behind them. A backlog must wait.
+/// The space below the limit for deletes is meant for reclamation, but puts may use that limit
+/// divided by this. Some puts are still being replicated when the disk fills, and the deletes
+/// behind them in the log cannot arrive until they do. A longer backlog of puts must wait.
 const PUT_OVERDRAFT_DIVISOR: u64 = 4;
 
 /// What a write is for, which selects its limit.
@@ -133,6 +134,8 @@ impl Balance {
         if free >= limits.deletes {
             self.put_overdraft = 0;
         }
+        // The allowance normally leaves half of the space for reclamation untouched. Once that half
+        // is reached, a small allowance remains, so that deletes never stop completely.
         let usual = free.saturating_sub(limits.deletes / 2) / ALLOWANCE_DIVISOR;
         let last = (free / ALLOWANCE_DIVISOR).min(LAST_ALLOWANCE_BYTES);
         let per_second = usual.max(last) as i64;

@@ -1,6 +1,9 @@
 //! Measures a span by [child prefix](holdfast_common::types::du), reading a bounded number of
 //! blocks and no value rows. No row outside the span is counted, because the client may lack the
 //! right to read it.
+//!
+//! The span is divided into *parts* at the bounds of its SST blocks. If there are more parts than
+//! the request's budget of blocks, only a sample of them is read, and the result is extrapolated.
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::DuRequest;

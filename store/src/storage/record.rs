@@ -6,8 +6,9 @@
 //! | revision u64 and length u32 of the value row, if flag 3 | value, to the end
 //! ```
 //!
-//! The expiry is in milliseconds since the Unix epoch. A record exists until its deletion is
-//! committed, even after that time. A record without flag 1 is the first version of its key.
+//! "Flag n" is bit n of the flags byte. The expiry is in milliseconds since the Unix epoch. A
+//! record exists until its deletion is committed, even after that time. A record without flag 1 is
+//! the first version of its key.
 //!
 //! A large value is *separate* (flag 3): it is in an immutable *value row*, as in TiKV's default
 //! column family. Such a record includes the value only in memory, so that the row cache serves a

@@ -28,8 +28,8 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
                 continue;
             }
 
-            // The memtables of other stores may be fuller. Their replicas can purge only the
-            // entries that the leaders here have released.
+            // This memtable has room, but those of the followers' stores may not. A follower purges
+            // only what its leader has released, so update that index on the leaders here.
             for replica in active {
                 if replica.is_leader() {
                     replica.checkpoint_need(clock::now());

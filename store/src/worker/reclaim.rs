@@ -123,7 +123,8 @@ fn automatic_mode(disk: &DiskGuard) -> ReclaimMode {
     }
 }
 
-/// The log does not wait for the data's rounds, because its budget depends on a recent estimate.
+/// Runs the rounds of the Raft log engine. They are separate from those of the data engine, which
+/// can take long, because the log's size budget needs a recent estimate of its dead data.
 async fn run_log_rounds(host: &Host) {
     loop {
         pause(&host.ctx.disk, MIN_PAUSE).await;

@@ -1,8 +1,9 @@
 //! Brings every replica to the cluster's version after an upgrade (`docs/internals/upgrades.md`).
 //!
-//! A range changes its version only when it applies an entry with a later stamp. An idle range
-//! would therefore keep its old version and its old log entries forever, and no release could ever
-//! delete the old apply rules.
+//! Each log entry has a *stamp*: the cluster version under which it was proposed. A range changes
+//! its version only when it applies an entry with a later stamp. An idle range would therefore keep
+//! its old version and its old log entries forever, and no release could ever delete the old apply
+//! rules.
 //!
 //! So once a version is active, each leader proposes a [`Command::Stamp`] unless a write comes
 //! first. Each replica then truncates its log past the last entry of an earlier version. The store

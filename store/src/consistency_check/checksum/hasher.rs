@@ -6,9 +6,11 @@
 //! that differs between replicas, so it is hashed as zero. Expired records are included, because
 //! only log entries delete them.
 //!
-//! Undo rows follow, from the revision that the check names: below it, each store collects garbage
-//! on its own schedule. Index entries and size samples are derived data and are not hashed.
-//! A value row follows the record or undo row that owns it.
+//! The history follows as *undo rows*, each of which holds the record that a change replaced
+//! (`docs/internals/history.md`). Each store drops old history on its own schedule, so only the
+//! rows from the revision that the check names are hashed. Index entries and size samples are
+//! derived data and are not hashed. A large value is in a separate *value row*, which is hashed
+//! after the record or undo row that refers to it.
 
 use holdfast_common::proto::consistency_check::ReplicaChecksum;
 use holdfast_common::proto::raft::LogId;

@@ -8,6 +8,10 @@
 //! gradually.
 //!
 //! As in TiKV's flow controller, the limit starts at the measured rate and is adjusted from there.
+//!
+//! An *L0 run* is a sorted run of SSTs in level 0 of the LSM tree. Flushes add runs and compactions
+//! remove them. The *overlay* holds the writes that are visible in memory but not yet committed to
+//! the engine.
 
 use std::time::Duration;
 

@@ -96,8 +96,9 @@ impl FlowControl {
         };
         let limit = state.controller.update(pressure, stats);
 
-        // Apply the new limit, which may admit waiting writes. During a stall the queue admits no
-        // write in its turn, so it would not record that the limit has delayed any.
+        // Apply the new limit, which may admit waiting writes. The queue sets `throttled` when it
+        // admits a write with a delay. During a stall it admits no waiting write, so set the flag
+        // here.
         let before = mem::replace(&mut state.queue.limit, limit);
         state.queue.throttled = limit == WriteLimit::Stopped;
         state.queue.tick(now);
@@ -140,7 +141,8 @@ impl FlowControl {
         let bytes = origin.map_or(0, |_| bytes);
 
         // One client's backlog could take all the memory, and every other write would be rejected.
-        // So the last quarter is for light writes, and for users who have no part in the backlog.
+        // So the last quarter is for *light* writes (system writes, and small ones whose connection
+        // has none waiting), and for users who have no part in the backlog.
         let is_favored =
             state.queue.is_light(origin, cost) || state.queue.is_behind_other_users(origin);
         let quarter = state.memory_limit / 4;

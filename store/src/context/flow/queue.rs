@@ -27,12 +27,13 @@ use super::round_robin::RoundRobin;
 /// Maximum cost of a write that may pass the queue.
 const SMALL_COST: usize = 16 << 10;
 
-/// Queued clients get at least this many times the capacity of the small writes that pass them,
-/// and of background work.
+/// While writes are queued, they get at least this many times as much capacity as the small writes
+/// that bypass the queue, and as background work. This leaves a fifth to each of those.
 const CLIENT_WEIGHT: usize = 4;
 
-/// A write occupies the window for at most twice this long. Otherwise a range that has lost its
-/// quorum would stop the others.
+/// Length of a *generation*. The window counts only the writes admitted in the current generation
+/// and the previous one. Otherwise the writes to a range that has lost its quorum, which do not
+/// complete, would fill the window and stop all other ranges.
 const GENERATION: Duration = Duration::from_millis(500);
 
 /// Under a rate limit, writes are scheduled at most this far ahead.
@@ -76,7 +77,8 @@ pub(super) struct AdmissionQueue {
     generation_start: Instant,
     /// Time at which the rate limit has covered all admitted writes.
     next_slot: Instant,
-    /// The cost that small writes may still have without waiting for their turn.
+    /// The cost that small writes may still use to bypass the queue. Each write that is admitted in
+    /// its turn adds a part of its own cost.
     small_credit: usize,
     /// By user. Background work has the key `None`.
     waiting: RoundRobin<Option<PrincipalId>, Connections>,

@@ -27,13 +27,15 @@ pub(super) struct Chunk<'a> {
 }
 
 impl ApplyContext<'_> {
-    /// Applies a finish step. Returns `Deferred` if only its first keys fit in this entry.
+    /// Applies a finish step, and reports success as `WasAbsent`. Returns `Deferred` if only its
+    /// first keys fit in this entry.
     pub(super) fn finish(
         &mut self,
         state: &mut RangeState,
         FinishKeys { txn, span, writes }: &FinishKeys,
     ) -> Result<WriteResult, ApplyError> {
-        // After a split, success would make the router skip the keys of the other half.
+        // The range may have split since the router chose `span`. Success would tell the router
+        // that the whole span is finished, and the keys of the other half would stay locked.
         if !self.descriptor.span.covers(span) {
             return Ok(Err(stale_epoch(&self.descriptor)));
         }
@@ -68,7 +70,8 @@ impl ApplyContext<'_> {
         {
             len += 1;
 
-            // The transaction saw the record before it expired, so its expiry time is ignored.
+            // Unlike an ordinary write, this one is not deferred if the record is past its expiry
+            // time. The transaction saw the record before it expired, and has committed.
             if action.kind.is_write() && state.transactions.is_locked_by(txn, &action.key) {
                 let previous = self.rows.current(&action.key)?;
                 bytes += action.size() + previous.as_ref().map_or(0, StoredRecord::value_len);

@@ -96,6 +96,9 @@ pub enum ApplyEffect {
 }
 
 /// Applies the entry `log_id` to `state`: first its `stamp`, then its `command`.
+///
+/// The stamp is the cluster version that was active on the proposing leader. It raises the range's
+/// version, which selects the rules for the command.
 pub fn apply(
     state: &mut RangeState,
     log_id: LogId,
@@ -116,8 +119,9 @@ pub(crate) fn apply_with_changes(
     reader: &impl RowReader,
     changes: &mut Option<Vec<Change>>,
 ) -> Result<ApplyOutput, ApplyError> {
-    // A merge target takes over the source's version from a replica at any index after the freeze,
-    // so the version must not change there.
+    // A range that is frozen for a merge ignores stamps. Each store merges its own replica of it,
+    // and those may have applied different numbers of entries since the freeze. If one of these
+    // entries raised the version, the replicas of the merged range would diverge.
     let (index, previous) = (log_id.index, state.version);
     if state.merge == MergeState::Normal {
         state.version = previous.max(stamp);

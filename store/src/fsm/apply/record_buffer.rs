@@ -1,4 +1,7 @@
 //! Write buffer for the records of one log entry.
+//!
+//! A large value is *separate*: it has its own row, to which the record refers. Each change also
+//! writes the history rows that `docs/internals/history.md` describes.
 
 use std::collections::HashMap;
 
@@ -14,12 +17,14 @@ use crate::storage::keys::RecordKey;
 use crate::storage::record::StoredRecord;
 use crate::storage::record_index;
 
-/// Length of the replaced values above which watches must read an entry's changes from disk. Only a
-/// transaction reaches it, because it cannot be divided between entries.
+/// Limit on the total length of the separate values that an entry replaces. Above it, the entry's
+/// changes are not collected in memory, and watches read them from disk. Only a transaction reaches
+/// it, because it cannot be divided between entries.
 const MAX_PUBLISHED_BYTES: usize = 32 << 20;
 
-/// Bytes that a row counts for in addition to its key and value. It decides which writes of an
-/// entry apply, so it must not follow the engine's estimate of its memory use.
+/// Bytes that a row counts for in addition to its key and value. The total decides which writes of
+/// an entry are deferred, so it must be the same in every release. It must therefore not use the
+/// engine's estimate of its memory use.
 const BYTES_PER_ROW: usize = 160;
 
 /// The revision of a change and its [position](Change::position) within that revision.

@@ -90,7 +90,8 @@ pub enum CommandResult {
     ConsistencyCheck,
     /// The result of a size correction: true if it was applied.
     CorrectSize(bool),
-    /// The result of a command that only carries a stamp. Encoded as `()`.
+    /// The result of a command that only carries a stamp, which is its leader's cluster version.
+    /// Encoded as `()`.
     Stamp,
 }
 

@@ -3,9 +3,11 @@
 //! A transaction has one revision for its reads and writes in all ranges. A key occurs at most once
 //! per branch, so reads see the state before the transaction, regardless of their order.
 //!
-//! For a transaction with locks, this entry is the commit point. It also finishes the locked keys
-//! of this range, as far as they fit. The other actions are stored atomically with it as a
-//! decision, so that any router can finish the transaction.
+//! A transaction over several ranges has first locked its keys in the other ranges, the
+//! *secondaries*, and this entry is its commit point (`docs/internals/transactions.md`). The keys
+//! without a lock are *local*: this entry evaluates and writes them. If some locked keys are in
+//! this range, it also *finishes* (writes and unlocks) as many as fit. The remaining actions are
+//! stored in the same batch as a *decision*, so that any router can finish the transaction.
 
 use holdfast_common::proto::kv::{
     self, Action, ActionKind, CommittedTxn, Condition, Record, Txn, WriteOutcome,
@@ -203,8 +205,9 @@ fn check_leases(state: &RangeState, write: &Write, branch: &[Action]) -> Result<
     let mut leases = branch.iter().map(|action| action.kind.lease());
     match leases.find_map(|lease| write.refused_leases.get_key_value(&lease)) {
         None => Ok(()),
-        // The deletion of the lease's keys waits for this transaction's locks, and can change its
-        // branch. The router must release the locks and start over.
+        // The lease has ended, and a router is deleting its keys. That may change which branch this
+        // transaction takes, so it must wait. But the deletion may itself be waiting for this
+        // transaction's locks. So abort it: its router releases the locks and starts over.
         Some((_, LeaseRefusal::Ended)) if write.condition != Condition::None => {
             Err(state.transactions.aborted_error())
         }

@@ -1,5 +1,8 @@
 //! The lock (2PC prepare) and status resolution steps of cross-range transactions
 //! (`docs/internals/transactions.md`).
+//!
+//! A transaction commits in the range of its smallest key, the *anchor*. That range stores a
+//! *decision* with the writes that remain to be applied to the locked keys.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

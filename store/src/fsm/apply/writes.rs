@@ -84,7 +84,7 @@ pub(super) fn apply(
     }
     debug_assert_eq!(results.len(), writes.len());
 
-    // This follows the writes, so that their own sessions stay.
+    // Evict idle sessions after the writes, so that a session that they have just used stays.
     if state.version >= ClusterVersion::V0_5 {
         state.sessions.evict_idle(ctx.now_ms, &mut ctx.released);
     }
@@ -128,8 +128,9 @@ pub(crate) fn returned_bytes(outcome: &WriteOutcome) -> usize {
 
 /// Checks that the range may apply a batch. A rejected batch must not change any state.
 ///
-/// Readers wait only for the batches of the leader that serves them. After a change of term or
-/// bounds, another leader may have served these keys at a revision above those of the batch.
+/// A batch gets its revisions before it is proposed, and a leader's reads wait only for its own
+/// batches. If the term or the bounds have changed since then, another leader may have served these
+/// keys at a later revision without the batch. Applying it now would change that snapshot.
 fn check_header(state: &RangeState, log_id: LogId, header: &BatchHeader) -> Result<(), kv::Error> {
     if header.term != log_id.leader_id.term {
         return Err(kv::Error::NotReady(
@@ -180,8 +181,8 @@ impl ApplyContext<'_> {
         state: &mut RangeState,
         write: &Write,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
-        // A split may have been applied while the write was queued. The batch was then sealed under
-        // the new bounds, so its header does not reveal that.
+        // A split may have been applied while the write was queued. Its batch was then formed after
+        // the split, so the header has the new bounds version and passes `check_header`.
         if !self.descriptor.span.contains(write.key.as_ref()) {
             return Ok(Err(stale_epoch(&self.descriptor)));
         }
@@ -316,8 +317,8 @@ impl ApplyContext<'_> {
             return Ok(Err(lock.conflict_error(key)));
         }
 
-        // The expiry is a change with its own revision. The leader proposes it, and then this write
-        // again.
+        // The record is past its expiry time. Its deletion is a change that needs its own revision,
+        // so the leader first proposes that, and then this write again.
         if is_overdue && write.mutation != Mutation::Expire {
             return Ok(Err(kv::Error::Deferred(vec![key.clone()])));
         }
@@ -346,7 +347,8 @@ impl ApplyContext<'_> {
                     WriteOutcome::Created(revision)
                 }
             }
-            // The key's next change must have a higher revision than its record.
+            // An ingested record keeps the revision from its backup. Reject one that is not in the
+            // past, because the key's next change could then get a lower revision than its record.
             (Mutation::Ingest(record), None) if record.revision >= revision => failed,
             (Mutation::Ingest(record), None) => {
                 let new = StoredRecord::new(Header::of(record), &record.value, revision);

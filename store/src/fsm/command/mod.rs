@@ -103,7 +103,8 @@ pub struct SizeCorrection {
 pub struct BatchHeader {
     /// The revision of the first write. Each later write has the next one.
     pub first_revision: Revision,
-    /// The term in which the batch was sealed. Apply rejects an entry of another term.
+    /// The term in which the leader *sealed* the batch: closed it to further writes, before it
+    /// asked for the revisions. Apply rejects an entry of another term.
     pub term: u64,
     /// The bounds version under which the batch was sealed. Apply rejects a mismatch.
     pub bounds: u64,

@@ -1,5 +1,8 @@
 //! Validation and classification of incoming writes, before they are queued for proposal. Anything
 //! that enters the Raft log must be within the log's limits.
+//!
+//! A transaction's commit is addressed to its smallest key, the *anchor*. Its *steps* are the other
+//! writes of two-phase commit: lock, finish, decide and forget (`docs/internals/transactions.md`).
 
 use std::collections::HashSet;
 
@@ -91,8 +94,11 @@ fn check_values(put_bytes: usize, condition: &Condition) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns true if the transaction has the form of a commit under span locks: it only writes, and
-/// its anchor and all its keys are secondaries.
+/// Returns true if the transaction has the form of a commit under span locks.
+///
+/// An ordinary transaction locks only keys outside the anchor's range. One under span locks has
+/// locked all of its keys, even the anchor, so `is_secondary`, which means "locked before the
+/// commit", holds for each. The router has already done its reads, so the commit only writes.
 fn is_span_commit(write: &Write, txn: &Txn) -> bool {
     let is_secondary = |key| write.condition.is_secondary(key);
     is_secondary(&write.key)
@@ -154,7 +160,9 @@ fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
 }
 
 fn check_step(write: &Write, step: &TxnStep) -> Result<(), String> {
-    // The results of these steps cannot be cached.
+    // A session or an idempotency key makes the range record the outcome for a retry. A recorded
+    // outcome cannot hold the reads that a lock step returns, or the writes that a decide step
+    // returns. So steps are not deduplicated.
     if write.session != SessionId::NONE
         || write.idempotency_key.is_some()
         || write.condition != Condition::None

@@ -14,13 +14,14 @@
 //!
 //! # Limits
 //!
-//! The router prefixes each key with its principal ([`PrincipalId::scope`]), so principals share
-//! neither keys nor floors. A principal holds at most [`MAX_IDEMPOTENCY_KEYS`] keys and
+//! The router prefixes each key with its principal ([`PrincipalId::scope`]), so one principal's
+//! keys never affect another's. A principal holds at most [`MAX_IDEMPOTENCY_KEYS`] keys and
 //! [`MAX_BYTES`] bytes per range, and all of them share twice that ([`fair_share::available`]).
 //!
 //! No key is evicted to make room before its window ends, because its retry would be applied again.
 //! The new write is rejected instead. A client with a high write rate numbers its keys and reports
-//! which are finished ([`numbered`]), so that only those in flight are kept.
+//! which are finished ([`numbered`]), so that only those in flight are kept. The number below which
+//! all of a client's keys are finished is its *floor*.
 //!
 //! All times are on the sequencer clock, which never runs fast. If it is set back, the windows of
 //! the existing keys start again, so that these keys do not stay until the clock has caught up.

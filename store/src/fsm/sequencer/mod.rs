@@ -4,6 +4,12 @@
 //! Durations are measured on the *sequencer clock*, which counts milliseconds of monotonic time.
 //! Each leader continues it from the last entry. It can fall behind real time, but never runs
 //! ahead.
+//!
+//! * The *ceiling* is the revision up to which a leader may allocate without another log entry.
+//! * The *compact revision* is the oldest at which a read or a watch can start.
+//! * The *retained revision* is the oldest that stores keep. It can be lower, for running watches.
+//! * A *hold* keeps both from passing the revision of an export or a backup, until it expires.
+//! * A *generation* is a block of revisions. Each unsafe recovery starts a new one.
 
 mod time_index;
 mod timelines;
@@ -263,7 +269,8 @@ impl SequencerState {
         if revision < self.compact {
             return Err(Error::Compacted(self.compact));
         }
-        // The revision is still readable, so the tenant's export runs, but without a hold.
+        // A tenant must not keep history this old. The revision is still readable, so let its
+        // export run, but without a hold.
         if owner.is_tenant() && revision < self.tenant_limit() {
             return Ok(());
         }

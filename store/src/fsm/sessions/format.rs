@@ -1,4 +1,5 @@
-//! On-disk format of outcome rows.
+//! On-disk format of outcome rows. Each holds the results of one log entry's writes, so that a
+//! retry gets the original result.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::{CommittedTxn, WriteOutcome};

@@ -18,9 +18,10 @@
 //! are evicted or, if there are none, the least recently used one. From version 0.5, every entry of
 //! writes [evicts the idle sessions](SessionTable::evict_idle).
 //!
-//! The table keeps the highest revision at which any evicted session wrote, and a write carries a
-//! revision from before its first attempt. If the write's is lower, it may be a duplicate whose
-//! outcome is gone, and it is rejected ([`SessionAdmission::Evicted`]).
+//! A retry from an evicted session would look like a new write. So the table keeps the highest
+//! revision at which any evicted session wrote, and each write carries a *known revision*, which
+//! was allocated before its first attempt. If the known revision is the lower one, the write may be
+//! a duplicate whose outcome is gone, and it is rejected ([`SessionAdmission::Evicted`]).
 
 mod format;
 mod outcome_index;
@@ -143,7 +144,7 @@ impl SessionTable {
     /// Checks whether a write in the entry at `index` is a duplicate, and advances its session's
     /// floor. Appends the indexes of entries with no live outcomes left to `released`.
     ///
-    /// A write cannot declare itself finished.
+    /// The floor never rises above the write's own sequence number, whatever the write claims.
     pub fn admit(
         &mut self,
         write: WriteId,

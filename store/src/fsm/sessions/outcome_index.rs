@@ -1,5 +1,6 @@
-//! Index of live outcomes by log entry. Each such entry has an outcome row on disk, which is
-//! deleted with its last outcome.
+//! Index of live outcomes by log entry. An *outcome* is the cached result of a write, and is *live*
+//! until the session table evicts it. Each entry with live outcomes has an outcome row on disk,
+//! which is deleted with its last outcome.
 
 use std::collections::BTreeMap;
 

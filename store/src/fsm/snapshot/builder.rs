@@ -1,5 +1,11 @@
 //! Takes Raft snapshots on request from openraft, and produces their content from an engine
 //! snapshot.
+//!
+//! A snapshot includes the range's history (`docs/internals/history.md`). An *undo row* holds the
+//! record that a change replaced. Each change also has an entry in the *revision index*, which is
+//! divided into *buckets* of consecutive revisions. A large value is in a separate *value row*,
+//! which an undo row *owns* once the value is replaced. The store may drop history below its *GC
+//! revision*.
 
 use std::collections::VecDeque;
 use std::io;
@@ -42,8 +48,10 @@ impl RaftSnapshotBuilder<TypeConfig> for RangeSnapshotBuilder {
 }
 
 /// Takes a snapshot of the range, or returns `None` if it has applied nothing. The applied index
-/// and the data come from one engine snapshot, so they are consistent. `sender` learns
-/// when a receiver accepts it.
+/// and the data come from one engine snapshot, so they are consistent.
+///
+/// `sender` is the state of the replica that will send the snapshot. When a receiver accepts the
+/// snapshot, its log index is recorded there, for the decision of how much log to retain.
 pub(crate) async fn take(
     engine: &Engine,
     range: RangeId,
@@ -124,8 +132,9 @@ impl SnapshotRows {
                 if format::is_garbage(&key, header.gc_revision) {
                     continue;
                 }
-                // A value row needs its owner and that row's index entry, even below the GC
-                // revision.
+                // An undo row below the GC revision is still sent if it owns a value row. The
+                // receiver's GC finds such rows through the revision index, and without the index
+                // entry would never delete them. So send the index from the oldest undo row on.
                 if key[0] == keys::UNDO
                     && let Some(revision) = format::revision_of(&key)
                 {

@@ -12,10 +12,10 @@
 //!
 //! The checksum is the 64-bit XXH3 of the payload, seeded with the block's number and kind, so it
 //! detects missing, duplicated and reordered blocks as well as bit flips. A file without an end
-//! block is truncated. A block holds about [`BLOCK_BYTES`], or more if it ends with a large row.
-//! A value row ends its block. The snapshot is thus compressed like the SSTs and blob files that it
-//! becomes, and its size tells the receiver how much space they need.
-//! The reader keeps one block in memory at a time.
+//! block is truncated. A block holds about [`BLOCK_BYTES`], or more if it ends with a large row. A
+//! *value row*, which holds one large value, always ends its block. The snapshot is thus compressed
+//! like the SSTs and blob files that it becomes, and its size tells the receiver how much space
+//! they need. The reader keeps one block in memory at a time.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -77,7 +77,8 @@ impl From<Error> for io::Error {
 pub struct SnapshotHeader {
     /// The range ID.
     pub range: RangeId,
-    /// The sender's GC revision. The snapshot has no history below it.
+    /// The revision below which the sender may have dropped history. The snapshot's history is
+    /// complete only from there on.
     pub gc_revision: Revision,
     /// The range row of the replica that wrote the snapshot: applied index, membership, bounds and
     /// sessions.

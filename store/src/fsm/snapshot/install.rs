@@ -1,10 +1,11 @@
 //! Installs a received Raft snapshot in place of a replica's data.
 //!
-//! [`Engine::ingest`] atomically and durably replaces the range row, the outcome rows, and
-//! all rows in the old and new spans (see [`keys::SPAN_INTERVALS`] for their kinds). After a
-//! crash before it, the replica is unchanged and the leader sends the snapshot again. After a crash
-//! following it, the snapshot is applied, and openraft purges the log up to it at startup. The
-//! engine itself removes the value rows that either crash leaves without an owner.
+//! [`Engine::ingest`] atomically and durably replaces the range row, the outcome rows, and all rows
+//! in the old and new spans (see [`keys::SPAN_INTERVALS`] for their kinds). After a crash before
+//! it, the replica is unchanged and the leader sends the snapshot again. After a crash following
+//! it, the snapshot is applied, and openraft purges the log up to it at startup. Large values are
+//! stored in separate rows. If a crash leaves some that no other row refers to, the engine itself
+//! removes them.
 //!
 //! The same operation deletes the local data of ranges that were merged into this one. It must not
 //! be deleted earlier: this replica may still have to apply those merges, if the next leader has

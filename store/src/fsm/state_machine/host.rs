@@ -1,4 +1,7 @@
 //! Callbacks from a range's state machine to its store, for anything that involves other replicas.
+//!
+//! A split creates a *child* range for the right half. A merge removes the *source* range, which
+//! has stopped changing at its *freeze* entry (`docs/internals/split-merge.md`).
 
 use std::io;
 

@@ -33,7 +33,8 @@ pub(super) fn check_transition(before: &AppliedState, after: &RangeState, log_id
     debug_assert!(old.span == new.span || old.epoch.bounds < new.epoch.bounds);
     debug_assert!(old.replicas == new.replicas || old.epoch.membership < new.epoch.membership);
 
-    // A merge target takes over the state as of the freeze, from a replica at any later index.
+    // A range must not change once it is frozen for a merge. Each store merges its own replica, and
+    // those may have applied different numbers of entries since the freeze.
     if before.merge != MergeState::Normal {
         debug_assert_eq!(old.span, new.span);
         debug_assert_eq!(before.version, Some(after.version));
@@ -78,7 +79,8 @@ pub(super) fn check_changes(state: &RangeState, rows: &WriteBatch) {
             "{key} is outside the range"
         );
 
-        // A read of the past takes the first undo row after its revision.
+        // An undo row holds the record that a change replaced. A read of the past takes the key's
+        // first undo row after its revision, which is correct only if the key's revisions increase.
         if let Some(Ok((replaced, _))) = row.value.as_deref().map(Header::read) {
             debug_assert!(
                 replaced.revision < revision,

@@ -208,7 +208,8 @@ impl RangeStateMachine {
                 found,
             });
         }
-        // The list of recent deletes lacks those from a Raft snapshot or from before a restart.
+        // Scans at a recent revision find deleted keys in a list in memory. That list lacks the
+        // deletes in a Raft snapshot and those from before a restart.
         self.engine
             .recent_deletes()
             .mark_incomplete(row.last_revision);
@@ -295,8 +296,8 @@ impl RangeStateMachine {
             let elapsed = started.elapsed();
             METRICS.apply_duration.record(elapsed);
 
-            // Responding ends the sealed batch, which lets waiting reads proceed. The rows are
-            // visible by now.
+            // The leader's reads wait for the writes that it has in flight, and the response
+            // releases them. The rows are visible by now.
             if let Some(responder) = responder {
                 let result =
                     result.map_or_else(ApplyResult::default, |result| result.into_apply_result());
@@ -348,8 +349,9 @@ impl RangeStateMachine {
         command: &Command,
         is_proposer: bool,
     ) -> io::Result<CommandResult> {
-        // A follower can have any number of entries to apply, and deletes write far more here than
-        // they did in the log. The proposer was charged for both when it admitted the writes.
+        // Wait for disk space. A follower can have any number of entries to apply, and deletes
+        // write far more here than they did in the log. The proposer need not wait, because it
+        // charged the disk budget for both the log and the rows when it admitted the writes.
         let budget = self.engine.disk_budget();
         while !is_proposer && !budget.try_admit(WriteKind::Finish, 0) {
             self.host.wait_for_disk_space().await?;
@@ -368,7 +370,8 @@ impl RangeStateMachine {
                 .span;
             let with_values = is_proposer && self.host.is_watched(span);
             self.engine.prefetch(keys, with_values).await;
-            // Other ranges may have filled the overlay during the prefetch.
+            // During the prefetch, other ranges may have filled the engine's buffer of uncommitted
+            // writes.
             self.engine.admit().await;
         }
 
@@ -451,8 +454,10 @@ impl RangeStateMachine {
             .get(&keys::range_row(child.descriptor.id))?
             .is_some()
         {
-            // The entry is committed, so an error here would recur at every start. The right half's
-            // rows stay on disk, because no other store may be able to create the child either.
+            // The child's ID already belongs to a range on this store. The entry is committed, so
+            // an error here would recur at every start. Apply the split without the child. The
+            // right half's rows stay on disk, because no other store may be able to create the
+            // child either.
             tracing::error!(
                 range = %self.identity.range, right = %child.descriptor.id,
                 "split reuses the ID of another local range; not creating its right half here"
@@ -470,8 +475,8 @@ impl RangeStateMachine {
             _ => None,
         };
         let Some(state) = created else {
-            // The rows written for the child are deleted next. The others are written again if the
-            // store crashes in between.
+            // `rows` has rows of both halves. The next step deletes those of the right half. If the
+            // store crashes before that, it applies the entry again and rewrites them.
             self.engine.write(rows);
             return self.split_without_child(log_id, &child).await;
         };

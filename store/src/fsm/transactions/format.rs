@@ -1,4 +1,8 @@
 //! On-disk format of locks and commit decisions.
+//!
+//! A *decision* records that a cross-range transaction has committed. It holds the *remaining
+//! actions*, those on keys in other ranges, so that any router can finish them. An action's
+//! *position* is its index in the transaction's branch. See `docs/internals/transactions.md`.
 
 use bytes::Bytes;
 use holdfast_common::proto;

@@ -201,8 +201,9 @@ impl LockTable {
         conflicts.next().map_or(Ok(()), Err)
     }
 
-    /// Checks a transaction's local keys, those that its condition does not defer, for lock
-    /// conflicts. A write conflicts with any lock, and a read only with a lock that blocks readers.
+    /// Checks a transaction's keys in this range for lock conflicts. It skips the keys that
+    /// `condition` marks as secondary, which 2PC has locked separately. A write conflicts with any
+    /// lock, and a read only with a lock that blocks readers.
     ///
     /// # Errors
     /// Returns `Locked` if a transaction holds a conflicting lock.

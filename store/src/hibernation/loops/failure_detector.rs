@@ -1,10 +1,10 @@
 //! Failure detector: pings the stores that local replicas depend on, wakes hibernated replicas and
 //! triggers fast failover.
 //!
-//! One ping per heartbeat interval to each such store replaces the heartbeats of all ranges shared
-//! with it. Detection is level-triggered: every pass compares the replicas' dependencies with
-//! current liveness ([wake queue](wake_queue)). So a late or lost message cannot leave a replica
-//! hibernated under a failed leader.
+//! One ping per heartbeat interval to each such store, which is then *watched*, replaces the
+//! heartbeats of all ranges shared with it. Detection is level-triggered: a periodic *pass* over
+//! all replicas compares their dependencies with current liveness ([wake queue](wake_queue)). So a
+//! late or lost message cannot leave a replica hibernated under a failed leader.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -5,6 +5,10 @@
 //! marks the range as being read. From the next heartbeat interval on, the followers' stores
 //! support the leader for as long as any read relies on that support. This takes one message per
 //! interval and store, regardless of the number of ranges.
+//!
+//! A store's *support* is its promise that those of its followers that have *fortified* (opted in
+//! for) a leader on the other store will not vote against that leader for one lease duration. The
+//! support *epoch* changes whenever one of them withdraws.
 
 use std::collections::HashMap;
 use std::sync::Arc;

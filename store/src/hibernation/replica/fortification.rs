@@ -1,6 +1,11 @@
 //! Leader fortification for one replica: a hibernated leader holds its lease while a quorum has
 //! fortified it and their stores renew their support.
 //!
+//! A store's *support* is one renewable promise to another store. A follower *fortifies* its leader
+//! by joining that promise: it does not vote against the leader while the support lasts. When a
+//! follower withdraws, its store starts a new support *epoch*, so a fortification counts only in
+//! the epoch in which it was given.
+//!
 //! See [fortification](holdfast_raft::fortification) for the safety argument and [store
 //! support](crate::hibernation::state::store_support) for the messages between stores.
 

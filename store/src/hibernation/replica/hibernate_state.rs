@@ -280,7 +280,9 @@ impl Replica {
             return;
         }
 
-        // A leader that cannot write or receive must stop, or its followers would never vote.
+        // Heartbeats keep the followers from voting. So send none if the log is stalled, or if the
+        // lease has expired and a peer's store is not known to be alive, because this leader may be
+        // unable to receive.
         if self.rejects_writes_for_log_stall() {
             return;
         }

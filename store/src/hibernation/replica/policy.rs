@@ -1,5 +1,9 @@
 //! Hibernation and fast failover policy: when replicas hibernate, wake and campaign. Performs no
 //! I/O.
+//!
+//! In *fast failover*, the followers of a failed leader campaign in a fixed order instead of
+//! waiting for random election timeouts. A follower's *rank* is its place in that order, and
+//! `stagger` is the delay between two ranks. See `docs/internals/hibernation.md`.
 
 use std::hash::BuildHasher;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! The wake queue (`loops::wake_queue`) runs these tasks for all replicas of a store. A
 //! range that a client is waiting for [skips the queue](expedite).
+//!
+//! A replica's *rank* is its place in the order in which the followers of a failed leader campaign.
+//! Rank 0 goes first, and each further rank waits one more heartbeat interval.
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;

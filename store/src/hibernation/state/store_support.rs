@@ -1,5 +1,9 @@
 //! Lease support that this store gives to and receives from its peers.
 //! `loops::store_support` requests and renews it.
+//!
+//! A store's *support* is its promise that those of its followers that have *fortified* (opted in
+//! for) a leader on the other store will not vote against that leader for one lease duration. The
+//! support *epoch* changes whenever one of them withdraws. See `holdfast_raft::fortification`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,9 @@
 //! Placement state that the store retains, and returns to a placement driver whose disk was rolled
 //! back.
+//!
+//! After a rollback, the placement driver could allocate an ID twice, or turn authentication off.
+//! So each heartbeat carries the highest IDs and the authentication setting that this store has
+//! seen, from which the placement driver detects the loss (`docs/internals/disk-rollback.md`).
 
 use holdfast_common::proto::placement::{RegisterRequest, ReplicaReport};
 use holdfast_common::proto::rollback::{
@@ -63,7 +67,7 @@ impl RetainedState {
         }
     }
 
-    /// Retains whether authentication is on, so that an adoption or a rollback does not turn it off.
+    /// Retains whether authentication is on, so that an adoption or a rollback cannot turn it off.
     pub(super) fn record_auth(&mut self, required: Option<bool>) {
         if let Some(required) = required
             && self.auth_required.replace(required) != Some(required)

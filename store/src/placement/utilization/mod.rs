@@ -1,4 +1,13 @@
 //! Measures the store's [`Utilization`] for its heartbeats.
+//!
+//! The store's *pool* is the CPU capacity that it may use, and that other processes may share: the
+//! cgroup with the lowest quota, or else the CPUs that it may run on. The meter keeps three moving
+//! averages, each between 0 and 1:
+//!
+//! * `cpu`: the store's own use of the pool. A single thread can be the bottleneck, so this is
+//!   instead the busy time of the runtime's workers or of a writer thread, if that is higher.
+//! * `disk`: the share of the time in which the Raft log was behind or flow control limited writes.
+//! * `pool`: the use of the pool by all processes, including this one.
 
 mod cpu_pool;
 

@@ -38,7 +38,8 @@ const MAX_PARTS: usize = 16;
 const MIN_PART_SAMPLES: usize = 32;
 
 /// Analyzes a sample of requests, oldest first, to a range that covers `span`. The range has been
-/// hot for `for_seconds`, and has the fair share of load of `shares` stores.
+/// hot for `for_seconds`. `shares` is its load divided by the mean load of a store, and so the
+/// number of parts that would spread it evenly.
 pub(crate) fn analyze_sample(
     sample: &[KeyBounds],
     span: &Span,

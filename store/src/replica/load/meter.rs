@@ -1,4 +1,5 @@
-//! Per-replica request counters and a bounded sample of the accessed keys.
+//! Per-replica request counters and a bounded sample of the accessed keys. Work is measured in the
+//! load *units* of `holdfast_common::types::load`, which count requests and their bytes.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,7 @@
 //! A range's part of `holdfast kv du`. It adds nothing to the range's load, so it causes no split.
+//!
+//! A request has a *budget*: the number of SST blocks that it may read in this range. A large range
+//! is therefore sampled, or estimated from its size and key count (see `storage::du`).
 
 use std::sync::Arc;
 
@@ -68,7 +71,8 @@ async fn measure(
             }));
         }
 
-        // An index partition has under 128 blocks, so a full range reads only the top level.
+        // A coarse estimate needs only a few bounds. A partition of an SST's block index has under
+        // 128 blocks, so the largest stride reads only the top level of that index.
         let stride = if is_coarse {
             (key_count / 4_096).clamp(1, 128) as usize
         } else {

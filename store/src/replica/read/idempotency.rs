@@ -1,4 +1,8 @@
-//! Tells a router whether a write is a retry. A retry must succeed even at a storage quota.
+//! Looks up an idempotency key for a router.
+//!
+//! A router rejects puts that exceed a storage quota. But the retry of a write that was already
+//! applied must still succeed, so the router asks whether the range has recorded its idempotency
+//! key.
 
 use std::sync::Arc;
 

@@ -49,7 +49,8 @@ pub(crate) async fn list(
 
     let mut waits = 0;
     loop {
-        // A write moves from a lock to the record, so read them in that order.
+        // A transaction replaces its lock with a record. Take the locks before reading the records,
+        // so that a key that changes in between is seen in at least one of them.
         let locks = replica.shared.read().locks.clone();
         let page = first_page(replica, &request.span, request.lease).await?;
         replica.admit_span(request.target, &request.span)?;

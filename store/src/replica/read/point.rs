@@ -113,7 +113,9 @@ struct CompletedRead {
 
 /// Performs a linearizable read under the lease. Returns `None` if it has to wait.
 fn try_get(replica: &Replica, request: &GetRequest) -> Result<Option<GetResponse>, Error> {
-    // A write moves from a sealed batch to a lock to the record, so check them in that order.
+    // A write that is not visible yet is in a sealed batch (being replicated) or behind a
+    // transaction's lock. It moves from the batch to the lock to the record, so checking them in
+    // that order cannot miss it.
     if replica.has_sealed_write(&request.key)
         || blocking_lock(replica, request, Revision::MAX)?.is_some()
     {
@@ -230,7 +232,7 @@ async fn get_local(
     revision: Revision,
     reply: &Reply,
 ) -> Result<CompletedRead, Error> {
-    // The router then tries another replica.
+    // If this replica has not reached `revision`, `NotLeader` makes the router try another one.
     let key = &request.key;
     if replica.local_revision(request.target, &Span::single(key))? < revision {
         return Err(replica.not_leader());

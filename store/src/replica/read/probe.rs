@@ -64,7 +64,8 @@ impl Replica {
         self.wake(WakeCause::Step);
         let outcomes = clock::timeout(MAX_WAIT, self.expire(vec![key])).await;
         match outcomes.unwrap_or_default().pop() {
-            // A client's lock must not make routers unready. Later probes judge a slow write.
+            // `Locked` passes, because a client's lock must not make routers unready. So does a
+            // timeout: if the write stays stuck, a later probe finds it with `STUCK_AFTER`.
             None | Some(Ok(_) | Err(Error::Locked(_))) => Ok(()),
             Some(Err(error @ Error::Busy { .. })) => Err(error),
             _ => Err(Error::NotReady("writes do not commit".to_owned())),

@@ -143,7 +143,8 @@ pub(crate) async fn scan(
             page
         }
         Consistency::Local(revision) => {
-            // The router then tries another replica.
+            // If this replica has not reached `revision`, `NotLeader` makes the router try another
+            // one.
             if replica.local_revision(request.target, span)? < revision {
                 return Err(replica.not_leader());
             }
@@ -224,7 +225,8 @@ async fn read_page(
             || range_row(replica, &view, |owned| owned.covers(span)).map(|row| row.last_revision);
         let revision = match request.consistency {
             Consistency::Snapshot(_) if !replica.is_leader() => return Err(replica.not_leader()),
-            // The last revision of an idle range may be compacted, but it needs no history.
+            // The range has no write after `revision`, so read its newest records instead. On an
+            // idle range, `revision` may be so old that a read at it would fail as compacted.
             Consistency::Local(_) if last_write()? <= revision => Revision::MAX,
             _ => revision,
         };

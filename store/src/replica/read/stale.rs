@@ -1,9 +1,9 @@
 //! Staleness bound for stale (follower) reads.
 //!
 //! A message from the leader may have been delayed for any time, so its arrival proves nothing.
-//! Instead, a replica that is being read asks the leader for its log index. Once it has applied
-//! that index, it has every write that was acknowledged before it *asked*. This needs no Raft
-//! timers, so the range can stay hibernated.
+//! Instead, a replica that is being read *refreshes*: it asks the leader for its log index. Once it
+//! has applied that index, it has every write that was acknowledged before it asked. This needs no
+//! Raft timers, so the range can stay hibernated.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,11 +148,13 @@ impl Replica {
     pub(crate) async fn read_index_for_follower(self: &Arc<Self>, applied: u64) -> Option<u64> {
         self.confirm_leadership().await.ok()?;
 
-        // The log end covers a split that only other replicas have applied, but metrics can lag.
+        // Use the end of the log, because other replicas may have applied a split that this leader
+        // has not. openraft's metrics can lag, so use the applied index if that is higher.
         let log_end = self.metrics.borrow_watched().last_log_index?;
         let index = log_end.max(self.shared.read().applied?.index);
 
-        // A router that only confirms the leadership sends the highest index.
+        // A router that only wants the leadership confirmed sends `u64::MAX`. It is not a follower,
+        // and needs no commit index.
         if applied != u64::MAX {
             self.send_commit_index(applied, index).await?;
         }

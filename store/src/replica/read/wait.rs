@@ -1,8 +1,9 @@
 //! Waits that make a read consistent with the revision order (`docs/internals/mvcc.md`).
 //!
 //! A write takes effect when its revision is allocated, which is before it is applied. Until then
-//! it is either in a sealed batch of this leader or represented by a lock. Every wait here is
-//! bounded, and completes without yielding if there is nothing to wait for.
+//! it is either represented by a transaction's lock, or in a *sealed batch*: a group of writes for
+//! which this leader has requested revisions. Every wait here is bounded, and completes without
+//! yielding if there is nothing to wait for.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A batch of writes from the moment it is sealed until its entry completes.
+//! A batch of writes from the moment it is *sealed* (closed to new writes, just before its
+//! revisions are requested) until its entry completes.
 //!
 //! openraft's results mean the following, according to its source:
 //! - A response: the entry was applied locally, and the response has each write's outcome.
@@ -64,6 +65,8 @@ impl InFlightEntry {
         let id = self.id;
         let now = clock::now();
 
+        // The sequencer has also checked each put that names a client lease. Its verdict goes into
+        // the entry, unless it is a refusal that may be gone on a retry.
         if !allocation.verdicts.is_empty() {
             let mut verdicts = allocation.verdicts.into_iter();
             for (size, mut pending) in std::mem::take(&mut self.batch) {
@@ -74,8 +77,9 @@ impl InFlightEntry {
             }
         }
 
-        // An ingest changes earlier snapshots. That is safe only at a revision that the end of a
-        // restore will compact: every later snapshot then waits for this batch.
+        // An ingest writes a record from a backup with its original revision, so it changes what
+        // reads at past revisions return. That is safe only while a restore is in progress. The end
+        // of the restore compacts those revisions, and every later read waits for this batch.
         if !allocation.is_restoring {
             let ingests = self.batch.extract_if(.., |(_, pending)| {
                 matches!(pending.write.mutation, Mutation::Ingest(_))

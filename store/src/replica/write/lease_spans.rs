@@ -1,5 +1,9 @@
 //! Registers a range with a client lease, for the lease's first put there
 //! (`docs/internals/leases.md`).
+//!
+//! A lease does not list its keys, only the *spans* that must be searched for them when it ends.
+//! The sequencer therefore refuses a put outside those spans, until the range's span is
+//! *registered*.
 
 use std::sync::Arc;
 

@@ -139,7 +139,8 @@ impl LockQueue {
             self.needed.insert(&span, blocker.clone());
         }
 
-        // The commit that releases the lock may need this write's place in the admission window.
+        // Flow control admits only a limited amount of writes at a time. Give up this write's part,
+        // or waiters could keep out the commit that releases their lock.
         if let Responder::Rpc { reservation, .. } = &mut pending.responder {
             reservation.leave_window();
         }

@@ -89,12 +89,13 @@ impl PendingWrite {
         })
     }
 
-    /// Takes one verdict for each of the [lease uses](Self::lease_uses), in place of those of any
-    /// earlier allocation. Apply acts on them, because only it knows the branch and can detect a
-    /// duplicate.
+    /// Stores the sequencer's *verdicts*, which state for each of the [lease
+    /// uses](Self::lease_uses) whether the lease accepts the key. They replace those of any earlier
+    /// allocation. A missing or ended lease does not fail the write here: only apply knows which
+    /// branch of a transaction runs, and whether the write is a duplicate.
     ///
     /// # Errors
-    /// A refusal is temporary, so the write is not worth a log entry.
+    /// Fails if a refusal is temporary. The write is then retried, so it is not worth a log entry.
     pub(super) fn set_verdicts(
         &mut self,
         verdicts: impl Iterator<Item = LeaseVerdict>,

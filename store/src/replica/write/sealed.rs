@@ -1,5 +1,8 @@
-//! Sealed batches: the entries of a leader that may have revisions but are not applied yet. Reads
-//! wait for them (`docs/internals/mvcc.md`). Performs no I/O.
+//! Sealed batches: the entries of a leader that may have revisions but are not applied yet.
+//! Performs no I/O.
+//!
+//! The leader *seals* a batch by closing it to new writes, and then requests its revisions. A read
+//! at a later revision would miss those writes, so it waits for them (`docs/internals/mvcc.md`).
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;

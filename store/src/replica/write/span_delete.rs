@@ -90,7 +90,8 @@ impl WatchedSpans {
                 return true;
             }
 
-            // A delete that has to be sealed again conflicts with itself, which is only cautious.
+            // This also marks a delete's own span. If that delete has to be sealed again, it falls
+            // back to span locks, which is unnecessary but safe.
             for written in spans(&pending.write) {
                 for watched in all.iter().filter(|it| it.span.overlaps(&written)) {
                     watched.is_written.store(true, Ordering::Relaxed);
@@ -133,7 +134,8 @@ impl Replica {
             watched: Some(watched),
         };
 
-        // Even an empty span needs an entry, because the request may be a duplicate.
+        // Even an empty span needs an entry. The request may be the retry of a delete that has
+        // emptied the span, and only apply can return that outcome.
         let mut keys = Vec::from_iter(page.keys.into_iter().map(|(key, _)| key));
         if keys.is_empty() {
             keys.push(first.clone());

@@ -1,4 +1,8 @@
 //! Evaluates timers and requests into the rows of one log entry. Performs no I/O.
+//!
+//! A lease's timer logs either its expiry or a *checkpoint*: its deadline, which later leaders then
+//! keep. A *paused* lease was loaded by a restore, and its TTL starts when that ends. A *nonce*
+//! distinguishes the grants of one lease ID. See `docs/internals/leases.md`.
 
 use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request};
 use holdfast_common::types::ids::LeaseId;
@@ -206,8 +210,9 @@ impl Batch<'_> {
             return Err(Error::DiskFull);
         }
 
-        // A tenant's share depends on the order of the grants. A restore therefore has the limit of
-        // the default principal, which is not a tenant.
+        // A tenant's share of the lease limit depends on the order of the grants, so a restore
+        // could fail for leases that fitted before. It therefore uses the limit of the default
+        // principal, which is not a tenant.
         let is_restore = matches!(request.op, Op::Restore { .. });
         let principal = if is_restore {
             PrincipalId::default()
@@ -226,7 +231,9 @@ impl Batch<'_> {
             spans: SpanSet::default(),
         };
 
-        // The report may come from a lagging replica, so it must not reopen a lease.
+        // `Reattach` reports a key whose lease was lost in an unsafe recovery. The report may come
+        // from a lagging replica, after the lease has ended, so recreate the lease as expired. A
+        // router then deletes its keys, which may be anywhere.
         if matches!(request.op, Op::Reattach(..)) {
             row.state = LeaseState::Expired;
             row.spans = SpanSet::from_iter([Span::everything()]);

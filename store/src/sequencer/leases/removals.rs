@@ -1,7 +1,10 @@
 //! The leases that this leader has removed recently. Performs no I/O.
 //!
-//! A lease's nonce identifies the duplicates of its grant only while the lease exists. Without this
-//! list, a late duplicate would bring back a lease that has ended.
+//! Each grant has a *nonce*, by which the leader recognizes its duplicates, but only while the
+//! lease exists. Without this list, a late duplicate would bring back a lease that has ended.
+//!
+//! A *version* counts the batches that the lease service has committed. A grant names one from
+//! before it was first sent, so only later removals can be of its own lease.
 
 use std::collections::{BTreeSet, VecDeque};
 

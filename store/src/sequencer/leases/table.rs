@@ -3,6 +3,15 @@
 //! Times are on the *lease clock*, which runs only while a leader serves. Every entry carries it,
 //! and the next leader continues from the last entry. It can fall behind real time, but never runs
 //! ahead.
+//!
+//! Other terms (`docs/internals/leases.md`):
+//!
+//! * Keep-alives are not logged, so a new leader restarts each TTL. A *checkpoint* is a logged
+//!   deadline, which later leaders keep, so that elections cannot keep an abandoned lease alive.
+//! * A *paused* lease was loaded by a restore, and its TTL starts when that ends. This is unrelated
+//!   to a *put pause*, which delays puts while a router checks the right to revoke the lease.
+//! * An ended lease is *offered* to the routers. One of them *claims* it, and *finishes* it by
+//!   deleting its keys and removing it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

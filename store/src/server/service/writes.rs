@@ -38,7 +38,8 @@ pub(super) fn enqueue(
     listing: Option<Listing>,
     reply: Reply,
 ) -> Option<Arc<Replica>> {
-    // The two kinds of lock differ only in how they are admitted.
+    // `LockToDelete` is a `Lock` that a full disk admits like a delete. Once the kind is known, the
+    // two are the same.
     let kind = write_kind(&write);
     if let Mutation::Step(TxnStep::LockToDelete(lock)) = write.mutation {
         write.mutation = Mutation::Step(TxnStep::Lock(lock));

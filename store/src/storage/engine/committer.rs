@@ -40,7 +40,8 @@ const COMMIT_THRESHOLD_BYTES: usize = 2 << 20;
 /// Maximum bytes in one commit, unless a single batch is larger.
 const MAX_COMMIT_BYTES: usize = 8 << 20;
 
-/// Maximum rows retired per lock acquisition, so that readers never wait long.
+/// Maximum number of committed rows that are retired (removed from the overlay) per lock
+/// acquisition, so that readers never wait long.
 const RETIRE_ROWS: usize = 64;
 
 /// State shared between the data thread and the engine handles.
@@ -307,9 +308,11 @@ impl CommitWorker {
         let mut derived = Vec::new();
         let gc_revision = shared.history.gc_revision();
         for row in coalesced.rows() {
-            // Empty spans never cover history or value rows, so `puts` omits them.
+            // `puts` collects the keys that the cache of empty spans must no longer skip. That
+            // cache never covers history or value rows, so they are left out.
             match (row.key.first(), &mut row.value) {
-                // A large delete can outlast the history of its own revision.
+                // The GC revision can pass a large delete while it is still being applied. Its
+                // remaining undo rows are then garbage already.
                 (Some(&keys::UNDO), Some(_)) if format::is_garbage(&row.key, gc_revision) => {
                     continue;
                 }

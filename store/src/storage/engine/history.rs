@@ -56,8 +56,9 @@ impl HistoryState {
         Arc::new(move |key| format::is_garbage(key, self.gc_revision()))
     }
 
-    /// Prepares the put or delete of an undo row for its commit, and adds the rows that follow from
-    /// it to `derived`. They need no place in the commit queue, and no sorting.
+    /// Prepares the put or delete of an undo row for its commit, and adds its index entry and any
+    /// size sample to `derived`. Creating those only now keeps them out of the commit queue and its
+    /// sort.
     pub(super) fn prepare_undo_row(&self, row: &mut Row, derived: &mut Vec<KeyspaceWrite>) {
         let Some(revision) = format::revision_of(&row.key) else {
             return;

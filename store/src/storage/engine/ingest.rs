@@ -9,6 +9,9 @@
 //! 3. Replace all other rows. A crash leaves either all old ones or all new ones.
 //! 4. Delete the value rows without an owner, and the intent. After a crash, the next start does
 //!    so.
+//!
+//! A *value row* holds a large value, and is in a keyspace of its own. Its *owner* is the record or
+//! undo row that refers to it. The *intent* is a row that marks where values may lack an owner.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;

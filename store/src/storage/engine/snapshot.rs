@@ -39,7 +39,8 @@ impl EngineSnapshot {
     pub(super) fn new(shared: &EngineShared) -> Self {
         Self {
             keyspaces: Arc::new(std::array::from_fn(|id| shared.db.snapshot(id))),
-            // Read second, so that it covers all rows that compactions have dropped from those.
+            // Read this after opening the snapshots. Compactions drop only rows below the GC
+            // revision, so the snapshots then have every history row from this one on.
             gc_revision: shared.history.gc_revision(),
             failure: shared.failure.clone(),
             empty_spans: shared.empty_spans.lock().snapshot(),
@@ -58,7 +59,8 @@ impl EngineSnapshot {
         RowIter { rows, failure }.map(|row| Ok(row?.0))
     }
 
-    /// Divides a non-empty interval after every `stride` blocks. An error is no engine failure.
+    /// Divides a non-empty interval after every `stride` SST blocks. Unlike those of other reads,
+    /// an error here is not recorded as an engine failure, so it does not stop the store.
     pub(crate) fn block_bounds(
         &self,
         interval: &Interval,

@@ -1,5 +1,8 @@
 //! Deletes the value rows of history below the GC revision.
 //!
+//! A *value row* holds a large value. When the value is replaced, the *undo row* of that change
+//! becomes its owner (`docs/internals/history.md`).
+//!
 //! The key of a value row does not show whether it is still needed, because an old value can be a
 //! key's current one. So the compaction filter leaves value rows, and the undo rows that own them.
 //! A *pass* finds those undo rows in the revision index, and deletes each with its value row.
@@ -68,8 +71,9 @@ impl Engine {
             };
             let (deletes, rest) = self.read(read).await?;
 
-            // These deletes free more than they take, so other writes must not starve them. The
-            // first page of a pass therefore does not compete for the allowance.
+            // On a full disk, the budget admits only a few writes per second, and others could use
+            // all of that. These deletes free more than they take, so the first page of a pass
+            // bypasses that limit.
             if !deletes.is_empty() {
                 let budget = self.disk_budget();
                 let has_room = (!has_deleted && budget.has_min_free())

@@ -1,4 +1,4 @@
-//! Reads the value rows of a scan.
+//! Reads the value rows of a scan. They hold the large values, sorted by user key and revision.
 //!
 //! A step of an iterator is several times faster than a lookup, but it also visits the values of
 //! other revisions. The reader therefore iterates only while it has little to skip.
@@ -55,6 +55,8 @@ impl ValueReader {
         let value = self.view.get(key)?;
         let cost = 1 + value.as_ref().map_or(0, Bytes::len) / BYTES_PER_COST;
         self.cost += cost;
+        // Close an iterator that failed to reach the key, and open another only after several
+        // consecutive lookups of small values. Skipping large values would cost more than it saves.
         let is_restarted = self.rows.take().is_some() || cost >= MAX_SKIP_COST;
         self.lookups = if is_restarted { 0 } else { self.lookups + 1 };
 

@@ -1,4 +1,9 @@
 //! Lists the changes to a span in revision order, through the revision index.
+//!
+//! The index groups changes into *buckets* of 1,024 revisions. Within a bucket they are in key
+//! order, so a reader collects the entries of its span and sorts them. The exception is a *run*,
+//! the many deletes of one span delete, which is stored apart and is already sorted. See
+//! `docs/internals/history.md`.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -50,8 +55,9 @@ pub(crate) fn changes(
         Ok(true)
     };
 
-    // The undo rows of a single key are already in revision order. Its creations have none, but
-    // show in the records that follow them.
+    // A single key needs no index, because its undo rows are already in revision order. A put that
+    // creates the key has no undo row, so derive it from the record that it wrote. If that record
+    // was discarded, continue with the index below.
     'single_key: {
         let key = span.start();
         if *span.end() != keys::successor(key) {
@@ -143,8 +149,9 @@ fn creation_of(
         .map(|it| it.slice(INDEX_PREFIX_BYTES..)))
 }
 
-/// Returns the value of an indexed undo row, or `None` if this store does not have the change.
-/// Index entries are ingested before the other rows, and are not removed with them.
+/// Returns the value of an indexed undo row, or `None` if this store does not have the change. An
+/// index entry does not prove that it does: installing a Raft snapshot adds the entries before the
+/// rows, and does not remove the entries of the rows that it replaces.
 fn undo_value(
     view: &EngineSnapshot,
     undo_key: &[u8],

@@ -1,4 +1,15 @@
-//! Encoding of history rows. Performs no I/O.
+//! Encoding of history rows (`docs/internals/history.md`). Performs no I/O.
+//!
+//! * An *undo row* holds the record that one change to a key replaced.
+//! * A change's *position* is the index of its action in its transaction. It orders the changes
+//!   that share a revision.
+//! * An *index entry* lists a change under its *bucket* of 1,024 revisions, so that a watch finds
+//!   it without visiting unchanged keys.
+//! * A *run* is many deletes with the same revision and position, as a span delete writes them.
+//!   Their index entries are [stored apart](super::mark_runs) from the rest of the bucket.
+//! * A *size sample* exists for a few undo rows. Its weight is the amount of history that it
+//!   represents.
+//! * A *value row* holds a large value outside its record.
 //!
 //! ```text
 //! undo row:    0x10 | escaped user key | suffix        →  the previous record
@@ -9,10 +20,14 @@
 //! suffix:      revision u64 | position u32 | kind u8
 //! ```
 //!
-//! All keys end with the suffix, so the compaction filter needs no value. The highest bit of the
-//! kind is set if the change is in a [run](super::mark_runs). The next bit is set if the previous
-//! record has a value row, which the undo row then *owns*. The third bit is set if the
-//! change *creates* its key. The undo row would be empty, so only its index entry is stored.
+//! All keys end with the suffix, so the compaction filter can decide from the key alone. The kind
+//! byte is an [`UndoKind`] with three flags:
+//!
+//! * `IN_RUN` (0x80): the change is part of a run.
+//! * `OWNS_VALUE` (0x40): the previous record has a value row. The undo row now *owns* that row,
+//!   and the two must be deleted together.
+//! * `CREATES` (0x20): the change is the put of an absent key. There is no previous record, so the
+//!   index entry is stored without an undo row.
 
 use bytes::Bytes;
 use holdfast_common::types::key::{Key, Span};

@@ -1,4 +1,8 @@
 //! Reads of one key's history from an engine snapshot.
+//!
+//! A key's record holds its newest version. Each change that replaced a version left an *undo row*
+//! with the old record, so the key's state at a revision is in the first undo row after it. A put
+//! that creates the key leaves none. See `docs/internals/history.md`.
 
 use std::collections::HashSet;
 
@@ -46,7 +50,8 @@ pub(crate) fn record_at(
     revision: Revision,
     keys_only: bool,
 ) -> Result<Option<Record>, ReadError> {
-    // Only later changes are needed. A watch reads the record before a change at the GC revision.
+    // The read needs only the undo rows after `revision`, so it may be one below the GC revision. A
+    // watch that starts at the GC revision uses that to get the previous record.
     check_retained(view, revision.next())?;
     let stored = match view.get(RecordKey::new(key).as_ref())? {
         Some(newest) if Header::read(&newest)?.0.revision <= revision => Some(newest),

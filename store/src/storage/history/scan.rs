@@ -1,4 +1,8 @@
 //! Scans at a revision: the newest records, merged with the keys that were deleted since.
+//!
+//! A record that is newer than the revision is replaced by the old version from the key's *undo
+//! rows* (`docs/internals/history.md`). A key that was deleted since has no record at all, so the
+//! scan also needs a second source of keys: see `DeletedKeys`.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;

@@ -1,4 +1,8 @@
 //! Estimates the size of the retained history from its size samples.
+//!
+//! Reading all history would be too slow. So a few changes, chosen by hash and size, also write a
+//! *size sample*, whose *weight* is the bytes of history that it represents. The sum of the weights
+//! estimates the total.
 
 use std::collections::BTreeMap;
 
