@@ -20,6 +20,7 @@ use holdfast_common::env::{clock, data_dir};
 use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
 use holdfast_common::types::range::Descriptor;
 use holdfast_raft::types::{LogId, Node, SnapshotMeta, StoredMembership, checked_membership};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::storage::open_log;
 use crate::fsm::snapshot::{SnapshotStore, StateSnapshot};
@@ -33,19 +34,30 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 /// The file in which a recovered member keeps the [`RecoveryId`], because its log starts again.
 const RECOVERY_FILE: &str = "RECOVERY";
 
-/// Identifies a recovery to the other survivors. Its text is `CLUSTER-TERM-INDEX`.
+/// Identifies a recovery to the other survivors. Its text is its five numbers, joined by `-`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecoveryId {
     /// The cluster's new ID.
     pub cluster: ClusterId,
+    /// The ID before the recovery. Each recovery starts a new log, so the ends of two logs can be
+    /// compared only if they belong to the same ID.
+    origin: ClusterId,
     /// The end of the log that the recovery continues from, as its term and index.
     log_end: (u64, u64),
+    /// The hash of the survivors' names. A server that was given up must not join by adding its
+    /// name to the list.
+    survivors: u64,
+}
+
+fn hash_names<'a>(names: impl IntoIterator<Item = &'a String>) -> u64 {
+    let sorted = BTreeSet::from_iter(names.into_iter().map(String::as_str));
+    xxh3_64(Vec::from_iter(sorted).join(",").as_bytes()) >> 32
 }
 
 impl fmt::Display for RecoveryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (term, index) = self.log_end;
-        write!(f, "{}-{term}-{index}", self.cluster.0)
+        let (cluster, origin, (term, index)) = (self.cluster.0, self.origin.0, self.log_end);
+        write!(f, "{cluster}-{origin}-{term}-{index}-{}", self.survivors)
     }
 }
 
@@ -54,9 +66,17 @@ impl FromStr for RecoveryId {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match Vec::from_iter(text.split('-').map(|number| number.parse().ok()))[..] {
-            [Some(cluster @ 1..), Some(term), Some(index)] => Ok(Self {
+            [
+                Some(cluster @ 1..),
+                Some(origin),
+                Some(term),
+                Some(index),
+                Some(survivors),
+            ] => Ok(Self {
                 cluster: ClusterId(cluster),
+                origin: ClusterId(origin),
                 log_end: (term, index),
+                survivors,
             }),
             _ => {
                 Err("expected the ID that `holdfast server recover` printed on the first survivor")
@@ -75,6 +95,10 @@ pub struct Survivor {
     pub log_end: (u64, u64),
     /// True if the state is the result of a recovery, and the member has not run since.
     pub is_recovered: bool,
+    /// The ID of the cluster to which `log_end` refers.
+    origin: ClusterId,
+    /// If `is_recovered`, the hash of the names that the recovery kept.
+    kept_names: u64,
     dir: DataDir,
 }
 
@@ -109,13 +133,18 @@ impl Survivor {
         let applied = shared.applied().map(|id| (id.leader_id.term, id.index));
         let mut log_end = applied.unwrap_or_default();
         let is_recovered = state.cluster.is_some() && log_end.0 == 0;
+        // A recovery by release 0.4 has no file, and only one survivor.
+        let (mut origin, mut kept_names) = (cluster, hash_names([&dir.name().to_owned()]));
         if is_recovered && let Ok(text) = std::fs::read_to_string(dir.join(RECOVERY_FILE)) {
-            log_end = text.parse::<RecoveryId>()?.log_end;
+            let id = text.parse::<RecoveryId>()?;
+            (origin, log_end, kept_names) = (id.origin, id.log_end, id.survivors);
         }
         Ok(Self {
             state,
             log_end,
             is_recovered,
+            origin,
+            kept_names,
             dir,
         })
     }
@@ -145,12 +174,18 @@ impl Survivor {
         let mut processes = BTreeSet::from_iter(processes);
         processes.retain(|(name, _)| name != self.dir.name());
 
-        // A completed recovery has already given up all others, and no longer lists their members.
+        // A completed recovery has given up all others for good, and no longer lists any members.
         let mut survivors = BTreeSet::from_iter(others.iter().cloned());
         survivors.insert(self.dir.name().to_owned());
         let names = BTreeSet::from_iter(processes.iter().map(|(name, _)| name));
         if self.is_recovered {
-            survivors.extend(names.into_iter().cloned());
+            if hash_names(&survivors) != self.kept_names {
+                return Err(
+                    "this server was already recovered with other --survivors, and has \
+                    given up the rest: repeat that list, or begin again on another survivor"
+                        .into(),
+                );
+            }
         } else if let Some(name) = others
             .iter()
             .find(|it| *it != self.dir.name() && !names.contains(it))
@@ -192,7 +227,9 @@ impl Survivor {
         let mut member = plan.member;
         let mut id = RecoveryId {
             cluster: self.state.cluster.unwrap_or_default(),
+            origin: self.origin,
             log_end: self.log_end,
+            survivors: hash_names(&plan.survivors),
         };
         if !self.is_recovered {
             id.cluster = id.cluster.with_bootstrap_id(clock::random_id());
@@ -273,6 +310,13 @@ pub async fn follow(
     let mut peers = dir.peers().to_vec();
     if !matches!(dir.phase(), JoinPhase::RolledBack { .. }) {
         let own = Survivor::read(dir).await?;
+        if own.origin != id.origin {
+            return Err(
+                "this server has run in another recovery than the one that this ID \
+                continues: check --recovery-id"
+                    .into(),
+            );
+        }
         if own.log_end > id.log_end {
             return Err(
                 "this server has a newer placement state than the recovery: stop all \
@@ -325,6 +369,13 @@ pub fn check_follower(
         )
         .into());
     }
+    if hash_names(survivors) != id.survivors {
+        return Err(
+            "--survivors differs from the list of this recovery: use the command that the \
+            first survivor printed"
+                .into(),
+        );
+    }
     Ok(())
 }
 
@@ -334,11 +385,16 @@ mod tests {
 
     #[test]
     fn recovery_id_round_trips() {
-        assert_eq!(
-            "7-2-30".parse::<RecoveryId>().unwrap().to_string(),
-            "7-2-30"
-        );
-        for text in ["", "7", "7-2", "0-2-30", "7-2-30-1", "7-2-x"] {
+        let valid = "7-6-2-30-9";
+        assert_eq!(valid.parse::<RecoveryId>().unwrap().to_string(), valid);
+        for text in [
+            "",
+            "7",
+            "7-6-2-30",
+            "0-6-2-30-9",
+            "7-6-2-30-9-1",
+            "7-6-2-x-9",
+        ] {
             assert!(text.parse::<RecoveryId>().is_err(), "{text}");
         }
     }

@@ -531,6 +531,12 @@ async fn several_survivors_continue_from_the_newest_placement_state() -> anyhow:
     hosts.cli(&[], &command(5), 0, "gives up: b")?;
     hosts.cli(&[], &follow(3, 5)?, 4, "newer placement state")?;
 
+    // A server that was given up cannot be added to the list afterwards.
+    let with_b = |line: String| line.replace("c,d,e", "b,c,d,e");
+    hosts.cli(&[], &with_b(command(5)), 4, "already recovered")?;
+    hosts.cli(&[], &with_b(follow(2, 5)?), 4, "differs from the list")?;
+    let abandoned = follow(4, 5)?;
+
     // `d` is a learner, and may have received an entry that `c` has not.
     hosts.cli(
         &[],
@@ -551,7 +557,7 @@ async fn several_survivors_continue_from_the_newest_placement_state() -> anyhow:
 
     let survivors =
         [(3, "c"), (4, "d"), (5, "e")].map(|(host, name)| hosts.spawn(host, name, &[1]));
-    let _survivors = survivors.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+    let survivors = survivors.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
     hosts
         .wait_for(5, |it| it["health"] == "ok" && it["members"][2].is_object())
         .await?;
@@ -559,5 +565,9 @@ async fn several_survivors_continue_from_the_newest_placement_state() -> anyhow:
     hosts.cli(&[5], "kv put k w", 0, "")?;
     hosts.cli(&[5], "role ls", 0, "late")?;
     hosts.cli(&[5], "rule ls", 0, "kept")?;
-    hosts.expect_refusal(2, "b", &[1], "recovered without it")
+    hosts.expect_refusal(2, "b", &[1], "recovered without it")?;
+
+    // The new log is shorter than the old one, but it is not older.
+    drop(survivors);
+    hosts.cli(&[], &abandoned, 4, "another recovery").map(drop)
 }
