@@ -8,7 +8,8 @@
 //! * One that has lost its disk and founded a new cluster. The old cluster's invitation stops it.
 //! * One whose disk is from the time when it was alone. It asks its configured peers first.
 //! * The former majority of a cluster that was recovered from a survivor. The survivor's response
-//!   to their invitation stops them.
+//!   to their invitation stops them. This also applies to separate members, which send the probe
+//!   without an invitation.
 //!
 //! The probes use a client that has no cluster ID and claims every version, so that any cluster
 //! accepts the handshake. With TLS, both sides still need a certificate from the same CA.
@@ -157,6 +158,7 @@ pub(super) async fn run(
         // has given the sender up, or if this cluster has other voters. If an operator has asked
         // for this cluster to be founded, also ignore a sender without a quorum.
         if let Some(invitation) = status.take_invitation()
+            && config.server.is_some()
             && let Invitation {
                 cluster, sender, ..
             } = &invitation
@@ -182,7 +184,8 @@ pub(super) async fn run(
                 member: member.id,
                 has_quorum: !member.is_cut_off(),
             };
-            invite(member, prober, id, invitation)
+            let is_server = config.server.is_some();
+            invite(member, prober, id, Some(invitation).filter(|_| is_server))
         });
         if let Some(reason) = join_all(invitations).await.into_iter().flatten().next() {
             return reason;
@@ -197,7 +200,7 @@ async fn invite(
     member: &Member,
     prober: &Client,
     id: MemberId,
-    invitation: Invitation,
+    invitation: Option<Invitation>,
 ) -> Option<String> {
     let address = member.group.address(id)?;
     let connection = || member.client.peer(&address, Lane::Fast).info();
@@ -205,7 +208,6 @@ async fn invite(
         return None;
     }
 
-    let invitation = Some(invitation);
     let status = send_probe(prober, &address, ProbeRequest { invitation }).await?;
     if status.cluster == Some(member.cluster) {
         // The peer is in this cluster, but a connection from before it joined has no cluster ID.
@@ -219,7 +221,7 @@ async fn invite(
     let is_replaced = status.replaces.contains(&(member.cluster, member.id));
     is_replaced.then(|| {
         format!(
-            "server {} is in a cluster that was recovered without it",
+            "{} is in a cluster that was recovered without it",
             status.name
         )
     })

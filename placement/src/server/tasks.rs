@@ -89,9 +89,7 @@ impl TaskContext {
         tasks.spawn_watchdog(self.clone().detect_rollback());
         let versions = self.member.client.versions().clone();
         tasks.spawn_watchdog(async move { Err(versions.refused().await.into()) });
-        if self.config.server.is_some() {
-            tasks.spawn_watchdog(self.clone().detect_duplicate());
-        }
+        tasks.spawn_watchdog(self.clone().detect_duplicate());
         tasks
     }
 
