@@ -122,12 +122,13 @@ impl Host {
         }
     }
 
-    /// Returns true if the left neighbor is on the same stores, according to its local replica.
+    /// Returns true if `range` has only voters, and the left neighbor is on the same stores
+    /// according to its local replica.
     fn is_colocated_with_left(&self, range: &Descriptor) -> bool {
         let is_colocated = |left: &Descriptor| {
             left.span.ends_at(range.span.start()) && store_ids(left) == store_ids(range)
         };
-        self.find_replica(is_colocated).is_some()
+        has_voters_only(range) && self.find_replica(is_colocated).is_some()
     }
 }
 

@@ -24,6 +24,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::commit_merge::store_ids;
 use super::{StepGuard, busy, rejected};
 use crate::fsm::apply::MergeResult;
+use crate::fsm::apply::merge::has_voters_only;
 use crate::fsm::command::Command;
 use crate::fsm::state::MergeState;
 use crate::metrics::{METRICS, MergeReason};
@@ -202,6 +203,11 @@ impl Replica {
     /// ranges are on the same stores.
     async fn send_to_target(&self, frozen: Option<u64>) -> Result<(), StepError> {
         let descriptor = self.step_descriptor()?;
+        // A yielded range that follows its target has a learner, which may have no data yet. That
+        // store could not apply the merge.
+        if !has_voters_only(&descriptor) {
+            return Err(busy("the range is changing its replicas"));
+        }
         let request = MergeRequest {
             source: self.range,
             bounds: descriptor.epoch.bounds,
