@@ -159,8 +159,8 @@ async fn run_store(
     };
 
     if let Err(error) = quarantine::clear_verification_request(dir.path()) {
-        tracing::warn!(%error, "failed to remove the DOUBT file; the next start will verify all \
-            SSTs again");
+        tracing::warn!(%error, "failed to remove the DOUBT file; the next start will verify the \
+            newest SSTs again");
     }
     http_state.set_host(store.host.clone());
     tracing::info!(rpc = %store.rpc, http = config.http, "store started");
