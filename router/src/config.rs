@@ -98,7 +98,10 @@ fn is_origin(text: &str) -> bool {
     let parts = uri
         .as_ref()
         .and_then(|uri| uri.scheme().zip(uri.authority()));
+    let has_default_port = |scheme, port| text.starts_with(scheme) && text.ends_with(port);
     !text.contains(['*', '@'])
+        && !has_default_port("http:", ":80")
+        && !has_default_port("https:", ":443")
         && parts.is_some_and(|(scheme, authority)| text == format!("{scheme}://{authority}"))
 }
 
@@ -219,7 +222,7 @@ pub enum ConfigError {
     /// An entry of `cors_origins` is not an origin.
     #[error(
         "cors_origins has {0:?}: expected a scheme, a host and an optional port, such as \
-         https://app.example.com, without a path or a wildcard"
+         https://app.example.com, without a path, a wildcard or a default port"
     )]
     Origin(String),
     /// A tracing setting is invalid.
@@ -451,7 +454,7 @@ mod tests {
         for text in [
             "https://app.example.com",
             "http://localhost:5173",
-            "http://[::1]:80",
+            "http://[::1]:81",
         ] {
             assert!(is_origin(text), "{text}");
         }
@@ -461,6 +464,7 @@ mod tests {
             "example.com",
             "https://*.example.com",
             "https://a.com/",
+            "https://a.com:443",
             "",
         ] {
             assert!(!is_origin(text), "{text}");

@@ -16,7 +16,13 @@ use crate::args::check_unique;
 use crate::exit::{CliError, CliResult};
 
 /// List settings, which are comma-separated in environment variables and flags.
-const LIST_SETTINGS: [&str; 4] = ["placement", "members", "join", "initial_cluster"];
+const LIST_SETTINGS: [&str; 5] = [
+    "placement",
+    "members",
+    "join",
+    "initial_cluster",
+    "cors_origins",
+];
 
 /// String settings, which are never parsed as numbers.
 const STRING_SETTINGS: [&str; 2] = ["adopt", "name"];
