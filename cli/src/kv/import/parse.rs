@@ -21,6 +21,9 @@ const JSON_WHITESPACE: &[u8] = b" \t\r\n";
 /// Maximum number of columns in CSV or TSV, which bounds the memory for a line of delimiters.
 const MAX_COLUMNS: usize = 65_536;
 
+/// Maximum number of rows before the first value in a dump of etcd.
+const MAX_LEADING_EMPTY_VALUES: usize = 10_000;
+
 /// Receives the rows in input order. An error stops the parser.
 pub(super) type Sink<'a> = &'a mut dyn FnMut(Position, RawRow) -> Result<()>;
 
@@ -168,8 +171,13 @@ impl ParseArgs {
     fn read_etcd_dump(&self, input: &mut Input, sink: Sink<'_>) -> Result<()> {
         const NOT_A_DUMP: &str = "expected one JSON object per line, a JSON array, or the complete \
                                   output of `etcdctl get -w json`";
+        const KEYS_ONLY: &str = "the dump has no values: create it without --keys-only, or pass it \
+                                 through `jq .kvs` if they are really empty";
         let mut delimiter = b'{';
-        let mut rows = 0;
+        let mut has_values = false;
+        // A dump that was made with `--keys-only` looks like one of empty values, and would erase
+        // the existing ones. So rows are held back until the first value.
+        let mut held = Vec::new();
         while input.peek_after(JSON_WHITESPACE)? == Some(delimiter) {
             input.consume(1);
             delimiter = b',';
@@ -179,17 +187,24 @@ impl ParseArgs {
 
             match (name, input.peek_after(JSON_WHITESPACE)?) {
                 (br#""header""#, Some(b'{')) => drop(read_object(input)?),
-                (br#""kvs""#, Some(b'[')) => self.read_array(input, &mut |position, row| {
-                    rows += 1;
-                    sink(position, row)
-                })?,
+                (br#""kvs""#, Some(b'[')) => {
+                    self.read_array(input, &mut |position, row| {
+                        has_values |= !row.value.is_empty();
+                        held.push((position, row));
+                        ensure!(held.len() <= MAX_LEADING_EMPTY_VALUES, KEYS_ONLY);
+                        let ready = if has_values { held.len() } else { 0 };
+                        held.drain(..ready)
+                            .try_for_each(|(position, row)| sink(position, row))
+                    })?;
+                    ensure!(held.is_empty(), KEYS_ONLY);
+                }
                 (br#""more""#, Some(b't')) => {
                     bail!("the dump has only some of the keys: create it without --limit")
                 }
                 (br#""more""#, _) => drop(input.peek_after(b"false")?),
                 (br#""count""#, _) => {
                     input.peek_after(b"\"0123456789")?;
-                    ensure!(rows > 0, "the dump has a count but no keys");
+                    ensure!(has_values, "the dump has a count but no keys");
                 }
                 _ => bail!(NOT_A_DUMP),
             }

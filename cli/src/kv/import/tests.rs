@@ -431,6 +431,7 @@ fn dumps_of_consul_and_etcd_are_decoded() {
             r#""mod_revision":8,"lease":5"#,
             "never expire",
         ),
+        (r#","value":"ODA=""#, "", "without --keys-only"),
         ("ODA=", "not base64", "dump of etcd"),
     ] {
         let message = parse("", dump.replace(old, new)).unwrap_err().to_string();
