@@ -219,15 +219,23 @@ impl AttemptError {
     fn outcome(&self) -> AttemptOutcome {
         match self {
             Self::Rejected(problem, _) => AttemptOutcome::Status(problem.status),
-            Self::Transport(error) if error.is_connect() || root_cause(error) == NOT_HTTP_ERROR => {
+            Self::Transport(error)
+                if error.is_connect()
+                    || root_cause(error) == NOT_HTTP_ERROR
+                    || is_certificate_error(error) =>
+            {
                 AttemptOutcome::ConnectFailed
             }
             Self::Transport(_) | Self::Timeout => AttemptOutcome::ResponseLost,
         }
     }
 
-    fn is_untrusted(&self) -> bool {
-        matches!(self, Self::Transport(error) if root_cause(error).contains(UNTRUSTED_ERROR))
+    /// Returns the error if either side has rejected the other's certificate.
+    fn certificate_error(&self) -> Option<&reqwest::Error> {
+        match self {
+            Self::Transport(error) if is_certificate_error(error) => Some(error),
+            _ => None,
+        }
     }
 
     fn retry_after(&self) -> Option<Duration> {
@@ -251,6 +259,8 @@ struct RequestRetries<'a> {
     maybe_applied_since: Option<Instant>,
     /// Detail of the most recent rejection from the cluster.
     last_rejection: Option<String>,
+    /// True if a handshake has failed over a certificate.
+    has_certificate_error: bool,
 }
 
 impl<'a> RequestRetries<'a> {
@@ -264,6 +274,7 @@ impl<'a> RequestRetries<'a> {
             attempt_started: started,
             maybe_applied_since: None,
             last_rejection: None,
+            has_certificate_error: false,
         }
     }
 
@@ -341,8 +352,12 @@ impl<'a> RequestRetries<'a> {
         }
 
         // A router that is starting comes up by itself, but a wrong CA or host name stays wrong.
+        if let Some(error) = attempt_error.certificate_error() {
+            self.has_certificate_error = true;
+            self.last_rejection = Some(describe_error(router.1, error));
+        }
         let routers = &self.client.routers;
-        let is_misconfigured = attempt_error.is_untrusted()
+        let is_misconfigured = self.has_certificate_error
             && self.attempts >= routers.count()
             && !routers.ever_reached();
         let remaining = if is_misconfigured {
@@ -468,6 +483,18 @@ pub(crate) fn describe_error(address: &str, error: &reqwest::Error) -> String {
         }
         cause => format!("no response from {address}: {cause}"),
     }
+}
+
+/// Returns true if the handshake has failed over a certificate, so that no request was processed.
+/// In TLS 1.3, a client learns of the rejection of its own only after it has sent the request.
+fn is_certificate_error(error: &reqwest::Error) -> bool {
+    let cause = root_cause(error);
+    let alert = cause
+        .strip_prefix("received fatal alert: ")
+        .unwrap_or_default();
+    cause.contains(UNTRUSTED_ERROR)
+        || alert.contains("Certificate")
+        || matches!(alert, "UnknownCA" | "DecryptError")
 }
 
 /// Returns the innermost source of a reqwest error.
