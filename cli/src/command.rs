@@ -124,6 +124,8 @@ pub(crate) enum Command {
     Get(kv::GetArgs),
     /// Set the value of a key; short for `kv put`
     Put(kv::PutArgs),
+    /// Delete keys; short for `kv delete`
+    Del(kv::DeleteArgs),
     /// Create, check and restore backups
     #[command(subcommand)]
     Backup(backup::BackupCommand),
@@ -236,6 +238,7 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Kv(command) => run_client(kv::run(command)),
         Command::Get(args) => run_client(kv::run(kv::KvCommand::Get(args))),
         Command::Put(args) => run_client(kv::run(kv::KvCommand::Put(args))),
+        Command::Del(args) => run_client(kv::run(kv::KvCommand::Delete(args))),
         // Several threads encode and decode the rows.
         Command::Backup(command) => Runtime::new()?.block_on(backup::run(command)),
         Command::Lease(command) => run_client(lease::run(command)),
@@ -399,6 +402,7 @@ mod tests {
             "version",
             "server ls",
             "kv ls",
+            "del k",
             "kv del k",
             "kv set k v",
             "kv get --prefix k",

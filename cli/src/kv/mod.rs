@@ -20,6 +20,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use clap::Subcommand;
 
+pub(crate) use self::delete::DeleteArgs;
 pub(crate) use self::get::GetArgs;
 pub(crate) use self::put::PutArgs;
 use crate::args::DataArgs;
@@ -34,7 +35,7 @@ pub(crate) enum KvCommand {
     Put(PutArgs),
     /// Delete a key, a prefix or a key range
     #[command(visible_alias = "del", alias = "rm")]
-    Delete(delete::DeleteArgs),
+    Delete(DeleteArgs),
     /// List keys and values in key order
     #[command(visible_alias = "ls")]
     Scan(scan::ScanArgs),
