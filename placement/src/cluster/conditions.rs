@@ -224,15 +224,17 @@ mod tests {
         cluster.state.members.clear();
         cluster.state.version = VersionState::at(SupportedVersions::BINARY.newest);
         let mut history = History::default();
-        let mut pass = |cluster: &mut MockCluster, seconds| {
+        let mut pass = |cluster: &mut MockCluster, leader_since, seconds| {
             for _ in 0..seconds {
-                events::record(&mut history, &observe(&cluster.view()), cluster.now);
+                let view =
+                    ClusterView::new(&cluster.state, &cluster.reports, cluster.now, leader_since);
+                events::record(&mut history, &observe(&view), cluster.now);
                 cluster.heartbeats();
             }
             let events = events::list(&history).into_iter().rev();
             Vec::from_iter(events.map(|event| event.message))
         };
-        assert_eq!(pass(&mut cluster, 10), [""; 0]);
+        assert_eq!(pass(&mut cluster, 0, 10), [""; 0]);
 
         let victims = [StoreId(2), StoreId(3)];
         victims.iter().for_each(|it| cluster.stores.stop(*it));
@@ -242,9 +244,10 @@ mod tests {
             "store store-2 is down",
             "store store-3 is down",
         ];
-        assert_eq!(pass(&mut cluster, 40), outage);
+        assert_eq!(pass(&mut cluster, 0, 40), outage);
         cluster.reports = StoreReports::default();
-        assert_eq!(pass(&mut cluster, 40), outage);
+        let failover = cluster.now;
+        assert_eq!(pass(&mut cluster, failover, 40), outage);
 
         victims.iter().for_each(|it| cluster.stores.restart(*it));
         let recovery = [
@@ -252,6 +255,6 @@ mod tests {
             "store store-3 is back",
             "every quorum is restored",
         ];
-        assert_eq!(pass(&mut cluster, 10)[3..], recovery);
+        assert_eq!(pass(&mut cluster, failover, 10)[3..], recovery);
     }
 }
