@@ -145,6 +145,7 @@ class Tutorial:
             if not name.startswith(("HOLDFAST", "CARGO_TARGET_DIR"))
         }
         environment["PATH"] = f"{tools.install('etcd')}:{os.environ['PATH']}"
+        environment["CARGO_INSTALL_ROOT"] = sandbox.directory
         environment["CURL_HOME"] = sandbox.directory
         if not fresh_clone:
             environment["HOLDFAST_ROUTER"] = f"http://127.0.0.1:{self.port}"
@@ -226,7 +227,7 @@ class Tutorial:
                 assert_equal(launcher.interrupt(), 0)
                 argv = line.split() if self.fresh_clone else [*self.up, "--monitoring"]
                 launcher = self.start_cluster("monitoring", argv)
-            elif line != "cargo test --workspace" or self.fresh_clone:
+            elif not line.startswith("cargo ") or self.fresh_clone:
                 self.run_step(line, expected)
 
         # The steps that the documents give in prose: the console, Ctrl-C and a restart.
