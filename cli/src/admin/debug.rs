@@ -115,6 +115,8 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
         let address = address
             .split_once("://")
             .map_or(&**address, |(_, rest)| rest);
+        // The address becomes a file name, which must not contain a password.
+        let address = address.rsplit('@').next().unwrap_or_default();
         processes.entry(address.to_owned()).or_insert("process");
     }
     add_processes(&mut bundle, &processes, &scheme, &args.admin).await?;
