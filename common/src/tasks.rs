@@ -2,7 +2,7 @@
 //!
 //! A task that outlived its role could use a closed database, and one that failed unnoticed would
 //! leave the role half working. So a role starts all its tasks through one [`Tasks`]. That reports
-//! the first failure, stops them together, and aborts them if it is dropped.
+//! the first exit of a watchdog, stops the tasks together, and aborts them if it is dropped.
 
 use std::convert::Infallible;
 

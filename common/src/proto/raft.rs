@@ -6,8 +6,8 @@
 //! leader's vote is the committed `(term, from)`, a candidate's is the uncommitted `(term, from)`,
 //! and entries carry no index because they follow [`AppendRequest::prev`] without gaps.
 //!
-//! Each response is a `Result` whose error is a [`RaftRejection`]. A rejection means that the
-//! replica was not reached. It acknowledges and grants nothing, and the sender backs off.
+//! Each response is a `Result` whose error is a [`RaftRejection`]. A rejection means that there is
+//! no response from the replica. It acknowledges and grants nothing, and the sender backs off.
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, de};
@@ -318,7 +318,7 @@ pub struct WalPositionReport {
     pub member_address: Option<String>,
 }
 
-/// The reason why a Raft message did not reach its replica. The sender must not treat it as an
+/// The reason why a Raft message has no response from its replica. It must not count as an
 /// acknowledgement or a vote.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RaftRejection {

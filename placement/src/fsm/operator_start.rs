@@ -87,9 +87,12 @@ impl ClusterState {
         true
     }
 
-    /// Returns true if the range map may accept a reported range. It accepts an
-    /// [initial range](crate::plan::bootstrap) only from the requested replica. This does not apply
-    /// after an adoption or a rollback, when stores have ranges that the state has no record of.
+    /// Returns true if the range map may accept a reported range.
+    ///
+    /// If the store that was chosen to create an [initial range](crate::plan::bootstrap) leaves the
+    /// cluster, another is chosen, and both may report one. So accept only the replica that the
+    /// running operator names. A state that was rebuilt from the stores (an adoption) or rolled
+    /// back may lack that operator, and skips this check.
     pub(super) fn is_expected(&self, reported: &Descriptor) -> bool {
         let exists = if reported.span.is_system() {
             self.map.system().is_some()

@@ -77,8 +77,9 @@ pub struct ClusterState {
 pub struct RecoveryRecord {
     /// The members that were given up, with the cluster's ID at that time.
     pub replaces: Vec<(ClusterId, MemberId)>,
-    /// The store that survived if it was the only one, and otherwise `StoreId::NONE`. Release 0.4
-    /// gives up all stores but this one.
+    /// If exactly one store survived, its ID, and all other old stores were given up. Release 0.4
+    /// knows only this case. Otherwise `StoreId::NONE`, and the stores that were given up have the
+    /// directory ID 0.
     pub survivor: StoreId,
     /// The stores below this ID existed before the recovery.
     pub first_new_store: StoreId,

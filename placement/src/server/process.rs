@@ -256,7 +256,8 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
 struct MemberParts<'a> {
     config: &'a Config,
     peers: Arc<ConfiguredMembers>,
-    /// A client without a cluster ID that claims every version.
+    /// The client for probes. A peer of another cluster or release would reject the usual
+    /// handshake, so this one has no cluster ID and claims to support every cluster version.
     prober: Client,
     status: &'a Arc<SharedStatus>,
     client: Client,

@@ -52,7 +52,8 @@ pub(super) struct TaskContext {
     pub configured: Arc<ConfiguredMembers>,
     /// The configured addresses of members, and those that the data directory has saved.
     pub seeds: Vec<String>,
-    /// A client without a cluster ID that claims every version.
+    /// The client for probes. A peer of another cluster or release would reject the usual
+    /// handshake, so this one has no cluster ID and claims to support every cluster version.
     pub prober: Client,
     pub status: Arc<SharedStatus>,
     pub process: Process,

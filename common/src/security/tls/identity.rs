@@ -7,8 +7,8 @@
 //! holdfast://<cluster id>/<role>/<name>
 //! ```
 //!
-//! Only this URI, the signature and the validity period matter for authentication. Host names in
-//! the certificate are for browsers and other HTTP clients that connect by name.
+//! A valid certificate of the cluster's CA is identified by this URI alone. Host names in the
+//! certificate are for browsers and other HTTP clients that connect by name.
 
 use std::fmt;
 use std::str::FromStr;

@@ -78,6 +78,8 @@ pub(crate) async fn router(
 
     let mut request = strip_path_prefix(request, "/router")?;
     let remote = remote(&request);
+    // The router sees this member's certificate, not the client's. A client without one could thus
+    // bypass a router that requires certificates, so mark its request.
     if remote.identity.is_none() {
         request
             .headers_mut()

@@ -272,6 +272,8 @@ fn apply(feeds: &Arc<Feeds>, request: &PollRequest, response: &PollResponse, ret
     let mut polled = Vec::new();
     for ((_, span, after), result) in request.ranges.iter().zip(&response.ranges) {
         let Ok(through) = result else { continue };
+        // The store may be unable to say which feeds have changes, or the history after the
+        // frontier may be compacted. Then wake all feeds of the span, and let their reads decide.
         if response.changed.is_none() || after.next() < retained {
             changed.extend(
                 table

@@ -274,8 +274,9 @@ impl Watcher {
             self.seek(batch, index + len);
 
             // If the page ends inside the revision, only a later page shows whether the last change
-            // ends it. That page may also add to the chunk. The read takes no slot, because the
-            // watchers that hold them are not polled meanwhile.
+            // ends it. That page may also add to the chunk. The stream's other watchers do not run
+            // until this function returns, so they cannot release their read slots. This read must
+            // therefore not wait for one.
             while !self.has_changes() && self.position() < through {
                 Box::pin(within_a_minute(self.next_batch(false))).await?;
             }

@@ -71,8 +71,9 @@ async fn measure(
             }));
         }
 
-        // A coarse estimate needs only a few bounds. A partition of an SST's block index has under
-        // 128 blocks, so the largest stride reads only the top level of that index.
+        // If the budget is too small to sample the range (`is_coarse`), its totals are divided
+        // evenly among parts of `stride` SST blocks. The largest stride exceeds one partition of an
+        // SST's block index, so that only the top level of the index is read.
         let stride = if is_coarse {
             (key_count / 4_096).clamp(1, 128) as usize
         } else {

@@ -3,8 +3,8 @@
 //!
 //! The leader lists the keys, and proposes an ordinary transaction that deletes them. A put into
 //! the span that gets its revision between the listing and the delete would survive, although the
-//! delete claims to follow it. Every write of the range is sealed here, so the leader can detect
-//! such a put:
+//! delete claims to follow it. The leader *seals* each batch (closes it to new writes) before it
+//! requests the batch's revisions. It checks every batch at that point, and so detects such a put:
 //!
 //! ```text
 //! 1. start to watch the span
@@ -223,7 +223,9 @@ impl Replica {
     }
 }
 
-/// Returns a transaction on `key` whose condition always fails.
+/// Returns a transaction on `key` whose condition always fails. An earlier attempt of a delete may
+/// be applied or still in flight. Under the same sequence number, this transaction gets that
+/// attempt's outcome, or keeps it from being applied later.
 pub(crate) fn plan_nothing(key: &Key) -> (Txn, Listing) {
     let txn = Txn {
         conditions: vec![(key.clone(), Condition::Revision(Revision::ZERO))],
