@@ -89,6 +89,7 @@ async fn placement_member_rejoins_under_a_new_id() -> anyhow::Result<()> {
     wait_until_healthy(&admin).await?;
     let old = snapshot(&cluster, name).await?;
     // To become leader, the member must persist a vote, which the snapshot lacks.
+    cluster.expect_elections();
     let leads = async || {
         admin
             .post_json("/v1/placement/transfer-leader", &json!({"to": name}))

@@ -101,6 +101,8 @@ async fn stores_are_added_and_removed_under_load() -> anyhow::Result<()> {
         .wait_until("ranges are balanced over five stores", minute, is_balanced)
         .await?;
 
+    // A server that is drained or removed gives up the placement leadership.
+    cluster.expect_elections();
     let (status, store) = admin.post("/v1/stores/2/drain?wait=true").await?;
     ensure!(
         status == 200 && store["drain"]["leaders_left"] == 0,
