@@ -21,8 +21,8 @@ use crate::replica::Replica;
 pub(crate) struct TimerState {
     /// True while the replica is [hibernated](super::hibernate_state).
     pub is_hibernated: bool,
-    /// True if the replica is the leader, as last seen by its [monitor
-    /// task](crate::replica::monitor).
+    /// True if the replica is the leader, as last seen by its monitor task
+    /// (`replica::monitor`).
     pub is_leader: bool,
     /// True if the [campaign gate](CampaignGate) lets the election timer fire.
     pub can_campaign: bool,
