@@ -174,7 +174,7 @@ impl Survivor {
         let mut processes = BTreeSet::from_iter(processes);
         processes.retain(|(name, _)| name != self.dir.name());
 
-        // A completed recovery has given up all others for good, and no longer lists any members.
+        // A completed recovery has permanently given up all others, and lists no other members.
         let mut survivors = BTreeSet::from_iter(others.iter().cloned());
         survivors.insert(self.dir.name().to_owned());
         let names = BTreeSet::from_iter(processes.iter().map(|(name, _)| name));

@@ -68,7 +68,8 @@ struct Increase {
 }
 
 impl Increase {
-    /// Returns the growth from `earlier` to `later`, or all of `later` if the process has restarted.
+    /// Returns the growth from `earlier` to `later`, or all of `later` if the process has
+    /// restarted.
     fn between(earlier: &ProcessStats, later: &ProcessStats, seconds: f64) -> Self {
         let mut stats = later.clone();
         if earlier.incarnation == later.incarnation {
@@ -295,8 +296,8 @@ impl Sampler {
 
     /// Returns the interval since the previous sample, if there was one.
     ///
-    /// Also returns `None` if a process has just stopped reporting. A late report then lengthens the
-    /// interval instead of showing a drop in traffic.
+    /// Also returns `None` if a process has just stopped reporting. A late report then lengthens
+    /// the interval instead of showing a drop in traffic.
     fn end_interval(
         &mut self,
         now: Millis,

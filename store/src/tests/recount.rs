@@ -34,8 +34,8 @@ impl Cluster {
         self.await_leader(right).await;
     }
 
-    /// Waits until every running replica of `range` has `keys` keys and the size of its records, and
-    /// has recorded that.
+    /// Waits until every running replica of `range` has `keys` keys and the size of its records,
+    /// and has recorded that.
     async fn await_exact_size(&self, range: RangeId, keys: u64) {
         for (_, store) in self.running() {
             eventually("an exact size", || async {
