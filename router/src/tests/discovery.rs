@@ -68,26 +68,10 @@ async fn router_discovers_cluster_and_map_from_the_leader() {
 
     let unreachable = "127.0.0.1:1".to_owned();
     let config = Config {
-        http: "127.0.0.1:0".parse().expect("valid address"),
         placement: vec![unreachable, other_bootstrap, follower],
         name: "router-1".to_owned(),
         advertise: Some("router:80".to_owned()),
-        insecure: false,
-        auth: false,
-        tls_ca: None,
-        tls_cert: None,
-        tls_key: None,
-        client_ca: None,
-        client_cert_optional: false,
-        cors_origins: Vec::new(),
-        client_tls_cert: None,
-        client_tls_key: None,
-        slow_request_ms: 500,
-        versions: Default::default(),
-        otlp_endpoint: None,
-        otlp_headers: Default::default(),
-        trace_sample_ratio: 1.0,
-        limits: Limits::default(),
+        ..Config::new(([127, 0, 0, 1], 0).into())
     };
     let router = Router::bind(config, 1, Default::default())
         .await

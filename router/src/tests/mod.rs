@@ -78,26 +78,12 @@ impl TestRouter {
     async fn launch(threads: usize, limits: Limits, sends_own_requests: bool) -> Self {
         let (map_tx, mut events) = mpsc::unbounded_channel();
         let config = Config {
-            http: "127.0.0.1:0".parse().expect("valid address"),
             placement: vec!["127.0.0.1:1".to_owned()],
             name: "router-1".to_owned(),
             advertise: Some("router:80".to_owned()),
-            insecure: false,
-            auth: false,
-            tls_ca: None,
-            tls_cert: None,
-            tls_key: None,
-            client_ca: None,
-            client_cert_optional: false,
             cors_origins: vec!["https://listed.example".to_owned()],
-            client_tls_cert: None,
-            client_tls_key: None,
-            slow_request_ms: 500,
-            versions: Default::default(),
-            otlp_endpoint: None,
-            otlp_headers: Default::default(),
-            trace_sample_ratio: 1.0,
             limits,
+            ..Config::new(([127, 0, 0, 1], 0).into())
         };
         let identity = PeerInfo::new(Role::Router, 0, "router-1");
         let client = rpc::Client::new(
