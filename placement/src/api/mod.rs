@@ -64,6 +64,10 @@ fn routes(admin: AdminState) -> Router {
     let to_leader = from_fn_with_state(admin.clone(), route_to_leader);
     let leader_routes = v1::routes().route_layer(to_leader);
     let check_lock = Extension(v1::readiness::CheckLock::default());
+    let local_api = Router::new()
+        .route("/v1/readiness", get(v1::readiness::show).layer(check_lock))
+        .route("/v1/targets", get(v1::targets::list))
+        .route_layer(from_fn(reject_unverified));
     let local_routes = Router::new()
         .route("/health", get(health::health))
         .route("/livez", get(health::health))
@@ -77,8 +81,7 @@ fn routes(admin: AdminState) -> Router {
                 .delete(auth::session::log_out),
         )
         .route("/v1/login", post(auth::session::issue_token))
-        .route("/v1/readiness", get(v1::readiness::show).layer(check_lock))
-        .route("/v1/targets", get(v1::targets::list))
+        .merge(local_api)
         .route("/router/{*path}", any(proxy::upstream::router))
         .route("/api/control/{*path}", any(proxy::upstream::control));
 
@@ -119,6 +122,15 @@ async fn route_to_leader(
         Err(error) => proxy::forward::to_leader(&member, request, &error, &admin)
             .await
             .unwrap_or_else(IntoResponse::into_response),
+    }
+}
+
+/// Middleware for the routes that need a credential and that every member serves itself. A follower
+/// leaves a token that it does not know to the leader, but these requests never reach the leader.
+async fn reject_unverified(request: Request, next: Next) -> Response {
+    match request.extensions().get::<UnverifiedToken>() {
+        Some(_) => Problem::denied(AccessDenied::Unknown).into_response(),
+        None => next.run(request).await,
     }
 }
 

@@ -118,9 +118,12 @@ async fn first_token_enables_auth_everywhere_across_restarts() {
         .await;
         assert_eq!(status, StatusCode::OK, "every member accepts the token");
         for (token, expected) in [(root.as_str(), 200), ("hf_unknown", 401)] {
-            let request = (Method::GET, "/v1/readiness");
-            let (status, _) = request_with_token(&placement, i, token, request, Value::Null).await;
-            assert_eq!(status, expected);
+            for path in ["/v1/readiness", "/v1/targets"] {
+                let request = (Method::GET, path);
+                let (status, _) =
+                    request_with_token(&placement, i, token, request, Value::Null).await;
+                assert_eq!(status, expected);
+            }
         }
         for path in ["/health", "/livez", "/metrics", "/openapi.json"] {
             let response = placement.request(i, Method::GET, path, None).await;

@@ -8,14 +8,12 @@ use axum::{Extension, Json};
 use futures::stream::{self, StreamExt};
 use holdfast_api::cluster::{ProcessReadiness, Readiness};
 use holdfast_common::env::clock;
-use holdfast_common::security::acl::{AccessDenied, Principal};
+use holdfast_common::security::acl::Principal;
 use holdfast_common::types::role::Role;
 use serde_json::Value;
 use tokio::sync::Mutex;
 
-use crate::api::auth::middleware::UnverifiedToken;
 use crate::api::extract::NoQuery;
-use crate::api::problem::Problem;
 use crate::api::proxy::relay::fetch;
 use crate::api::response::Reply;
 use crate::api::state::AdminState;
@@ -41,14 +39,9 @@ type Process = (String, Role, String, String);
 pub(crate) async fn show(
     State(admin): State<AdminState>,
     Extension(lock): Extension<CheckLock>,
-    unverified: Option<Extension<UnverifiedToken>>,
     principal: Option<Extension<Principal>>,
     _: NoQuery,
 ) -> Reply<Readiness> {
-    // The middleware leaves an unknown token to the leader, but this request is not forwarded.
-    if unverified.is_some() {
-        return Err(Problem::denied(AccessDenied::Unknown));
-    }
     admin.check_rules_are_fresh(principal.as_deref()).await?;
 
     let _running = lock.0.lock().await;

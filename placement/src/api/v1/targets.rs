@@ -6,13 +6,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use axum::Json;
 use axum::extract::State;
-use axum::{Extension, Json};
 use holdfast_api::cluster::ScrapeTarget;
-use holdfast_common::security::acl::AccessDenied;
 use holdfast_common::types::server_address::{ServerAddress, ServerPort};
 
-use crate::api::auth::middleware::UnverifiedToken;
 use crate::api::extract::NoQuery;
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
@@ -20,16 +18,7 @@ use crate::api::state::AdminState;
 use crate::fsm::state::{ClusterState, StoreRecord};
 
 /// `GET /v1/targets`
-pub(crate) async fn list(
-    State(admin): State<AdminState>,
-    unverified: Option<Extension<UnverifiedToken>>,
-    _: NoQuery,
-) -> Reply<Vec<ScrapeTarget>> {
-    // The middleware leaves an unknown token to the leader, but this request is not forwarded.
-    if unverified.is_some() {
-        return Err(Problem::denied(AccessDenied::Unknown));
-    }
-
+pub(crate) async fn list(State(admin): State<AdminState>, _: NoQuery) -> Reply<Vec<ScrapeTarget>> {
     // Prometheus keeps its targets after an error, but an empty list would delete them.
     let member = admin.member.get().ok_or_else(Problem::not_bootstrapped)?;
     let scheme = if admin.tls.is_some() { "https" } else { "http" };
