@@ -58,6 +58,9 @@ async fn overloaded_followers_tolerate_silent_leader_for_a_while() {
     for follower in &followers {
         let silent_since = clock::now();
         follower.wake(WakeCause::LeaderChanged);
+        // A store without active replicas is not overloaded, so the gate may be open until the
+        // next pass of the wake queue.
+        follower.update_campaign_gate(silent_since);
         assert!(!follower.is_ticking());
         assert!(wake_task(follower, silent_since).is_none());
         assert!(!follower.is_leader_silent_too_long(silent_since + Duration::from_secs(7)));
