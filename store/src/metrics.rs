@@ -92,11 +92,11 @@ declare_metrics! {
         hibernations: Counter[state: HibernationRole] = "holdfast_raft_hibernations_total",
 
         /// Times that a hibernated replica on this store woke. `stalled_request`: a request made no
-        /// progress; `read`: a stale read on the leader; `message`: a Raft message from a replica
-        /// other than its leader; `step`: an operator step; `peer_request`: another replica woke or
-        /// served a read; `leader_lost`: the leader's store stopped responding; `store_back`: a
-        /// store restarted or became reachable again; `leader_changed`: the leader or term changed;
-        /// `hibernate_rejected`: the group failed to hibernate.
+        /// progress; `message`: a Raft message from a replica other than its leader; `step`: an
+        /// operator step; `peer_request`: another replica woke; `leader_lost`: the leader's store
+        /// stopped responding; `store_back`: a store restarted or became reachable again;
+        /// `leader_changed`: the leader or term changed; `hibernate_rejected`: the group failed to
+        /// hibernate.
         wakes: Counter[cause: WakeCause] = "holdfast_raft_wakes_total",
 
         /// Write entries proposed by this store. `rejected`: never appended; `unknown`: appended,
