@@ -23,14 +23,14 @@ use crate::output;
 )]
 pub(crate) struct DeleteArgs {
     /// Key to delete
-    #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
+    #[arg(conflicts_with_all = ["start", "end", "all"])]
     key: Option<OsString>,
     /// Delete only if the key has this revision
     #[arg(long, value_name = "REVISION", conflicts_with_all = ["prefix", "start", "end", "all"])]
     if_revision: Option<u64>,
-    /// Delete all keys with this prefix
+    /// Delete all keys with this prefix, or without a value, all keys that start with KEY
     #[arg(long, conflicts_with_all = ["start", "end"])]
-    prefix: Option<OsString>,
+    prefix: Option<Option<OsString>>,
     /// Start of the key range to delete (inclusive)
     #[arg(long)]
     start: Option<OsString>,
@@ -45,10 +45,24 @@ pub(crate) struct DeleteArgs {
 }
 
 impl DeleteArgs {
+    /// Removes the prefix from the arguments. It is the value of `--prefix`, or the key in
+    /// etcdctl's form `KEY --prefix`.
+    fn take_prefix(&mut self) -> CliResult<Option<OsString>> {
+        let Some(value) = self.prefix.take() else {
+            return Ok(None);
+        };
+        match (value, self.key.take()) {
+            (Some(prefix), None) | (None, Some(prefix)) => Ok(Some(prefix)),
+            _ => Err(CliError::usage(
+                "give exactly one prefix, as in `--prefix tmp/` or `tmp/ --prefix`",
+            )),
+        }
+    }
+
     /// Rejects an empty prefix or bound without `--all`, because the API treats it as unbounded.
-    fn check_bounds(&self) -> CliResult {
+    fn check_bounds(&self, prefix: &Option<OsString>) -> CliResult {
         for (flag, bound) in [
-            ("--prefix", &self.prefix),
+            ("--prefix", prefix),
             ("--start", &self.start),
             ("--end", &self.end),
         ] {
@@ -64,11 +78,12 @@ impl DeleteArgs {
 }
 
 /// Deletes the selected keys. Deleting a key that does not exist succeeds.
-pub(crate) async fn run(args: DeleteArgs) -> CliResult {
-    args.check_bounds()?;
+pub(crate) async fn run(mut args: DeleteArgs) -> CliResult {
+    let prefix = args.take_prefix()?;
+    args.check_bounds(&prefix)?;
     let client = args.data.conn.client()?;
     let Some(key) = &args.key else {
-        return delete_range(&client, args).await;
+        return delete_range(&client, prefix, args).await;
     };
     match args.if_revision {
         Some(revision) => client.delete_if_revision(arg_bytes(key), revision).await?,
@@ -78,10 +93,10 @@ pub(crate) async fn run(args: DeleteArgs) -> CliResult {
 }
 
 /// Runs a range delete and updates the progress display after each page.
-async fn delete_range(client: &Client, args: DeleteArgs) -> CliResult {
+async fn delete_range(client: &Client, prefix: Option<OsString>, args: DeleteArgs) -> CliResult {
     let output = args.data.output;
     let span = KeySpanArgs {
-        prefix: args.prefix,
+        prefix,
         start: args.start,
         end: args.end,
     };
@@ -120,6 +135,7 @@ mod tests {
 
     use axum::http::{StatusCode, header};
     use axum::routing::delete;
+    use clap::FromArgMatches;
 
     use super::*;
     use crate::args::ConnectionArgs;
@@ -145,7 +161,7 @@ mod tests {
         let args = DeleteArgs {
             key: None,
             if_revision: None,
-            prefix: Some("tmp/".into()),
+            prefix: Some(Some("tmp/".into())),
             start: None,
             end: None,
             all: false,
@@ -159,6 +175,21 @@ mod tests {
             },
         };
         run(args).await.unwrap_err().kind()
+    }
+
+    #[test]
+    fn prefix_is_accepted_in_either_position_but_only_once() {
+        let prefix_of = |line: &str| {
+            let command = DeleteArgs::augment_args(clap::Command::new("del"));
+            let matches = command.try_get_matches_from(line.split(' ')).unwrap();
+            let mut args = DeleteArgs::from_arg_matches(&matches).unwrap();
+            args.take_prefix().ok()
+        };
+        assert_eq!(prefix_of("del a"), Some(None));
+        assert_eq!(prefix_of("del --prefix a"), Some(Some("a".into())));
+        assert_eq!(prefix_of("del a --prefix"), Some(Some("a".into())));
+        assert_eq!(prefix_of("del --prefix"), None);
+        assert_eq!(prefix_of("del a --prefix b"), None);
     }
 
     #[tokio::test]
