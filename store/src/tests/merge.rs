@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use holdfast_common::proto::kv::{Consistency, Error, TargetRange, WriteOutcome};
-use holdfast_common::proto::placement::{Step, StepError};
+use holdfast_common::proto::placement::{Step, StepError, VoterChange};
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Replica as Member, Role};
@@ -353,6 +353,71 @@ async fn yielded_range_rejects_membership_change() {
     assert!(matches!(busy, Err(StepError::Busy(_))), "{busy:?}");
     cluster.pause_merges(false);
     cluster.await_one_range().await;
+    cluster.assert_serving().await;
+    cluster.stop_all().await;
+}
+
+/// A yielded range may follow its target to another store. Its learner there is on the right store,
+/// but has no data until its snapshot arrives, so that store could not apply the merge.
+#[tokio::test]
+async fn yielded_range_is_merged_only_after_its_learner_is_promoted() {
+    let cluster = two_ranges().await;
+    let leader = cluster.await_leader(RIGHT).await;
+    let store = cluster.others(leader)[0];
+    let (old, new) = (replica(RIGHT, store), replica(RIGHT, 4));
+    let mut voters = Vec::from_iter((1..=3).map(|store| replica(RIGHT, store)));
+    let change_voters = |from: &[_], promote: &[_], remove: &[_]| Step::ChangeVoters {
+        range: RIGHT,
+        change: VoterChange {
+            from: from.to_vec(),
+            promote: promote.to_vec(),
+            remove: remove.to_vec(),
+        },
+    };
+
+    // The range yields while one store has only the target.
+    let remove = change_voters(&voters, &[], &[old]);
+    cluster.step_on_leader(RIGHT, remove).await;
+    voters.retain(|voter| *voter != old);
+    let destroy = Step::DestroyReplica {
+        range: RIGHT,
+        replica: old,
+    };
+    cluster.step(store, destroy).await;
+    cluster.freeze_and_yield().await;
+
+    // With the learner, both ranges are on the same stores.
+    let add_learner = Step::AddLearner {
+        range: RIGHT,
+        replica: Member {
+            id: new,
+            store: StoreId(store as u64),
+            role: Role::Learner,
+        },
+    };
+    cluster.step_on_leader(RIGHT, add_learner).await;
+    cluster.pause_merges(false);
+
+    let create = Step::CreateReplica {
+        range: RIGHT,
+        replica: new,
+    };
+    cluster.step(store, create).await;
+    let promote = change_voters(&voters, &[new], &[]);
+    eventually("the promotion and the merge", || async {
+        // The merge can stop the replica before it reports the promotion.
+        match cluster.leader(RIGHT) {
+            Some(leader) => cluster.try_step(leader, promote.clone()).await.ok(),
+            None => has_merged(cluster.store(store)).then_some(()),
+        }
+    })
+    .await;
+    cluster.await_one_range().await;
+
+    // The store has merged its own copy of the data.
+    let engine = &cluster.store(store).host.ctx.engine;
+    let has_record = || async { engine.get(&keys::record(b"z")).unwrap() };
+    eventually("the source's data", has_record).await;
     cluster.assert_serving().await;
     cluster.stop_all().await;
 }
