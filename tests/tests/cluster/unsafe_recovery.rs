@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::ensure;
-use holdfast_tests::{Admin, Cluster, ClusterOptions};
+use anyhow::{Context, ensure};
+use holdfast_tests::{Admin, Cluster, ClusterOptions, MemberRole};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -268,5 +268,48 @@ async fn keys_of_a_lost_lease_expire() -> anyhow::Result<()> {
         .wait_until("the key has expired", MINUTE, is_deleted)
         .await?;
     ensure!(http.get("b").await?.status == 200);
+    Ok(())
+}
+
+/// Two of three placement members are a quorum of the old cluster. If they return with their data,
+/// they must not revive it beside the recovered one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn separate_members_that_were_given_up_exit_when_they_return() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::separate(3, 3, 1)).await?;
+    let cli = |line: &str| crate::command_line::run(&cluster, line, 0);
+    cluster.kill_all()?;
+
+    let recover = |name: &str| {
+        let directory = cluster.data_dir(name);
+        let survivors = "--survivors placement-3,store-3";
+        format!(
+            "server recover --data-dir {} {survivors}",
+            directory.display()
+        )
+    };
+    let printed = cli(&recover("placement-3"))?;
+    let words = printed.split_whitespace();
+    let id = words.skip_while(|word| *word != "--recovery-id").nth(1);
+    let id = id.with_context(|| printed.clone())?;
+    cli(&format!("{} --recovery-id {id}", recover("store-3")))?;
+
+    let router = cluster.with_role(MemberRole::Router).remove(0).name;
+    for name in ["placement-3", "store-3", &router] {
+        cluster.spawn(name)?;
+    }
+    cli("kv put k new --timeout 60s")?;
+
+    for name in ["placement-1", "placement-2", "store-1", "store-2"] {
+        cluster.spawn(name)?;
+    }
+    for name in ["placement-1", "placement-2"] {
+        let exit = tokio::time::timeout(MINUTE, cluster.wait_for_exit(name)).await;
+        ensure!(!exit.context(name)??.success(), "{}", cluster.log(name)?);
+    }
+
+    // A router has no state, so it joins whichever cluster answers at its addresses.
+    cluster.kill(&router)?;
+    cluster.start_member(&router).await?;
+    ensure!(cli("kv get k")?.trim() == "new");
     Ok(())
 }
