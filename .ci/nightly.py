@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "nightly.tsv"
 
 # The files that cannot change a result. `just ci` runs the commands in the guides.
-DOCUMENTATION = re.compile(r"\.md$|\tdocs/(benchmarks|images)/")
+DOCUMENTATION = re.compile(r"\.md$|\tdocs/(benchmarks|images)/|\tbench/charts\.py$")
 
 # The recipes with their arguments, by group.
 GROUPS = {
