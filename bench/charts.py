@@ -14,9 +14,9 @@ from scorecard import scored
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 RESULTS = DOCS / "benchmarks"
 # From the palette of Okabe and Ito, which suits color-blind readers.
-COLORS = ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9"]
+COLORS = ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00"]
 NUMBER = StrMethodFormatter("{x:,g}")
-SERVERS = ["kv1", "kv2", "kv3", "kv4", "kv5"]
+SERVERS = ["kv1", "kv2", "kv3", "kv4", "kv5", "kv6"]
 
 
 def scorecard():

@@ -116,12 +116,15 @@ class Holdfast(Cluster):
         self.pki = sandbox.directory / "pki"
         self.ca = self.pki / "ca.pem"
         self.cli_environment = {}
+        self.admin_tls = None
         if tls:
             self.cli("cert", "create-ca", "--out", self.pki)
             cert, key = self.certificate("create-client", "admin", "--admin")
             self.cli_environment.update(
                 HOLDFAST_CA=self.ca, HOLDFAST_CERT=cert, HOLDFAST_CERT_KEY=key
             )
+            self.admin_tls = ssl.create_default_context(cafile=self.ca)
+            self.admin_tls.load_cert_chain(cert, key)
 
         client_flags = []
         if client_tls:
@@ -163,7 +166,8 @@ class Holdfast(Cluster):
     def _spawn_role(self, role, number, *flags):
         name = f"kv{number}" if role == "server" else f"{role}-{number}"
         if self.tls:
-            cert, key = self.certificate("create-node", name, "--host=127.0.0.1")
+            host = self.hosts[number - 1] if self.hosts else "127.0.0.1"
+            cert, key = self.certificate("create-node", name, f"--host={host}")
             flags += (f"--tls-ca={self.ca}", f"--tls-cert={cert}", f"--tls-key={key}")
         elif self.hosts:
             flags += ("--insecure",)
@@ -202,11 +206,11 @@ class Holdfast(Cluster):
         )
 
     def admin(self, path, method="GET", body=None):
-        """Calls the admin API of the last member. The cluster must not use TLS."""
+        """Calls the admin API of the last member, as an admin."""
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(f"{self.admin_urls[-1]}/v1/{path}", data, method=method)
         request.add_header("content-type", "application/json")
-        return json.loads(http_get(request))
+        return json.loads(http_get(request, self.admin_tls))
 
     def leader_url(self):
         """Returns the URL of the server that leads the most ranges, or of the separate router."""

@@ -54,16 +54,26 @@ def create(sandbox, rtt_ms):
     for host in HOSTS:
         libc("unshare", CLONE_NEWNET)
         namespaces.append(open_fd(sandbox, OWN_NAMESPACE))
-        command("ip", "tuntap", "add", "zone", "mode", "tun")
+        add_device()
         command("ip", "address", "add", f"{host}/24", "dev", "zone")
-        command("ip", "link", "set", "zone", "up", "mtu", MTU, "txqueuelen", 10_000)
         command("ip", "link", "set", "lo", "up")
     libc("setns", namespaces[0], CLONE_NEWNET)
     files = [f"/proc/{os.getpid()}/fd/{fd}" for fd in namespaces]
-    zones = [f"{host}={file}" for host, file in zip(HOSTS, files)]
-    argv = [sys.executable, "-B", __file__, rtt_ms / 2000, *zones]
-    sandbox.spawn("relay", *argv).wait_for_output("ready")
+    start_relay(sandbox, rtt_ms, dict(zip(HOSTS, files)))
     return [["nsenter", f"--net={file}"] for file in files]
+
+
+def add_device(wrapper=()):
+    """Creates the TUN device `zone` in this namespace, or in the one that `wrapper` enters."""
+    command(*wrapper, "ip", "tuntap", "add", "zone", "mode", "tun")
+    command(*wrapper, "ip", "link", "set", "zone", "up", "mtu", MTU, "txqueuelen", 10_000)
+
+
+def start_relay(sandbox, rtt_ms, namespace_by_host):
+    """Starts forwarding packets between the devices of these hosts."""
+    hosts = [f"{host}={file}" for host, file in namespace_by_host.items()]
+    argv = [sys.executable, "-B", __file__, rtt_ms / 2000, *hosts]
+    sandbox.spawn("relay", *argv).wait_for_output("ready")
 
 
 def enter_clients(sandbox, wrappers):

@@ -1,4 +1,4 @@
-"""Grows, upgrades and shrinks a cluster with many ranges, under load, a backup and faults.
+"""Grows, upgrades and shrinks a cluster in three zones, under load, a backup and faults.
 
 "Soak" in docs/internals/testing.md lists the phases and the checks. Writes latency and resource use
 to soak.csv, next to the logs.
@@ -16,14 +16,15 @@ import tools
 from harness import HOLDFAST, NETWORK_ERRORS, Loops, Sandbox, assert_equal, command, log
 from launcher import Holdfast
 
-from .cluster import FOUNDERS, HOSTS, JOB_TIMEOUT, MEMORY_BYTES, URLS, LimitedCluster
+from .cluster import FOUNDERS, HOSTS, JOB_TIMEOUT, MEMORY_BYTES, URLS, DeployedCluster
 from .faults import Faults
 from .load import Load
 from .phases import Phases
 from .size import FULL_GB, GB, Size, largest_gb
 
-MAX_WRITE_MS = 10_000
+MAX_REQUEST_MS = 10_000
 SAMPLE_SECONDS = 10
+USER = "apiserver"
 # The stage has no planned end. It is stopped after the last phase.
 STAGE_SECONDS = 7 * 86_400
 # A node creates an event every 100 s. Its lease lasts 600 s, or twice that after a leader change.
@@ -45,7 +46,7 @@ def add_arguments(parser):
 
 
 class Recorder:
-    """Writes a row for each sample of the load, and lists slow or rejected writes in `failures`."""
+    """Writes a row for each sample of the load, and lists its failed checks in `failures`."""
 
     def __init__(self, phases, file):
         self.phases, self.seconds, self.failures = phases, 0, []
@@ -61,7 +62,15 @@ class Recorder:
 
         self.seconds += SAMPLE_SECONDS
         row = {"seconds": self.seconds, "phase": phases.current, "fault": phases.faults.current}
-        self.check_writes(report, f"at {self.seconds} s, in the phase '{phases.current}'")
+        failures = find_failures(report, phases.is_full)
+        for failure in failures:
+            self.failures.append(f"{failure} at {self.seconds} s, in the phase '{phases.current}'")
+            log(f"{self.failures[-1]}; errors: {report['errors'] or 'none'}")
+        if "write" in report and not find_failures(report):
+            phases.writes_are_fast.set()
+        if lacked_space(report):
+            phases.writes_are_rejected.set()
+
         for operation, statistic in LATENCIES:
             if operation in report:
                 row[f"{operation}_{statistic}_ms"] = round(report[operation][statistic], 1)
@@ -73,23 +82,35 @@ class Recorder:
             row["ranges"] = phases.cluster.admin("cluster")["counts"]["ranges"]
         self.table.writerow(row | phases.cluster.usage())
 
-    def check_writes(self, report, when):
-        """Judges the slowest write, so that an outage of a single range counts too."""
-        slowest = max(report.get(name, {}).get("max", 0) for name in ("write", "delete"))
-        if slowest > MAX_WRITE_MS:
-            self.failures.append(f"a write took {slowest / 1000:.1f} s {when}")
-            log(f"{self.failures[-1]}; errors: {report['errors'] or 'none'}")
 
-        # The load retries this error, but Kubernetes does not. One low disk must not cause it.
-        if any("space exceeded" in error for error in report["errors"]):
-            self.failures.append(f"a write was rejected for lack of space {when}")
+def lacked_space(report):
+    return any("space exceeded" in error for error in report["errors"])
+
+
+def find_failures(report, is_full=False):
+    """Judges the slowest request of each kind, so that an outage of a single range counts too.
+
+    A full cluster must still serve lists. The load's other requests can wait for a rejected put.
+    """
+    failures = []
+    for operation in ["list"] if is_full else ["list", "write", "delete"]:
+        if (slowest := report.get(operation, {}).get("max", 0)) > MAX_REQUEST_MS:
+            failures.append(f"a {operation} took {slowest / 1000:.1f} s")
+
+    # The load retries this error, but Kubernetes does not. One low disk must not cause it.
+    if not is_full and lacked_space(report):
+        failures.append("a write was rejected for lack of space")
+    return failures
 
 
 def soak(cluster, size, minutes, location):
     """Returns the final contents of the cluster, which the backup also has, and the failures."""
     cluster.cli("config", "set", *size.settings())
     log(f"loading {size.gb:g} GB: {size.pods} pods and {size.config_maps} config maps")
-    load = Load(cluster, f"--servers={FOUNDERS}", *size.load_flags(), urls=URLS.values())
+    flags = [f"--servers={FOUNDERS}", *size.load_flags()]
+    # Only an admin may compact the history.
+    tls = cluster.ca, *cluster.client_certificate(USER, "admin")
+    load = Load(cluster, *flags, urls=URLS.values(), tls=tls)
     load.send("stage", size.nodes, STAGE_SECONDS)
     load.read_until("started")
 
@@ -106,7 +127,7 @@ def soak(cluster, size, minutes, location):
     load.stop()
     report = load.read_until("stage")
     log(f"latencies in ms: {report}")
-    recorder.check_writes(report, "at worst")
+    recorder.failures += [f"{failure} at worst" for failure in find_failures(report)]
     assert faults.count >= 2, "too few faults occurred: raise --minutes"
 
     contents = load.finish()
@@ -127,13 +148,16 @@ def soak(cluster, size, minutes, location):
 def check_restore(sandbox, parent_cgroup, location, contents):
     """Restores onto one server, which takes a third of the time and the space."""
     limit = cgroup.Cgroup(sandbox, parent_cgroup, MEMORY_BYTES)
-    cluster = Holdfast(sandbox, size=1, wrapper=lambda role, number: limit.wrapper)
+    cluster = Holdfast(sandbox, size=1, tls=True, wrapper=lambda role, number: limit.wrapper)
     environment = {**cluster.cli_environment, "TMPDIR": sandbox.directory}
     # Leases can expire between the scan and the end of the backup.
     argv = [HOLDFAST, "backup", "restore", location, f"--to-revision={contents['revision']}"]
     try:
         log(command(*argv, env=environment, timeout=JOB_TIMEOUT).strip())
-        assert_equal(Load(cluster, "--digest").finish()["resources"], contents["resources"])
+        # The restore has brought back this user, so it only needs a certificate from the new CA.
+        tls = cluster.ca, *cluster.certificate("create-client", USER)
+        digest = Load(cluster, "--digest", tls=tls).finish()
+        assert_equal(digest["resources"], contents["resources"])
     finally:
         assert not limit.oom_kills(), "the restored server was killed for lack of memory"
     log("the restore equals the scan")
@@ -168,7 +192,7 @@ def run(sandbox, options):
 
     # Closing this sandbox deletes the cluster, which makes room for the restore.
     with Sandbox(f"{sandbox.logs.name}/run") as inner:
-        cluster = LimitedCluster(inner, old, options.cgroup, size.disk_bytes)
+        cluster = DeployedCluster(inner, old, options.cgroup, size.disk_bytes)
         try:
             contents, failures = soak(cluster, size, options.minutes, location)
         finally:
@@ -179,5 +203,5 @@ def run(sandbox, options):
         check_restore(inner, options.cgroup, location, contents)
 
     # These fail the test last, so that a long run still reports the other checks.
-    assert not failures, "\n".join(["writes were too slow or were rejected:", *failures])
+    assert not failures, "\n".join(["requests were too slow or were rejected:", *failures])
     log(f"all checks hold with {size.gb:g} GB")

@@ -1,22 +1,32 @@
 """Servers of Holdfast or of etcd, each in a network namespace. Needs root and `ip`."""
 
+import base64
 import collections
 import contextlib
+import itertools
+import json
 import os
 import shutil
 import signal
+import subprocess
 import tempfile
 from pathlib import Path
 
 import cgroup
 import tools
+import zones
 from harness import TIMEOUT, command, http_get, wait_for
 from launcher import Etcd, Holdfast
 from zones import CLONE_NEWNET, libc
 
-HOSTS = {f"kv{number}": f"10.79.0.{number}" for number in range(1, 6)}
+HOSTS = {f"kv{number}": f"10.79.0.{number}" for number in range(1, 7)}
+# The founders are in different zones, and so are the servers that join them.
+ZONES = dict(zip(HOSTS, itertools.cycle("abc")))
+ZONE_RTT_MS = 2
+# No host has this address, so the packets that are routed through it are lost without an error.
+DEAD_GATEWAY = "10.79.0.99"
 PORT = 7400
-URLS = {name: f"http://{host}:{PORT}" for name, host in HOSTS.items()}
+URLS = {name: f"https://{host}:{PORT}" for name, host in HOSTS.items()}
 # The servers that found the cluster.
 FOUNDERS = 3
 MEMORY_BYTES = 2 << 30
@@ -32,13 +42,19 @@ class Network:
         self.sandbox = sandbox
         self.hosts = list(HOSTS.values())
         os.environ["no_proxy"] = ",".join([*self.hosts, os.environ["no_proxy"]])
-        self.enter = self._create_network()
+        self.namespaces = self._create_namespaces()
+        self.enter = {name: ["nsenter", f"--net={path}"] for name, path in self.namespaces.items()}
+        self._connect_hosts()
 
     def wrapper(self, _role, number):
         return self.enter[f"kv{number}"]
 
-    def _create_network(self):
-        """Returns the prefix of a command that runs on each host."""
+    def ip(self, name, arguments):
+        """Runs `ip` on a host."""
+        command(*self.enter[name], "ip", *arguments.split())
+
+    def _create_namespaces(self):
+        """Returns the path of each host's namespace, and moves the thread to another new one."""
 
         def open_current():
             return self.sandbox.enter_context(open("/proc/thread-self/ns/net")).fileno()
@@ -50,29 +66,47 @@ class Network:
             paths[name] = f"/proc/{os.getpid()}/fd/{open_current()}"
 
         libc("unshare", CLONE_NEWNET)
+        return paths
+
+    def _connect_hosts(self):
+        """Connects all hosts and the calling thread to one bridge, which has no delay."""
         command(*"ip link set lo up".split())
         command(*"ip link add hub up type bridge".split())
         command(*"ip address add 10.79.0.100/24 dev hub".split())
-        enter = {name: ["nsenter", f"--net={path}"] for name, path in paths.items()}
         for name, address in HOSTS.items():
-            peer = f"peer name eth0 netns {paths[name]}"
+            peer = f"peer name eth0 netns {self.namespaces[name]}"
             command(*f"ip link add {name} up master hub type veth {peer}".split())
-            for step in (f"addr add {address}/24 dev eth0", "link set eth0 up", "link set lo up"):
-                command(*enter[name], "ip", *step.split())
-        return enter
+            self.ip(name, f"address add {address}/24 dev eth0")
+            self.ip(name, "link set eth0 up")
+            self.ip(name, "link set lo up")
+            self.ip(name, f"neighbor add {DEAD_GATEWAY} dev eth0 lladdr 02:00:00:00:00:99")
+
+    def delay_between_zones(self):
+        """Routes the packets between hosts of different zones through the relay of `zones`."""
+        for name, address in HOSTS.items():
+            zones.add_device(self.enter[name])
+            # The high metric lets `disconnected` override these routes.
+            for other in outside_zone(ZONES[name]):
+                self.ip(name, f"route add {HOSTS[other]} dev zone src {address} metric 10")
+        namespaces = {HOSTS[name]: path for name, path in self.namespaces.items()}
+        zones.start_relay(self.sandbox, ZONE_RTT_MS, namespaces)
 
     @contextlib.contextmanager
-    def disconnected(self, one, other):
-        """Drops the packets between two hosts silently: they go to an unused MAC address."""
+    def disconnected(self, some, others):
+        """Silently drops the packets between two groups of hosts. Clients still reach both."""
 
-        def neighbor(action, *arguments):
-            for source, target in ((one, other), (other, one)):
-                entry = [HOSTS[target], "dev", "eth0", *arguments]
-                command(*self.enter[source], "ip", "neighbor", action, *entry)
+        def route(action):
+            for one, other in itertools.product(some, others):
+                self.ip(one, f"route {action} {HOSTS[other]} via {DEAD_GATEWAY}")
+                self.ip(other, f"route {action} {HOSTS[one]} via {DEAD_GATEWAY}")
 
-        neighbor("replace", "lladdr", "02:00:00:00:00:99")
+        route("add")
         yield
-        neighbor("delete")
+        route("delete")
+
+
+def outside_zone(zone):
+    return [name for name in HOSTS if ZONES[name] != zone]
 
 
 def file_bytes(directory, parents=None):
@@ -114,34 +148,33 @@ class HoldfastCluster(Holdfast):
         return f"{self.hosts[number - 1]}:{PORT}"
 
 
-class LimitedCluster(HoldfastCluster):
-    """Up to five servers, each with MEMORY_BYTES of memory and `disk_bytes` of disk.
+class DeployedCluster(HoldfastCluster):
+    """Up to six servers in three zones, with TLS and authentication.
 
-    `members` names those that are meant to stay.
+    Each has MEMORY_BYTES of memory and a file system of `disk_bytes`. `members` names those that
+    are meant to stay.
     """
 
-    # No fault kills this server, which serves the `admin` calls.
+    # The periodic faults never kill this server, which serves the `admin` calls.
     stable = "kv3"
-    # This server has a file system of its own, which can be filled.
-    isolated = "kv4"
 
     def __init__(self, sandbox, program, parent_cgroup, disk_bytes):
         self.cgroups = {name: cgroup.Cgroup(sandbox, parent_cgroup, MEMORY_BYTES) for name in HOSTS}
         self.members = list(HOSTS)[:FOUNDERS]
         self.expected_exits = set()
-        mount_disk(sandbox, sandbox.directory / self.isolated, disk_bytes)
+        for name in HOSTS:
+            mount_disk(sandbox, sandbox.directory / name, disk_bytes)
 
-        # The other servers share a disk. With its size as their capacity, a large disk that is
-        # mostly in use would count as nearly full, and no replica would move.
-        environment = {
-            "HOLDFAST_SERVER_DISK_SOFT_LIMIT_BYTES": str(disk_bytes),
-            "HOLDFAST_SERVER_DISK_RESERVE_BYTES": str(DISK_RESERVE_BYTES),
-        }
-        super().__init__(sandbox, program=program, environment=environment)
+        environment = {"HOLDFAST_SERVER_DISK_RESERVE_BYTES": str(DISK_RESERVE_BYTES)}
+        super().__init__(sandbox, tls=True, program=program, environment=environment)
+        self.network.delay_between_zones()
         self.cli_environment["TMPDIR"] = sandbox.directory
 
     def _wrap(self, role, number):
         return [*self.cgroups[f"kv{number}"].wrapper, *super()._wrap(role, number)]
+
+    def _spawn_role(self, role, number, *flags):
+        return super()._spawn_role(role, number, *flags, f"--label=zone={ZONES[f'kv{number}']}")
 
     @property
     def servers(self):
@@ -167,19 +200,23 @@ class LimitedCluster(HoldfastCluster):
 
         def is_ready():
             self.check_processes()
-            return http_get(f"{URLS[name]}/ready") is not None
+            return http_get(f"{URLS[name]}/ready", self.admin_tls) is not None
 
         wait_for(f"{name} to be ready", is_ready, JOB_TIMEOUT)
 
     @contextlib.contextmanager
-    def killed(self, name):
-        self.expect_exit(name).kill()
+    def killed(self, *names):
+        for name in names:
+            self.expect_exit(name).kill()
         yield
-        self.servers[name].start()
-        self.wait_for_server(name)
+        for name in names:
+            self.servers[name].start()
+        for name in names:
+            self.wait_for_server(name)
 
     def erase(self, name):
-        shutil.rmtree(self.sandbox.directory / name)
+        """Empties a server's data directory, which is a mount point."""
+        command("find", self.sandbox.directory / name, "-mindepth", 1, "-delete")
 
     def restart_with(self, name, program):
         """Stops a server as a service manager does, and starts it with another binary."""
@@ -191,19 +228,36 @@ class LimitedCluster(HoldfastCluster):
         self.wait_for_server(name)
 
     @contextlib.contextmanager
-    def filler(self):
-        """Yields a function that fills the disk of `isolated` until it is below its reserve."""
-        directory = self.sandbox.directory / self.isolated
+    def filler(self, name):
+        """Yields a function that fills a server's disk until it has a number of bytes free."""
+        directory = self.sandbox.directory / name
         # The file has no name, so the store does not count it as its own.
         with tempfile.TemporaryFile(dir=directory) as file:
 
-            def fill():
-                # Below three quarters of the reserve, a store may drop what its watchers need.
-                excess = shutil.disk_usage(directory).free - DISK_RESERVE_BYTES * 7 // 8
+            def fill(free_bytes):
+                excess = shutil.disk_usage(directory).free - free_bytes
                 if excess > 0:
                     os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, excess)
 
             yield fill
+
+    def import_until_rejected(self, prefix):
+        """Imports incompressible values under `prefix` until that fails. Returns the error."""
+        options = {"env": self.cli_environment, "stdin": subprocess.PIPE}
+        argv = [self.program, "kv", "import", f"--timeout={TIMEOUT}s", "-"]
+        process = self.sandbox.spawn("import", *argv, **options)
+        with contextlib.suppress(BrokenPipeError), process.child.stdin as pipe:
+            while True:
+                value = base64.b64encode(os.urandom(16_384)).decode()
+                row = {"key": f"{prefix}{os.urandom(8).hex()}", "value_base64": value}
+                pipe.write(f"{json.dumps(row)}\n".encode())
+        process.child.wait(TIMEOUT)
+        return process.output().splitlines()[-1]
+
+    def available_bytes(self):
+        """Returns the space that each store that is up has left for puts, by name."""
+        stores = self.stores_up().items()
+        return {name: (store.get("capacity") or {}).get("available") for name, store in stores}
 
     def usage(self):
         """Returns the resources that each running server uses, as columns of a table."""

@@ -1,5 +1,6 @@
 """The periodic faults of the soak."""
 
+import contextlib
 import threading
 import time
 
@@ -29,18 +30,23 @@ class Faults:
             if self.count % 2:
                 follower = followers[self.count // 2 % len(followers)]
                 name = f"cut {leader}-{follower}"
-                fault = cluster.network.disconnected(leader, follower)
+                fault = cluster.network.disconnected([leader], [follower])
             else:
-                # One server is never killed, because a restart would hide a leak.
+                # One server is spared, because a restart would hide a leak.
                 mortal = [name for name in cluster.members if name != cluster.stable]
                 victim = leader if leader in mortal else mortal[self.count // 2 % len(mortal)]
                 name = f"kill {victim}"
                 fault = cluster.killed(victim)
 
-            log(f"{name}; {leader} leads")
-            self.current = name
-            with fault:
+            with self.named(name, leader), fault:
                 time.sleep(self.seconds)
-            self.current = ""
             self.count += 1
-            log(f"{name}: over")
+
+    @contextlib.contextmanager
+    def named(self, name, leader):
+        """Shows a fault in the log and in the samples for the duration of the block."""
+        log(f"{name}; {leader} leads")
+        self.current = name
+        yield
+        self.current = ""
+        log(f"{name}: over")

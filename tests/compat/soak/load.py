@@ -10,8 +10,10 @@ PROGRAM = os.environ.get("HOLDFAST_SOAK", tools.TARGET / "release/holdfast-soak"
 
 
 class Load:
-    def __init__(self, cluster, *flags, urls=None):
-        argv = [PROGRAM, *flags, *(urls or cluster.urls)]
+    """`tls` has the paths of the CA, and of the client's certificate and key."""
+
+    def __init__(self, cluster, *flags, urls=None, tls=()):
+        argv = [PROGRAM, *(urls or cluster.urls), *flags, *(["--tls", *tls] if tls else [])]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self.child = subprocess.Popen(argv, text=True, **pipes)
         cluster.sandbox.callback(self.child.kill)

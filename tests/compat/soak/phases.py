@@ -7,7 +7,7 @@ import time
 
 from harness import HOLDFAST, NETWORK_ERRORS, CommandFailed, assert_equal, log
 
-from .cluster import FOUNDERS, HOSTS, JOB_TIMEOUT
+from .cluster import DISK_RESERVE_BYTES, FOUNDERS, HOSTS, JOB_TIMEOUT, ZONES, outside_zone
 from .size import GB, MIN_RANGES
 
 POLL_SECONDS = 2
@@ -17,26 +17,37 @@ BALANCED_SHARE = 0.7
 # A fault can interrupt `server remove`, which is safe to repeat.
 REMOVE_ATTEMPTS = 5
 REPLACED = "kv2"
-# The disk is kept low for this many times the duration of a fault.
-LOW_DISK_FAULTS = 4
+LOW_ON_DISK = "kv4"
+# A zone stays down, and a disk low, for this many times the duration of a periodic fault.
+LONG_FAULT_FACTOR = 4
+# The keys that fill the cluster.
+BALLAST = "ballast/"
 
 
 class Phases:
-    """`current` names the running phase. The reader of the load's reports sets `deleted`."""
+    """`current` names the running phase, and `is_full` is true while puts may be rejected.
+
+    The reader of the load's reports sets the events: `deleted` when the deletes have ended, and the
+    other two for each sample that shows them.
+    """
 
     def __init__(self, cluster, size, load, backup, faults, loops):
         self.cluster, self.size, self.load = cluster, size, load
         self.backup, self.faults, self.loops = backup, faults, loops
-        self.current, self.deleted = "", threading.Event()
+        self.current, self.is_full = "", False
+        self.deleted = threading.Event()
+        self.writes_are_fast, self.writes_are_rejected = threading.Event(), threading.Event()
 
     def run(self, seconds):
         """Runs all phases, spread over at least `seconds`. Later ones make up for a slow one."""
         phases = {
             "backup": self.back_up,
-            "grow": self.grow,
             "upgrade": self.upgrade,
+            "grow": self.grow,
+            "zone loss": self.lose_zone,
             "low disk": self.fill_disk,
             "replace": self.replace_host,
+            "full": self.fill_cluster,
             "delete": self.delete,
             "shrink": self.shrink,
         }
@@ -71,7 +82,7 @@ class Phases:
                 log(f"upgrading {name}")
                 cluster.restart_with(name, HOLDFAST)
             # The periodic faults could all miss the cluster of both releases.
-            if name in cluster.members[1:3]:
+            if name in cluster.members[:2]:
                 self.faults.inject()
         cluster.program = HOLDFAST
 
@@ -86,33 +97,99 @@ class Phases:
             status = self.wait("the cluster version", lambda: cluster.admin("upgrade"))
             assert_equal(status["cluster_version"], release.rpartition(".")[0])
 
-    def fill_disk(self):
-        cluster, name = self.cluster, self.cluster.isolated
+    def lose_zone(self):
+        """Kills the servers of the zone that has the leaders, as a power failure would."""
+        cluster = self.cluster
+        with self.without_faults():
+            leader = cluster.leader()
+            zone = ZONES[leader]
+            others = outside_zone(zone)
+            lost = [name for name in cluster.members if name not in others]
+            # A host without power does not reset its peers' connections.
+            silence = cluster.network.disconnected(lost, others)
+            with self.faults.named(f"lose zone {zone}", leader), contextlib.ExitStack() as stack:
+                # The links return first, because a restarted server needs them to become ready.
+                stack.enter_context(cluster.killed(*lost))
+                stack.enter_context(silence)
 
-        def available():
-            store = cluster.stores_up().get(name, {})
-            return (store.get("capacity") or {}).get("available")
+                # Unlike `admin`, the CLI finds a server that is up.
+                def is_degraded():
+                    status = cluster.cli_json("status")
+                    up = status["stores"].get("up")
+                    return up == len(others) and status["health"] == "degraded", status["reasons"]
+
+                self.wait_with_state("a degraded cluster", is_degraded)
+                self.hold_long_fault()
+            self.wait_for_health()
+
+    def fill_disk(self):
+        cluster, name = self.cluster, LOW_ON_DISK
+        # Below three quarters of the reserve, a store may drop what its watchers need.
+        free_bytes = DISK_RESERVE_BYTES * 7 // 8
 
         def rejects_puts():
             # The store frees some space by itself, so fill the disk again until it reports none.
-            fill()
-            return available() == 0
+            fill(free_bytes)
+            return cluster.available_bytes().get(name) == 0
 
         def has_recovered():
             # In a small run, all of its replicas together do not free enough.
-            return available() or cluster.replica_bytes().get(name, held) < held / 10
+            has_space = cluster.available_bytes().get(name)
+            return has_space or cluster.replica_bytes().get(name, held) < held / 10
 
-        with self.without_faults(), cluster.filler() as fill:
+        with self.without_faults(), cluster.filler(name) as fill:
             held = self.wait("its replicas", lambda: cluster.replica_bytes().get(name))
             self.wait(f"{name} to reject puts", rejects_puts)
             log(f"{name} rejects puts")
 
             # Otherwise, reclamation alone could end the phase within seconds.
-            for _ in range(round(LOW_DISK_FAULTS * self.faults.seconds / POLL_SECONDS)):
-                fill()
-                self.pause()
+            self.hold_long_fault(lambda: fill(free_bytes))
             self.wait(f"{name} to make room", has_recovered)
         self.wait_for_balance()
+
+    def fill_cluster(self):
+        """Imports keys until puts are rejected. Deleting them must be enough to end the outage."""
+        cluster = self.cluster
+
+        def rejects_puts():
+            error = cluster.import_until_rejected(BALLAST)
+            assert "almost full" in error, error
+            return self.writes_are_rejected.is_set()
+
+        def has_space():
+            available = cluster.available_bytes()
+            return all(map(available.get, cluster.members)), available
+
+        with self.without_faults(), contextlib.ExitStack() as fillers:
+            # Files that stay until the end take most of the space, which keeps the import short.
+            self.expect_rejections(True)
+            for name in cluster.members:
+                fill = fillers.enter_context(cluster.filler(name))
+                fill(DISK_RESERVE_BYTES + self.size.last_free_bytes)
+
+            # One rejection ends an import, but the stores can then still reclaim or move data.
+            self.writes_are_rejected.clear()
+            self.wait("the load's puts to be rejected", rejects_puts)
+            log(f"the cluster is full; available bytes: {cluster.available_bytes()}")
+
+            started = time.monotonic()
+            log(cluster.cli("kv", "delete", f"--prefix={BALLAST}").strip())
+            self.wait_with_state("space on all stores", has_space)
+            log(f"all stores accept puts {time.monotonic() - started:.0f} s after the delete began")
+
+            self.writes_are_fast.clear()
+            self.wait("the load to catch up", self.writes_are_fast.is_set)
+            self.expect_rejections(False)
+        self.wait_for_health()
+
+    def expect_rejections(self, is_full):
+        self.is_full = is_full
+        self.load.send("outage", str(is_full).lower())
+
+    def hold_long_fault(self, step=lambda: None):
+        for _ in range(round(LONG_FAULT_FACTOR * self.faults.seconds / POLL_SECONDS)):
+            step()
+            self.pause()
 
     def replace_host(self):
         cluster = self.cluster

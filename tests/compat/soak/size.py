@@ -31,8 +31,8 @@ def largest_gb(free_bytes, minutes, nodes):
     Disk use peaks when the cluster has grown, and the first servers have not yet freed the replicas
     that moved. The restore needs less, because the cluster is deleted first.
     """
-    # All replicas with their dead data, the two fifths that moved, and the full backup.
-    copies = REPLICAS * (MAX_SPACE_RATIO + 2 / 5) + 1
+    # All replicas with their dead data, the half that moved, and the full backup.
+    copies = REPLICAS * (MAX_SPACE_RATIO + 1 / 2) + 1
     # Raft logs grow to a twentieth of each disk, and a move needs a little more than that free.
     per_byte = STORED_SHARE * copies + 0.7
     # The backup keeps every write. Slow phases can extend the run.
@@ -56,6 +56,8 @@ class Size:
         self.compact_seconds = round(min(max(30 * gb, 30), 300))
         # Balancing ignores differences in capacity while replicas take under a third of it.
         self.disk_bytes = (2 * self.bytes + (5 << 30)) >> 20 << 20
+        # The space above its reserve that each server has when the cluster starts to fill up.
+        self.last_free_bytes = max(self.bytes // 20, 256 << 20)
 
     def settings(self):
         return [

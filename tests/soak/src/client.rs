@@ -16,8 +16,9 @@ use crate::latency;
 
 /// Time after which one attempt is abandoned.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time without success after which the run fails.
-pub(crate) const GIVE_UP_AFTER: Duration = Duration::from_secs(120);
+/// Time without success after which the run fails. It exceeds the time for which the soak keeps its
+/// cluster full.
+pub(crate) const GIVE_UP_AFTER: Duration = Duration::from_secs(300);
 /// Pause after every server has failed once.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -36,15 +37,13 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(urls: &[String]) -> Result<Self> {
-        let connect = |url: &String| {
-            let endpoint = Endpoint::from_shared(url.clone())?.timeout(ATTEMPT_TIMEOUT);
-            Ok(endpoint.connect_lazy())
-        };
-        Ok(Self {
-            channels: urls.iter().map(connect).collect::<Result<_>>()?,
+    pub(crate) fn new(endpoints: &[Endpoint]) -> Self {
+        let connect =
+            |endpoint: &Endpoint| endpoint.clone().timeout(ATTEMPT_TIMEOUT).connect_lazy();
+        Self {
+            channels: endpoints.iter().map(connect).collect(),
             requests: AtomicUsize::new(0),
-        })
+        }
     }
 
     /// Sends the first request to the server with this index.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
@@ -12,6 +13,8 @@ use tonic::Status;
 
 pub(crate) static SAMPLE: LazyLock<Mutex<Period>> = LazyLock::new(Mutex::default);
 pub(crate) static STAGE: LazyLock<Mutex<Period>> = LazyLock::new(Mutex::default);
+
+static IS_OUTAGE_EXPECTED: AtomicBool = AtomicBool::new(false);
 
 #[derive(Default)]
 pub(crate) struct Period {
@@ -36,9 +39,20 @@ impl Period {
     }
 }
 
+/// Starts or ends an outage that the test causes on purpose, which only the samples then show.
+pub(crate) fn expect_outage(is_expected: bool) {
+    IS_OUTAGE_EXPECTED.store(is_expected, Ordering::Relaxed);
+}
+
+/// Returns the periods that count a request now.
+fn periods() -> impl Iterator<Item = &'static Mutex<Period>> {
+    let stage = (!IS_OUTAGE_EXPECTED.load(Ordering::Relaxed)).then_some(&*STAGE);
+    [&*SAMPLE].into_iter().chain(stage)
+}
+
 pub(crate) fn record(operation: &'static str, latency: Duration) {
     let empty = || Histogram::new_with_max(3_600_000_000, 2).expect("the bounds are valid");
-    for period in [&SAMPLE, &STAGE] {
+    for period in periods() {
         let mut period = period.lock();
         let histogram = period.latencies.entry(operation).or_insert_with(empty);
         histogram.saturating_record(latency.as_micros() as u64);
@@ -48,7 +62,7 @@ pub(crate) fn record(operation: &'static str, latency: Duration) {
 pub(crate) fn record_error(status: &Status) {
     // Without their numbers, the messages fall into few groups.
     let message = status.message().replace(char::is_numeric, "");
-    for period in [&SAMPLE, &STAGE] {
+    for period in periods() {
         *period.lock().errors.entry(message.clone()).or_default() += 1;
     }
 }

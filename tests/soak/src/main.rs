@@ -6,6 +6,7 @@
 //! * `stage NODES SECONDS` sends the requests of that many nodes.
 //! * `servers COUNT` limits the requests to that many of the first URLs.
 //! * `delete COUNT` deletes that many config maps.
+//! * `outage true` leaves the following requests out of the stage's report, until `outage false`.
 //!
 //! The end of the input ends the stage. The watchers and the acknowledged writes are then compared
 //! with a scan. The output is one JSON object per line, whose `kind` is `started`, `sample`,
@@ -19,7 +20,9 @@ mod objects;
 mod watcher;
 mod workload;
 
+use std::fs;
 use std::num::NonZeroUsize;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -28,6 +31,7 @@ use futures::channel::mpsc;
 use futures::future::try_join_all;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use serde_json::{Map, Value, json};
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::client::Client;
 use crate::contents::Contents;
@@ -59,6 +63,25 @@ struct Args {
     /// Only print the digest of the cluster's contents
     #[arg(long)]
     digest: bool,
+    /// PEM files of the CA, the client's certificate and its key, for `https` URLs
+    #[arg(long, num_args = 3, value_names = ["CA", "CERT", "KEY"])]
+    tls: Option<Vec<PathBuf>>,
+}
+
+impl Args {
+    fn endpoints(&self) -> Result<Vec<Endpoint>> {
+        let endpoint = |url: &String| {
+            let endpoint = Endpoint::from_shared(url.clone())?;
+            let Some([ca, cert, key]) = self.tls.as_deref() else {
+                return Ok(endpoint);
+            };
+            let tls = ClientTlsConfig::new()
+                .ca_certificate(Certificate::from_pem(fs::read(ca)?))
+                .identity(Identity::from_pem(fs::read(cert)?, fs::read(key)?));
+            Ok(endpoint.tls_config(tls)?)
+        };
+        self.urls.iter().map(endpoint).collect()
+    }
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -84,7 +107,7 @@ fn describe(contents: &Contents) -> Value {
 
 /// Describes each resource in `digests`, and returns the revision of the scans.
 async fn digest(args: &Args, digests: &mut Map<String, Value>) -> Result<i64> {
-    let client = Client::new(&args.urls)?;
+    let client = Client::new(&args.endpoints()?);
     let mut revision = 0;
     for prefix in RESOURCES {
         let (scanned, scanned_at) = Contents::scan(&client, prefix, revision).await?;
@@ -96,15 +119,16 @@ async fn digest(args: &Args, digests: &mut Map<String, Value>) -> Result<i64> {
 
 /// Runs the commands and checks the result. Then acts as [`digest`], as of the last write.
 async fn run(args: &Args, digests: &mut Map<String, Value>) -> Result<i64> {
+    let endpoints = args.endpoints()?;
     let compact_every = Duration::from_secs(args.compact_seconds);
-    let workload = Workload::create(&args.urls, args.pods, args.config_maps, compact_every).await?;
+    let workload = Workload::create(&endpoints, args.pods, args.config_maps, compact_every).await?;
 
-    let client = Client::new(&args.urls)?;
+    let client = Client::new(&endpoints);
     let mut watchers = Vec::new();
     for &prefix in workload.resources() {
         let listed = Contents::scan(&client, prefix, 0).await?;
         for first in 0..WATCHERS {
-            let client = Client::new(&args.urls)?.starting_at(first);
+            let client = Client::new(&endpoints).starting_at(first);
             let task = tokio::spawn(watcher::follow(client, prefix, listed.clone()));
             watchers.push(async move { task.await?.context(prefix) });
         }
@@ -144,6 +168,7 @@ async fn execute(workload: &Workload, line: String) -> Result<()> {
             workload.delete_config_maps(count.parse()?).await?;
             println!("{}", json!({"kind": "deleted"}));
         }
+        ["outage", is_expected] => latency::expect_outage(is_expected.parse()?),
         ["stop"] => workload.stop(),
         _ => bail!("unknown command {line:?}"),
     }

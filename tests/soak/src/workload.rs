@@ -17,6 +17,7 @@ use holdfast_grpc::etcdserverpb::{
 use rand::seq::SliceRandom;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tonic::transport::Endpoint;
 use tonic::{Code, Response};
 
 use crate::client::{self, Client};
@@ -82,7 +83,7 @@ pub(crate) struct Workload {
 impl Workload {
     /// Creates this many pods and config maps in an empty cluster.
     pub(crate) async fn create(
-        urls: &[String],
+        endpoints: &[Endpoint],
         pods: usize,
         config_maps: usize,
         compact_every: Duration,
@@ -90,10 +91,10 @@ impl Workload {
         let mut keys = Vec::from_iter((0..config_maps).map(|_| new_key(CONFIG_MAPS)));
         keys.sort_unstable();
         let workload = Self {
-            node_client: Client::new(urls)?,
-            pod_client: Client::new(urls)?,
-            event_client: Client::new(urls)?,
-            config_map_client: Client::new(urls)?,
+            node_client: Client::new(endpoints),
+            pod_client: Client::new(endpoints),
+            event_client: Client::new(endpoints),
+            config_map_client: Client::new(endpoints),
             nodes: RefCell::default(),
             pods: (0..pods).map(|_| Mutex::new(new_object(PODS))).collect(),
             deleted_pods: RefCell::default(),
