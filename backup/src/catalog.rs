@@ -2,7 +2,13 @@
 //!
 //! A *location* is the directory, bucket prefix or snapshot file that holds the backups of a
 //! cluster. Each backup has one numbered *manifest*, which names its data files. A *position* is a
-//! revision and a time. The `format` module defines the files and the kinds of backup.
+//! revision and a time. The file `LATEST` names the newest manifest, so that its loss is detected,
+//! and `OLDEST` names the first one that was not pruned.
+//!
+//! A *full* backup has all rows at one revision. An *incremental* one has every change since the
+//! previous manifest. A *differential* one has only the rows that differ from those at the previous
+//! manifest, so the revisions in between cannot be restored. A manifest's *base* is the full backup
+//! that it builds on.
 //!
 //! Damage affects only the restore points that need the damaged file. It never causes a restore to
 //! an earlier point than the requested one.
@@ -65,6 +71,9 @@ impl Target {
             let end = next.end;
             return Err(self.unrestorable(format!("has no history between {start} and {end}")));
         }
+
+        // The timeline lists some positions within an incremental backup. Use the last one up to
+        // the target. For a target revision, it provides only the approximate time.
         let sample = next.timeline.iter().rfind(|sample| self.includes(**sample));
         let sample = sample.copied().unwrap_or(start);
         Ok(match self {
@@ -176,6 +185,7 @@ impl Catalog {
             .map(|latest| latest.position)
             .unwrap_or_default();
         for &sequence in self.present.iter().rev() {
+            // Skip the remaining manifests of the last base that was found.
             if bases.last().is_none_or(|base| sequence < base.sequence)
                 && let Some(manifest) = if_intact(self.manifest(sequence).await)?
             {
@@ -223,6 +233,7 @@ impl Catalog {
             return Err(target.unrestorable(format!("starts at {oldest}")));
         };
 
+        // Start at the newest full backup that is not after the target.
         let mut earlier = Vec::new();
         let mut last = self.manifest(base.sequence).await?;
         if (last.kind, last.end) != (Kind::Full, base.position) {
@@ -230,19 +241,21 @@ impl Catalog {
             return Err(damaged(&manifest_name(base.sequence), reason));
         }
 
+        // Add the following manifests until one reaches the target.
         let mut later = self.manifests(base.sequence + 1..=self.last);
         let position = loop {
             let next = later.try_next().await;
 
             // Tokens, settings and leases change without a new revision, so several manifests can
-            // end at the target. Use the last one.
+            // end at the target. Use the last one. The restore does not need the manifest after it,
+            // which may therefore be damaged.
             let is_replaced = matches!(&next, Ok(Some(next)) if target.is_at(next.end));
             if target.is_at(last.end) && !is_replaced {
                 if_intact(next)?;
                 break last.end;
             }
 
-            // Without LATEST, the end of the list could hide the loss of newer manifests.
+            // There are no more manifests. Only LATEST can show that no newer ones were lost.
             let Some(next) = next? else {
                 self.require_latest()?;
                 if target != Target::Latest && target.includes(newest) && !target.is_at(newest) {
@@ -252,6 +265,8 @@ impl Catalog {
             };
 
             next.check_follows(&last)?;
+            // The target lies inside `next`. That manifest is needed only if the target's revision
+            // is later than the end of `last`.
             if !target.includes(next.end) {
                 let position = target.locate(last.end, &next)?;
                 if position.revision > last.end.revision {
@@ -346,6 +361,7 @@ impl RestorePoint {
     /// Returns the newest intact configuration in the location, and the number of its manifest.
     pub async fn newest_config(&self, catalog: &Catalog) -> Result<(Value, u64)> {
         let mut manifests = catalog.manifests(catalog.present.iter().rev().copied());
+        // Consecutive manifests share an unchanged file, so do not read a damaged one again.
         let mut tried = None;
         while let Some(manifest) = manifests.next().await {
             if let Some(Manifest {

@@ -21,7 +21,8 @@ pub enum Error {
     /// The object store or a range is temporarily unavailable.
     #[error("{0}")]
     Unavailable(String),
-    /// The cluster cannot rule out a rollback while the backup was reading.
+    /// The sequencer's leader changed while the backup was reading. The cluster then cannot rule
+    /// out that a rollback has lost writes that were already read, so the backup must read again.
     #[error("the sequencer's leader changed during the backup")]
     TimelineChanged,
     /// A file is missing or damaged.

@@ -69,7 +69,8 @@ impl fmt::Display for Position {
 /// The identity of a location and the end of its contents.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Latest {
-    /// Random ID of the location. It is also the ID of the writer's history hold.
+    /// Random ID of the location. It is also the ID of the writer's *hold*, which keeps the cluster
+    /// from compacting the history that the next backup needs.
     pub id: u64,
     /// ID of the cluster that is backed up.
     pub cluster: String,
@@ -108,7 +109,8 @@ impl Kind {
 /// One completed backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Copied from [`Latest`], like the next two fields, so that a restore can do without it.
+    /// See [`Latest::id`]. This and the next two fields are copies, so that a restore also works
+    /// without the `LATEST` file.
     pub id: u64,
     /// See [`Latest::cluster`].
     pub cluster: String,
@@ -145,8 +147,8 @@ pub struct Manifest {
 /// copies. See `docs/internals/disk-rollback.md`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Origin {
-    /// A [mark](holdfast_client::Client::mark) that the cluster committed after the entries were
-    /// read.
+    /// A [mark](holdfast_client::Client::mark), which is a position in the sequencer's log, from
+    /// after the entries were read. If the log no longer includes it, the cluster was rolled back.
     pub mark: String,
     /// The incarnations of some stores that were running then.
     pub stores: Vec<String>,

@@ -1,4 +1,9 @@
 //! Finds the restorable revisions and the damaged files of a location.
+//!
+//! A *location* holds the backups of one cluster, and each backup has a numbered *manifest* that
+//! names its data files. A full or differential backup comes from a scan, and makes one revision
+//! restorable. An incremental one makes every revision since the previous manifest restorable. Each
+//! backup other than a full one needs all manifests back to the last full backup.
 
 use futures::{StreamExt, stream};
 
@@ -9,17 +14,18 @@ use crate::progress::{Observer, Progress};
 use crate::scope::Scope;
 use crate::storage::CONCURRENT_READS;
 
-/// Restorable revisions: those of one scan, or of consecutive increments.
+/// Restorable revisions: that of one full or differential backup, or those of consecutive
+/// incremental backups.
 pub struct Interval {
     /// The kind of the manifests.
     pub kind: Kind,
     /// The first revision (inclusive).
     pub from_revision: u64,
-    /// The last position (inclusive).
+    /// The last revision (inclusive), and its time.
     pub end: Position,
     /// Number of manifests.
     pub manifests: u64,
-    /// Number of entries.
+    /// Number of puts and deletes in the data files.
     pub rows: u64,
     /// Size of the data files.
     pub bytes: u64,
@@ -103,6 +109,7 @@ impl Report {
         }
     }
 
+    /// Adds the revisions of an intact manifest, unless damage keeps them from being restored.
     fn add(&mut self, manifest: &Manifest) {
         self.cluster.clone_from(&manifest.cluster);
         self.scope.clone_from(&manifest.scope);

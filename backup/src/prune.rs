@@ -1,4 +1,8 @@
 //! Deletes old backups. This changes no file that a running backup uses, so it needs no lock.
+//!
+//! Each backup has a numbered *manifest*, which names its data files. A full backup is the *base*
+//! of the incremental ones that follow it. The file `OLDEST` holds the number of the first manifest
+//! that was not pruned.
 
 use crate::catalog::Catalog;
 use crate::error::Result;
@@ -20,7 +24,8 @@ pub async fn delete_before(catalog: &Catalog, first: u64, dry_run: bool) -> Resu
     let storage = &catalog.storage;
     let select = |sequence, name: &str, size| (sequence < first).then(|| (name.to_owned(), size));
 
-    // The full backup shares files with the increments that were saved during its scan.
+    // A data file is named after a manifest number. Incremental backups continue during the scan of
+    // a full one, so the full backup can own files with earlier numbers. Keep those.
     let kept = [catalog.manifest(first).await?];
     let mut files = storage.unused_data(0..first, &kept).await?;
     files.extend(storage.list(MANIFESTS, select).await?);

@@ -1,4 +1,8 @@
-//! Writes a snapshot: a location with one full backup, as a single stream of bytes.
+//! Writes a *snapshot*: one full backup as a single stream of bytes, like etcd's snapshot file.
+//!
+//! A *location* is the directory or bucket that normally holds backups. It has data files
+//! (*chunks*), a *manifest* for each backup, and `LATEST`, which names the newest manifest. A
+//! snapshot is a tar archive of a location, followed by its SHA-256 hash.
 //!
 //! The usual [`Writer`] fills a location in memory, and each of its files moves to the stream as
 //! soon as it is complete. [`Storage::open`] reads the result like any other location.
@@ -86,7 +90,8 @@ impl SnapshotWriter {
         self.output.read(max_bytes)
     }
 
-    /// Returns the last 1,056 bytes, once the output of [`Self::commit`] has been read.
+    /// Returns tar's end marker and the hash. Call it once the output of [`Self::commit`] has been
+    /// read.
     pub fn trailer(self) -> Bytes {
         self.output.trailer()
     }

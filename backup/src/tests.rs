@@ -1,4 +1,11 @@
 //! Tests of backup locations in memory. `tests/tests/cluster/backup.rs` covers `create`.
+//!
+//! A *location* holds the backups of one cluster (see `crate::format`). Each backup has a
+//! *manifest*, numbered from 1, which names its data files (*chunks*). A full backup has all rows,
+//! an incremental one (*increment*) has every change since the previous manifest, and a
+//! differential one has the rows that differ from it. Full and differential backups come from a
+//! *scan*, and the *checkpoint* is the manifest of an unfinished scan. A *snapshot* is a location
+//! in one file.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -121,6 +128,8 @@ async fn append(writer: &mut Writer, kind: Kind, end: u64) -> Result {
     writer.commit(manifest).await.map(drop)
 }
 
+/// Returns a location with manifests 1 to 6, of these kinds and end revisions. Most tests use it.
+/// Revisions 21 to 24 cannot be restored, because a differential backup has only its end state.
 async fn fill(store: impl ObjectStore) -> Result<Storage> {
     let storage = Storage::remote(store);
     for (kind, end) in [
@@ -164,6 +173,8 @@ async fn only_an_intact_snapshot_opens() -> Result {
     writer.commit().await?;
     let mut intact = Vec::from_iter(std::iter::from_fn(|| writer.read(100)).flatten());
     intact.extend(writer.trailer());
+
+    // The archive consists of 512-byte blocks, followed by a 32-byte hash.
     assert_eq!(intact.len() % 512, 32);
 
     let file = tempfile::NamedTempFile::new()?;
@@ -182,6 +193,8 @@ async fn only_an_intact_snapshot_opens() -> Result {
         assert_eq!(failure(open(&flipped)), Some(Corrupt), "{offset}");
         assert_eq!(failure(open(&intact[..offset])), Some(Corrupt), "{offset}");
     }
+
+    // A snapshot of etcd is recognized by the magic number of its bbolt file, and gets a hint.
     let bolt = open(&[&[0; 16][..], b"\xed\xda\x0c\xed"].concat());
     assert!(bolt.is_err_and(|error| error.to_string().contains("--from-etcd")));
     Ok(())
@@ -194,6 +207,8 @@ async fn state_equals_the_rows_at_its_revision() -> Result {
     for revision in [10, 12, 14, 19, 25, 30] {
         let point = resolve(&storage, Target::Revision(revision)).await?;
         assert_eq!((point.config().await?, point.newest), (true.into(), at(30)));
+
+        // Each manifest lists one lease. A revision between two manifests gets the leases of both.
         let is_between_lists = matches!(revision, 12 | 19);
         assert_eq!(
             point.leases().await?.len(),
@@ -265,6 +280,8 @@ async fn restore_loads_all_spans_at_once() -> Result {
     Ok(())
 }
 
+/// The batch of key `a` is rejected once or nine times. Its first rejection is retried, because the
+/// other batches have succeeded meanwhile. A second one is final, because none has since.
 #[tokio::test]
 async fn rejected_batch_is_repeated_only_while_others_succeed() -> Result {
     let state = large_state().await?;
@@ -299,6 +316,9 @@ async fn rejected_batch_is_repeated_only_while_others_succeed() -> Result {
     Ok(())
 }
 
+/// A full scan is interrupted at revision 30. An increment follows, and then a backup of `kind`.
+/// The checkpoint is still returned unless that backup is full, but the scan can be completed only
+/// if increments cover all revisions since.
 #[tokio::test]
 async fn checkpoint_outlasts_increments_but_no_other_backup() -> Result {
     for kind in [Kind::Incremental, Kind::Differential, Kind::Full] {
@@ -329,6 +349,9 @@ async fn checkpoint_outlasts_increments_but_no_other_backup() -> Result {
 async fn writer_removes_the_partial_files_of_a_killed_one() -> Result {
     let directory = tempfile::tempdir()?;
     let storage = Storage::open(directory.path().to_str().unwrap(), true)?;
+
+    // `object_store` writes a file as `NAME#NUMBER` and then renames it. `notes` is not a file of
+    // the location, so its partial file stays.
     let names = ["LATEST#1", "manifests/0000000001#2", "LATEST", "notes#1"];
     let paths = names.map(|name| directory.path().join(name));
     paths.iter().try_for_each(|path| std::fs::write(path, ""))?;
@@ -354,6 +377,8 @@ async fn only_listed_revisions_and_their_times_resolve() -> Result {
         }
     }
     assert_eq!(revision(&storage, Target::Time(14_999)).await, Ok(14));
+
+    // A later run finds the cluster unchanged at second 99, so times up to then resolve too.
     let idle = Position {
         time_ms: 99_000,
         ..at(30)
@@ -386,6 +411,9 @@ async fn damage_to_any_file_is_reported_and_fails_the_restores_that_need_it() ->
                 problems.len() == 1 && problems[0].contains(name),
                 "{name}: {problems:?}"
             );
+
+            // The results for revision 20, which needs manifests 1 to 3, and for the latest
+            // revision, which needs 5, 6 and `LATEST`.
             let expected = match format::sequence_of(name) {
                 Some(1..=3) => (Err(Corrupt), Ok(30)),
                 Some(4) => (Ok(20), Ok(30)),
@@ -428,6 +456,9 @@ async fn newest_config_is_found_beyond_damage() -> Result {
         .last
         .metadata
         .config;
+
+    // Without manifest 5, manifest 6 is still the newest. Once the configuration file that they
+    // share is lost too, the newest intact one is that of manifest 4.
     for (lost, sequence) in [(manifest_name(5), 6), (config.name(), 4)] {
         storage.delete(&lost).await?;
         let catalog = Catalog::load(storage.clone()).await?;
@@ -484,6 +515,8 @@ fn data_in_an_existing_directory_is_private() -> Result {
 async fn gap_blocks_increments_until_the_next_full_backup() -> Result {
     let storage = fill(InMemory::new()).await?;
     let mut manifest: Manifest = storage.read(&manifest_name(6)).await?.unwrap();
+
+    // Manifest 5 ends at revision 25, so this leaves a gap.
     manifest.start = at(26);
     storage.write(&manifest_name(6), &manifest).await?;
     assert!(verify(&storage).await?.problems[0].contains("gap"));
@@ -538,6 +571,8 @@ async fn prune_keeps_what_later_restores_need() -> Result {
     let storage = fill(InMemory::new()).await?;
     let catalog = Catalog::load(storage.clone()).await?;
     let (bases, _) = catalog.bases().await?;
+
+    // The full backups are manifest 1, of second 10, and manifest 5, of second 25.
     for (keep, cutoff_ms, first) in [(1, 25_000, 5), (1, 24_999, 1), (1, 0, 1), (9, u64::MAX, 1)] {
         assert_eq!(
             prune::oldest_to_keep(&bases, keep, cutoff_ms)
@@ -546,6 +581,8 @@ async fn prune_keeps_what_later_restores_need() -> Result {
             first
         );
     }
+
+    // Nothing is pruned while the full backup that would remain is damaged.
     let file = catalog.manifest(5).await?.chunks[0].file;
     let contents = storage.read_checked(file).await?;
     storage.delete(&file.name()).await?;
@@ -555,6 +592,7 @@ async fn prune_keeps_what_later_restores_need() -> Result {
     );
     storage.put(&file.name(), contents).await?;
 
+    // A dry run (`true`) deletes nothing, and predicts the number and size of the files.
     let planned = prune::delete_before(&catalog, 5, true).await?;
     assert_eq!(revision(&storage, Target::Revision(20)).await, Ok(20));
     assert_eq!(prune::delete_before(&catalog, 5, false).await?, planned);
@@ -571,6 +609,8 @@ async fn prune_keeps_what_later_restores_need() -> Result {
     Ok(())
 }
 
+/// A manifest's *timeline* maps times to revisions. `bisect` must find revisions 4 to 9, each at
+/// most 100 ms after it became current, although the interval lasts for decades.
 #[tokio::test]
 async fn timeline_has_each_revision_shortly_after_its_time() -> Result {
     let end = Position {
@@ -598,6 +638,8 @@ async fn rate_limit_paces_a_transfer() {
 #[test]
 fn malformed_file_with_a_valid_checksum_does_not_panic() {
     let file = format::encode(&[change(1), change(3)].as_slice()).unwrap();
+
+    // The last 8 bytes are the checksum. Try every value of every other byte.
     let contents = &file[..file.len() - 8];
     for (index, byte) in
         (0..contents.len()).flat_map(|index| (0..=255).map(move |byte| (index, byte)))

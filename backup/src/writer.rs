@@ -1,8 +1,12 @@
 //! Appends backups to a location: data files first, then the manifest, then `LATEST`.
 //!
-//! The manifest commits a backup, and `LATEST` names the newest manifest. A full or differential
-//! backup (a *scan*) saves its unfinished manifest as a *checkpoint*, from which a later writer
-//! resumes. The `format` module defines these files.
+//! A *location* is the directory or bucket that holds one cluster's backups. Each backup has a
+//! *manifest* with a sequence number, which commits it and lists its data files (*chunks*).
+//! `LATEST` names the newest manifest. The location's *scope* is the set of keys that it covers.
+//!
+//! A full or differential backup comes from a *scan* of the keys, and an incremental one (an
+//! *increment*) from a watch. A scan saves its unfinished manifest as a *checkpoint*, from which a
+//! later writer resumes. The `format` module defines these files.
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -90,8 +94,8 @@ impl Writer {
             )));
         }
 
-        // The first completed backup fixes the scope, so that pruning cannot replace a complete
-        // backup with a partial one.
+        // The first completed backup fixes the scope. Otherwise a backup of only some keys could
+        // follow one of all keys, which pruning would later delete as outdated.
         if latest.scope != *scope && catalog.last > 0 {
             return Err(Error::PreconditionFailed(format!(
                 "the location has {}: use the same flags to select keys, or another URL",
@@ -156,6 +160,7 @@ impl Writer {
     pub fn manifest(&self, kind: Kind, end: Position, metadata: Metadata) -> Manifest {
         let sequence = self.next_sequence();
         let previous = self.predecessor(kind);
+        // The *base* is the full backup that a manifest builds on. A full backup is its own base.
         let own = Base {
             sequence,
             position: end,

@@ -4,6 +4,10 @@
 //! *increment*) saves the watch events since the previous backup. Each is written as *chunks* of
 //! entries, and committed by a manifest that names them (`docs/adr/0031-logical-backups.md`).
 //!
+//! The *location* is the directory or bucket with these files, and the *scope* is the set of keys
+//! that it covers. A *position* is a revision and a time by which the cluster had reached it. An
+//! unfinished scan saves its manifest as a *checkpoint*, from which it can be resumed.
+//!
 //! A backup keeps a *history hold* on the oldest revision that it still needs, so that the cluster
 //! does not compact it. After a transient error it starts again from the files in the location,
 //! exactly as a new process would after a crash.
@@ -13,10 +17,10 @@
 //!
 //! If all disks of the cluster are rolled back to older copies, it reuses revisions for different
 //! writes, and an increment would mix two histories. Every manifest therefore has a *mark*, which
-//! is a position in the sequencer's log. An increment follows the manifest only if the cluster
-//! still has that mark. Otherwise the next backup is a scan. If all stores have restarted, the mark
-//! is not enough, and the backup also compares the saved keys with the cluster's
-//! (`docs/internals/disk-rollback.md`).
+//! identifies an entry in the sequencer's log. An increment follows the manifest only if the
+//! cluster still has that mark. Otherwise the next backup is a scan. If all stores have restarted,
+//! the mark is not enough, and the backup also compares the saved keys with the cluster's. The
+//! result of these checks is the `Lineage` (`docs/internals/disk-rollback.md`).
 
 use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
@@ -53,8 +57,9 @@ const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A change of the sequencer's leader can hide a rollback, so the backup then repeats its unsaved
-/// reads. This is the maximum number of immediate repeats while nothing gets saved.
+/// A rollback during the backup's reads looks like a change of the sequencer's leader
+/// ([`Error::TimelineChanged`]). So after any such change, the backup repeats the reads that it has
+/// not saved. This is the maximum number of immediate repeats while nothing gets saved.
 const MAX_TIMELINE_CHANGES: u32 = 32;
 
 /// The options of a backup.
@@ -208,6 +213,8 @@ impl Backup<'_> {
         self.timeline_changes.set(0);
     }
 
+    /// Continues from the files in the location: finishes an interrupted scan, and then alternates
+    /// between increments and scans until the backup is finished.
     async fn attempt(&self) -> Result {
         // Fails before the manifests are read if the cluster is still unavailable.
         self.source.position().await?;
@@ -279,8 +286,9 @@ impl Backup<'_> {
         }))
     }
 
-    /// Starts a series of reads, and determines whether the cluster still has the writes of the
-    /// last backup. If the mark and the running stores cannot prove that, compares the keys.
+    /// Determines whether the cluster still has the writes of the last backup. If the mark and the
+    /// running stores cannot prove that, compares the keys. Also takes the mark against which the
+    /// next commit checks that no rollback has happened during its reads.
     async fn check_lineage(&self, writer: &Writer) -> Result<Lineage> {
         let lineage = self.source.begin_reads(writer.last.as_ref()).await?;
         let (Lineage::Unverified, Some(last)) = (lineage, &writer.last) else {
@@ -337,6 +345,8 @@ impl Backup<'_> {
         }
     }
 
+    /// Returns true if a full backup was requested, if the location has no backup, or if the last
+    /// full one is too old and the cluster has changed since.
     fn is_full_due(&self, writer: &Writer, now: Position) -> bool {
         let daily = self.options.follow.then_some(Duration::from_secs(86_400));
         let is_old = |last: &Manifest| {
@@ -387,6 +397,8 @@ impl Backup<'_> {
             result => result?,
         }
 
+        // The finished backup will also refer to its metadata and to the increments that were saved
+        // during the scan. The scan cannot rewrite those files, so they must be intact.
         let damaged = Ok(Some("a file that it needs is damaged"));
         let Some(increments) = if_intact(writer.increments_since(manifest).await)? else {
             return damaged;
@@ -405,8 +417,10 @@ impl Backup<'_> {
         Ok(None)
     }
 
-    /// Returns true if increments are saved during `scan`. That needs earlier backups which reach
-    /// its revision. Once there is such an increment, the scan cannot be committed without more.
+    /// Returns true if increments must be saved during `scan`. They can only continue earlier
+    /// backups that reach its revision. A continuous backup then always saves them. Any other does
+    /// so only if it resumes a scan during which one was already saved, because that scan is
+    /// committed at the end of its increments.
     fn has_increments(&self, writer: &Writer, scan: &Manifest) -> bool {
         writer.last.as_ref().is_some_and(|last| {
             last.end.revision >= scan.end.revision
@@ -492,6 +506,8 @@ impl Backup<'_> {
     async fn commit_scan(&self, writer: &mut Writer, mut manifest: Manifest) -> Result {
         let first = manifest.sequence;
         let mut manifests = writer.increments_since(&manifest).await?;
+        // If increments were saved meanwhile, the full backup ends where they do. It consists of
+        // the scanned rows and of the increments' chunks as the changes since.
         if !manifests.is_empty() {
             let kind = Kind::Full;
             let metadata = self.source.write_metadata(writer, kind, false).await?;
@@ -580,6 +596,8 @@ impl Backup<'_> {
             .write_metadata(writer, kind, self.options.follow)
             .await?;
 
+        // If neither the revision nor the metadata has changed, write no manifest. Only record that
+        // the last one is still current.
         let is_current =
             |last: &Manifest| last.end.revision == end.revision && last.metadata == metadata;
         if writer.last.as_ref().is_some_and(is_current) {
@@ -593,9 +611,10 @@ impl Backup<'_> {
             return Ok(());
         }
 
-        // Each sample is a position between `start` and `end`. A long increment is committed early
-        // at one of them, but only if no watch has copied changes beyond it. Otherwise the manifest
-        // would have changes after its end.
+        // Each sample is a position between `start` and `end`. The manifest lists them as its
+        // `timeline`, in which a restore to a time looks up its revision. A long increment is
+        // committed early at one of them, but only if no watch has copied changes beyond it.
+        // Otherwise the manifest would have changes after its end.
         let mut timeline = Vec::new();
         for sample in self.source.timeline(start, end).await? {
             feed.copy_through(writer, sample.revision).await?;
@@ -612,6 +631,7 @@ impl Backup<'_> {
         Ok(())
     }
 
+    /// Commits `manifest` with a new mark. Fails if a rollback may have happened during its reads.
     async fn commit(&self, writer: &mut Writer, mut manifest: Manifest) -> Result {
         manifest.origin = Some(self.source.confirm_reads().await?);
         let manifest = writer.commit(manifest).await?;
@@ -642,6 +662,7 @@ impl ChangeFeed {
         self.watches.iter().all(|watch| watch.revision == revision)
     }
 
+    /// Copies changes until every watch has reached `revision`. A later response stays unread.
     async fn copy_through(&mut self, writer: &mut Writer, revision: u64) -> Result {
         while let Some(index) = self.watches.iter().position(|it| it.revision < revision) {
             let watch = &mut self.watches[index];
@@ -657,6 +678,7 @@ impl ChangeFeed {
         Ok(())
     }
 
+    /// Copies changes as they arrive, until `end` completes.
     async fn copy_until(&mut self, writer: &mut Writer, end: impl Future) -> Result {
         let mut end = pin!(end);
         loop {

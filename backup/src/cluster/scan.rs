@@ -26,8 +26,8 @@ use crate::progress::Progress;
 use crate::storage::Storage;
 use crate::writer::ChunkBuffer;
 
-/// Maximum number of spans that are read at once. Each buffers a chunk, and takes one of the
-/// router's 64 scans.
+/// Maximum number of spans that are read at once. Each buffers a chunk, and counts toward the
+/// router's limit of 64 concurrent scans.
 const STREAMS: usize = 8;
 
 /// The scan of a full or differential backup.
@@ -62,6 +62,8 @@ impl Scanner<'_> {
         Ok(manifest)
     }
 
+    /// Saves the rows of `span`. A differential backup saves only those that differ from `saved`,
+    /// and a delete for each saved key that no longer exists.
     async fn copy(&self, span: Span, progress: &Progress) -> Result {
         let revision = self.manifest.borrow().end.revision;
         let pair = |item: ScanItem| (item.key, item.record);
@@ -85,7 +87,8 @@ impl Scanner<'_> {
         self.flush(&mut buffer).await
     }
 
-    /// Streams the rows of `scan`, which other threads parse.
+    /// Streams the rows of `scan`. Each batch is read in its own task, so that other threads do the
+    /// parsing.
     fn read(&self, scan: Scan) -> impl Stream<Item = Result<ScanItem>> {
         let rows = self.cluster.client.scan(scan).fuse().boxed();
         let batches = stream::try_unfold(rows, |mut rows| {
@@ -99,11 +102,13 @@ impl Scanner<'_> {
             .try_flatten()
     }
 
+    /// Writes the buffer as a chunk, and then a checkpoint if one is due.
     async fn flush(&self, buffer: &mut ChunkBuffer) -> Result {
         let sequence = self.manifest.borrow().sequence;
         let chunk = buffer.flush(self.storage, sequence).await?;
 
-        // A checkpoint lists all chunks, so a large backup writes one less often.
+        // A checkpoint lists all chunks, so one per chunk would be too costly in a large backup.
+        // Write one only when the list has grown by more than 1/64.
         let mut checkpoint = {
             let mut manifest = self.manifest.borrow_mut();
             manifest.chunks.extend(chunk);
@@ -116,8 +121,9 @@ impl Scanner<'_> {
         self.checkpointed.set(checkpoint.chunks.len());
         let _guard = self.checkpoint_lock.lock().await;
 
-        // The origin lets a resumed scan detect a rollback of the cluster. It covers only the reads
-        // before this call, so the list of chunks was copied first.
+        // If the cluster's disks are rolled back to older copies, the chunks may have writes that
+        // the cluster has lost. The *origin* is the evidence with which a resumed scan detects
+        // that. It covers only the reads before this call, so the list of chunks was copied first.
         checkpoint.origin = Some(self.source.confirm_reads().await?);
         self.storage.write(CHECKPOINT, &checkpoint).await?;
         (self.on_checkpoint)();
@@ -127,6 +133,8 @@ impl Scanner<'_> {
 
 /// Returns the spans that `manifest` lacks, split at the `ranges`, and an estimate of their rows.
 fn plan(ranges: &[Range], manifest: &Manifest) -> (Vec<Span>, u64) {
+    // The scope is the set of keys to back up. Cut a *hole* in it for each saved chunk, and an
+    // empty hole, which only divides a span, at the start of each range.
     let parts = manifest.scope.spans();
     let saved = |chunk: &Chunk| {
         let end = Bytes::from([&chunk.max_key[..], &[0]].concat());

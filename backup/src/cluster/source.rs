@@ -1,11 +1,12 @@
 //! The cluster that is being backed up: its position, its metadata and the backup's history hold.
 //!
-//! The *history hold* keeps the cluster from compacting the revisions that the backup still needs.
+//! A *position* is a revision and a time by which the cluster had reached it. The *history hold*
+//! keeps the cluster from compacting the revisions that the backup still needs.
 //!
 //! This module also detects a rollback of the cluster's disks to older copies, after which
-//! revisions are reused for different writes. A *mark* is a position in the sequencer's log, and
-//! the cluster can tell whether its log still includes it. Each manifest has an *origin*: a mark
-//! that was committed after its entries were read, and the incarnations (process runs) of some
+//! revisions are reused for different writes. A *mark* identifies an entry in the sequencer's log,
+//! and the cluster can tell whether its log still includes it. Each manifest has an *origin*: a
+//! mark that was committed after its entries were read, and the incarnations (process runs) of some
 //! stores. See `docs/internals/disk-rollback.md`.
 
 use std::cell::{Cell, RefCell};
@@ -94,7 +95,8 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Starts a series of reads, and returns their relation to the `previous` manifest.
+    /// Takes the mark that `confirm_reads` checks after the reads that follow. Returns whether the
+    /// cluster still has the writes of the `previous` manifest.
     pub(super) async fn begin_reads(&self, previous: Option<&Manifest>) -> Result<Lineage> {
         let origin = previous.and_then(|previous| previous.origin.as_ref());
         let saved_mark = origin.map(|origin| origin.mark.as_str());
@@ -104,6 +106,7 @@ impl<'a> Source<'a> {
         self.position().await?;
 
         Ok(match (continuity, previous.zip(origin)) {
+            // The sequencer has had one leader since the saved mark, which rules out a rollback.
             (Continuity::Uninterrupted, _) => Lineage::Intact,
             // The log has the saved mark, but a range can still have lost writes. A store that has
             // run since the manifest would have detected that, and the rolled-back store would have
@@ -124,6 +127,8 @@ impl<'a> Source<'a> {
     /// Discards the history of a cluster that has lost writes of `saved`. A watch could otherwise
     /// resume, and its client would keep those writes.
     pub(super) async fn on_rollback(&self, saved: &Manifest) -> Result<Lineage> {
+        // Only the first half of each generation (block) of revisions is a valid target. Skipping 0
+        // revisions moves one in the second half to the next generation.
         let target = skip_revisions(Revision(saved.end.revision), 0);
         self.cluster.client.discard_history(target.0).await?;
         Ok(Lineage::Broken("the cluster was rolled back"))
@@ -197,6 +202,7 @@ impl<'a> Source<'a> {
         Ok(Metadata { config, leases })
     }
 
+    /// Saves all leases, and returns their files.
     async fn leases(&self, writer: &Writer, kind: Kind) -> Result<Vec<DataFile>> {
         let mut files = Vec::new();
         let mut leases = Vec::new();
@@ -274,6 +280,9 @@ impl<'a> Source<'a> {
 }
 
 /// Finds the times between `start` and `end` at which `revision_at` increases, and appends `end`.
+///
+/// It halves each interval in which the revision has advanced, down to `TIMELINE_STEP_MS`.
+/// `pending` has the ends of the remaining intervals, the earliest last.
 pub(crate) async fn bisect(
     mut start: Position,
     end: Position,

@@ -1,5 +1,9 @@
 //! The rows of a backup at one revision, as a sorted stream in bounded memory.
 //!
+//! A backup is a full backup followed by increments. Each has a *manifest* that lists its *chunks*,
+//! the files with its rows or changes. A *restore point* is a revision with the manifests that lead
+//! up to it.
+//!
 //! The changes since the full backup go into a temporary database, which keeps the last one of each
 //! key. The reader merges that database with the sorted chunks of the full backup.
 
@@ -55,6 +59,8 @@ struct Block {
 impl State {
     /// Reads the changes to `span` into a temporary database. Reads no chunk of the full backup.
     pub(crate) async fn read(point: &RestorePoint, span: Span) -> Result<Self> {
+        // The first manifest is the full backup. The changes are those that were saved during its
+        // scan (`base.changes`), followed by the chunks of the increments.
         let base = point.earlier.first().unwrap_or(&point.last);
         let overlaps = |chunk: &&Chunk| chunk.overlaps(&span);
         let later = point.manifests().skip(1).flat_map(|it| &it.chunks);
@@ -77,8 +83,9 @@ impl State {
             state.changes.apply(entries).await?;
         }
 
-        // A manifest has only the compressed size of a chunk. So assume that the chunk is full,
-        // unless its file is too small for that even at LZ4's best ratio of 255 to 1.
+        // Estimate the sizes. A manifest has only the compressed size of a chunk. So assume that
+        // the chunk is full, unless its file is too small for that even at LZ4's best ratio of 255
+        // to 1.
         state.blocks = state.changes.blocks().await?;
         state.blocks.extend(state.full.iter().map(|chunk| Block {
             key: chunk.min_key.clone(),
@@ -134,6 +141,8 @@ impl State {
         .try_filter_map(|(key, full, change)| async move {
             // Reads of the temporary database are synchronous, so yield to let other tasks run.
             tokio::task::coop::consume_budget().await;
+            // A change replaces the row of the full backup. A delete has no record, and yields no
+            // row.
             Ok(change
                 .or(full)
                 .flatten()
@@ -160,14 +169,16 @@ impl Changes {
             .permissions(Permissions::from_mode(0o700))
             .tempdir()?;
         let lock = File::open(directory.path())?;
-        // Where a directory cannot be locked, no other process can lock and remove it either.
+        // The lock keeps `remove_abandoned` in other processes from removing the directory. If the
+        // file system does not support locks, they cannot lock and remove it either.
         let _ = lock.try_lock();
         let database = Database::builder(directory.path().join(DATABASE))
             .cache_size(BUFFER_BYTES)
             .worker_threads(2)
             .open()?;
-        // fjall leaves the rotation of a full memtable to its workers, and lets it grow while they
-        // are busy. It delays writes only for sealed ones, so `apply` does the rotation.
+        // Memory must stay bounded. But fjall leaves the rotation of a full memtable to its
+        // workers, and lets it grow while they are busy. It delays writes only for memtables that
+        // are already rotated. So disable its limit, and rotate in `apply`.
         let options = KeyspaceCreateOptions::default()
             .max_memtable_size(u64::MAX)
             .manual_journal_persist(true);
@@ -229,8 +240,9 @@ impl Changes {
     }
 }
 
-/// Removes the temporary directories of killed commands. A directory gets its database only after
-/// it is locked. One that remains only takes space, so errors are ignored.
+/// Removes the temporary directories of killed commands: those that have a database but are not
+/// locked. A running command creates its database only after it has locked the directory. A
+/// directory that remains only takes space, so errors are ignored.
 fn remove_abandoned(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         let path = entry.path();

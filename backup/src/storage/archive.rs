@@ -1,4 +1,6 @@
-//! The container of a snapshot: a tar archive of a location, followed by its SHA-256 hash.
+//! The file format of a *snapshot*, which is a backup in a single file, as `etcdctl snapshot save`
+//! receives it. It is a tar archive of the files of a backup directory, followed by its SHA-256
+//! hash.
 //!
 //! etcd's snapshots also end with their hash, after a multiple of 512 bytes. `etcdctl` rejects a
 //! stream of any other size.

@@ -1,7 +1,10 @@
-//! The writer's lock on a location.
+//! The writer's lock on a backup location.
 //!
-//! The lock only rejects a second writer early. Safety does not depend on it, because a manifest is
-//! created only if its number is free.
+//! A local directory is locked through the operating system. Elsewhere, the writer keeps rewriting
+//! a lock file, and another writer takes over if that file stops changing.
+//!
+//! The lock only rejects a second writer early. Safety does not depend on it: a backup is complete
+//! once its numbered manifest exists, and only one writer can create the file with that number.
 
 use std::fs::{self, File, TryLockError};
 use std::path::Path;

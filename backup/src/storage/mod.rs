@@ -1,4 +1,8 @@
 //! Access to the files of a backup location, in a directory, an S3 bucket or a snapshot.
+//!
+//! A *location* holds the backups of one cluster. Each backup has a *manifest*, which lists its
+//! *data files*. Manifests have *sequence numbers* from 1, and the name of a data file starts with
+//! such a number too (see `format`). A *snapshot* is a whole location in one tar file.
 
 pub(crate) mod archive;
 mod lock;
@@ -34,6 +38,7 @@ const CONCURRENT_DELETES: usize = 16;
 #[derive(Clone)]
 pub struct Storage {
     backend: Backend,
+    /// The path of a location that is a local directory. The writer locks it.
     directory: Option<PathBuf>,
 }
 
@@ -61,6 +66,8 @@ impl Storage {
             Err(_) if location.contains("://") => return Err(invalid()),
             Err(_) => return Self::open_path(location.into(), create),
         };
+
+        // Reject a query, a fragment, credentials (`@`) and a port (`:`).
         if url.query().or(url.fragment()).is_some() || url.authority().contains(['@', ':']) {
             return Err(invalid());
         }
@@ -110,6 +117,8 @@ impl Storage {
                     .map_err(unusable)?;
             }
         }
+
+        // Sync the parent, or a power loss could drop the new directory with all its files.
         if is_new {
             File::open(path.join(".."))?.sync_all()?;
         }

@@ -1,4 +1,7 @@
 //! Restores users, roles and tokens. Nothing that exists in the new cluster gains or loses rights.
+//!
+//! An old backup can have access that was revoked later, and the newest one can have access that an
+//! intruder added. So by default a restore *intersects* them, and keeps only what both grant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,6 +49,8 @@ impl SavedAccess {
     /// Keeps only the access that `other` also grants. Returns descriptions of what only one had.
     pub(super) fn intersect(&mut self, other: &Self) -> Vec<String> {
         let mut omitted = Vec::new();
+        // Match users by ID and creation time, because a name may have been reused for another
+        // user.
         let mut users =
             BTreeMap::from_iter(other.users.iter().map(|it| ((it.id, it.created_ms), it)));
         self.users.retain_mut(|user| {
@@ -141,6 +146,7 @@ impl SavedAccess {
                 .map(|it| renamed.get(it).unwrap_or(it).clone())
                 .collect();
 
+            // Send the credentials in several requests. A user without any still needs one request.
             let chunks = saved.credentials.chunks(CREDENTIALS_PER_REQUEST);
             for credentials in chunks.chain(saved.credentials.is_empty().then_some(&[][..])) {
                 user.credentials = credentials.to_vec();
@@ -174,6 +180,7 @@ impl SavedAccess {
                 renamed.insert(saved.name.clone(), name.clone());
             }
 
+            // The role may exist already, for example from an interrupted restore.
             let role = Role {
                 name,
                 permissions: Vec::new(),

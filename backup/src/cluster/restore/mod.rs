@@ -136,8 +136,9 @@ fn is_expired(record: &Record, now_ms: u64) -> bool {
     record.expires_ms.is_some_and(|ms| ms <= now_ms)
 }
 
-/// Divides `state` into up to `streams` spans of similar size, and calls `process` on the batches
-/// of all spans concurrently, so that they load different ranges. Adds up the results.
+/// Divides `state`, the backup's keys at the restored point, into up to `streams` spans of similar
+/// size. Calls `process` on the batches of all spans concurrently, so that they load different
+/// ranges, and adds up the results.
 ///
 /// `process` must be safe to repeat. The client backs off and retries until its timeout, but in an
 /// overloaded cluster one batch can wait longer. It is repeated while other batches succeed.
@@ -161,6 +162,7 @@ pub(crate) async fn for_each_batch(
             let counts = loop {
                 let before = total.get();
                 match process(batch.clone()).await {
+                    // Retry only if another batch has succeeded during this attempt.
                     Err(error) if error.is_transient() && total.get() != before => {}
                     result => break result?,
                 }
@@ -169,6 +171,7 @@ pub(crate) async fn for_each_batch(
         }
     };
 
+    // `cut` removes the `holes` from a span. These are empty, so they only divide it.
     let keys = state.split_keys(streams).into_iter();
     let holes = Vec::from_iter(keys.map(|key| (key.clone(), key)));
     stream::iter(cut(state.span.clone(), &holes))

@@ -1,4 +1,8 @@
 //! Restores the keys with one prefix into a live cluster, with ordinary writes.
+//!
+//! Each *saved* row of the backup is compared with the *live* record in the cluster. A key that
+//! exists with other contents is a *conflict*. [`OnConflict`] selects whether the restore then
+//! fails, keeps the live record or overwrites it.
 
 use std::cell::OnceCell;
 use std::convert::identity;
@@ -36,6 +40,7 @@ pub(super) async fn restore(
     let point = restore.catalog.resolve_verified(target).await?;
     let span = Span::prefix(prefix.to_vec());
     let scope = &point.last.scope;
+    // A backup can be limited to some keys, its *scope*, and may then lack part of the prefix.
     let partial = !scope.spans().iter().any(|saved| saved.covers(&span));
     if scope.is_partial() {
         cluster.note(format!("the backup is partial: it has {scope}"));
@@ -110,6 +115,7 @@ async fn differences(
     rows: Vec<ScanItem>,
     now_ms: u64,
 ) -> Result<(Vec<(ScanItem, bool)>, KeyCounts)> {
+    // A live record that has expired counts as absent.
     let compared = compare_with_cluster(client, &rows, identity, |saved, live| {
         (!is_expired(live, now_ms)).then(|| is_equal(saved, live))
     })
@@ -126,6 +132,7 @@ async fn differences(
     Ok((different, counts))
 }
 
+/// Fails if any key is a conflict. Writes nothing.
 async fn check_conflicts(cluster: &Cluster, state: &State) -> Result {
     let client = &cluster.client;
     let example = OnceCell::new();
@@ -202,7 +209,8 @@ async fn write_row(
     let put = record.lease.into_iter().fold(put, PutBuilder::lease);
     let put = condition.iter().cloned().fold(put, PutBuilder::only_if);
     match put.send().await {
-        // The put in the batch may have been applied.
+        // The put in the batch may have been applied despite its error, and then makes this
+        // condition fail. That is no conflict if the key has the saved contents.
         Err(error) if error.is_precondition_failed() => match client.get(key).await? {
             Some(live) if is_equal(record, &live) => Ok(()),
             _ => Err(error),
@@ -211,7 +219,8 @@ async fn write_row(
     }
 }
 
-/// The cluster's wall clock, which may differ from that of this machine.
+/// The cluster's wall clock, which may differ from that of this machine. A backup has expiry times
+/// but a put takes a TTL, so the conversion needs the clock by which the keys expire.
 #[derive(Clone, Copy)]
 struct ClusterClock {
     time_ms: u64,

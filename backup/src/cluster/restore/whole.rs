@@ -6,6 +6,10 @@
 //! Keys keep their original revisions. But clients may have seen later revisions of the source than
 //! the backup has, and those must not be used again. So the restore moves the cluster's revision
 //! above a *bound* on all that the source can have used (see `revision_bound`).
+//!
+//! The *source* is the cluster that was backed up, and the *location* is the storage that holds its
+//! backups. A *manifest* lists the files of a full backup or of an increment, and a *chunk* is one
+//! file of rows. To *ingest* keys is to write them with their saved revisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,19 +45,22 @@ const REVISIONS_PER_MS: u64 = 500;
 /// revisions per second.
 const REVISION_MARGIN: u64 = 1_000_000_000_000;
 
-/// Lua prints numbers with 14 significant digits, so it rounds revisions from this one on.
+/// Lua prints numbers with 14 significant digits, so etcd clients in Lua round revisions from this
+/// one on.
 const LUA_EXACT_LIMIT: u64 = 100_000_000_000_000;
 
 /// TTL in seconds for a lease whose own TTL is unknown, because it was granted and ended between
 /// two manifests.
 const UNLISTED_LEASE_TTL: u64 = 60;
 
+/// Runs or resumes the restore. `access` selects the users, roles and tokens to restore.
 pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<RestoreSummary> {
     let cluster = &restore.cluster;
     let client = &restore.cluster.client;
     cluster.id().await?;
     let recorded = cluster.admin.restore_status().await?.restore;
-    // The requested revision is not known yet, but a cluster in use can be rejected at once.
+    // Reject a cluster that is in use before the slow read of the backup. The record of this
+    // restore is not known yet, so any unfinished restore passes for now.
     check_target(
         recorded.as_ref(),
         None,
@@ -71,9 +78,10 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
         cluster.note(format!("warning: the backup is partial: it has {scope}"));
     }
 
-    // A restore only adds access, so it cannot withdraw what an earlier attempt has added. The
-    // record therefore binds all attempts to the same access. That access depends on the requested
-    // target, not on the resumed one, so that a repeated command selects it again.
+    // A restore only adds users, roles and tokens, so it cannot withdraw those of an earlier
+    // attempt. All attempts must therefore select the same ones, and the record has their digest.
+    // The selection depends on the requested target, not on the resumed one, so that a repeated
+    // command makes the same selection.
     let requested = restore.target.unwrap_or(Target::Latest);
     let config = SavedConfig::read(restore, requested, &point, access).await?;
     let record = RestoreRecord {
@@ -109,8 +117,10 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
         .await?;
 
     let steps = async {
-        // The cluster ingests only records whose revision does not exceed the compact revision.
+        // The cluster ingests only keys whose revision does not exceed its compact revision, so
+        // raise that first.
         discard_history(client, &point, &config).await?;
+        // Restored users can get new IDs, so translate the owners of the leases.
         let owners = config.apply(cluster, &admin).await?;
         for lease in leases.values_mut() {
             lease.owner = lease.owner.and_then(|old| owners.get(&old).copied());
@@ -124,7 +134,8 @@ pub(super) async fn restore(restore: &Restore, access: AccessSource) -> Result<R
             token = require_auth(cluster, &mut admin, false).await?;
         }
 
-        // Scattering ranges that have data would only cost time.
+        // Split and scatter the ranges, so that the load uses all stores. If an earlier attempt has
+        // loaded keys, that would move data and only cost time.
         if !has_data {
             presplit(cluster, &state, config.split_bytes(), STREAMS).await?;
         }
@@ -210,7 +221,8 @@ async fn discard_history(
     point: &RestorePoint,
     config: &SavedConfig,
 ) -> Result<u64> {
-    // A clock that is behind would lower the bound, so use the latest of three.
+    // A clock that is behind would lower the bound. So use the latest of this machine's time, the
+    // cluster's time and the time of the newest backup.
     let status = client.status().await?;
     let now_ms = clock::wall_ms()
         .max(status.time_ms)
@@ -219,6 +231,8 @@ async fn discard_history(
     // The source is at least as old as the location, whatever its clock showed.
     let created_ms = config.created_ms.unwrap_or(u64::MAX).min(point.created_ms);
     let age_ms = now_ms.saturating_sub(created_ms);
+    // The bound must also cover the revisions of this cluster itself. It must be in the first half
+    // of a generation (a block of 2^50 revisions), which `skip_revisions` ensures.
     let own = skip_revisions(Revision(status.revision), 0);
     let bound = revision_bound(point.newest.revision, age_ms).max(own.0);
     Ok(client.discard_history(bound).await?)
