@@ -1,8 +1,10 @@
 //! The keys and values of the workloads.
 //!
-//! A *plain key* is `k` followed by 15 decimal digits. Of `count` keys, key `i` has the number
-//! `i · ⌊10¹⁵ / count⌋`, so splitting at evenly spaced numbers gives every range the same load.
-//! The keys of a *group* are under 16 prefixes, each of which starts with a plain key.
+//! A *plain key* is `k` followed by 15 decimal digits. Of `count` keys, key `i` has the number `i ·
+//! ⌊10¹⁵ / count⌋`, so splitting at evenly spaced numbers gives every range the same load.
+//!
+//! A *group* is a named set of keys for a workload on the etcd API. To spread it over the ranges
+//! too, its keys are under 16 prefixes of the form `<plain key>/<group>/`.
 
 use bytes::Bytes;
 use rand::RngCore;
@@ -28,6 +30,7 @@ pub(crate) fn plain_key(index: usize, count: usize) -> String {
 /// Returns the prefix of key number `index` of a group. Consecutive keys are far apart, so that
 /// even a few of them span the ranges of a split cluster.
 pub(crate) fn prefix(group: &str, index: usize) -> String {
+    // The step of 5 is coprime with 16, so 16 consecutive indexes use all prefixes.
     format!("{}/{group}/", plain_key(index * 5 % PREFIXES, PREFIXES))
 }
 

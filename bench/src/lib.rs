@@ -17,8 +17,8 @@
 //!   scheduled at fixed times regardless of the server, and latency is measured from the
 //!   *scheduled* time. A stall therefore shows in every request that it delayed (no coordinated
 //!   omission).
-//! * **No launcher.** `compare.py` starts the clusters of the scorecard, and runs each of its rows
-//!   as one `holdfast bench` command.
+//! * **No launcher.** This crate starts no cluster. For the comparison with etcd, `compare.py`
+//!   starts both systems, and runs each workload as one `holdfast bench` command.
 
 #![forbid(unsafe_code)]
 

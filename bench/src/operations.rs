@@ -3,6 +3,9 @@
 //! An operation on the etcd API checks its responses, and [`Operations::verify`] checks the data
 //! afterwards, so that a server cannot gain by skipping work. The checks assume that no other
 //! program writes the same keys.
+//!
+//! A *group* is a named set of keys that is spread over `PREFIXES` prefixes. The *objects* are
+//! the group that is loaded before a run on the etcd API. A *plain key* belongs to no group.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -22,7 +25,9 @@ use crate::recorder::Outcome;
 use crate::session::{Api, Session};
 use crate::workload::{Workload, WorkloadKind as Kind};
 
+/// Number of objects that a `List` requests.
 const PAGE_OBJECTS: usize = 500;
+/// Number of keys that `CreateLeased` attaches to one lease.
 const KEYS_PER_LEASE: usize = 1_000;
 
 /// The state of one client.
@@ -159,6 +164,7 @@ impl Operations {
                 client.put(plain().into(), bytes).await?;
             }
             Kind::Watch => {
+                // The watcher computes the latency from the scheduled time in the value.
                 let mut value = Vec::from(value(rng, bytes));
                 value[..8].copy_from_slice(&(due.as_micros() as u64).to_be_bytes());
                 session.put(&put(key(OBJECTS, object), value, 0)).await?;
@@ -231,6 +237,8 @@ impl Operations {
         let value_bytes = self.workload.value_bytes;
         let written = client.put(key(OBJECTS, object), value_bytes).await?;
 
+        // The objects are assigned to the prefixes in turn. Compute how many this prefix has, and
+        // how many keys and value bytes the response must contain.
         let count = (self.workload.keys - object % PREFIXES).div_ceil(PREFIXES);
         let (limit, keys, bytes) = match self.workload.kind {
             Kind::List => (PAGE_OBJECTS, count.min(PAGE_OBJECTS), value_bytes),
@@ -329,6 +337,7 @@ impl Operations {
 
     /// Checks the data after a run in which every operation succeeded.
     pub(crate) async fn verify(&self, clients: &mut [Client]) -> Result<()> {
+        // Each client's last put must be readable. No other client writes its key.
         for Client {
             session, last_put, ..
         } in &mut *clients
@@ -349,6 +358,7 @@ impl Operations {
             return Ok(());
         }
 
+        // Each holder must have released the lock before the next one acquired it.
         let mut holders = self.holders.take();
         holders.sort_unstable();
         ensure!(
@@ -356,6 +366,7 @@ impl Operations {
             "a lock had two holders"
         );
 
+        // The run's own group must have exactly the keys that the workload leaves behind.
         let session = &mut clients.first_mut().context("no clients")?.session;
         let is_transfer = self.workload.kind == Kind::Transfer;
         let kvs = session.group(&self.group, !is_transfer).await?;
@@ -367,6 +378,7 @@ impl Operations {
                     && kvs.iter().all(|kv| kv.value[..] == balance(&kv.key))
             }
             Kind::Create | Kind::CreateLeased => kvs.len() == self.started.get(),
+            // An entry and an inode for each file, and one key for each directory.
             Kind::CreateFile => kvs.len() == 2 * self.started.get() + self.revisions.take().len(),
             Kind::Update => object_revisions(session).await? == self.revisions.take(),
             _ => kvs.is_empty(),

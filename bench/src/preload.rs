@@ -1,4 +1,7 @@
-//! Load phase: writes every key of the key set once.
+//! Load phase: writes every key of the key set once, so that a run finds existing keys.
+//!
+//! Workloads on the HTTP API use *plain keys*, which are evenly spaced numbers. Those on the etcd
+//! API use a separate set of keys, the *objects*. The `keys` module defines both.
 
 use std::time::Duration;
 
@@ -39,6 +42,7 @@ pub async fn load(workload: &Workload, target: &Target) -> Result<(), Error> {
         return Ok(());
     }
 
+    // Each client writes every n-th key, starting at its own index.
     let load_share = async |(first, mut session): (usize, Session)| {
         let mut rng = SmallRng::from_os_rng();
         for index in (first..workload.keys).step_by(workload.clients) {

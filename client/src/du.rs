@@ -1,4 +1,5 @@
-//! Keys and bytes by child prefix.
+//! Space usage by key prefix, like Unix `du`. Keys are treated as paths, so the *children* of
+//! `app/` may be the prefix `app/users/` and the key `app/config`.
 
 use bytes::Bytes;
 use serde_json::Value;

@@ -54,7 +54,8 @@ pub struct Status {
     pub time_ms: u64,
 }
 
-/// The relation of the cluster's history to an earlier [mark](Client::mark).
+/// The result of checking an earlier [mark](Client::mark), a saved position in the cluster's
+/// history. It shows whether the cluster has been *rolled back* to older copies of its disks since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Continuity {
     /// The history includes everything that was read before the new mark and after the earlier one.

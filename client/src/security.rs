@@ -16,8 +16,9 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use crate::error::Error;
 use crate::verifier::{RevokedSet, Verifier};
 
-/// ALPN protocols. A server never selects `NODE`. Offering it asks a router for the certificate
-/// that it uses within the cluster, instead of the one for applications.
+/// ALPN protocols. `NODE` is only a signal, which a server never selects. A router can have one
+/// certificate for applications and another for use within the cluster. A client that offers `NODE`
+/// is shown the second.
 pub(crate) const HTTP1: &str = "http/1.1";
 pub(crate) const HTTP2: &str = "h2";
 pub(crate) const NODE: &str = "holdfast-node";
@@ -110,12 +111,13 @@ fn invalid_certificates(error: impl fmt::Display) -> Error {
 
 /// Parses a key and its certificates, which can be in any order.
 fn read_identity(pem: &[u8]) -> Result<SingleCertAndKey, Box<dyn std::error::Error>> {
-    // The parser's errors can quote the key.
+    // Replace the parser's error, because it can quote the private key.
     let key = PrivateKeyDer::from_pem_slice(pem).or(Err("no unencrypted PEM private key found"))?;
     let key = ring::sign::any_supported_type(&key)?;
     let mut chain = Vec::from_iter(CertificateDer::pem_slice_iter(pem).flatten());
 
-    // rustls cannot parse certificates of version 1, which routers accept, so search for the key.
+    // The key's own certificate must come first in the chain. rustls cannot parse certificates of
+    // X.509 version 1, which routers accept, so find it by searching for the public key's bytes.
     let public = key.public_key().ok_or("unsupported key")?;
     let has_key = |der: &CertificateDer<'_>| der.windows(public.len()).any(|it| *it == *public);
     let leaf = chain.iter().position(has_key);

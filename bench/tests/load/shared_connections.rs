@@ -1,4 +1,6 @@
 //! Tests for clients that share HTTP/2 connections.
+//!
+//! `workload` returns a workload with 4 clients and 200 keys.
 
 use super::*;
 

@@ -20,7 +20,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A way to take a store out of service.
 #[derive(Clone, Copy)]
 pub(super) enum Action {
+    /// Moves its leaders to other stores. It keeps its replicas.
     Drain,
+    /// Moves its replicas to other stores, and then removes it permanently.
     Decommission,
 }
 
@@ -130,6 +132,7 @@ async fn poll_store(api: &AdminClient, id: u64) -> CliResult<Store> {
     loop {
         if !api.cluster().await?.problems.iter().any(awaits_reports) {
             let store = api.store(id).await?;
+            // Without a heartbeat from a draining store, its number of leaders is not known yet.
             if store.state != StoreState::Draining || store.last_heartbeat_age_ms.is_some() {
                 return Ok(store);
             }

@@ -68,6 +68,8 @@ async fn wait_for_operators(api: &AdminClient, response: &mut Recovery) -> CliRe
             result => *operator = result?,
         }
     }
+
+    // The response's `state`, if it has one, repeats that of the first operator.
     let first = response.operators.iter().flatten().next();
     response.state = response.state.and(first.map(|operator| operator.state));
     Ok(())

@@ -150,6 +150,7 @@ async fn set(args: SetArgs) -> CliResult {
     let stored = rules.iter().find(|rule| rule.name == args.name);
     let stored = stored.map(|rule| &rule.spec);
     let mut change = args.rule.to_change(stored)?;
+    // Release 0.4 resets every field that a request lacks, so send it the stored ones too.
     complete_for_0_4(&api, &mut change, &stored).await?;
     let mut rule = if args.dry_run {
         api.check_rule(&args.name, &change).await?
@@ -157,6 +158,7 @@ async fn set(args: SetArgs) -> CliResult {
         api.set_rule(&args.name, &change, args.force).await?
     };
 
+    // Wait until the schedulers have moved the replicas, or cannot go on.
     let waits = !args.dry_run && !args.change.no_wait;
     let progress = output::spinner();
     while waits && rule.status.state == RuleState::Converging {

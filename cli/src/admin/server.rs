@@ -112,6 +112,7 @@ pub(crate) async fn remove(RemoveArgs { name, admin }: RemoveArgs) -> CliResult 
             decommission::wait(&any_member, store.id, Action::Decommission).await?;
             wait_until_gone(&any_member, &name).await?;
         }
+        // The store has never registered or is already gone, so only the member is left.
         (true, _) => remove_member(&api, &cluster, &name).await?,
         (false, Some(store)) if is_live(store) => {
             return Err(CliError::usage(format!(
@@ -131,6 +132,7 @@ pub(crate) async fn remove(RemoveArgs { name, admin }: RemoveArgs) -> CliResult 
     print::line(&admin, &MemberRemoved { name, state }, text)
 }
 
+/// Removes a placement member. The leader cannot remove itself, so its leadership is moved first.
 async fn remove_member(api: &AdminClient, cluster: &Cluster, name: &str) -> CliResult {
     let mut reachable = cluster.members.iter().filter(|member| member.reachable);
     if cluster.leader == name

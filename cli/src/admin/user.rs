@@ -136,6 +136,8 @@ async fn set_limits(admin: &AdminArgs, name: &str, limits: &LimitArgs) -> CliRes
     }
 
     let api = admin.api()?;
+    // A placement leader on release 0.4 resets the limits that a request omits, so send the stored
+    // ones too in that case.
     let stored = api.users().await?.into_iter().find(|it| it.name == name);
     complete_for_0_4(&api, &mut change, &stored.and_then(|it| it.limits)).await?;
     Ok(api.set_limits(name, change).await?)
@@ -155,7 +157,8 @@ fn read_password(is_new: bool) -> CliResult<String> {
     Ok(password)
 }
 
-/// Prints the users, followed by the other clients. In JSON, those have only a name and a usage.
+/// Prints the users, followed by the clients that are not users, such as admin certificates. In
+/// JSON, those have only a name and a usage.
 fn print_list(admin: &AdminArgs, list: &Users) -> CliResult {
     let (users, others) = (list.items.iter(), list.other_clients.iter());
     let usage = users.clone().filter_map(|user| user.usage.as_ref());

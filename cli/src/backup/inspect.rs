@@ -1,4 +1,8 @@
 //! `holdfast backup ls` and `holdfast backup verify`. Neither needs a cluster.
+//!
+//! A backup consists of scans at one revision, and of *increments* with every change since the
+//! previous scan or increment. A *manifest* describes each of them. An *interval* is the restorable
+//! revisions of one scan, or of consecutive increments.
 
 use clap::Args;
 use holdfast_backup::catalog::Catalog;

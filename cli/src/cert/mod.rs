@@ -183,7 +183,7 @@ fn create_ca(args: &CaArgs) -> CliResult {
     output::line(format_args!("created CA in {}", args.out.display()))
 }
 
-/// Creates the CA of a new local cluster in `dir`.
+/// Creates the CA of a new local cluster (`holdfast up --tls`) in `dir`.
 pub(crate) fn create_local_ca(dir: &Path) -> CliResult {
     let pair = CertAuthority::create(ClusterId(clock::random_id()), CA_DAYS)?;
     files::write(dir, "ca", &pair, false)
@@ -238,6 +238,7 @@ fn sign(
         )));
     }
 
+    // A server's name is also one of its host names, if it is valid as one.
     if kind == IdentityKind::Server && !hosts.iter().any(|host| host == name) {
         hosts.extend(parse_host(name));
     }

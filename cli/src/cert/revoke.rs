@@ -42,8 +42,9 @@ pub(crate) struct RevokeArgs {
     yes: bool,
 }
 
-/// Maximum size of a cluster's serial numbers after `--crl`, in bytes. They share 8 MiB with the
-/// users and tokens, and can never be removed.
+/// Maximum size of a cluster's serial numbers after `--crl`, in bytes. The cluster has 8 MiB for
+/// revocations, users and tokens together. A revocation can never be removed, so a long list could
+/// otherwise prevent new users permanently.
 const MAX_LISTED_BYTES: usize = 7 << 20;
 
 /// Time for which a request is repeated while the cluster has no placement leader.
@@ -132,6 +133,8 @@ fn read_list(path: &Path) -> CliResult<Serials> {
 
 /// Removes the certificates that the cluster has already revoked. Most of a long list is old.
 fn remove_known(known: &[Revocation], serials: &mut Serials) {
+    // A `clients_only` revocation does not apply to nodes and admins, so those serial numbers must
+    // still be sent.
     for list in known.iter().filter(|list| !list.clients_only) {
         if let Some(new) = serials.get_mut(&list.issuer) {
             for serial in list.serials.iter().flat_map(|it| parse_serial(it)) {

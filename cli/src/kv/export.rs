@@ -43,6 +43,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
     let format = args.format.or(from_name);
     let format = format.ok_or_else(|| CliError::file(&args.file, unknown))?;
 
+    // Write to a temporary file, unless the output is stdout.
     let progress = indicatif::ProgressBar::new_spinner().with_style(super::import::spinner_style());
     let file = Some(args.file.as_path()).filter(|file| *file != Path::new("-"));
     let partial = file.map(create_partial).transpose();
@@ -53,6 +54,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
         Some(partial) => ExportWriter::create(partial.path(), is_gzip(&args.file))?,
     };
 
+    // Stream the rows. TSV and CSV have only a key and a value, so count what they cannot keep.
     let Export { revision, mut rows } = client.export(args.selection.to_scan()).await?;
     let (mut encoder, header) = Encoder::start(format, revision);
     out.write(header.as_bytes())?;
@@ -61,7 +63,8 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
     let mut lost_ttls = 0u64;
     let mut omitted = 0u64;
     while let Some(entry) = rows.try_next().await? {
-        // Without its lease, an imported lock or registration would never be deleted.
+        // A leased key, such as a lock or a service registration, would be imported without its
+        // lease and never be deleted. So omit it.
         if has_two_columns && entry.lease.is_some() {
             omitted += 1;
             continue;
@@ -110,8 +113,12 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
 
 /// Produces the text of an export.
 enum Encoder {
+    /// NDJSON or TSV. The trailer has the number of rows and their checksum, which `Digest` counts.
     Lines(LineFormat, Digest),
-    Array { is_empty: bool },
+    /// One JSON array.
+    Array {
+        is_empty: bool,
+    },
     Csv,
 }
 
@@ -142,6 +149,7 @@ impl Encoder {
                 }
                 text.push(b'\n');
                 rows::format(LineFormat::Ndjson, row, text);
+                // Remove the newline, because a comma may follow.
                 text.pop();
             }
             Self::Csv => {

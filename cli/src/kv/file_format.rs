@@ -38,6 +38,7 @@ impl FileFormat {
     /// JSON and NDJSON even if one is `expected`, because `.json` files commonly hold either.
     pub(super) fn detect(expected: Option<Self>, line: &[u8]) -> Self {
         match (expected, line.trim_ascii_start().first()) {
+            // The first line of a TSV export is a marker without a tab, which would look like CSV.
             _ if is_header(LineFormat::Tsv, line) => Self::Tsv,
             (Some(format @ (Self::Tsv | Self::Csv)), _) => format,
             (_, Some(b'[')) => Self::Json,

@@ -160,7 +160,9 @@ fn check_can_start(configs: &RoleConfigs) -> RoleResult {
     Ok(())
 }
 
-/// Rejects a directory with other contents, such as a store's, which would look like an empty one.
+/// Accepts only an empty directory or that of a server. Any other, such as that of a separate
+/// store, has none of a server's subdirectories, so the server would start as if it had no data.
+/// `INIT_FILE`, which `holdfast server init` creates, does not count as content.
 pub(super) fn check_data_dir(dir: &Path) -> RoleResult {
     // The placement member creates a missing directory and reports an unreadable one.
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();

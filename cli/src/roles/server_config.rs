@@ -299,6 +299,8 @@ impl Config {
         } else {
             Founding::OnRequest
         };
+        // An `initial_cluster` of one server is a special case. If it names this server, that is
+        // like listing none. If it names another, that is like `join`.
         let (setting, list, founding) = match (&self.join[..], &self.initial_cluster[..]) {
             ([], []) => ("", &Vec::new(), alone),
             (_, []) => ("join", &self.join, Founding::Never),
@@ -312,6 +314,9 @@ impl Config {
             ([], _) => ("initial_cluster", &self.initial_cluster, Founding::IfFirst),
             _ => anyhow::bail!("set either join or initial_cluster, not both"),
         };
+
+        // The *seeds* are the placement addresses of the listed servers. Reject remote ones if this
+        // server is on loopback, because they could not connect back.
         let is_local = listen.is(IpAddr::is_loopback) && advertise.is(IpAddr::is_loopback);
         let mut seeds = Vec::new();
         for text in list {
@@ -450,6 +455,7 @@ mod tests {
         }
     }
 
+    /// Sizes are in MiB. A router share of 0 selects the default.
     #[test]
     fn roles_share_one_memory_budget() {
         for (total, router, store) in [

@@ -142,6 +142,7 @@ pub(crate) async fn recover(args: RecoverArgs) -> CliResult {
     }
 }
 
+/// Recovers the first survivor as a new cluster, and prints the command for the others.
 async fn begin(dirs: RoleDirs, args: &RecoverArgs) -> CliResult {
     let Some(placement) = &dirs.placement else {
         return Err(refusal(
@@ -186,6 +187,7 @@ async fn begin(dirs: RoleDirs, args: &RecoverArgs) -> CliResult {
     ))
 }
 
+/// Makes another survivor join the recovery `id`.
 async fn follow(dirs: RoleDirs, id: RecoveryId, args: &RecoverArgs) -> CliResult {
     if let Some(store) = &dirs.store
         && let Some((cluster, _)) = store.ids()
@@ -211,6 +213,8 @@ async fn follow(dirs: RoleDirs, id: RecoveryId, args: &RecoverArgs) -> CliResult
 /// still have a quorum. Any TCP listener counts, so that a missing or expired certificate cannot
 /// hide a running server.
 async fn check_others_are_down(survivor: &Survivor, plan: &RecoveryPlan) -> CliResult {
+    // The directory can also record peers that its placement state does not list, for example after
+    // a disk rollback. Only their addresses are known, so those serve as their names.
     let later = survivor.later_peers().iter().map(|it| (it, it));
     let others = plan.others.iter().map(|(name, address)| (name, address));
     let probes = others.chain(later).map(async |(name, address)| {

@@ -61,6 +61,8 @@ fn has_data(member: &MemberSpec) -> bool {
     dir.is_some_and(|mut entries| entries.next().is_some())
 }
 
+/// Returns true if the member's directory can be opened and has no cluster ID yet. `placements` has
+/// the names of all placement members, which is needed only to open the directory of one.
 fn has_no_identity(member: &MemberSpec, placements: &[String]) -> bool {
     let Some(dir) = &member.data_dir else {
         return true;

@@ -1,5 +1,6 @@
-//! Deletes a store from the local cluster: decommissions it, then has the launcher remove its
-//! process and data.
+//! Deletes a store from the local cluster of `holdfast up`: decommissions it, then has the launcher
+//! remove its process and data. The *launcher* supervises that cluster's processes, which are
+//! called *members* here, whatever their role.
 //!
 //! Decommissioning can be slow, so it runs outside the launcher's main loop, which keeps handling
 //! member exits and other requests.

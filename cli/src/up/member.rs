@@ -1,4 +1,5 @@
-//! Spawns and signals a member's process.
+//! Spawns and signals the process of one *member* of the local cluster that `holdfast up` runs. The
+//! *launcher* is the `holdfast up` process itself.
 
 use std::fs::OpenOptions;
 use std::io;

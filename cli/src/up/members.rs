@@ -1,4 +1,6 @@
-//! Tracks the members of a local cluster: their specs, current state and processes.
+//! Tracks the members of a local cluster. A *member* is one process that `holdfast up` runs: a
+//! placement member, a store or a router. Its *spec* describes how to start it, and its *entry* in
+//! `cluster.json` has its current state.
 //!
 //! Every change is written to `cluster.json` before it is reported. A failed write, for example on
 //! a full disk, does not stop the cluster, and the next change rewrites the file.
@@ -314,6 +316,7 @@ fn initial_entry(spec: &MemberSpec) -> MemberEntry {
         role: spec.role,
         name: spec.name.clone(),
         number: spec.number,
+        // A store's ID is unknown until the placement driver assigns it.
         id: (spec.role != MemberRole::Store).then_some(u64::from(spec.number)),
         pid: None,
         http: spec.http.clone(),

@@ -50,6 +50,9 @@ pub(super) fn issue_all(dir: &Path, members: &[MemberSpec], is_new: bool) -> Cli
 /// Fails if its files could replace those of another certificate.
 pub(super) fn issue(dir: &Path, member: &MemberSpec) -> CliResult {
     let name = &member.name;
+
+    // The private key of member `x` is in `x-key.pem`, which would also be the certificate file of
+    // a member `x-key`.
     if name.ends_with("-key") {
         return Err(CliError::usage(format!(
             "the name {name} is reserved for certificate files: choose another name"
@@ -63,8 +66,8 @@ pub(super) fn issue(dir: &Path, member: &MemberSpec) -> CliResult {
     cert::issue_local(&dir.join(PKI_DIR), role, name)
 }
 
-/// Loads the certificate for the control API. That API is part of the admin API, so it uses the
-/// certificate of the first placement member.
+/// Loads the certificate for the launcher's control API, which starts and stops members. That API
+/// is part of the admin API, so it uses the certificate of the first placement member.
 pub(super) fn control_tls(dir: &Path) -> CliResult<Tls> {
     let pki = dir.join(PKI_DIR);
     let (ca, _) = cert::paths(&pki, "ca");

@@ -1,4 +1,13 @@
 //! Plans the members of a local cluster: names, ports and command lines. Performs no I/O.
+//!
+//! All ports are at fixed offsets from the base port. The members of a role take consecutive ones:
+//!
+//! ```text
+//! role        HTTP   RPC
+//! router      0
+//! placement   10     50
+//! store       20     60
+//! ```
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

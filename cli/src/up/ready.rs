@@ -53,6 +53,7 @@ impl ReadinessProbe {
     /// implies that writes would succeed. A 401 or 403 also counts: the router has received the
     /// access rules, and nothing more can be checked without credentials.
     pub(super) async fn wait_serving(&self, http: &str) {
+        // The key need not exist: a 404 also shows that the read was served.
         for path in ["/v1/kv/holdfast-up", "/v1/revision"] {
             let request = || async { self.client(http)?.get_bytes(path).await };
             poll(request, |result| match result {

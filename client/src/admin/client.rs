@@ -78,6 +78,7 @@ impl AdminClient {
             return Err(Error::InvalidAddress(String::new()));
         }
 
+        // `NODE` is the ALPN protocol with which a client asks for the node certificate.
         let build = |protocols| build_http_client(reqwest::Client::builder(), protocols, options);
         let fallback = options.tls.as_ref().map(|_| build(&[HTTP2, HTTP1]));
         Ok(Self {
@@ -177,6 +178,7 @@ impl AdminClient {
         self.send(Method::DELETE, path, |request| request).await
     }
 
+    /// Sends a request, and retries transient errors for `retry_for`.
     async fn send(
         &self,
         method: Method,
@@ -212,8 +214,9 @@ impl AdminClient {
         }
     }
 
-    /// Returns the current member if it is one of `candidates`, or else the first that responds. A
-    /// stalled member would hold a request until its timeout, and leave its outcome unknown.
+    /// Selects the member for the next attempt: the current one if it is among `candidates`, or
+    /// else the first to respond to a probe. Without the probe, a stalled member would hold the
+    /// request until its timeout, and leave its outcome unknown.
     async fn select_member(&self, candidates: &[usize]) -> Result<usize, Error> {
         let current = match self.members.len() {
             1 => 0,
@@ -303,7 +306,8 @@ impl AdminClient {
 
         let problem = parse_problem(status, &body.unwrap_or_default());
         Err(match status.as_u16() {
-            // A proxy may have forwarded the change before it failed.
+            // A 5xx without a problem document comes from a proxy, which may have forwarded the
+            // change before it failed.
             500.. if !is_read && problem.code == NO_CODE => Error::OutcomeUnknown(problem.detail),
             504 if !is_read => Error::OutcomeUnknown(problem.detail),
             429 | 503 | 504 | 507 => Error::Unavailable(problem.detail),
@@ -322,6 +326,9 @@ fn parse_problem(status: StatusCode, body: &[u8]) -> Problem {
         };
         Problem::new(status.as_u16(), NO_CODE, detail)
     });
+
+    // The admin API reports a missing object as `not_found`. Any other 404 or 405 means that the
+    // server lacks the endpoint.
     if matches!(problem.status, 404 | 405) && problem.code != "not_found" {
         problem.code = NOT_ADMIN_API.to_owned();
     }

@@ -60,9 +60,12 @@ pub(crate) fn decide(
     maybe_applied: bool,
 ) -> BackoffDecision {
     match outcome {
+        // Success and a failed condition come from the range, so they also settle earlier attempts.
         AttemptOutcome::Status(200..=299 | 412) => return BackoffDecision::Return,
         AttemptOutcome::ConnectFailed | AttemptOutcome::ResponseLost => {}
         AttemptOutcome::Status(status) if is_retryable(status) => {}
+        // A full disk or quota is normally final. Here, giving up would leave the outcome unknown,
+        // and a later attempt may still get the recorded one.
         AttemptOutcome::Status(507) if maybe_applied => {}
         AttemptOutcome::Status(_) if maybe_applied => return BackoffDecision::GiveUp,
         AttemptOutcome::Status(_) => return BackoffDecision::Return,

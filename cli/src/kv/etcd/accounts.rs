@@ -19,6 +19,7 @@ pub(super) type KeyRange = (Bytes, Bytes);
 pub(super) struct Accounts {
     /// The roles of each user.
     pub(super) users: BTreeMap<String, BTreeSet<String>>,
+    /// The permissions of each role.
     pub(super) roles: BTreeMap<String, BTreeMap<KeyRange, Type>>,
 }
 
@@ -40,6 +41,7 @@ impl Accounts {
     /// read-write. Older versions also accept empty ranges, which are dropped.
     pub(super) fn add_role(&mut self, name: String, permissions: &[Permission]) {
         let mut grants = BTreeMap::new();
+        // The role `root` has all rights, whatever permissions etcd lists for it.
         for permission in permissions.iter().filter(|_| name != ROOT) {
             let Permission { key, range_end, .. } = permission;
             let range = (bound(key), range_end.clone());
@@ -115,6 +117,8 @@ impl Accounts {
     }
 }
 
+/// Decodes a range, or returns `None` if it has no keys. In etcd's encoding, an empty end selects
+/// only `key`, and an end of one zero byte means unbounded.
 fn span_of((key, end): &KeyRange) -> Option<Span> {
     let end = match &end[..] {
         [] => [&key[..], &[0]].concat().into(),
@@ -124,8 +128,12 @@ fn span_of((key, end): &KeyRange) -> Option<Span> {
     Span::new(key.clone(), end).ok()
 }
 
-/// Returns the changes that give `target` the accounts of `source`. `copied` is the source as of
-/// this import's previous copy. Rights are revoked before any is granted.
+/// Returns the changes that give `target` the accounts of `source`. Rights are revoked before any
+/// is granted.
+///
+/// An import can copy the accounts several times while the source changes. `copied` is the source
+/// as of this import's previous copy. It distinguishes the accounts that the import has created,
+/// and may change again, from the target's own.
 ///
 /// # Errors
 /// Names the users and roles whose change would affect rights that did not come from the source.

@@ -1,4 +1,4 @@
-//! Copies the source's leases and keeps the copies alive.
+//! Copies the leases of an etcd cluster during an import, and keeps the copies alive.
 //!
 //! The *source* is etcd and the *target* is Holdfast. Applications renew their leases only at the
 //! source during the import, so the import renews each copy until the original has ended. If a copy
@@ -50,7 +50,7 @@ impl<'a> Leases<'a> {
         self.tasks.len()
     }
 
-    /// Grants those of the leases that are not yet copied. Ignores the ID 0.
+    /// Grants those of the leases that are not yet copied. Ignores the ID 0, which means no lease.
     pub(super) async fn copy(&mut self, ids: impl Iterator<Item = i64>) -> PassResult {
         let new: BTreeSet<_> = ids
             .filter(|id| *id != 0 && !self.tasks.contains_key(id))
@@ -60,6 +60,7 @@ impl<'a> Leases<'a> {
         Ok(())
     }
 
+    /// Grants the copy of a lease, with the same ID and TTL. Returns the task that renews it.
     async fn grant(&self, id: i64) -> PassResult<AbortOnDropHandle<()>> {
         let ttl = self.source.lease_ttl(id).await?;
         let id = id.cast_unsigned();
@@ -97,8 +98,12 @@ impl<'a> Leases<'a> {
         })))
     }
 
-    /// Copies new leases. Revokes those that have ended at the source, but only after the watch has
-    /// deleted their keys, so that the deletes keep their place among the other changes.
+    /// Revokes the copies of the leases that have ended at the source, and with `copy_all`, copies
+    /// new leases.
+    ///
+    /// When a lease ends, etcd deletes its keys, and the import's watch applies those deletes to
+    /// the target in order with the other changes. Revoking the copy would delete the keys out of
+    /// that order. So a copy is revoked only once it has no keys.
     pub(super) async fn reconcile(&mut self) -> PassResult {
         if self.tasks.values().any(AbortOnDropHandle::is_finished) {
             return Err(PassError::LeaseLost);
@@ -125,7 +130,8 @@ impl<'a> Leases<'a> {
         Ok(())
     }
 
-    /// Revokes the leases that have ended at the source, and restarts the TTL of the others.
+    /// Ends the import: revokes the copies of the leases that have ended at the source, even if
+    /// they still have keys, and restarts the TTL of the others.
     pub(super) async fn finish(&mut self) -> PassResult {
         self.reconcile().await?;
         let ended = for_each(self.ids(), async |id| {

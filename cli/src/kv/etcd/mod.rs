@@ -10,6 +10,10 @@
 //! another pass starts. It writes only the keys that differ.
 //!
 //! Users and roles have no watch, so they are copied before the first pass and after the last.
+//!
+//! A copied key gets a new revision. Applications use revisions as fencing tokens, so these must
+//! keep increasing across the cutover. The import therefore *advances* the target's revision beyond
+//! the source's before it writes.
 
 mod access;
 mod accounts;
@@ -138,6 +142,7 @@ struct Import<'a> {
     leases: Leases<'a>,
     /// `None` with `--skip-users`.
     access: Option<Access<'a>>,
+    /// The creation order of the leased keys that form etcd's locks and elections.
     queues: Queues,
     /// True if keys that the source does not have may be deleted.
     prune: bool,
@@ -176,9 +181,11 @@ pub(super) async fn run(
     let mut import = Import {
         source: &source,
         target: &target,
+        // Without a prefix, copy all leases, including those that have no key.
         leases: Leases::new(&source, &target, prefix.is_empty()),
         access,
         queues: Queues::default(),
+        // If the target starts empty, every key that the import could delete is one of its own.
         prune: args.prune || is_empty,
         cutover: args.follow.then(|| cutover.clone()),
         advanced_to: 0,
@@ -220,7 +227,8 @@ pub(super) async fn run(
         }
         Err(error) if import.advanced_to == 0 => Err(error),
         Err(error) => {
-            // `Unavailable` would mean that nothing was applied.
+            // The import has changed the target, but the exit code for `Unavailable` promises that
+            // nothing was applied.
             let kind = match error.kind() {
                 ExitKind::Unavailable => ExitKind::OutcomeUnknown,
                 kind => kind,
@@ -273,6 +281,8 @@ impl Import<'_> {
             differences.extend(access.copy().await?);
         }
 
+        // Check that the source has stopped changing. After a cutover, a later change means that an
+        // application still writes to etcd.
         let pages = |revision, keys_only| self.source.pages(revision, keys_only);
         if has_changes_after(position, self.source.revision().await?, pages).await? {
             let late = format!(
@@ -307,6 +317,7 @@ impl Import<'_> {
             while keys.len() < MAX_DIFFERENCES
                 && let Some(ScanItem { key, record }) = copies.try_next().await?
             {
+                // A key that only the target has is a difference if it should have been pruned.
                 if missing
                     .remove(&key)
                     .map_or(self.prune, |kv| !is_copy(&record, kv))
@@ -325,6 +336,7 @@ impl Import<'_> {
         if revision.unsigned_abs() >= self.advanced_to {
             let goal = revision.unsigned_abs() + REVISION_HEADROOM;
             self.target.advance_revision(goal).await?;
+            // If the first advance of the target has moved the source too, both are one cluster.
             if self.advanced_to == 0 && self.source.revision().await?.unsigned_abs() > goal {
                 return Err(
                     CliError::usage("--from-etcd and --router are the same cluster").into(),
@@ -384,6 +396,8 @@ impl Import<'_> {
         }
 
         self.queues = Queues::default();
+        // Write the leased keys last, in rounds that keep the creation order of a lock's
+        // contenders. Another order could give the lock a second holder.
         for round in writes::plan_rounds(leased, &mut self.queues) {
             writes::send_batches(self.target, &round).await?;
         }

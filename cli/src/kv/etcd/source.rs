@@ -1,4 +1,7 @@
 //! Reads the keys, changes and leases of an import's source, which is a running etcd cluster.
+//!
+//! The import copies the source in *passes*. A `PassError` ends the current one. If the source has
+//! compacted a revision that it needs, the import starts another.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -103,6 +106,8 @@ impl Source {
                 ..RangeRequest::default()
             };
             let RangeResponse { kvs, more, .. } = self.range(request).await?;
+            // The next page starts directly after the last key. Its limit aims at `PAGE_BYTES`, but
+            // at most doubles.
             let next = kvs
                 .last()
                 .filter(|_| more)
@@ -148,6 +153,8 @@ impl Source {
         let responses = self.conn.call(request, async |request| {
             let mut client =
                 WatchClient::new(self.conn.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            // Keep the request stream open. The first response shows whether etcd has rejected the
+            // watch. A cancellation for a compacted revision is handled below instead.
             let request = request.map(|create| stream::iter([create]).chain(stream::pending()));
             let mut responses = client.watch(request).await?.into_inner();
             match responses.message().await? {
@@ -159,6 +166,7 @@ impl Source {
             }
         });
 
+        // A cancellation or a transient error ends the stream without an error.
         let events = responses.await?.scan((), move |(), response| {
             ready(match response {
                 Ok(response) if response.compact_revision != 0 => Some(Err(PassError::Compacted)),

@@ -3,6 +3,9 @@
 //! The *source* is etcd and the *target* is Holdfast. The leased keys of a lock or an election form
 //! a *queue*, and their copies must be created in the same order. The `queues` module gives each
 //! such key a *rank*, and a key must be written after those with a lower rank in its queue.
+//!
+//! A *pass* is one attempt at the copy. If it fails and another one starts, the target may already
+//! have copies of the keys.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -107,9 +110,14 @@ pub(super) fn plan_rounds(mut keys: Vec<LeasedKey>, queues: &mut Queues) -> Vec<
     keys.sort_by_key(|key| key.source_created);
     let mut rounds = vec![Vec::new()];
     // A copy from an earlier pass can stay if it was created after all copies of lower ranks. So
-    // track for each queue the `latest` rank, the highest create revision on the target among lower
-    // ranks (`floor`), and the `highest` one including that rank. A key that must be created counts
-    // as `u64::MAX`, so all keys of higher ranks are created again too.
+    // track three values for each queue:
+    //
+    // * `latest`: the highest rank so far.
+    // * `floor`: the highest create revision on the target among the ranks below `latest`.
+    // * `highest`: the same, including the rank `latest`.
+    //
+    // A key that must be created counts as `u64::MAX`, so all keys of higher ranks are created
+    // again too.
     let mut seen = HashMap::<Bytes, (usize, u64, u64)>::new();
     for leased in keys {
         let key = &leased.write.key;
@@ -119,7 +127,8 @@ pub(super) fn plan_rounds(mut keys: Vec<LeasedKey>, queues: &mut Queues) -> Vec<
             (*latest, *floor) = (rank, *highest);
         }
 
-        // The create revision is also a fencing token, so it must exceed the source's.
+        // Clients use a lock key's create revision as a fencing token, which must never decrease.
+        // So the copy's must also exceed the source's.
         let is_in_order = leased.created > leased.source_created.max(*floor);
         *highest = if is_in_order {
             leased.created.max(*highest)
@@ -171,6 +180,7 @@ pub(super) fn group(events: &[Event], queues: &mut Queues) -> Vec<Group> {
         }
     }
 
+    // Add each revision to the current group, or start a new group with it.
     let mut groups = Vec::new();
     let mut group = Group::default();
     for revision in changes.chunk_by(|(_, a), (_, b)| a.mod_revision == b.mod_revision) {
@@ -247,6 +257,8 @@ pub(super) async fn send_as_range_delete(target: &Client, writes: &[Write]) -> P
     let ([first, .., last], true) = (writes, only_deletes) else {
         return Ok(false);
     };
+
+    // A range delete is correct only if the target has no other keys from `first` to `last`.
     let before_last = Scan::between(first.key.clone(), last.key.clone());
     let is_contiguous = target.count(before_last).await?.keys == writes.len() as u64 - 1;
     let Some(record) = target.get(&first.key).await?.filter(|_| is_contiguous) else {

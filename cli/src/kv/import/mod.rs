@@ -85,6 +85,9 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
         .then(|| verify(&file, &parser, &prefix, &mut order))
         .transpose();
     let verified = verified.map_err(|error| failure(&Counts::default(), &error, true))?;
+
+    // If the file is large and sorted, its consecutive rows go to one range. Reading several parts
+    // of it at once keeps several ranges busy.
     let parts = verified
         .as_ref()
         .map_or(1, |(totals, _)| order.parts(*totals));
@@ -95,6 +98,8 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
         ProgressBar::new_spinner().with_style(spinner_style())
     };
 
+    // The writer runs `read`, which passes the rows to `sink`. It returns the numbers of rows and
+    // distinct keys, and whether the input lacks the checksum that would reveal a truncation.
     let source = open(&file)?;
     let read = move |sink: SharedSink<'_>| {
         if let Some((totals, _)) = verified.as_ref().filter(|_| parts > 1) {
@@ -153,6 +158,8 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
         output::note("the input has no export checksum, so it was not checked for truncation");
     }
 
+    // From a pipe, all rows of a repeated key were sent, so a retried write may have overwritten a
+    // later one.
     let repeated = rows - keys;
     if repeated > 0 && counts.may_be_reordered && !is_file && !args.if_absent {
         return Err(CliError::new(

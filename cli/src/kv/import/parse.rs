@@ -1,4 +1,8 @@
-//! Splits the input into records, in bounded memory.
+//! Splits the input of `holdfast kv import` into records, in bounded memory.
+//!
+//! The input is NDJSON, a JSON array, CSV, TSV or the output of `etcdctl get -w json` (a *dump*).
+//! Unless flags select other fields, a record must have the *layout of an export*: the key and
+//! value as `holdfast kv export` writes them.
 
 use std::io::{self, BufRead, Read};
 
@@ -95,6 +99,7 @@ impl ParseArgs {
             FileFormat::Csv => self.read_table(&mut input, b',', sink).map(|()| false),
         };
         let has_end_marker = has_end_marker.map_err(|error| input.position.invalid(error))?;
+        // gzip has a checksum of its own, which reveals truncation.
         Ok(!has_end_marker && !input.is_gzip && self.fields().is_none())
     }
 
@@ -178,6 +183,8 @@ impl ParseArgs {
         // A dump that was made with `--keys-only` looks like one of empty values, and would erase
         // the existing ones. So rows are held back until the first value.
         let mut held = Vec::new();
+        // Read one field of the object at a time. `peek_after` skips any of the given bytes, so it
+        // also serves to skip the values of `more` and `count`.
         while input.peek_after(JSON_WHITESPACE)? == Some(delimiter) {
             input.consume(1);
             delimiter = b',';

@@ -38,7 +38,8 @@ impl KeyOrder {
         self.previous = row.key;
     }
 
-    /// Returns the number of parts to read. A file that repeats keys must be written in order.
+    /// Returns the number of parts to read. A file that repeats keys gets one part, because the
+    /// order of its rows decides which value a key ends up with.
     pub(super) fn parts(&self, Totals { rows, keys }: Totals) -> u64 {
         // In a random order, half of the keys ascend. A file counts as sorted, in either direction,
         // if over three quarters or under one quarter do.
@@ -51,8 +52,12 @@ impl KeyOrder {
     }
 }
 
-/// Passes each of the file's `rows` to `sink` once, from one thread for each of the `parts`. `read`
-/// parses the whole file, and its result for the last part is returned.
+/// Divides the file's `rows` rows into `parts` parts, and passes each part to `sink` from its own
+/// thread.
+///
+/// `read` parses the file from its start, and returns true if the file lacks a checksum that would
+/// reveal a truncation. Only the reader of the last part reaches the end, so its result is
+/// returned.
 pub(super) fn read_all(
     rows: u64,
     parts: u64,

@@ -1,5 +1,8 @@
 //! Finds the rows whose key occurs again later, by sorting hashes of all keys. Above a million
 //! rows, the sort uses temporary files, so that its memory is bounded.
+//!
+//! A retried write can take effect late and overwrite a later row with the same key. So an import
+//! of a file first finds these *superseded* rows, and skips them in its second pass.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -42,6 +45,8 @@ impl SeenKeys {
         let mut keys = 0;
         let mut entries = self.entries.finish()?;
         let mut superseded = Sorter::default();
+        // The entries of a key are now adjacent and in row order, so all but the last are
+        // superseded.
         while let Some([hash @ .., row]) = entries.pop()? {
             if entries.peek().is_some_and(|next| next.starts_with(&hash)) {
                 superseded.push([row])?
@@ -82,6 +87,8 @@ struct Sorter<const N: usize> {
 impl<const N: usize> Sorter<N> {
     fn push(&mut self, entry: [u64; N]) -> Result<()> {
         if self.buffer.len() == RUN_ENTRIES {
+            // Write the buffer to a file as a new run. If there are too many runs, leave them in
+            // `full`, so that they are merged into that file too.
             let mut full = std::mem::take(self);
             if full.runs.len() < MAX_RUNS {
                 self.runs.append(&mut full.runs);

@@ -252,6 +252,8 @@ async fn last_row_wins_for_duplicate_keys_despite_retries() {
     }
 }
 
+/// The first put has an unknown outcome, so it could still overwrite the second. A pipe cannot be
+/// read twice to skip that put, but a file can.
 #[tokio::test]
 async fn pipe_with_repeated_keys_reports_a_write_that_may_be_late() {
     let text = "a\tonce 504\na\t2\n";
@@ -287,6 +289,7 @@ async fn failed_import_writes_all_earlier_rows_and_reports_the_count() {
 
 #[tokio::test]
 async fn resumed_import_writes_only_the_rows_that_differ() {
+    // The mock has the value `old` for every key, without a lease or a TTL.
     let rows = json!([
         {"key": "same", "value": "old"},
         {"key": "changed", "value": "new"},
@@ -298,6 +301,8 @@ async fn resumed_import_writes_only_the_rows_that_differ() {
     assert!(puts.len() == 3 && !puts.contains_key("same"), "{puts:?}");
 }
 
+/// A sorted file is read in up to 8 *parts* at once, so that its writes go to several ranges. The
+/// keys here ascend, descend, are shuffled, and have one repeat.
 #[test]
 fn only_large_sorted_files_without_repeats_have_several_parts() {
     let parts = |rows: u64, keys, key: fn(u64) -> u64| {
@@ -324,7 +329,7 @@ fn parts_are_read_at_once_and_have_each_row_once() {
     let parser = args("-").parse;
     let read = |sink: Sink<'_>| parser.read(Cursor::new(text.clone()), b"", sink);
 
-    // No part can continue until all have begun.
+    // The three parts start at the keys 0, 3 and 6. None can continue until all have begun.
     let (barrier, keys) = (Barrier::new(3), Mutex::new(Vec::new()));
     let result = parts::read_all(10, 3, read, &|_, row| {
         keys.lock().unwrap().push(row.key[0]);

@@ -48,10 +48,13 @@ pub(super) struct Counts {
     pub(super) written: u64,
     /// Rows that may have been written.
     pub(super) unknown: u64,
+    /// Rows that were skipped because the key exists, with `if_absent`.
     pub(super) existing: u64,
     /// Rows that a resumed import found in the cluster.
     pub(super) unchanged: u64,
+    /// Rows that were skipped because their TTL has passed.
     pub(super) expired: u64,
+    /// Rows that were skipped because their lease does not exist.
     pub(super) without_lease: u64,
     /// True if any attempt had an unknown outcome, and so may take effect after later writes.
     pub(super) may_be_reordered: bool,
@@ -225,6 +228,9 @@ impl Writer {
         loop {
             let mut rows = Vec::new();
             let receive = queue.recv_many(&mut rows, MAX_BATCH_OPS);
+
+            // After a failure in any queue, accept no more rows. Still take those that are queued,
+            // because they may precede the failed row.
             if self.failed.run_until_cancelled(receive).await.is_none() {
                 queue.close();
                 queue.recv_many(&mut rows, MAX_BATCH_OPS).await;
@@ -275,6 +281,7 @@ impl Writer {
                 return;
             }
 
+            // Send as many of the first rows as fit in a batch. A row holds one permit per byte.
             let length =
                 batch_length(rows.iter().map(|row| row.memory.num_permits())).min(max_rows);
             let puts: Vec<_> = rows[..length]
@@ -301,6 +308,8 @@ impl Writer {
                 }
             };
 
+            // Keep the rows that were rejected or not sent. A rejection becomes a failure once no
+            // row has made progress for `timeout`. Until then, the backoff grows with that time.
             let stalled = clock::now() - last_progress;
             let is_written =
                 |result: &OperationResult| matches!(result, OperationResult::Written(_));
