@@ -1,7 +1,8 @@
 //! Removes deleted and overwritten values from every file of a database.
 //!
-//! A round of reclamation rewrites the SSTs and blob files. That leaves two kinds of copies: the
-//! WAL, which a quiet database may keep for months, and the old files that a reader still uses.
+//! `Database::reclaim` rewrites the SSTs and blob files without these *dead* values. That leaves
+//! two kinds of copies: the WAL, which a quiet database may keep for months, and the old files that
+//! a reader still uses.
 //!
 //! fjall cannot be asked to start a new WAL file. It does so only once the current one is long
 //! enough, so this module fills that file with padding.
@@ -20,8 +21,10 @@ const FILE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between checks for old files. Neither fjall nor a reader reports their deletion.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Removes the values that were dead at the time of the call from all files of `db`. `commit` must
-/// commit a batch, whose contents do not matter, and return true if it did.
+/// Removes the values that were dead at the time of the call from all files of `db`.
+///
+/// The padding is written as part of a commit. So `commit` must commit a batch, whose contents do
+/// not matter, and return true if it did.
 ///
 /// Returns false if some may remain: the disk has too little space, a reader keeps an old file, or
 /// the database has failed. Writes up to 64 MB to the WAL, and reads all SSTs.
@@ -35,7 +38,8 @@ where
         && wait_until(db, |db| db.release_old_files()).await
 }
 
-/// Makes the database delete all WAL files that exist now. Returns `None` if it has failed.
+/// Makes the database delete all WAL files that exist now, and returns `Some(true)` if it did.
+/// Returns `None` if the database has failed.
 async fn replace_wal<F>(db: &Arc<dyn Database>, commit: impl Fn() -> F) -> Option<bool>
 where
     F: Future<Output = bool>,

@@ -1,4 +1,8 @@
 //! The traits that the real and the simulated database implement, and their types.
+//!
+//! A *database* is a set of *keyspaces*, like RocksDB's column families: each is an LSM tree, and
+//! all share one WAL. The real database is fjall. The simulated one serves the deterministic
+//! simulation, and most default methods here are for it.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -159,8 +163,8 @@ pub trait Database: Send + Sync {
         done
     }
 
-    /// Sets the free disk space that steps of [`reclaim`](Self::reclaim) should stay within, unless
-    /// space is low already.
+    /// A step of [`reclaim`](Self::reclaim) writes new files before it deletes the old ones. Sets
+    /// the disk space that it should use for them at most, unless space is low already.
     fn set_spare_bytes(&self, _bytes: u64) {}
 
     /// Returns the free disk space that the database needs to keep reclaiming space. Blocks.
@@ -173,8 +177,11 @@ pub trait Database: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Makes the next commit write a few more megabytes to the WAL, but not to the SSTs. Returns
-    /// false, and does nothing, if the disk has too little space.
+    /// Makes the next commit write a few megabytes of padding to the WAL, but not to the SSTs.
+    /// Returns false, and does nothing, if the disk has too little space.
+    ///
+    /// To erase deleted values from the WAL, its current file must be replaced. fjall starts a new
+    /// file only once the current one is long enough, so the caller pads it.
     fn pad_next_commit(&self) -> bool {
         true
     }
@@ -254,8 +261,9 @@ pub trait Ingestion {
     /// Appends a value, or a tombstone for `None`. Panics unless keys are strictly ascending.
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()>;
 
-    /// Waits for a running step of reclamation, and keeps others from starting. Call it before
-    /// stopping other work for [`finish`](Self::finish).
+    /// Waits for a running step of reclamation, and keeps others from starting. A caller that
+    /// pauses its own writes for [`finish`](Self::finish) should call this first, so that the pause
+    /// does not include that wait.
     fn prepare(&mut self) {}
 
     /// Makes all commits durable, then adds the SSTs atomically and durably. Commits wait

@@ -30,7 +30,7 @@ pub(super) const HEADER_BYTES: usize = 38;
 
 const CORRUPT: Error = Error::InvalidHeader("Blob");
 
-/// A blob file of a version.
+/// A blob file, as of one *version*: the set of files that a keyspace has at a point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlobFile {
     pub(super) id: u64,
@@ -51,7 +51,8 @@ pub(super) struct BlobPointer {
 impl BlobPointer {
     /// Returns the pointer in an entry, unless it is a tombstone or holds its value.
     pub(super) fn of(entry: &InternalValue) -> Option<Self> {
-        // The checksum of the SST block has been verified.
+        // Decoding needs no error handling, because the checksum of the SST block has been
+        // verified.
         let mut varints = entry.value.split_inclusive(|byte| byte & 0x80 == 0);
         let mut next = || {
             let digits = varints.next().unwrap_or_default().iter();
@@ -86,6 +87,7 @@ impl BlobPointer {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Err(CORRUPT),
             result => result?,
         }
+        // Bytes 4 to 20 are the checksum. Comparing the key detects a pointer to another blob.
         let checked = &blob[HEADER_BYTES..];
         if blob[4..20] != xxh3_128(checked).to_le_bytes() || !checked.starts_with(key) {
             return Err(CORRUPT);

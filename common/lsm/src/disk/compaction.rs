@@ -2,12 +2,16 @@
 //!
 //! fjall's workers treat a full disk as fatal, cannot be cancelled, compact only after a flush, and
 //! spin if there are several. So fjall gets a strategy with very high thresholds, and these threads
-//! call lsm-tree. A compaction filter, which lsm-tree calls for each value, aborts a compaction
-//! when the disk is almost full or the database closes.
+//! call lsm-tree, the library below fjall. A compaction filter, which lsm-tree calls for each
+//! value, aborts a compaction when the disk is almost full or the database closes.
 //!
 //! lsm-tree does not call the filter for tombstones, so nothing can abort a compaction while it
 //! writes them. If other work took the space meanwhile, the disk would fill completely, and the
 //! next write to the WAL would stop the process. Such a compaction therefore has a [`Reservation`].
+//!
+//! A *version* is a keyspace's set of memtables and files at one time, and its *shape* describes
+//! the SSTs in each level. A compaction is planned for one shape, so the lock `SHAPE` keeps other
+//! compactions from changing it until lsm-tree has chosen the input.
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
@@ -249,7 +253,9 @@ struct JobFilter {
     reservation: Reservation,
     locks: Arc<LevelLocks>,
     kind: KeyspaceKind,
+    /// The values to move out of blob files whose space is being reclaimed.
     relocation: Option<Relocation>,
+    /// Bytes that the compaction has written so far, without tombstones.
     value_bytes: u64,
     unchecked_bytes: usize,
 }
@@ -351,7 +357,8 @@ pub(super) fn compact_due(shared: &FjallShared, keyspace: &Keyspace) -> Result<O
         }
         outcome = outcome.max(result);
 
-        // The space that another compaction has reserved will be free again.
+        // Space that another compaction has reserved will be free again. So level 0 counts as
+        // blocked only if its compaction did not fit while nothing was reserved.
         let is_reserved = was_reserved || shared.control.reserved_bytes() > 0;
         is_l0_blocked |= is_l0 && result == Outcome::NoSpace && !is_reserved;
     }
@@ -405,7 +412,8 @@ pub(super) fn compact(
             shared.update(keyspace, || Ok(None))?;
             Outcome::Changed
         }
-        // An error is harmless only while the compaction has not touched the manifest.
+        // An error is harmless only while the compaction has not touched the manifest. The guard is
+        // absent exactly while the output is written, which is before that.
         Err(error) if shape_guard.is_none() && is_out_of_space(&error) => Outcome::NoSpace,
         Err(error) => return Err(error.into()),
     };

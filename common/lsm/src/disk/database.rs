@@ -1,5 +1,10 @@
 //! The [`Database`] on fjall: commits, memtable sealing and write stalls.
 //!
+//! A *keyspace* is one LSM tree, like a column family in RocksDB, and all share one WAL. To *seal*
+//! a memtable is to make it immutable, which starts its flush. A keyspace's *version* is its set of
+//! memtables and files at one time. *Reclamation* is the background work that frees the disk space
+//! of deleted data.
+//!
 //! fjall runs with one worker, which rotates the WAL and flushes memtables. Its size limits are
 //! disabled, so only this module seals memtables, under three rules:
 //!
@@ -78,18 +83,19 @@ pub(crate) struct FjallDatabase {
 pub(super) struct FjallShared {
     pub(super) keyspaces: Vec<Keyspace>,
     db: fjall::Database,
-    /// Held by a step of space reclamation that may block flushes, and by an ingestion while it
-    /// finishes. An ingestion waits for a flush with `writer` locked. If such a step blocked that
-    /// flush, all commits would wait for the step.
+    /// Keeps an ingestion from finishing during a step of reclamation that may block flushes. Both
+    /// hold this lock. An ingestion waits for a flush with `writer` locked, so if such a step
+    /// blocked that flush, all commits would wait for the step.
     pub(super) rewriting: Mutex<()>,
     pub(super) writer: Mutex<WalWriter>,
     pub(super) signals: Mutex<BackgroundSignals>,
     /// Notified when `signals` or the version of a keyspace changes.
     pub(super) changed: Condvar,
     pub(super) control: Arc<CompactionControl>,
-    /// See [`Database::set_spare_bytes`].
+    /// The bytes that reclamation can write without making the store reject puts.
     pub(super) spare_bytes: AtomicU64,
-    /// See [`Database::pad_next_commit`].
+    /// Set to make the next commit lengthen the WAL with padding. fjall starts a new WAL file only
+    /// once the current one is long enough, and only then can deleted values leave the WAL.
     pads_next_commit: AtomicBool,
 }
 
@@ -144,8 +150,9 @@ impl FjallDatabase {
             }))
             .open()?;
 
-        // With an unpartitioned index, a compaction keeps all uncompressed input of an SST in
-        // memory. An unpartitioned filter is read as a whole on every cache miss.
+        // Partition indexes and filters below level 0. With an unpartitioned index, a compaction
+        // keeps all uncompressed input of an SST in memory. An unpartitioned filter is read as a
+        // whole on every cache miss.
         let below_l0 = PartitioningPolicy::new([false, true]);
         let create = KeyspaceCreateOptions::default()
             .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
@@ -156,6 +163,7 @@ impl FjallDatabase {
             .compaction_strategy(compaction::disabled());
 
         let memtable_bytes = options.memtable_bytes.min(MAX_MEMTABLE_BYTES);
+        // An age cutoff of 0 keeps the library's compactions from rewriting blob files.
         let blobs = KvSeparationOptions::default()
             .compression(compression)
             .separation_threshold(MIN_BLOB_BYTES)
@@ -166,8 +174,9 @@ impl FjallDatabase {
         for (name, kind) in &options.keyspaces {
             let blobs = matches!(kind, KeyspaceKind::Blobs).then(|| blobs.clone());
             let inner = db.keyspace(name, || create.clone().with_kv_separation(blobs))?;
-            // Wait for the flushes that recovery has started. A `Version` gets its sealed memtable
-            // from the previous version, in which it was active, so the first one can have none.
+            // Wait for the flushes that recovery has started. A `Version` can only get its sealed
+            // memtable from the previous version, in which that was the active one. The first
+            // version has no predecessor, so no memtable may be sealed when it is created.
             while inner.sealed_memtable_count() > 0 {
                 check_worker(&db, &control)?;
                 thread::park_timeout(FLUSH_POLL);
@@ -297,7 +306,8 @@ impl FjallShared {
         Ok(())
     }
 
-    /// Calls [`Keyspace::end_job`] and schedules the cleanup.
+    /// Ends a compaction or an ingestion, and schedules the deletion of the files that it has left
+    /// unused.
     pub(super) fn end_job(&self, keyspace: &Keyspace, may_leave_orphans: bool) {
         keyspace.end_job(may_leave_orphans);
         self.signal(|signals| signals.needs_cleanup = true);
@@ -349,6 +359,7 @@ impl FjallShared {
 
     /// Seals the active memtable, which starts its flush. Returns false, and does nothing, if the
     /// previous flush is still running or the SST may not fit on the disk: a failed flush is fatal.
+    /// Otherwise an empty memtable counts as sealed.
     fn seal(&self, writer: &mut WalWriter, keyspace: &Keyspace) -> Result<bool> {
         let active = Arc::clone(&keyspace.version().active);
         let fits = |bytes| self.control.has_space_to_flush(bytes, self.has_old_wal());
@@ -356,7 +367,8 @@ impl FjallShared {
             return Ok(!keyspace.is_flushing() && active.is_empty());
         }
 
-        // lsm-tree does not filter a flush, so a log's garbage is removed from the memtable.
+        // A log keyspace has a filter that identifies obsolete rows. lsm-tree does not filter a
+        // flush, so remove those rows from the memtable. They then need no disk space either.
         let mut garbage = Vec::new();
         if let KeyspaceKind::Log(is_garbage) = &keyspace.kind {
             let values = active.items.iter().filter(|row| !row.key().is_tombstone());
@@ -388,7 +400,8 @@ impl FjallShared {
         Ok(is_sealed)
     }
 
-    /// Seals all memtables if the WAL has too many files. Only a flush adds one.
+    /// Seals all memtables if the WAL has too many files. Only a flush starts a new file, so it is
+    /// enough to check this after sealing.
     fn limit_wal(&self, writer: &mut WalWriter) -> Result<()> {
         if self.db.journal_count() >= MAX_WAL_FILES {
             for keyspace in &self.keyspaces {
@@ -398,6 +411,8 @@ impl FjallShared {
         Ok(())
     }
 
+    /// Flushes `keyspaces` and waits for that. Returns false if a memtable does not fit on the
+    /// disk.
     pub(super) fn flush(&self, keyspaces: &[Keyspace]) -> Result<bool> {
         // Most of the wait for an earlier flush happens here, where it does not block commits.
         self.await_flushes(self.writer.lock())?;
@@ -486,8 +501,11 @@ impl Database for FjallDatabase {
             }
         }
         for (id, keyspace) in shared.keyspaces.iter().enumerate() {
-            // Each keyspace that the batch writes needs a row that compactions never drop; see
-            // `SENTINEL`. The WAL's sequence marker is such a row too, so it needs no sentinel.
+            // fjall starts the WAL replay after the newest row in a keyspace's SSTs. If a
+            // compaction dropped that row, a restart would bring back older ones. So each keyspace
+            // that the batch writes gets the `SENTINEL`, a hidden row that is never dropped. The
+            // row at `MARKER_KEY` is never dropped either, so a batch with that row needs no
+            // sentinel.
             let mut writes = changes
                 .iter()
                 .filter(|write| write.keyspace == id)
@@ -587,8 +605,9 @@ impl Database for FjallDatabase {
         let keyspaces = self.shared.keyspaces.iter();
         let memtable_bytes = keyspaces.clone().map(|it| it.memtable_bytes).max();
 
-        // The flush that starts a new file can come a whole memtable after the limit. Older files
-        // count as room, because a flush deletes them.
+        // Estimate how much the WAL can still grow. Only a flush starts a new file, and it can come
+        // a whole memtable after the file has reached its limit. Older files count as room, because
+        // a flush deletes them.
         let max_wal_bytes = wal_files::ROTATION_BYTES + memtable_bytes.unwrap_or(0);
         let wal_bytes = self.wal_files()?.iter().map(|file| file.bytes).sum();
         let working_bytes: u64 = keyspaces.map(Keyspace::working_bytes).sum();
@@ -691,12 +710,14 @@ impl Ingestion for FjallIngestion<'_> {
         } = *self;
         let shared = job.shared;
         let mut writer = shared.admit()?;
-        // lsm-tree would flush the memtable itself, without syncing or rotating the WAL.
+        // Flush the keyspace first. lsm-tree would otherwise flush the memtable itself, without
+        // syncing or rotating the WAL.
         if !shared.seal_all(&mut writer, std::slice::from_ref(job.keyspace))? {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
         shared.wait_while(|| job.keyspace.is_flushing())?;
-        // The new rows must not outlive an earlier write to any keyspace.
+        // The ingested SSTs are durable at once. Sync the WAL, so that a power failure cannot keep
+        // them but lose an earlier write to another keyspace.
         shared.sync(&mut writer, PersistMode::SyncData)?;
 
         reached("ingesting");

@@ -1,4 +1,8 @@
 //! Reads the block indexes of SSTs, which are less than 1 % of their size.
+//!
+//! An index has the last key of each data block, so it divides a key range into parts of similar
+//! size without reading any data. A large index has two levels: the entries of the *top-level
+//! index* (`tli`) then point to *partitions* of the index, which point to the data blocks.
 
 use std::fs::File;
 use std::ops::Bound::{Excluded, Included};
@@ -32,6 +36,7 @@ pub(super) fn read_index(
     Ok(entries.collect())
 }
 
+/// Returns keys that divide the range from `start` to `end` after about every `min_stride` blocks.
 /// See [`Snapshot::block_bounds`](crate::Snapshot::block_bounds).
 pub(super) fn block_bounds(
     version: &Version,
@@ -41,6 +46,9 @@ pub(super) fn block_bounds(
 ) -> Result<BlockBounds> {
     let mut keys = Vec::new();
     let (mut stride, mut offered, mut bytes) = (min_stride, 0, 0);
+
+    // `offer` takes a key that ends `blocks` blocks, and keeps one key per `stride` blocks. If the
+    // keys take too much memory, it drops every other one and doubles the stride.
     let mut offer = |key: &[u8], blocks: usize| {
         if key <= start || key >= end {
             return;
@@ -57,6 +65,8 @@ pub(super) fn block_bounds(
         }
     };
 
+    // Use only the top-level index of an SST if it is the only level, or if each of its entries
+    // covers no more blocks than the requested stride.
     for run in &version.runs {
         for sst in &run.ssts[run.overlapping(start, end)] {
             let file = File::open(&*sst.path)?;
@@ -77,6 +87,7 @@ pub(super) fn block_bounds(
         }
     }
 
+    // A memtable has no blocks, so offer a key after each block's worth of bytes.
     let range = (Included(start.into()), Excluded(end.into()));
     for memtable in version.memtables() {
         let mut block_bytes = 0;

@@ -3,6 +3,10 @@
 //!
 //! A *job* is a compaction, a rewrite or an ingestion. One that is aborted leaves *orphans*: SSTs
 //! and blob files that belong to no version.
+//!
+//! A *version* is the set of memtables and files at one point in time, like RocksDB's
+//! `SuperVersion`. Its *sealed* memtable, if any, takes no more writes and is being flushed. A
+//! *step* is one small job that reclaims the space of dead rows.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -100,6 +104,7 @@ impl Keyspace {
         let _files = self.files.lock();
         let seqno = change()?;
         let old = self.version();
+        // If the tree has a new active memtable, `change` has sealed the old one.
         let sealed = if self.inner.tree.active_memtable().id() == old.active.id() {
             old.sealed.clone()
         } else {
@@ -202,6 +207,7 @@ impl Keyspace {
 
         let mut io = self.io.lock();
         io.compaction_read_bytes += read;
+        // A change that removed no SST counts as a flush.
         match read {
             0 => io.flushed_bytes += written,
             _ => io.compaction_written_bytes += written,
@@ -255,7 +261,8 @@ impl Keyspace {
 
     fn remove_orphans(&self) -> io::Result<bool> {
         let mut files = self.files.lock();
-        // A failed flush leaves its memtable sealed, so its output is safe here too.
+        // The output of a running job or flush is in no version yet, and would look orphaned. A
+        // failed flush leaves its memtable sealed, so this protects its output too.
         if files.jobs > 0 || self.is_flushing() {
             return Ok(!files.has_orphans);
         }

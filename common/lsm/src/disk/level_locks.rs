@@ -1,4 +1,5 @@
-//! Locks that let jobs work on different levels of a keyspace in parallel.
+//! Locks that let background jobs, such as compactions, work on different levels of one LSM tree (a
+//! fjall keyspace) in parallel.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

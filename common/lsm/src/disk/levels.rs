@@ -22,7 +22,7 @@ pub(super) const LAST_LEVEL: usize = LEVELS - 1;
 /// SSTs in level 0 at which it is compacted.
 const L0_SSTS: usize = 4;
 
-/// SSTs in level 0 at which it no longer waits for the level below to move down.
+/// SSTs in level 0 at which its compaction goes before those of the lower levels.
 pub(super) const URGENT_L0_SSTS: usize = 10;
 
 /// The size ratio of adjacent levels. It is doubled for the last one, so that all others together
@@ -80,8 +80,9 @@ pub(super) enum Compaction {
     /// Like `Partial`, but writes [`NARROW_SSTS`] small SSTs per level, each of which overlaps
     /// little of the next.
     NarrowPartial { from: usize },
-    /// Merges all of level 0, which must have two runs, into such SSTs. They form a new level above
-    /// the top one, or join that one if it is tiny. The top level must not be level 1.
+    /// Merges all of level 0 into small SSTs, like those of `NarrowPartial`. They form a new level
+    /// above the top one, or join that one if it is tiny. Level 0 must have two sorted runs, or the
+    /// library may move it without a rewrite. The top level must not be level 1.
     NarrowLevel0,
 }
 
@@ -120,7 +121,8 @@ impl Shape {
         next.unwrap_or(LAST_LEVEL)
     }
 
-    /// The bytes that a level may hold.
+    /// The bytes that a level may hold: a fraction of what it overlaps in the next level, but at
+    /// least a sixteenth of a memtable.
     fn limit(&self, level: usize) -> u64 {
         let ratio = if level + 1 == LAST_LEVEL {
             2 * RATIO
@@ -130,7 +132,8 @@ impl Shape {
         (self.levels[level].overlap / ratio).max(self.memtable_bytes / 16 + 1)
     }
 
-    /// The bytes of a level above its limit, without those that it may be unable to move.
+    /// The bytes of a level above its limit. It excludes up to `small_bytes`, which a partial
+    /// compaction may be unable to move.
     fn excess(&self, level: usize) -> u64 {
         let kept = self.limit(level) + self.small_bytes();
         self.levels[level].bytes.saturating_sub(kept)
@@ -146,6 +149,7 @@ impl Shape {
     /// Returns the compactions to try, in order, until one changes something.
     pub(super) fn due(&self) -> Vec<Compaction> {
         let bytes = |level: usize| self.levels[level].bytes;
+        // Find the levels that are over their limits, and put the one with the highest ratio first.
         let mut full: Vec<_> = (1..LAST_LEVEL)
             .filter(|it| bytes(*it) > self.limit(*it))
             .collect();
@@ -158,6 +162,10 @@ impl Shape {
                 due.push(Compaction::Move { from });
                 continue;
             }
+
+            // Prefer a partial compaction if the two levels are large, or if much of the lower one
+            // need not be rewritten. It may do nothing, so add a merge of the whole levels if they
+            // are small, or if the upper one is far over its limit and the merge is affordable.
             let both = bytes(from) + bytes(to);
             if both > self.small_bytes() || self.levels[from].overlap <= bytes(to) / 2 {
                 due.push(Compaction::Partial { from });
@@ -181,6 +189,9 @@ impl Shape {
             } else if top == 1 {
                 due.push(Compaction::Level { from: 0, to: top });
             }
+
+            // If there is an empty level above the top one, level 0 can become a new top level
+            // there. That is also the fallback if level 0 keeps growing although a join is cheap.
             if top > 1 && (!is_cheap || l0.ssts > L0_SSTS) {
                 let is_first = !is_cheap && l0.ssts >= URGENT_L0_SSTS;
                 let position = if is_first { 0 } else { due.len() };
@@ -237,8 +248,10 @@ impl Shape {
             Compaction::Partial { from } | Compaction::NarrowPartial { from } => from,
         };
 
-        // `Leveled` picks the level that is furthest above its target. The top level's target is
-        // the SST size times the threshold for level 0, and the other targets follow from ratios.
+        // `Leveled` picks the level that is furthest above its target, so `from` must be the only
+        // level above its own. The target of level 0 is a number of SSTs, `l0_threshold`. The top
+        // level's target is the SST size times that threshold, and the other targets follow from
+        // ratios.
         let top = self.next_used(0);
         let mut l0_threshold = if from == 0 { L0_SSTS as u8 } else { u8::MAX };
         let mut sst_bytes = match compaction {
@@ -248,14 +261,20 @@ impl Shape {
             _ => self.sst_bytes(),
         };
         if from > 0 {
-            // The input may be at most 50 times the target size. `Level` can leave much larger
-            // SSTs.
+            // `Leveled` skips an input of more than 50 times the target SST size, and
+            // `Compaction::Level` can leave much larger SSTs. So raise that size until the widest
+            // overlap fits with a margin.
             sst_bytes = sst_bytes.max(self.widest_overlap(from) / 40);
         }
+        // Put the threshold just above the SSTs of level 0, and the top level's target just below
+        // its size.
         if from == top {
             l0_threshold = u8::try_from(self.levels[0].ssts + 1).unwrap_or(u8::MAX);
             sst_bytes = sst_bytes.min((self.levels[from].bytes - 1) / u64::from(l0_threshold));
         }
+
+        // Among the levels below the top one, `from` gets a target of 2 bytes and the others an
+        // unlimited one. Each ratio is a level's target divided by that of the previous level.
         let mut target = sst_bytes.max(1) as f32 * f32::from(l0_threshold);
         let ratios = (top + 1..LEVELS).map(|level| {
             let next = if level == from { 2.0 } else { UNLIMITED };

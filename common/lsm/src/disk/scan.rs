@@ -2,6 +2,10 @@
 //!
 //! lsm-tree's iterator skips tombstones and overwritten values internally, so its caller can
 //! neither count them nor stop among them. This one merges the same sources and reports every key.
+//!
+//! Each key comes with its *cost*, the work that it took: one unit for each stored version, and one
+//! for every `BYTES_PER_COST` bytes. The caller can thus yield or stop after a fixed amount of
+//! work.
 
 use std::iter::Peekable;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -61,6 +65,8 @@ impl KeyScan {
             match next {
                 Some(next) => entry = next?,
                 None => {
+                    // If the value is in a blob file, the entry was only a pointer. Add the cost of
+                    // the bytes that are not counted yet.
                     let counted = newest.as_ref().map_or(0, |entry| entry.value.len());
                     let value = self.snapshot.version.value(newest)?;
                     let blob_bytes = value
@@ -110,6 +116,7 @@ fn merge(snapshot: &VersionAt, range: &OwnedRange, reverse: bool) -> BoxedIterat
         });
         sources.push(Box::new(entries));
     }
+    // Hide padding: tombstones that only extend the key range of a rewritten SST.
     let merged = Merger::new(sources).filter(|entry| !entry.as_ref().is_ok_and(is_padding));
     if reverse {
         Box::new(merged.rev())
@@ -135,7 +142,9 @@ pub(super) fn read_memtable<'a>(
         Excluded(key) => Excluded(at(key, inner)),
         Unbounded => Unbounded,
     };
-    // The versions of a key are ordered newest first.
+    // The versions of a key are ordered newest first. An included bound takes the `outer` sequence
+    // number, which keeps all versions of its key in the range. An excluded bound takes the `inner`
+    // one.
     let range = (bound(start, SeqNo::MAX, 0), bound(end, 0, SeqNo::MAX));
     Box::new(memtable.items.range(range).map(|entry| {
         Ok(InternalValue {

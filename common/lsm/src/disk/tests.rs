@@ -1,4 +1,16 @@
 //! Tests of the workarounds for the library defects in `docs/internals/upstream.md`.
+//!
+//! Terms (`docs/internals/storage.md`):
+//!
+//! * A *round* is one call of `reclaim`, which frees the space of dead rows in *steps*.
+//! * *Garbage* is a row that the keyspace's filter lets compactions drop.
+//! * The *sentinel* is a row that each batch adds and that is never dropped. WAL replay starts
+//!   after the newest row in the SSTs, and would otherwise restore dropped rows.
+//! * A *run* is a sorted sequence of SSTs that do not overlap. Level 0 is compacted at 4 SSTs, and
+//!   commits stall when it has 30 runs.
+//! * An *orphan* is a file that a canceled job has left behind.
+//!
+//! The 0 in `snapshot(0)`, `get(0, …)` and `ingest(0)` selects the first keyspace.
 
 use std::ops::Bound::Unbounded;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -131,6 +143,7 @@ fn has_only_live_files(db: &FjallDatabase) -> bool {
     files(db) == db.stats().files
 }
 
+/// Simulates a full disk, by requiring more free space than any disk has.
 fn set_disk_full(db: &FjallDatabase, is_full: bool) {
     let min_free = if is_full { u64::MAX } else { 0 };
     db.shared
@@ -139,6 +152,7 @@ fn set_disk_full(db: &FjallDatabase, is_full: bool) {
         .store(min_free, Ordering::Relaxed);
 }
 
+/// Runs a manual round, and returns true if it succeeded.
 fn reclaim(db: &FjallDatabase) -> bool {
     db.reclaim(ReclaimMode::Manual)
         .blocking_recv()
@@ -433,11 +447,15 @@ fn change(keyspace: KeyspaceId, bytes: usize) -> KeyspaceWrite {
 #[test]
 fn a_flush_that_deletes_a_wal_file_may_use_the_space_of_the_wal() {
     let (dir, db) = two_keyspaces();
+
+    // The flush of the fast keyspace starts a new WAL file. The slow one still needs the old file.
     db.commit(vec![change(0, 64 * MIB), change(1, 1)])
         .expect("commit");
     db.await_flushes().expect("flush");
     assert!(db.shared.has_old_wal());
 
+    // Require three times the free space. A flush that lets a WAL file be deleted needs only an
+    // eighth of that minimum, so it proceeds. The next flush frees no WAL file, and does not.
     let disk = rustix::fs::statvfs(dir.path()).expect("statvfs");
     let min_free = &db.shared.control.min_free_bytes;
     min_free.store(3 * disk.f_bavail * disk.f_frsize, Ordering::Relaxed);
@@ -452,6 +470,8 @@ fn a_flush_that_deletes_a_wal_file_may_use_the_space_of_the_wal() {
 fn a_compaction_does_not_start_if_its_tombstones_do_not_fit() {
     let (_dir, db) = create(LARGE);
     let keyspace = &db.shared.keyspaces[0];
+
+    // Keep background compactions out, and run each one by hand.
     let _levels = keyspace.locks.lock(0..=LAST_LEVEL);
     let compact = |from, to| {
         let (job, guard) = (Compaction::Level { from, to }, keyspace.locks.lock(SHAPE));
@@ -483,6 +503,8 @@ fn other_work_leaves_the_space_that_a_compaction_has_reserved() {
     let disk = rustix::fs::statvfs(dir.path()).expect("statvfs");
     let free = disk.f_bavail * disk.f_frsize;
 
+    // The arguments are the size of a compaction's output, and the part of it that is tombstones.
+    // Only the tombstones must fit.
     let reservation = control.reserve(2 * free, free / 4 * 3).expect("it fits");
     assert!(control.reserve(free / 2, free / 2).is_none());
     assert!(!control.has_space(free / 2) && !control.has_space_to_flush(free / 2, true));
@@ -629,6 +651,7 @@ fn load(kind: KeyspaceKind) -> (TempDir, FjallDatabase, IoDelta) {
     let dir = tempfile::tempdir().expect("create a temp directory");
     let db = open_kind(&dir, 64 << 10, kind);
     for index in 0..LOADED {
+        // 7,919 is prime, so this writes each key once.
         write(&db, &numbered(index * 7_919 % LOADED), Some(&[1; 500])).expect("commit");
     }
     assert!(db.flush().expect("flush"));
@@ -738,6 +761,8 @@ fn a_rewrite_keeps_a_tombstone_whose_value_is_outside_its_bounds() {
     assert!(db.flush().expect("flush"));
 
     let keyspace = &db.shared.keyspaces[0];
+
+    // Rewrite only the newer SST, which has the tombstone. The older one has the value.
     let newest = keyspace.version().runs[0].ssts[0]
         .metadata
         .key_range
@@ -792,7 +817,9 @@ fn has_text(dir: &std::path::Path, text: &[u8]) -> bool {
     })
 }
 
-/// No sample of the SSTs is likely to include the one deleted row.
+/// Reclamation normally finds dead rows by sampling the SSTs, which would miss the one deleted row
+/// here. `erase` must still remove its value. It also pads the WAL file until fjall replaces it,
+/// and that padding must not end up in the SSTs.
 #[tokio::test]
 async fn erase_removes_one_value_from_a_large_keyspace_and_from_the_wal() {
     const SECRET: &[u8] = b"correct horse battery staple";

@@ -55,7 +55,8 @@ impl Run {
 
     /// Returns the entries in `range`, including tombstones and overwritten values.
     pub(super) fn read(&self, range: &OwnedRange) -> Option<BoxedIterator<'static>> {
-        // Treating an excluded bound as included only selects an SST too many.
+        // An excluded bound is treated as included here. At worst that selects one SST too many,
+        // and each SST applies the exact bounds below.
         let first = match &range.0 {
             Included(key) | Excluded(key) => &key[..],
             Unbounded => &[][..],
@@ -97,6 +98,7 @@ pub(super) struct Version {
     pub(super) sealed: Option<Arc<Memtable>>,
     /// Newest first.
     pub(super) runs: Vec<Run>,
+    /// The sizes of the levels, from which compactions are planned.
     pub(super) shape: Shape,
     pub(super) blob_files: HashMap<u64, BlobFile>,
     /// The size of all files.
@@ -112,9 +114,11 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// Captures the current version and discards the library's older ones. `sealed` is the last
-    /// memtable that was sealed; no other may be sealed during the call. `known` lists blob files
-    /// whose size need not be read again.
+    /// Captures the keyspace's current version. Also discards the older versions that lsm-tree, the
+    /// library below fjall, keeps for its own snapshots.
+    ///
+    /// `sealed` is the memtable that was sealed last. The caller must not let another be sealed
+    /// during the call. `known` has the blob files whose size need not be read from disk again.
     pub(super) fn capture(
         keyspace: &fjall::Keyspace,
         memtable_bytes: u64,
@@ -263,6 +267,8 @@ fn measure(runs: &[Run], memtable_bytes: u64) -> Shape {
 /// Returns the number and the stored bytes of each file's dead blobs. lsm-tree exposes them only in
 /// their encoded form.
 fn parse_dead_blobs(mut encoded: &[u8]) -> HashMap<u64, (u64, u64)> {
+    // The encoding is the number of files, followed by four numbers for each: its ID, and the
+    // count, the uncompressed size and the stored size of its dead blobs.
     let files = (0..encoded.get_u32_le()).map(|_| {
         let id = encoded.get_u64_le();
         let count = encoded.get_u32_le();
@@ -272,7 +278,8 @@ fn parse_dead_blobs(mut encoded: &[u8]) -> HashMap<u64, (u64, u64)> {
     files.collect()
 }
 
-/// Ends a range before [`SENTINEL`], so that readers never see the rows that this crate adds.
+/// Ends a range before [`SENTINEL`], the largest key. Each batch writes an internal row under that
+/// key, which readers must not see.
 fn visible((start, end): KeyRange<'_>) -> KeyRange<'_> {
     match end {
         Included(key) | Excluded(key) if key < SENTINEL => (start, end),

@@ -6,9 +6,12 @@
 //! this file once the batch is durable. That write is not fsynced. The number is exact after a
 //! process crash. After a power failure it may be stale, which only weakens corruption detection.
 //!
-//! Client values are stored verbatim in the WAL and may contain entire batches, forged or copied
-//! from another WAL. A marker's durable batch number is therefore masked with a secret that is
-//! stored only in this file. The secret is fsynced before any marker uses it.
+//! Each batch also has a *sequence marker*: a row with the batch's number, and that of the last
+//! batch that was durable when it was written. A marker after an invalid batch can thus prove that
+//! the invalid one had been synced. But client values are stored verbatim in the WAL and may
+//! contain entire batches, forged or copied from another WAL. A marker's durable batch number is
+//! therefore masked with a secret that is stored only in this file. The secret is fsynced before
+//! any marker uses it.
 //!
 //! ```text
 //! u64 last batch number, u64 xxh3 of the number

@@ -1,4 +1,16 @@
-//! Parser for a single WAL batch.
+//! Parser for a single batch of fjall's WAL. It verifies the framing and the checksum, and extracts
+//! the batch's *sequence marker*: a row that Holdfast adds to tell a torn write from corruption.
+//!
+//! Integers are little-endian. The constants below are the tags that start each part:
+//!
+//! ```text
+//! batch   start, any number of items and clears, end
+//! start   tag, u32 item count, u64 sequence number
+//! item    tag, u8 value type, u8 compression, u64 keyspace, u16 key length,
+//!         u32 value length, u32 stored length, key, stored value
+//! clear   tag, u64 keyspace
+//! end     tag, u64 xxh3 of the items, MAGIC
+//! ```
 
 use std::io;
 
@@ -15,7 +27,7 @@ const MAGIC: [u8; 4] = *b"FJL\x03";
 
 /// Length of an item's header, including the tag, in bytes.
 const ITEM_HEADER_BYTES: usize = 21;
-/// Minimum length of an item, including the tag, in bytes.
+/// Minimum length of an item, including the tag, in bytes. That is the length of a clear.
 const MIN_ITEM_BYTES: u64 = 9;
 /// Exclusive upper bound for sequence numbers. fjall reserves the highest bit; excluding the next
 /// one too keeps a bit flip from exhausting the counter.
@@ -115,6 +127,7 @@ fn read_item(
     {
         return Err(BatchReadError::Invalid("invalid item header"));
     }
+    // Only an item with the size of a marker is read into memory. Any other is only hashed.
     if key_bytes == MARKER_KEY.len() as u64 && stored_bytes as usize == SequenceMarker::BYTES {
         let item: [u8; MARKER_KEY.len() + SequenceMarker::BYTES] = take(cursor)?;
         hasher.update(&item);

@@ -69,8 +69,9 @@ pub(super) fn check(dir: &Path, keyspaces: usize, has_wal_data: bool) -> Result<
         .try_for_each(verify_file)
 }
 
-/// Returns the path of the first keyspace, if any. fjall creates keyspaces after the version
-/// marker.
+/// Returns the path of the first keyspace, if any. fjall creates keyspaces only after the
+/// database's top-level `version` file. So a keyspace in a database without that file shows that
+/// the file was lost, and not that the creation was interrupted.
 pub(super) fn first_keyspace(dir: &Path) -> Result<Option<PathBuf>, OpenError> {
     Ok(list_dir(&dir.join(KEYSPACES_DIR))?.into_iter().next())
 }
@@ -197,7 +198,7 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, OpenE
         if parse_id(&path).is_none() && !file_name(&path).starts_with(NFS_REMOVED_PREFIX) {
             return Err(OpenError::corrupt(&path, "unexpected file name"));
         }
-        // lsm-tree would panic.
+        // fjall's `lsm-tree` crate would panic on a directory here.
         if path.is_dir() {
             return Err(OpenError::corrupt(&path, "unexpected directory"));
         }

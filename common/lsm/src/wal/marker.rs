@@ -1,4 +1,11 @@
 //! The sequence marker: a row in every batch that ties the batch to its position in the WAL.
+//!
+//! After a crash, an invalid batch is harmless if it was never fsynced, and corruption if it was.
+//! Each marker therefore records the last batch that was durable when it was written.
+//!
+//! Client values are stored verbatim in the WAL, so one could contain a forged batch with a marker.
+//! The durable batch number is therefore *masked*: XORed with a secret of the database. A marker
+//! that was written without the secret unmasks to an implausible number, and is not trusted.
 
 /// Key of the marker row, in a keyspace of the writer's choice. No other row may use this key.
 pub const MARKER_KEY: &[u8] = b"\0seal";

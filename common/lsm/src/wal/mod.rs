@@ -17,9 +17,13 @@
 //!
 //! Integers are little-endian. The checksum does not cover the start of a batch, and the framing
 //! does not show whether a batch was fsynced. To close both gaps, the writer adds a
-//! [`SequenceMarker`] row to every batch. Client values are stored verbatim and may contain
-//! valid-looking batches, so a marker is trusted as evidence about other batches only if this
-//! database's own writer produced it (see [`AckFile`]).
+//! [`SequenceMarker`] row to every batch. It has a bound on the batch's sequence number, and names
+//! the last batch that was durable by then. An invalid batch is thus corrupt, and not torn, if a
+//! later marker shows that it was durable.
+//!
+//! Client values are stored verbatim and may contain valid-looking batches with forged markers. So
+//! a marker counts as evidence about other batches only if it was masked with this database's
+//! secret (see [`AckFile`]).
 //!
 //! The check has three possible results:
 //!

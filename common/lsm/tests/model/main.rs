@@ -5,6 +5,10 @@
 //! a prefix of that sequence, which includes all that was reported as durable. `cargo test` injects
 //! crashes, and `--crashes=ROUNDS` more of them. With `--disk-faults=ROUNDS`, which needs root, the
 //! test also cuts the power and fills the disk. `HOLDFAST_SEED` selects another sequence.
+//!
+//! A *step* is a failpoint in the database's background work. The test runs one child for each step
+//! and kind of fault, and repeats that `ROUNDS` times. An *operation* is one commit or ingestion,
+//! which the seed and its number determine.
 
 mod disk;
 mod model;
@@ -42,7 +46,8 @@ const STEPS: [&str; 10] = [
 /// Operations of one child after which its step counts as unreachable.
 const MAX_OPERATIONS: u64 = 50_000;
 
-/// Operations between two rounds of reclamation. A round lags behind by at most as many.
+/// Operations between two requests for space reclamation. After each request, the writer waits for
+/// the previous one, so reclamation cannot fall further behind.
 const ROUND_OPERATIONS: u64 = 60;
 
 /// The last operation that is known to be durable.
@@ -76,6 +81,8 @@ fn main() {
     }
 }
 
+/// Runs the children one after another on the same directory. Each prints its last durable
+/// operation, which the next must recover.
 fn run(seed: u64, faults: &[&str], rounds: usize) {
     let temp = tempfile::tempdir().expect("create a temp directory");
     let dir = temp.path().join("disk");
@@ -136,7 +143,8 @@ fn arm(dir: &Path, fault: &str, step: &str) {
                 disk::cut_power(&dir);
                 stop(durable)
             }
-            // With the last amount, flushes continue for a while and most other jobs do not fit.
+            // Fill the disk, except for one of these numbers of bytes. With the largest, flushes
+            // continue for a while and most other jobs do not fit.
             _ => disk::fill(
                 &dir,
                 [0, 64 << 10, (16 << 20) + (200 << 10)][rand::random_range(0..3)],
@@ -161,6 +169,7 @@ fn open(dir: &Path) -> Arc<dyn Database> {
     holdfast_lsm::open(dir, &options).expect("open")
 }
 
+/// Checks the recovered database, and then writes until `fault` occurs at `step`.
 fn run_child(seed: u64, dir: &Path, fault: &str, step: &str) {
     // A panic in any thread fails the test, except for the I/O errors of a power loss.
     let report = panic::take_hook();
@@ -190,6 +199,7 @@ fn run_child(seed: u64, dir: &Path, fault: &str, step: &str) {
         model.check(&*snapshot, recovered);
     }
 
+    // While the writer runs, a second thread keeps comparing snapshots with the models.
     arm(dir, fault, step);
     let reader = Arc::clone(&db);
     thread::spawn(move || {
@@ -204,6 +214,8 @@ fn run_child(seed: u64, dir: &Path, fault: &str, step: &str) {
     // A full disk may fail the database, but must not corrupt it or block it forever.
     let result = write(seed, &*db, recovered, dir);
     assert!(IS_FAULTY.load(SeqCst), "{step} was not reached: {result:?}");
+
+    // With the other faults, the thread that injects the fault ends the process.
     if fault == "full-disk" {
         stop(DURABLE.load(SeqCst));
     }

@@ -1,4 +1,11 @@
 //! A deterministic sequence of operations, and the rows that each prefix of it leaves.
+//!
+//! An *operation* is one commit or ingestion, determined by the seed and its number. So the model
+//! can compute the expected rows after a crash from the last number that the database has.
+//!
+//! The keys `k…` are put and deleted at random. A *history row* `h…` is written once and never
+//! deleted. It becomes *garbage* after `HISTORY` operations, and the database's filter may then
+//! drop it at any time.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::Unbounded;
@@ -53,12 +60,14 @@ impl Operation {
             writes.insert((keyspace, key.into()), len.map(|len| Value(number, len)));
             writes.insert((keyspace, NUMBER_KEY.into()), Some(Value(number, 0)));
         };
-        // Every second key is the immediate successor of another, like the padding of a rewrite.
+        // Every second key is the immediate successor of another. Space reclamation ends a
+        // rewritten SST with a padding tombstone, and these keys check that it hides no real row.
         let key = |index: u64| format!("k{:04}{}", index / 2, "\0".repeat(index as usize % 2));
         let keyspace = rng.random_range(ROWS..=BLOBS);
         let start = rng.random_range(0..KEYS);
 
-        // Spans of keys come and go, which leaves whole SSTs dead. The other writes mix the levels.
+        // 8 % of the operations write a span of keys, and 2 % delete a larger one, which leaves
+        // whole SSTs dead. The others write scattered keys, so that the levels overlap.
         let kind = rng.random_range(0..100);
         match kind {
             0..8 => (start..start + 300).for_each(|index| {

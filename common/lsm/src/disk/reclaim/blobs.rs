@@ -1,5 +1,7 @@
 //! Frees the dead values in blob files. A large value is stored there as a *blob*, and its SST
-//! entry holds only a *pointer* to it. The parent module defines rounds and steps.
+//! entry holds only a *pointer* to it. A *round* is one pass of space reclamation. It works in
+//! *steps*, each of which needs free space for only a few files. Methods of a round return false if
+//! they lacked space on the disk or in level 0.
 //!
 //! A compaction that drops a pointer counts its blob as dead, and lsm-tree deletes a file once all
 //! its blobs are. So a round first merges all pointers into the last level. Each step then compacts
@@ -76,8 +78,11 @@ fn usage(file: &BlobFile) -> Usage {
 }
 
 impl Round<'_> {
+    /// Runs a round on a keyspace with blob files.
     pub(super) fn reclaim_blobs(&mut self) -> Result<bool> {
-        // Merging all pointers is worth it only if it frees much more than it writes.
+        // `replaced` estimates the blobs that are dead but not counted yet, because no compaction
+        // has dropped their pointers. Merging all pointers rewrites every SST (`shape.bytes()`), so
+        // it must free enough to be worth that. Less is enough if space is low.
         let version = self.keyspace.version();
         let replaced = self.estimator.replaced_blob_bytes(&version)?;
         let (min_gain, min_replaced) = match self.mode {
@@ -100,7 +105,9 @@ impl Round<'_> {
             return Ok(true);
         }
 
-        // A file that is added from now on has pointers above the last level.
+        // A step moves only the blobs whose pointers are in the last level. A file that is added
+        // from now on may have pointers above it, so the round visits only the present files, each
+        // once.
         let is_flushed = self.flush()?;
         let mut unvisited: HashSet<_> =
             self.keyspace.version().blob_files.keys().copied().collect();
@@ -108,6 +115,7 @@ impl Round<'_> {
             return Ok(false);
         }
 
+        // Move the live values out of the worst files, one step at a time.
         let mut has_started = false;
         loop {
             self.drop_dead_files()?;
@@ -135,6 +143,7 @@ impl Round<'_> {
         for (from, to) in [(0, LAST_LEVEL - 1), (LAST_LEVEL - 1, LAST_LEVEL)] {
             let _levels = self.keyspace.locks.lock(from..=to);
             let shape = self.keyspace.version().shape;
+            // Skip the merge if all levels above its target are empty.
             if shape.next_used(from) >= to && shape.levels[from].ssts == 0 {
                 continue;
             }

@@ -1,6 +1,11 @@
 //! Estimates the dead data in a keyspace's files: rows that are deleted, overwritten or garbage. It
 //! samples the keys of each SST, and looks them up in the newer data. It needs no counters, so it
 //! also holds after a restart. A wrong estimate can only waste work or leave space in use.
+//!
+//! *Garbage* rows are those that the keyspace's compaction filter drops. A *version* is the
+//! keyspace's memtables and files at a point in time. It lists its *runs*, which are sets of SSTs
+//! that do not overlap, from newest to oldest. Dead data is freed by a *merge* of whole levels, or
+//! by a *rewrite* of the SSTs in a key range.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -94,6 +99,7 @@ pub(super) enum Scope<'a> {
 #[derive(Default)]
 pub(super) struct Estimator {
     samples: HashMap<u64, SstSamples>,
+    /// The bytes of the older blobs that each SST's entries replace.
     replaced_bytes: HashMap<u64, u64>,
 }
 
@@ -113,7 +119,12 @@ impl Estimator {
         for (position, run) in version.runs.iter().enumerate() {
             let (newer, rest) = version.runs.split_at(position);
             for sst in run.ssts.iter() {
+                // Writes nothing. It only aborts the estimate if the database is closing or the
+                // disk is full.
                 control.admit(&mut 0, 0)?;
+
+                // Sample a new SST. Look up the samples of a known one again only if the files have
+                // changed since the last time.
                 let mut state = match known.remove(&sst.id()) {
                     Some(state) => state,
                     None => SstSamples {
@@ -131,10 +142,13 @@ impl Estimator {
                     state.checked = Some(version.id);
                 }
 
+                // Classify each sample, and weigh it by the size of its block.
                 let mut sampled = Usage::default();
                 let mut unneeded = 0;
                 for sample in &mut state.samples {
                     let key = &sample.key;
+                    // The block index has only the key, so read the entry to learn its kind. `rest`
+                    // starts with this SST's own run.
                     if is_new && sst.tombstone_count() > 0 {
                         let own = search(rest, key, SeqNo::MAX)?;
                         sample.is_tombstone = own.as_ref().is_some_and(InternalValue::is_tombstone);
@@ -173,6 +187,7 @@ impl Estimator {
                 }
                 self.samples.insert(sst.id(), state);
 
+                // Extrapolate from the samples to the whole file.
                 let bytes = sst.metadata.file_size;
                 let scale =
                     |part: u64| (bytes as f64 * (part as f64 / sampled.bytes.max(1) as f64)) as u64;
@@ -212,6 +227,7 @@ impl Estimator {
     }
 }
 
+/// Estimates the bytes of the blobs in the `older` runs that `count` newer `entries` replace.
 fn replaced_by(
     entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
     count: usize,
@@ -248,6 +264,7 @@ fn read_samples(sst: &Table) -> Result<Vec<Sample>> {
     };
     let thin_out = |samples: Vec<Sample>, stride: usize| samples.into_iter().step_by(stride.max(1));
 
+    // `tli` is the top-level index.
     let mut samples = read_index(sst.regions.tli)?;
     if sst.regions.index.is_some() {
         // Those were the partitions of a two-level index.

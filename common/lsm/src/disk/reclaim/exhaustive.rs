@@ -1,9 +1,15 @@
 //! The round of space reclamation that `holdfast store compact` runs on a keyspace without blobs.
 //! It leaves no dead value in any SST.
 //!
-//! An automatic round works from samples, and would miss one deleted secret among a million live
-//! rows. This one merges the upper levels, which drops their dead rows. It then reads each SST of
-//! the last level, and rewrites those that have any.
+//! A value is *dead* if it was deleted or overwritten, or if it is *garbage*, which the keyspace's
+//! compaction filter drops. A *round* is one pass that frees dead values in a keyspace. An
+//! automatic round works from samples, and would miss one deleted secret among a million live rows.
+//! This one merges the upper levels, which drops their dead rows. It then reads each SST of the
+//! last level, and *rewrites* those that have any: it copies their live rows to level 0 and drops
+//! them.
+//!
+//! The methods that do this return false if the round was cancelled, or lacked space on the disk or
+//! in level 0.
 
 use std::ops::Bound::Included;
 use std::sync::atomic::Ordering;
@@ -24,6 +30,7 @@ impl Round<'_> {
         if total.bytes == 0 {
             return Ok(true);
         }
+        // A small keyspace can simply be merged into the last level as a whole.
         if self.is_small(total) {
             let _levels = self.keyspace.locks.lock(0..=LAST_LEVEL);
             if self.merge_down(0, LAST_LEVEL)? {
@@ -32,8 +39,10 @@ impl Round<'_> {
             }
         }
 
-        // The estimate finds most of the dead data, and frees it with the least space.
+        // Start like an automatic round. Its samples find most of the dead data, and its steps need
+        // the least free space, which leaves more for the merges.
         self.reclaim_ssts()?;
+        // Remove the rest. The final survey publishes the new estimate of dead bytes.
         let is_complete = self.merge_upper_levels()? && self.rewrite_last_level()?;
         self.survey(Scope::Ssts)?;
         Ok(is_complete)
@@ -47,6 +56,7 @@ impl Round<'_> {
             let next_used = || self.keyspace.version().shape.next_used(from);
             let to = next_used().min(LAST_LEVEL - 1);
             let _levels = self.keyspace.locks.lock(from..=to);
+            // A compaction may have filled a level in between before the lock was taken.
             if next_used() < to {
                 continue;
             }
@@ -68,6 +78,7 @@ impl Round<'_> {
     /// Rewrites the SSTs of the last level that have a dead value. It proceeds by key, because
     /// compactions may replace the SSTs meanwhile.
     fn rewrite_last_level(&mut self) -> Result<bool> {
+        // The last key of the SSTs that have been handled.
         let mut done = Vec::new();
         loop {
             let version = self.keyspace.version();
@@ -83,6 +94,8 @@ impl Round<'_> {
             drop(version);
 
             if !is_clean {
+                // The SST was read without locks. If a compaction has replaced it since, examine
+                // its successor instead.
                 let rewriting = self.shared.rewriting.lock();
                 let levels = self.keyspace.locks.lock(0..=LAST_LEVEL);
                 self.keyspace.clean_up()?;
@@ -98,6 +111,7 @@ impl Round<'_> {
                 }
                 drop((levels, rewriting));
 
+                // Move the copied rows down again, so that level 0 has room for the next SST.
                 for _ in 0..COMPACTIONS_PER_STEP {
                     compaction::compact_due(self.shared, self.keyspace)?;
                 }
@@ -120,6 +134,7 @@ impl Round<'_> {
 
         let mut last_key = None;
         for entry in sst.scan()? {
+            // This writes nothing. The call only aborts the scan if the database is closing.
             self.shared.control.admit(&mut 0, 0)?;
             let entry = entry?;
             let key = &entry.key.user_key;

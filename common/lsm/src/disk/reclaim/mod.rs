@@ -5,6 +5,12 @@
 //! *steps*. A step needs space only for the live data of a few SSTs, or for the blob pointers and
 //! the live values of a few blob files. Each step is durable, so an interrupted round loses
 //! nothing.
+//!
+//! A step either merges whole levels, or *rewrites* a key range: lsm-tree has no range compaction,
+//! so the step copies the live rows to level 0 and drops their SSTs. The `ReclaimMode` of a round
+//! sets how much work freeing space is worth. `Routine` only bounds the dead data, `LowSpace` and
+//! `OutOfSpace` are for a disk that is filling up, and `Manual` removes every dead value. *Garbage*
+//! rows are those that the keyspace's compaction filter drops.
 
 mod blobs;
 mod estimate;
@@ -52,13 +58,17 @@ pub(super) fn run(shared: &FjallShared) -> Result<()> {
         };
         drop(signals);
 
-        // A flush of all keyspaces also frees the older WAL files.
+        // Unless the round is routine, start by flushing all keyspaces if that frees older WAL
+        // files. A manual round always flushes.
         let mut had_space = true;
         if mode == ReclaimMode::Manual
             || (mode != ReclaimMode::Routine && shared.can_shorten_wal()?)
         {
             had_space = flush(shared, &shared.keyspaces)?;
         }
+
+        // Reclaim each keyspace. `OutOfSpace` differs from `LowSpace` by merging all tombstones
+        // down to the last level, so it applies only to a keyspace in which that is worthwhile.
         for (keyspace, estimator) in shared.keyspaces.iter().zip(&mut estimators) {
             let mut round = Round {
                 shared,
@@ -79,7 +89,8 @@ pub(super) fn run(shared: &FjallShared) -> Result<()> {
                 _ => round.reclaim_ssts()?,
             };
             keyspace.clean_up()?;
-            // The compaction threads may have found levels locked.
+            // The compaction threads may have skipped work while a step had the levels locked, so
+            // wake them.
             shared.signal(|signals| signals.changes += 1);
         }
         let _ = reply.send(had_space);
@@ -168,14 +179,19 @@ impl Round<'_> {
         usage
     }
 
+    /// Runs a step for each SST whose dead fraction reaches the threshold, worst first.
     fn reclaim_ssts(&mut self) -> Result<bool> {
-        // An early flush of a log would write entries that are about to become garbage.
+        // A step can drop a row only once the write that replaced it is flushed. So count the
+        // writes in the memtables only if this round may flush them. It may not for a log, whose
+        // early flush would write entries that are about to become garbage.
         let flushes = !matches!(self.keyspace.kind, KeyspaceKind::Log(_));
         let scope = if flushes {
             Scope::Memtables
         } else {
             Scope::Ssts
         };
+
+        // Choose the SSTs, and stop if they would free too little.
         let (mut candidates, total) = self.survey(scope)?;
         let min_fraction = threshold(self.mode, total, false);
         let fraction = |sst: &SstUsage| self.rewritable(sst).dead_fraction();
@@ -186,6 +202,8 @@ impl Round<'_> {
         if gain <= self.min_gain() {
             return Ok(true);
         }
+
+        // Flush if the writes in the memtables account for more than an eighth of the gain.
         if flushes && total.dead > self.survey(Scope::Ssts)?.1.dead + gain / 8 {
             had_space = self.flush()?;
         }
@@ -209,12 +227,15 @@ impl Round<'_> {
         usage.live() <= small_bytes && usage.bytes <= 4 * small_bytes && self.fits(usage)
     }
 
+    /// True if the disk has room for a copy of the live part of `usage`, plus a quarter.
     fn fits(&self, usage: Usage) -> bool {
         usage.live() == 0 || self.shared.control.has_space(usage.live() / 4 * 5)
     }
 
     /// Runs the step that frees the dead rows of an SST, if it still exists and that is worthwhile.
     fn reclaim_sst(&mut self, target: &SstUsage, min_fraction: f64) -> Result<bool> {
+        // Earlier steps may have removed the SST, or freed enough already. Check that before
+        // locking.
         let (ssts, total) = self.survey(Scope::Keys(&target.keys))?;
         let min_fraction = min_fraction.max(threshold(self.mode, total, true));
         let is_due = |round: &Self, sst: &SstUsage| {
@@ -224,7 +245,7 @@ impl Round<'_> {
             return Ok(true);
         }
 
-        // A compaction may change the SSTs until the levels are locked.
+        // A compaction may change the SSTs until the levels are locked, so check again afterwards.
         let _rewriting = self.shared.rewriting.lock();
         let _levels = self.keyspace.locks.lock(0..=LAST_LEVEL);
         self.keyspace.clean_up()?;
@@ -233,7 +254,8 @@ impl Round<'_> {
             return Ok(true);
         };
 
-        // Merging whole levels also removes tombstones, and leaves the rows in their place.
+        // If the levels down to the target's are small and have enough dead data, merge them.
+        // Unlike a rewrite, that also removes tombstones, and does not move rows up to level 0.
         let above = ssts.iter().filter(|sst| sst.level <= target.level);
         let above: Usage = above.map(|sst| sst.usage).sum();
         if above.dead_fraction() >= min_fraction

@@ -2,7 +2,9 @@
 //! so this copies the live rows to level 0, with their sequence numbers, and then drops the SSTs.
 //! A crash in between leaves duplicates, which are harmless.
 //!
-//! Memtables are ignored, because a power failure could undo the writes in them.
+//! A row is *dead* if a newer SST deletes or overwrites it, or if it is *garbage*, which the
+//! keyspace's compaction filter drops. Writes in the memtables do not make a row dead, because a
+//! power failure could undo them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -35,15 +37,19 @@ pub(in crate::disk) fn run(
     bounds: &KeyRange,
 ) -> fjall::Result<bool> {
     let tree = &keyspace.inner.tree;
+    // Other jobs plan their compactions from the sizes of the levels. This lock keeps them from
+    // doing so while those change.
     let _shape = keyspace.locks.lock(SHAPE);
     keyspace.begin_job();
 
     // A flush or an ingestion in between would put newer rows below the copies, or be dropped.
     let flushes = tree.get_flush_lock();
-    // fjall's worker ignores the level locks, but merges only a level 0 that is more than full.
+    // fjall's own compaction worker ignores the level locks, and would start if level 0 grew far
+    // beyond `STALL_SSTS`. So add no SST to a level 0 that has reached that size.
     let is_full = tree.current_version().l0().table_count() >= STALL_SSTS;
     let is_copied = !is_full && copy(&shared.control, keyspace, bounds)?;
     if is_copied {
+        // `reached` marks a point at which the model test injects faults.
         reached("rows-copied");
         tree.drop_range(bounds.min().clone()..=bounds.max().clone())?;
         reached("ssts-dropped");
@@ -76,6 +82,8 @@ fn copy(control: &CompactionControl, keyspace: &Keyspace, bounds: &KeyRange) -> 
     Ok(true)
 }
 
+/// Writes the rows of the SSTs `inside` the bounds that must survive when those are dropped. The
+/// `others`, which overlap the bounds only in part, stay.
 fn write_live_rows(
     control: &CompactionControl,
     keyspace: &Keyspace,
@@ -128,8 +136,9 @@ fn write_live_rows(
         return Ok(());
     }
 
-    // The new SST must reach beyond the bounds, or it would be dropped too. So it repeats the state
-    // of the next possible key.
+    // The new SST must reach beyond the bounds, or it would be dropped too. So it ends with the
+    // next possible key. That must not change the key, so copy its newest entry, or write padding
+    // if it has none.
     let key = [&bounds.max()[..], &[0]].concat();
     let hash = standard_bloom::Builder::get_hash(&key);
     let mut ssts = version
@@ -159,6 +168,7 @@ fn write_sst(
     let cache = Arc::clone(&config.cache);
     let files = config.descriptor_table.clone();
     let metrics = Arc::clone(tree.metrics());
+    // "Recover" is lsm-tree's term for opening an SST.
     Table::recover(
         path.to_owned(),
         checksum,

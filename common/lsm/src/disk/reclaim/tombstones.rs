@@ -9,6 +9,9 @@
 //! large part of the last level. So a *pass* cuts them into many narrow SSTs on their way down,
 //! each of which overlaps little. Each pass frees space for more deletes, and the next one frees
 //! more.
+//!
+//! A pass is part of a *round*, one run of space reclamation (`docs/internals/storage.md`). The
+//! methods of `Round` return false if they lacked space.
 
 use fjall::Result;
 
@@ -22,7 +25,7 @@ use crate::disk::levels::{Compaction, LAST_LEVEL};
 /// A pass runs only if the tombstones take at least the size of the keyspace divided by this.
 const MIN_TOMBSTONE_DIVISOR: u64 = 512;
 
-/// Returns the bytes of the tombstones above the last level, at most.
+/// Returns an upper bound on the bytes of the tombstones above the last level.
 fn tombstone_bytes(keyspace: &Keyspace) -> u64 {
     let levels = keyspace.version().shape.levels;
     levels[..LAST_LEVEL]
@@ -31,8 +34,8 @@ fn tombstone_bytes(keyspace: &Keyspace) -> u64 {
         .sum()
 }
 
-/// Returns true if a pass would free enough. Other kinds of keyspace need none: a log has few
-/// tombstones, and those of blobs are merged by every round.
+/// Returns true if a pass would free enough space. Only a keyspace of plain rows needs one. A Raft
+/// log has few tombstones, and in a keyspace with blob files, every round merges them.
 pub(super) fn are_worth_merging(keyspace: &Keyspace) -> bool {
     let bytes = keyspace
         .version()
@@ -44,8 +47,8 @@ pub(super) fn are_worth_merging(keyspace: &Keyspace) -> bool {
 }
 
 impl Round<'_> {
-    /// Rewrites the SSTs in which that is cheap, and runs a pass if they free less than the
-    /// tombstones take. Deletes of adjacent keys need no pass.
+    /// First rewrites the SSTs that have enough dead data, which suffices after deletes of adjacent
+    /// keys. If that frees fewer bytes than the remaining tombstones take, runs a pass.
     pub(super) fn reclaim_at_any_cost(&mut self) -> Result<bool> {
         let before = self.keyspace.version().shape.bytes();
         let had_space = self.reclaim_ssts()?;
@@ -56,9 +59,12 @@ impl Round<'_> {
         Ok(self.merge_tombstones()? && had_space)
     }
 
+    /// Runs a pass.
     fn merge_tombstones(&self) -> Result<bool> {
-        // Cut level 0. With a single run, lsm-tree would move it as it is, so the pass waits for
-        // the flush of a later round.
+        // First cut level 0 into narrow SSTs. They form a new level above the highest one in use,
+        // so this is skipped if level 1 has SSTs. It also needs two sorted runs in level 0, because
+        // lsm-tree would move a single run without rewriting it. In that case, give up until a
+        // later round has flushed another run.
         self.flush()?;
         let levels = self.keyspace.locks.lock(0..=LAST_LEVEL);
         let version = self.keyspace.version();
@@ -70,8 +76,9 @@ impl Round<'_> {
         }
         drop((version, levels));
 
-        // The lower levels stay locked, because an ordinary compaction would merge the narrow SSTs
-        // again. Level 0 can still be compacted into a new level.
+        // Then move the tombstones down, one level at a time. Lock that level and all below it,
+        // because an ordinary compaction would merge the narrow SSTs again. Level 0 is not locked,
+        // and can still be compacted into a new level.
         let top = self.keyspace.version().shape.next_used(0);
         for from in top..LAST_LEVEL {
             let _levels = self.keyspace.locks.lock(from..=LAST_LEVEL);
@@ -89,6 +96,8 @@ impl Round<'_> {
             if shape.levels[from].tombstone_bytes == 0 || self.is_cancelled() {
                 return Ok(Outcome::Unchanged);
             }
+
+            // The output must stay narrow until it reaches the last level.
             let compaction = match shape.levels[from + 1].ssts {
                 0 => Compaction::Move { from },
                 _ if from + 1 == LAST_LEVEL => Compaction::Partial { from },
@@ -103,10 +112,13 @@ impl Round<'_> {
 
     /// Runs a compaction of about `bytes`, whose levels the caller has locked.
     fn compact_if_fits(&self, compaction: Compaction, bytes: u64) -> Result<Outcome> {
+        // Delete the files that earlier compactions have replaced, so that their space counts.
         self.keyspace.clean_up()?;
         if !self.shared.control.has_space(bytes) {
             return Ok(Outcome::NoSpace);
         }
+
+        // `SHAPE` keeps other jobs from changing which levels have SSTs.
         let guard = self.keyspace.locks.lock(SHAPE);
         compaction::compact(self.shared, self.keyspace, compaction, guard, None)
     }

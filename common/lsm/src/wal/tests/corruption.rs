@@ -1,3 +1,10 @@
+//! Tests that the check of a WAL tells a *torn tail*, a last batch that a crash left incomplete,
+//! from corruption of batches that were durable.
+//!
+//! fjall names its WAL files `N.jnl`, and ends each batch with the bytes `FJL\x03`. Holdfast adds a
+//! *marker* row to each batch, with the numbers of that batch and of the last durable one. The file
+//! `version` is fjall's own marker that the database has been created.
+
 use std::os::unix::fs::FileExt;
 
 use fjall::{Database, KeyspaceCreateOptions, PersistMode};
@@ -5,8 +12,8 @@ use tempfile::TempDir;
 
 use crate::wal::*;
 
-/// Creates a synced, closed database with `batches` batches of up to three rows. Markers use the
-/// secret 0.
+/// Creates a synced, closed database with `batches` batches of up to three rows. A marker's durable
+/// batch number is normally masked with a secret. Here that is 0, so the number is stored as it is.
 fn create_database(batches: u64, with_markers: bool, value: &[u8]) -> TempDir {
     let dir = tempfile::tempdir().expect("create a temp directory");
     let fjall = Database::builder(dir.path()).open().expect("open");
@@ -39,6 +46,7 @@ fn open_wal(dir: &Path) -> File {
         .expect("open")
 }
 
+/// Returns the contents of the WAL without the zeros that fjall has preallocated.
 fn read_wal(dir: &Path) -> Vec<u8> {
     let mut content = std::fs::read(dir.join("0.jnl")).expect("read");
     content.truncate(
@@ -182,6 +190,7 @@ fn is_corrupt_or_harmless(
     offset: usize,
     original: &[u8],
 ) -> bool {
+    // A batch starts with the tag 1 and a 4-byte item count. Bytes 5 to 12 are its sequence number.
     let in_seqno = (0..=offset).rev().take(13).any(|start| {
         original[start] == 1
             && (5..13).contains(&(offset - start))
@@ -246,6 +255,7 @@ fn missing_wal_file_is_corruption() {
     ));
 }
 
+/// Only the newest WAL file can have a torn tail. An earlier one was synced before the next began.
 #[test]
 fn invalid_tail_of_synced_wal_file_is_corruption() {
     let dir = create_database(2, true, b"v");

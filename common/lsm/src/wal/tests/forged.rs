@@ -1,5 +1,12 @@
 //! Tests with forged batches, which a client can embed in a value because the WAL stores values
 //! verbatim.
+//!
+//! After an invalid batch, the WAL check searches the rest of the file for later batches. Each
+//! batch has a *marker* row with its own number and that of the last durable batch. If a marker
+//! shows that the invalid batch was durable, the WAL is corrupt. Otherwise it only has a torn tail.
+//! A forged marker could thus make a healthy database look corrupt, so real markers *mask* the
+//! durable number with a secret from the `acknowledged` file. That file also records the last
+//! acknowledged batch.
 
 use std::fs;
 
@@ -11,7 +18,7 @@ use crate::wal::*;
 /// A sequence number that no real database reaches.
 const HUGE_SEQNO: u64 = 1 << 61;
 
-/// Encodes a single-row batch in fjall's format.
+/// Encodes a single-row batch in fjall's format, which the `wal` module describes.
 fn encode_batch(seqno: u64, key: &[u8], value: &[u8]) -> Vec<u8> {
     let key_bytes = u16::try_from(key.len()).expect("length fits").to_le_bytes();
     let value_bytes = u32::try_from(value.len())
@@ -79,6 +86,8 @@ fn forged_batch_in_value_is_not_trusted() {
     }
 }
 
+/// Batch 3 is garbage, and batch 4 follows it. The WAL is corrupt only if the marker of batch 4
+/// shows that batch 3 was durable.
 #[test]
 fn authentic_marker_proves_earlier_batch_was_durable() {
     let (dir, ack_file, prefix) = setup();
@@ -100,6 +109,8 @@ fn authentic_marker_proves_earlier_batch_was_durable() {
     );
 }
 
+/// The search has a limit on the bytes that it reads, which crafted values can exhaust. Batches 1
+/// and 2 are intact, so that counts as corruption only if batch 3 was acknowledged.
 #[test]
 fn search_limit_is_corruption_only_if_acked_batch_missing() {
     let (dir, ack_file, prefix) = setup();
