@@ -31,8 +31,9 @@ pub struct LogActivity {
 impl LogActivity {
     /// Records that a vote has become durable after `elapsed`.
     ///
-    /// The other voters may need as long, and a new campaign would void their votes. The election
-    /// therefore gets two to four times that time, which adds nothing on a fast disk.
+    /// The other voters may need as long to save theirs, and a new campaign would void their votes.
+    /// The next campaign therefore waits for two to four times `elapsed`, which is negligible on a
+    /// fast disk.
     pub(super) fn record_vote(&self, elapsed: Duration) {
         let pause = clock::jittered(MAX_ELECTION_PAUSE.min(2 * elapsed));
         *self.election_ends.lock() = Some(clock::now() + pause);

@@ -52,8 +52,8 @@ impl CacheBudget {
 #[derive(Debug)]
 pub(super) struct EntryCache {
     entries: VecDeque<CachedEntry>,
-    /// Index of the oldest entry, if there is one. This field and the next avoid a CPU cache miss
-    /// on that entry.
+    /// Index of the oldest entry, if there is one. This field and the next could be derived from
+    /// the entries, but reading the oldest one would cost a CPU cache miss.
     first_index: u64,
     /// Upper bound for the block size of any cached entry, in bytes.
     max_block_bytes: usize,

@@ -8,6 +8,10 @@
 //! persisted in order. The WAL is also replayed in order, so a crash always preserves a prefix of
 //! the submitted writes.
 //!
+//! A *purge* removes entries from the start of a log. It writes only the index of the last one, and
+//! the *purge filter* drops the entries in later compactions. A *local record* is a small value
+//! that the process stores outside any group. See `docs/internals/raft-log.md`.
+//!
 //! Any error is fatal. After a failed write or fsync the state on disk is unknown, and a second
 //! fsync would report success for pages that the kernel has already dropped. All pending writes and
 //! all later calls fail.
@@ -45,7 +49,8 @@ struct WrittenBatch {
     needs_sync: bool,
 }
 
-/// Notifies a task each time that the log has grown by a part of its memtable.
+/// Notifies a task each time that an eighth of a memtable has been written. On a store, that task
+/// then purges logs early if the memtable is filling up.
 pub(super) struct GrowthSignal {
     step_bytes: u64,
     /// Bytes written since the last notification.
@@ -81,11 +86,13 @@ pub(super) struct LogCommitter {
     pub(super) database: Arc<LogDatabase>,
     pub(super) queue: Arc<LogWriteQueue>,
     pub(super) health: Arc<LogHealth>,
+    /// Stores the number of the last durable batch outside the WAL, so that the next start can tell
+    /// a torn last batch from a corrupted one.
     pub(super) ack_file: AckFile,
     /// The runtime in which callbacks run.
     pub(super) runtime: Option<Handle>,
-    /// Purge index of each group that was purged since the last sync. These entries must be kept,
-    /// because a power failure may undo the purge.
+    /// Last purged index of each group that was purged since the last sync. A power failure may
+    /// undo such a purge, so the purge filter learns of it only after the next sync.
     pub(super) unsynced_purges: HashMap<GroupId, u64>,
     /// Number of the last committed batch, shared with the engine.
     pub(super) commits: Arc<AtomicU64>,
@@ -127,6 +134,7 @@ impl LogCommitter {
             self.mark_batch_start(&writes);
             let result = match self.commit(&mut writes, &mut rows) {
                 Ok(batch) => {
+                    // Only the simulation waits here.
                     io_thread::disk_latency(batch.needs_sync).await;
                     self.persist(&batch)
                 }
@@ -230,6 +238,7 @@ impl LogCommitter {
         Ok(())
     }
 
+    /// Returns the sequence marker row for the batch with this number.
     fn marker_row(&self, batch_number: u64) -> LogRow {
         let marker = SequenceMarker {
             batch_number,

@@ -1,4 +1,5 @@
-//! Row-level access to the two keyspaces of the Raft log's LSM database. Only the committer writes.
+//! Row-level access to the two keyspaces of the Raft log's LSM database. Only the *committer*
+//! writes: the thread that group-commits the appends and votes of all Raft groups.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -33,8 +34,8 @@ pub(super) enum LogKeyspace {
 pub(super) struct LogRow {
     pub(super) keyspace: LogKeyspace,
     pub(super) key: Bytes,
-    /// `None` deletes the row. This writes a strong tombstone, because a weak one could resurrect
-    /// an overwritten entry.
+    /// `None` deletes the row. This writes an ordinary tombstone. A weak one (RocksDB's
+    /// `SingleDelete`) hides only one version, and could resurrect an overwritten entry.
     pub(super) value: Option<Bytes>,
 }
 
@@ -66,6 +67,7 @@ impl LogRow {
 /// The open database.
 pub(super) struct LogDatabase {
     pub(super) lsm: Arc<dyn lsm::Database>,
+    /// The compaction filter that drops the purged prefix of each log.
     pub(super) purge_filter: PurgeFilter,
     #[cfg(test)]
     pub(super) fail_next_sync: std::sync::atomic::AtomicBool,

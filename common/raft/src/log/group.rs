@@ -1,4 +1,9 @@
 //! openraft's log storage and log reader for one Raft group.
+//!
+//! All groups share one write queue, which the *committer* thread writes to disk in order
+//! (`docs/internals/raft-log.md`). A method here changes the group's state in memory and queues the
+//! rows for that change. It first calls `admit`, which waits while the queue is full. To *truncate*
+//! is to delete the end of the log, and to *purge* is to delete its start.
 
 use std::fmt::Debug;
 use std::io;
@@ -81,7 +86,8 @@ impl GroupLog {
         Arc::clone(&self.group.fortification)
     }
 
-    /// Returns the handle that the replica's network needs.
+    /// Returns the state that the log shares with the replica's network, such as the replication
+    /// reads that are waiting for the disk.
     pub fn activity(&self) -> LogActivity {
         self.group.activity.clone()
     }
@@ -99,6 +105,8 @@ impl GroupLog {
     pub async fn reset_if_conflicting(&self, applied: LogId) -> Result<(), Error> {
         self.group.shared.queue.admit().await?;
         self.group.write(|state| {
+            // Log IDs are ordered by term first. So a log conflicts if it reaches the applied
+            // index, but ends in an earlier term.
             let conflicts = |last: &LogId| *last < applied && last.index >= applied.index;
             let Some(last) = state.last.filter(conflicts) else {
                 return Ok(None);
@@ -186,6 +194,8 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         Ok(self.group.read_for_follower(start..end).await?)
     }
 
+    /// Returns the last log ID of each term in `range`. openraft requests them at startup. The
+    /// *term index* stores where each term starts, which saves a search of the entries.
     async fn get_key_log_ids(
         &mut self,
         range: RangeInclusive<LogId>,
@@ -334,7 +344,8 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         })?)
     }
 
-    /// Does not wait for the disk.
+    /// Does not wait for the disk. This writes only the new start of the log, and a compaction
+    /// filter drops the purged entries later.
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.group.shared.queue.admit().await?;
         Ok(self.group.write(|state| {

@@ -39,8 +39,8 @@ impl LogHealth {
     }
 }
 
-/// Tracks the batch that the committer is writing, if any. Clones share the state and do not keep
-/// the log open.
+/// Tracks the batch of appends and votes that the log's group commit thread is writing, if any.
+/// Clones share the state and do not keep the log open.
 #[derive(Clone, Debug, Default)]
 pub struct DiskStallMonitor(Arc<Mutex<Option<InFlightBatch>>>);
 

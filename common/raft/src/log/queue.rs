@@ -1,4 +1,5 @@
-//! The write queue that feeds the committer.
+//! The write queue that feeds the *committer*, the one thread that writes and syncs the Raft logs
+//! of all groups.
 //!
 //! The committer is a plain thread, so the queue is a vector behind a mutex, and it is swapped out
 //! as a whole. Writes that arrive during an fsync form the next batch.
@@ -38,19 +39,23 @@ pub(super) struct LogWrite {
     pub(super) entries: usize,
     /// True if the batch must be fsynced.
     pub(super) durable: bool,
+    /// For a purge or a dropped group, the change to the entries that compactions may discard.
     pub(super) filter_update: Option<PurgeFilterUpdate>,
     pub(super) completion: WriteCompletion,
 }
 
-/// Action to run once a write is committed and, if requested, durable. A group's writes hold a
-/// reference to the group, so that it is never reloaded while some of them have not reached the
-/// database.
+/// Action to run once a write is committed and, if requested, durable.
+///
+/// A group that is no longer in memory is loaded from the database when it is opened again, and
+/// would then miss its queued writes. So each of those holds a reference that keeps the group in
+/// memory.
 pub(super) enum WriteCompletion {
     /// A write without a waiter.
     Detached { _group: Arc<GroupInner> },
     /// An append of entries.
     Append {
         group: Arc<GroupInner>,
+        /// The end of the entries that are in the database once this append is committed.
         watermark: StoredWatermark,
         callback: IOFlushed<TypeConfig>,
         submitted_at: Instant,

@@ -1,4 +1,8 @@
 //! Read path of the Raft log: recent entries come from the cache, older ones from the database.
+//!
+//! Entries can be removed during a read. A *purge* removes them from the start of the log, and a
+//! *truncation* from its end. The log's *epoch* counts its truncations, and is unrelated to a
+//! range's epoch. Its *read generation* changes with every purge or truncation.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,6 +29,7 @@ const MIN_BLOCKING_READ_ENTRIES: u64 = 8;
 /// start forward.
 struct RangeRead {
     range: Range<u64>,
+    /// The epoch in which `entries` were read, or `None` before the first step.
     epoch: Option<u64>,
     entries: Vec<Entry>,
     /// Remaining byte budget. The entry that exhausts it is the last one returned.
@@ -57,6 +62,7 @@ impl GroupInner {
         self: Arc<Self>,
         range: Range<u64>,
     ) -> Result<Vec<Entry>, Error> {
+        // Shows flow control that the replication stream is waiting for the disk, and is not idle.
         let _in_progress = self.activity.disk_reads.token();
         let permit = Arc::clone(&self.shared.read_permits).acquire_owned().await;
         let read = blocking::run(move || {

@@ -38,8 +38,8 @@ pub(super) fn open(
     wal::check(dir, KEYSPACES)?;
     let database = Arc::new(LogDatabase::open(dir, &options)?);
 
-    // A WAL that lost its last batches looks intact. Only the acknowledged batch number reveals the
-    // loss.
+    // A WAL that lost its last batches looks intact. So a separate file records the number of the
+    // last batch that was acknowledged, and opening it fails if the WAL ends earlier.
     let last_batch = last_batch_number(&database).map_err(|error| open_error(dir, error))?;
     let ack_file = AckFile::open(dir, last_batch)?;
 
@@ -129,7 +129,8 @@ impl LogShared {
             None => Vec::new(),
         };
 
-        // The end of the log is not stored, which saves a row in every append.
+        // The end of the log is not stored, which saves a row in every append. Search for it,
+        // starting at the first entry of the last term.
         let span = match self.oldest_entry(group, purged)? {
             None => None,
             Some(oldest) => Some((
@@ -146,7 +147,8 @@ impl LogShared {
         Ok(Some(state))
     }
 
-    /// Returns a group's oldest entry, which must directly follow the last purged one.
+    /// Returns a group's oldest entry, which must directly follow the last purged one. If none was
+    /// purged, the log may start at any index.
     fn oldest_entry(
         &self,
         group: GroupId,

@@ -48,6 +48,7 @@ impl TermIndex {
             return false;
         }
         self.0.push(entry);
+        // Forget the terms that ended before `oldest`, but keep the one that contains it.
         let needed = self.0.partition_point(|start| start.index <= oldest);
         self.0.drain(..needed.saturating_sub(1));
         true

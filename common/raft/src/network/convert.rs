@@ -1,4 +1,8 @@
 //! Conversions between wire messages and openraft's types. No other module translates between them.
+//!
+//! In openraft, a *vote* is a term and a candidate. It is *committed* once a quorum has granted it,
+//! so a committed vote names a leader. A request on the wire carries only the term, and the
+//! receiver rebuilds the vote from the sender in its `Route` (range, sender and receiver).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -102,6 +106,7 @@ pub(super) fn append(
         return Err(InvalidOutbound::Gap);
     }
     Ok(wire::AppendRequest {
+        // openraft does not know this index. The caller sets it.
         released: 0,
         route,
         term,
@@ -177,7 +182,8 @@ pub(super) fn append_result(
         wire::AppendResponse::Success => Ok(last),
         wire::AppendResponse::Conflict(follower_last) => {
             let log_id = prev.ok_or(InvalidInbound::Response)?;
-            // The follower truncates its log at the conflict before it responds.
+            // The follower truncates its log at the conflict before it responds, so its last entry
+            // must be before `prev`. Ignore any other hint.
             let is_usable = follower_last.is_none_or(|last| last.index < log_id.index);
             let hint = is_usable
                 .then(|| ConflictHint::new(Vec::from_iter(follower_last.map(from_log_id))));

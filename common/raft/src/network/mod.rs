@@ -14,10 +14,10 @@
 //!   message for appends, because the per-frame overhead is small and batching would add latency.
 //! - **Heartbeats** of all groups that two processes share are batched into one message (see
 //!   [`outbound`]).
-//! - **Snapshots** are produced as they are sent, on the bulk lane in acknowledged, rate-limited
-//!   chunks, resuming if the connection breaks. The receiver writes a file, verifies it and
-//!   installs from it. Neither side holds more than a few chunks in memory (see
-//!   [`staging`]).
+//! - **Snapshots** are produced as they are sent, in acknowledged, rate-limited chunks, and resume
+//!   if the connection breaks. They use the *bulk lane*, a separate connection for large messages.
+//!   The receiver writes a file, verifies it and installs from it. Neither side holds more than a
+//!   few chunks in memory (see [`staging`]).
 //!
 //! Every message names its range, sender and receiver. A message for a replica that does not exist
 //! here never gets a response that openraft could take for a vote or an acknowledgement: the sender

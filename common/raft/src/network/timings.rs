@@ -40,6 +40,8 @@ impl Default for RaftTimings {
 
 /// Entries between two log truncations, for groups whose owner does not truncate the log itself.
 /// This applies to the placement driver's group, whose entries are small and few.
+///
+/// Here and below, the second number applies in the simulation, whose runs are short.
 const TRUNCATE_INTERVAL_ENTRIES: LogEntryCount = log_entries(10_000, 40);
 
 /// Entries retained after a log truncation. openraft does not delay a purge for a snapshot in

@@ -14,8 +14,9 @@ use crate::types::Vote;
 const LAST: u64 = 119;
 const PURGED: u64 = 19;
 
-/// Returns a crash copy of a log with two groups, including votes, truncations, purges and large
-/// entries. Part of the data has been flushed to SSTs.
+/// Returns a *crash copy* of a log: a copy of its directory while it is open, as a crash would
+/// leave it. The log has two groups, with votes, truncations, purges and large entries. Part of the
+/// data has been flushed to SSTs.
 async fn populated_dir() -> TempDir {
     let dir = temp_dir();
     let engine = open(dir.path());
@@ -194,7 +195,9 @@ async fn wal_bit_flips_are_detected() {
     }
 }
 
-/// After a power failure, the batch number in the `acknowledged` file may be stale.
+/// The `acknowledged` file holds the number of the last synced batch, but may be stale after a
+/// power failure. The test erases that number, so only the later batches show that the damaged one
+/// had been synced.
 #[tokio::test]
 async fn later_batches_reveal_corruption_without_ack_record() {
     let copy = populated_dir().await;
@@ -217,8 +220,8 @@ async fn batch_header_bit_flips_cause_no_silent_loss() {
     let [first, .., last] = starts[..] else {
         panic!("expected at least two batches")
     };
-    // fjall's checksum does not cover the tag, item count and sequence number, so flip bits in each
-    // of their bytes.
+    // fjall's checksum does not cover the first 13 bytes of a batch: the tag, the item count and
+    // the sequence number. So flip bits in each of those bytes.
     for start in [first, starts[starts.len() / 2], last] {
         for bit in (0..13 * 8).step_by(3) {
             let copy = crash_copy(original.path());
@@ -338,6 +341,7 @@ async fn unacknowledged_batches_may_be_torn_out_of_order() {
             .count()
             >= 2
     );
+    // Damage the first of them. Recovery must drop all three, so nothing is purged.
     flip_bit(&wal, end + 20, 3);
     let recovered = open(after.path());
     assert_eq!(bounds(&group(&recovered, 1)).await, (None, Some(id(1, 9))));

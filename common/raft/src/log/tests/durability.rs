@@ -12,6 +12,9 @@ use super::*;
 use crate::log::LocalWrite;
 use crate::types::Vote;
 
+/// Each round appends entries, and then in turn does nothing more, purges a prefix, replaces a
+/// suffix in a new term, or flushes and votes. It then crashes during one more append, and compares
+/// the recovered log with a model.
 #[tokio::test]
 async fn acknowledged_writes_survive_every_crash() {
     let dir = temp_dir();
@@ -174,6 +177,8 @@ impl Wake for CommitterWakeUps {
     }
 }
 
+/// The committer thread writes the appends of many groups in one batch. Waking a task from that
+/// thread can take a system call, so it must leave the wake-ups of a batch to one task.
 #[tokio::test]
 async fn committer_does_not_wake_each_group_of_a_batch() {
     let dir = temp_dir();

@@ -1,4 +1,9 @@
-//! Tests of groups, truncation and local records across restarts.
+//! Tests of the log engine across restarts: the logs of several Raft groups, and *local records*,
+//! which are small values that the process stores outside any group.
+//!
+//! As in openraft, *truncate* removes a log's tail and *purge* its head. `id(term, index)` is a log
+//! ID, and `group(&engine, n)` is the log of range `n` and replica `n + 1000`. The *term index* is
+//! a stored row from which a group's terms are known without reading its entries.
 
 use std::collections::BTreeSet;
 
@@ -98,6 +103,8 @@ async fn groups_are_isolated() {
     assert_eq!(ranges, [0, 1, 2, 4]);
 }
 
+/// A follower can apply committed entries before it has persisted them. After a crash, its log may
+/// then have an earlier term at the applied index, and must restart after the applied entry.
 #[tokio::test]
 async fn log_conflicting_with_applied_state_is_reset() {
     let dir = temp_dir();
@@ -200,6 +207,7 @@ async fn truncated_entries_stay_deleted_after_flush_and_restart() {
     assert_eq!(stored_indices(&engine, 1), [0, 1, 2, 3]);
 }
 
+/// The *key log IDs* that openraft asks for are the last log ID of each term.
 #[tokio::test]
 async fn key_log_ids_are_recovered_with_and_without_term_index() {
     let dir = temp_dir();
@@ -237,6 +245,8 @@ async fn key_log_ids_are_recovered_with_and_without_term_index() {
     }
 }
 
+/// A group's *origin* is the log ID after which its log starts. The argument of `group` counts only
+/// if nothing is stored for the group yet.
 #[tokio::test]
 async fn group_origin_is_persistent() {
     let dir = temp_dir();

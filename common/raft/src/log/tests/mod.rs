@@ -128,8 +128,9 @@ fn stored_indices(engine: &LogEngine, n: u64) -> Vec<u64> {
         .expect("read")
 }
 
-/// Simulates a process crash by copying the directory. The copy is not atomic, so the
-/// `acknowledged` file is copied first: it must not be ahead of the copied WAL.
+/// Simulates a process crash by copying the directory, which is not atomic. The `acknowledged` file
+/// has the number of the last acknowledged WAL batch, and a WAL that ends earlier counts as
+/// corrupt. So that file is copied before the WAL.
 fn crash_copy(dir: &Path) -> TempDir {
     let copy = temp_dir();
     for first in ["acknowledged", "FORMAT"] {

@@ -1,4 +1,8 @@
 //! Tests of when purged entries are removed from disk.
+//!
+//! A purge only records the index up to which a group's entries are no longer needed. Flushes and
+//! compactions drop them later. `read` returns what Raft sees, and `stored_indices` what the
+//! database still holds.
 
 use std::time::Duration;
 
@@ -31,6 +35,9 @@ async fn entries_are_kept_until_purge_is_durable() {
     let mut log = group(&engine, 1);
     append_range(&mut log, 1, 0..=99).await;
     log.purge(id(1, 49)).await.expect("purge");
+
+    // Commit the purge without a sync, and compact the database directly. Unlike that,
+    // `reclaim_space` syncs first.
     let later_write = vec![LogRow::raft(b"\x10none", None)];
     engine
         .shared
@@ -46,8 +53,9 @@ async fn entries_are_kept_until_purge_is_durable() {
     assert_eq!(read(&log, 0..999).await, term_index_pairs(1, 50..=99));
 }
 
-/// A single group's keys only increase. Without the sentinel row its SSTs would not overlap, and
-/// such SSTs are never rewritten by a compaction.
+/// A single group's keys only increase, so its SSTs would not overlap, and compactions would move
+/// them down without dropping any entry. The *sentinel* prevents that: it is a row with the highest
+/// key, which the database adds to every batch.
 #[tokio::test]
 async fn purged_entries_of_single_group_are_compacted_away() {
     const ENTRIES: u64 = 16;
@@ -106,7 +114,8 @@ async fn recreated_group_sees_no_old_entries() {
     );
 }
 
-/// The WAL, which is read again on restart, still contains the entries.
+/// A flush or a compaction has dropped the purged entries, but the WAL, which is read again on
+/// restart, still contains them.
 #[tokio::test]
 async fn filtered_entries_do_not_reappear_after_restart() {
     for flush_before_purge in [false, true] {
@@ -166,6 +175,7 @@ async fn purge_beyond_end_survives_restart() {
     );
 }
 
+/// The log signals growth after each eighth of a memtable, which here is every second entry.
 #[tokio::test]
 async fn growth_is_signaled_before_the_memtable_is_full() {
     use futures::FutureExt;

@@ -44,6 +44,8 @@ async fn evicted_entries_are_read_from_the_disk() {
     );
 }
 
+/// A read ends with the entry that reaches 1 MiB. That is the first one for an entry of 3 MiB, and
+/// the fourth for entries of 300 KiB.
 #[tokio::test]
 async fn limited_read_respects_limit_and_is_never_empty() {
     let dir = temp_dir();
@@ -88,6 +90,8 @@ async fn large_uncached_read_is_offloaded_and_awaited_by_close() {
     let engine = open(dir.path());
     let mut log = group(&engine, 1);
     append_range(&mut log, 1, 0..=99).await;
+    // Hold all permits for blocking threads, so that only a read that needs none completes: one
+    // from the cache, or a small one from the disk.
     let readers = engine.shared.read_permits.clone();
     let permits = readers.acquire_many(MAX_BLOCKING_READS).await;
     assert!(log.limited_get_log_entries(0, 100).now_or_never().is_some());
@@ -103,6 +107,8 @@ async fn large_uncached_read_is_offloaded_and_awaited_by_close() {
         100
     );
 
+    // A cancelled read keeps running on its thread. `close` must wait for it, or the directory
+    // could not be opened again.
     drop(log.limited_get_log_entries(0, 100).now_or_never());
     drop(log);
     engine.close().await;
@@ -124,6 +130,7 @@ async fn stream_ends_when_leader_changes() {
     let vote = Vote::new_committed(1, ReplicaId(1));
     log.save_vote(&vote).await.expect("save the vote");
     let mut reader = log.get_log_reader().await;
+    // The entries are too large for one read, so the stream is unfinished when the vote changes.
     let mut stream = Box::pin(reader.leader_bounded_stream(vote.leader_id, 0..10).await);
     let first = stream
         .next()
@@ -180,6 +187,8 @@ async fn reads_are_consistent_during_truncation_and_purge() {
             reads
         });
     }
+    // Each term removes up to six entries from the tail, appends ten, and purges all but the last
+    // 24.
     let mut end = 31;
     for term in 2..300 {
         end -= term % 7;

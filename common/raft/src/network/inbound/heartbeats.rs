@@ -57,6 +57,8 @@ pub(super) async fn handle_batch<SM: StateMachine>(
     super::respond(reply, &Ok(HeartbeatBatchResponse { responses }));
 }
 
+/// Delivers one heartbeat. If it shows that the replica has lost an acknowledged entry, this
+/// process's disk was rolled back to an older copy, and `detector` is notified.
 async fn deliver<SM: StateMachine>(
     raft: ReplicaLookup<SM>,
     heartbeat: GroupHeartbeat,

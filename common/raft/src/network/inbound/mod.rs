@@ -41,7 +41,8 @@ pub struct MessageLeader {
     pub replica: ReplicaId,
     /// The leader's term.
     pub term: u64,
-    /// See [`AppendRequest::released`]. 0 in a heartbeat.
+    /// The index up to which the leader no longer keeps entries for lagging followers (see
+    /// [`AppendRequest::released`]). 0 in a heartbeat.
     pub released: u64,
 }
 
@@ -70,7 +71,8 @@ pub trait RaftGroups<SM: StateMachine>: Send + Sync + 'static {
         None
     }
 
-    /// Returns the process's rollback detector, once its Raft log is open.
+    /// Returns the process's rollback detector, once its Raft log is open. It finds out from the
+    /// peers whether the disk was restored to an earlier state.
     fn rollback_detector(&self) -> Option<Arc<RollbackDetector>> {
         None
     }
@@ -210,6 +212,9 @@ impl<SM: StateMachine> Inbound<SM> {
             Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
         let admitted = self.admit_voter(message.route, votes::transfer_term(&message));
+
+        // After a split, a vote request can arrive before this store has created the new replica. A
+        // rejection would leave the range without a leader for an election timeout, so wait.
         if let Err(RaftRejection::UnknownReplica) = admitted
             && let Some(pending) = self
                 .pending_votes
@@ -277,6 +282,8 @@ impl<SM: StateMachine> Inbound<SM> {
         });
     }
 
+    /// Records the last WAL batch that a peer has synced, and returns the one on record for it. The
+    /// peer compares that with its WAL to detect a rollback of its own disk.
     fn handle_wal_position(&self, request: &Request, reply: Reply) {
         let report = match proto::decode(&request.body) {
             Ok(report) => report,

@@ -1,4 +1,8 @@
 //! One incoming snapshot transfer: writes the chunks to a file, then verifies and installs it.
+//!
+//! The leader sends an `Offer`, the `Chunk`s in order, and then `Install`. Any message may be
+//! repeated, and each response reports how far the transfer has come. Along the way, the process
+//! can reject the snapshot through [`RaftGroups`], for example because its disk is full.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -152,6 +156,8 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
             .write(offset, data)
             .await
             .map_err(|error| file_error("cannot be written", &error))?;
+        // The first chunk has the file's header. Let the process reject a snapshot that it cannot
+        // install before the rest is sent.
         if offset == 0 {
             let groups = self.groups.clone();
             let path = staged.temp_file.path().to_owned();
@@ -197,6 +203,7 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         let groups = self.groups.clone();
         let path = staged.temp_file.path().to_owned();
         let accepted = blocking(move || Ok(groups.accept_file(route.range, route.to, &path))).await;
+        // The guard holds what the process has set aside for the installation, such as disk space.
         let _guard = accepted
             .map_err(|error| file_error("cannot be validated", &error))?
             .map_err(RaftRejection::Snapshot)?;
@@ -233,9 +240,10 @@ impl StagedFile {
         blocking(move || file.write_all_at(&data, offset)).await
     }
 
-    /// Reads the file back to compute its checksum. Must be called only once. The file is not
-    /// synced, because a restart would delete it anyway. It may thus be removed before the kernel
-    /// has to write it to the disk.
+    /// Closes the file and reads it back to compute its checksum. Must be called only once.
+    ///
+    /// The file is not synced, because a restart would delete it anyway. If it is installed and
+    /// removed soon, the kernel may never have to write it to the disk.
     async fn checksum(&mut self) -> io::Result<u64> {
         let file = self.open().await?;
         // Close the handle, because the state machine removes the file when it installs it.

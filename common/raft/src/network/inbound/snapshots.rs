@@ -1,4 +1,8 @@
 //! Tracks incoming snapshot transfers and routes each message to its replica's current transfer.
+//!
+//! A transfer starts with an *offer*, which describes the snapshot. The leader then sends the file
+//! in *chunks*, and finally asks the replica to install it. Each transfer runs in its own task. The
+//! process has a fixed number of *slots* for concurrent transfers, and each transfer holds one.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -102,7 +106,8 @@ impl<SM: StateMachine> SnapshotReceiver<SM> {
             .accept_snapshot(range, to, 0)
             .map_err(RaftRejection::Snapshot)?;
 
-        // Inherit the slot of the previous transfer, because that one may take a moment to end.
+        // The transfer that this one replaces may take a moment to end and release its slot. Take
+        // that slot over, or the offer could be rejected for lack of one.
         let permit = previous
             .and_then(|previous| previous.slot.upgrade()?.lock().take())
             .or_else(|| self.staging.incoming.clone().try_acquire_owned().ok())

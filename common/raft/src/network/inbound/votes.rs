@@ -53,6 +53,7 @@ impl<SM: StateMachine> PendingVotes<SM> {
         let groups = Arc::downgrade(&self.groups);
         Some(async move {
             loop {
+                // Subscribe before the lookup, so that a creation in between is not missed.
                 let notified = created.notified();
                 let lookup = groups.upgrade().ok_or(RaftRejection::Stopped)?;
                 match find_voter(&*lookup, route, transfer_term) {
@@ -72,7 +73,8 @@ pub(super) fn transfer_term(request: &VoteRequest) -> Option<u64> {
     request.transfer_from.map(|leader| leader.term)
 }
 
-/// Returns the target replica of `route` if it exists here and may vote.
+/// Returns the target replica of `route` if it exists here and may vote. It may not for a while
+/// after a restart, because it may have acknowledged a leader lease that it no longer remembers.
 pub(super) fn find_voter<SM: StateMachine>(
     groups: &dyn RaftGroups<SM>,
     route: Route,

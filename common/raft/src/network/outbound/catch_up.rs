@@ -1,12 +1,12 @@
 //! Flow control for followers that are far behind.
 //!
-//! Each stream bounds its own bytes in flight, but a store that was down, or has a slow disk, lags
-//! in hundreds of groups. If all of those streams read and sent as much as they may, the leader
-//! would do nothing else, and other appends would wait behind them for seconds. So streams to
-//! lagging followers share one [`Window`] per store, and read no entries until they hold a permit
-//! from it. An append counts against the window with its *weight*: its size, but at least a minimum
-//! for each entry. Followers that keep up bypass the window. See
-//! `docs/adr/0019-follower-catch-up-limit.md`.
+//! A *stream* sends the appends of one Raft group to one follower. Each stream bounds its own bytes
+//! in flight, but a store that was down, or has a slow disk, lags in hundreds of groups. If all of
+//! those streams read and sent as much as they may, the leader would do nothing else, and other
+//! appends would wait behind them for seconds. So streams to lagging followers share one [`Window`]
+//! per store, and read no entries until they hold a permit from it. An append counts against the
+//! window with its *weight*: its size, but at least a minimum for each entry. Followers that keep
+//! up bypass the window. See `docs/adr/0019-follower-catch-up-limit.md`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -59,7 +59,8 @@ pub(super) enum Lag {
 
 impl Lag {
     /// Records that the follower rejected an append of `bytes` because its log lacks `prev`. A new
-    /// leader often sees such a conflict from a follower that lacks only a few entries.
+    /// leader often sees such a conflict from a follower that lacks only a few entries. So if the
+    /// lag was small and the append is too, the lag still counts as small.
     pub(super) fn record_conflict(&mut self, prev: Option<LogId>, bytes: usize) {
         if *self != Self::Small || bytes >= SMALL_LAG {
             *self = Self::Large(prev);
@@ -106,6 +107,7 @@ pub(super) struct CatchUp {
     window: Window,
     /// Reads of this group's log that are waiting for the disk.
     disk_reads: TaskTracker,
+    /// The permit for the next append, and the timer for `RECHECK_INTERVAL`.
     reservation: Option<(PermitRequest, Pin<Box<clock::Sleep>>)>,
 }
 
@@ -162,7 +164,8 @@ impl CatchUp {
         self.reservation = None;
     }
 
-    /// Records an append that was sent, and returns its share of the window.
+    /// Records an append that was sent, and returns its share of the window. The permit was for the
+    /// largest possible append, so the rest of it is released.
     pub(super) fn sent(&mut self, lag: &mut Lag, append: SentAppend) -> Option<Permit> {
         if append.entries == 0 {
             return None;

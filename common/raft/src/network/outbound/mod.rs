@@ -103,7 +103,9 @@ impl Outbound {
 
     /// Creates the network for one local replica.
     ///
-    /// `can_delay_commit` selects the commands whose commit followers may learn late.
+    /// To save messages, a leader can delay the news of a commit until its next append.
+    /// `can_delay_commit` returns true for the commands that allow this. `log` shows the network
+    /// what the replica's log is doing, such as waiting for the disk.
     pub fn group(
         &self,
         range: RangeId,
@@ -138,17 +140,20 @@ pub struct GroupNetwork {
 }
 
 impl GroupNetwork {
-    /// Returns the gate that suppresses this replica's heartbeats.
+    /// Returns the switch that suppresses this replica's heartbeats. A leader that has lost its
+    /// quorum uses it, so that followers that still hear it can elect another.
     pub fn heartbeat_gate(&self) -> HeartbeatGate {
         self.heartbeat_gate.clone()
     }
 
-    /// Returns the set of followers to which replication is paused, initially empty.
+    /// Returns the set of followers that are sent neither entries nor snapshots, for example
+    /// because their store is low on disk space. It is initially empty.
     pub fn paused(&self) -> PausedFollowers {
         self.paused.clone()
     }
 
-    /// Returns the purge watermark of this replica's log, initially zero.
+    /// Returns the index up to which this replica may purge its log even if a lagging follower
+    /// still needs the entries. It is initially zero.
     pub fn purge_watermark(&self) -> PurgeWatermark {
         self.purge_watermark.clone()
     }

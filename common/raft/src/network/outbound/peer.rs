@@ -1,4 +1,9 @@
 //! The openraft network client from one replica to another.
+//!
+//! openraft creates separate clients for replication and for heartbeats. A replication client sends
+//! its appends through a `Pipeline`. A heartbeat client adds its requests to a batch that all
+//! groups share. Appends use the *fast lane*, and votes and leader transfers the *control lane*.
+//! Each lane is a connection of its own, so an election never waits behind data.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -45,7 +50,9 @@ pub struct PeerReplica {
     peer: Option<Peer>,
     /// Set on a heartbeat client, whose requests are batched with those of other groups.
     heartbeat_sender: Option<HeartbeatSender>,
+    /// The estimate of how far the follower is behind, for flow control.
     lag: Lag,
+    /// The last entry that the follower has acknowledged to this leader.
     acknowledged: Option<LogId>,
 }
 
@@ -80,10 +87,14 @@ impl PeerReplica {
         }
     }
 
+    /// Returns true if the follower is sent neither entries nor snapshots, because its disk is
+    /// almost full.
     fn is_paused(&self) -> bool {
         self.group.paused.contains(self.route.to)
     }
 
+    /// Sends an append, or queues it as a heartbeat. Also returns its encoded length, which is 0
+    /// for a heartbeat.
     fn try_append(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
@@ -91,6 +102,8 @@ impl PeerReplica {
         if let Some(heartbeat_sender) = &self.heartbeat_sender
             && let Some(heartbeat) = convert::heartbeat(self.route, &rpc)
         {
+            // A leader that has lost its quorum suppresses its heartbeats at times, so that the
+            // followers that still hear it can elect another.
             if self.group.heartbeat_gate.is_suppressed() {
                 return Err(SendFailure::HeartbeatsSuppressed);
             }
@@ -101,6 +114,9 @@ impl PeerReplica {
             return Err(SendFailure::ReplicationPaused);
         }
         let mut append = convert::append(self.route, rpc)?;
+
+        // The follower keeps the entries after this index. If it becomes the leader, it then has
+        // those that lagging replicas still need.
         append.released = self.group.purge_watermark.released();
         let body = append.encode();
         let deadline = clock::now() + self.group.shared.timings.response_timeout;
@@ -253,6 +269,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         }
 
         Box::pin(async move {
+            // The lag is unknown after a failed append, so the store may be down.
             if self.lag == Lag::Unknown {
                 self.probe()
                     .await
@@ -284,7 +301,8 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        // The response waits for the voter's disk, and counts for as long as the election runs.
+        // Ignore openraft's timeout. The voter must sync its vote before it responds, which can
+        // take longer on a slow disk, and a late vote still counts while the election runs.
         let ttl = self.group.shared.timings.response_timeout;
         let _in_flight = self.group.log.record_vote_request(self.route.to);
         self.request_vote(&rpc, false, ttl).await
@@ -295,12 +313,16 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        // This store is unfit to lead, so let the other voters campaign first. This replica must
-        // still campaign in the end, because its log may be the only one that can win.
+        // A store that is unfit to lead, for example because its disk is slow, lets the other
+        // voters campaign first. This replica must still campaign in the end, because its log may
+        // be the only one that can win.
         let shared = &self.group.shared;
         if shared.campaigns_last.load(Ordering::Relaxed) {
             clock::sleep(2 * shared.timings.election_max).await;
         }
+
+        // The voter may still be syncing its vote in the last election. A new campaign would raise
+        // the term, and each of its votes would then arrive one term too late.
         if self.group.log.election_may_be_running(self.route.to) {
             return Err(Unreachable::new(&SendFailure::ElectionRunning).into());
         }

@@ -57,7 +57,11 @@ pub(super) struct Pipeline<'s, T: Transport, S> {
     input: S,
     input_ended: bool,
     commit_delay: CommitDelay,
+    /// Makes the stream wait for a permit while its follower is far behind.
     catch_up: CatchUp,
+    /// The index up to which the leader wants to purge its log. openraft purges no entry that a
+    /// stream may still read, so a stream that needs one of them ends. Its follower then gets a
+    /// snapshot.
     purge_watermark: PurgeWatermark,
     /// A delayed empty append and its deadline.
     delayed: Option<(Request, Instant)>,
@@ -98,10 +102,12 @@ struct InFlight<C> {
     call: C,
     sent_at: Instant,
     bytes: usize,
+    /// The entry before the append, and its last entry. They are equal if the append is empty.
     prev: Option<LogId>,
     last: Option<LogId>,
     /// True if the follower had acknowledged `prev` before this append was sent.
     must_match: bool,
+    /// The append's share of the flow control window, which is released with the response.
     _permit: Option<Permit>,
 }
 
@@ -162,8 +168,11 @@ where
         self.in_flight.len() < MAX_IN_FLIGHT && self.bytes_in_flight < MAX_BYTES_IN_FLIGHT
     }
 
+    /// Sends an append, or delays it if it is empty and its commit index can wait.
+    ///
     /// Any append supersedes the delayed one, because either it or the commit of its entries brings
-    /// the same commit index or a later one.
+    /// the same commit index or a later one. A new delayed append keeps the old deadline, so that a
+    /// series of commits cannot postpone it forever.
     fn send_or_delay(&mut self, rpc: Request) {
         let superseded = self.delayed.take();
         match self.commit_delay.allowed() {
@@ -197,6 +206,8 @@ where
         let prev = rpc.prev_log_id;
         let entries = rpc.entries.len();
         let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
+
+        // The number of committed entries that the follower still lacks after this append.
         let remaining = rpc
             .leader_commit
             .next_index()
@@ -229,6 +240,8 @@ where
             (Some(oldest), _) => {
                 oldest.last != oldest.prev && self.purge_watermark.is_past(oldest.prev)
             }
+
+            // Nothing is in flight, but the stream may be waiting for a permit to continue.
             (None, Lag::Large(matched)) => {
                 self.catch_up.is_waiting() && self.purge_watermark.is_past(matched)
             }

@@ -1,5 +1,9 @@
 //! Purge watermark: the leader may purge entries up to this index even if a lagging follower still
 //! needs them. That follower then gets a snapshot.
+//!
+//! The same type holds the *released* index, up to which the leader no longer waits for lagging
+//! followers before it requests a purge. Unlike the watermark, that index ends no replication
+//! stream.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

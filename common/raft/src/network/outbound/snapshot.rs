@@ -1,10 +1,11 @@
 //! Sends a snapshot in acknowledged chunks, which are produced as the receiver takes them. The
 //! sender writes nothing to its disk, so a full store can still give its ranges away.
 //!
-//! Each transfer has an ID. If the connection breaks, the sender repeats the offer with that ID and
-//! the receiver returns the offset to resume from. The transfer fails after several consecutive
-//! attempts without progress, or if the receiver rejects the offer. openraft then retries later
-//! with a fresh snapshot.
+//! A transfer has three steps. The sender *offers* the snapshot, sends its content in chunks, and
+//! asks the receiver to install it. Each transfer has an ID. If the connection breaks, the sender
+//! repeats the offer with that ID and the receiver returns the offset to resume from. The transfer
+//! fails after several consecutive attempts without progress, or if the receiver rejects the offer.
+//! openraft then retries later with a fresh snapshot.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -106,6 +107,9 @@ pub(super) async fn send(
         header: convert::snapshot_header(route, term, clock::random_id(), &snapshot.meta),
         acknowledged: 0,
     };
+
+    // Produce no content until the receiver has accepted the offer. `run` repeats the offer, which
+    // then only returns the offset.
     transfer.offer(&transfer.peer()?).await?;
     let mut content = Content {
         parts: Some(source.parts()),
@@ -124,12 +128,13 @@ pub(super) async fn send(
     Ok(vote)
 }
 
-/// The content of a snapshot, as far as it has been produced.
+/// The content of a snapshot, as far as it has been produced. The state machine supplies it in
+/// *parts* of any size, which are regrouped into chunks.
 #[derive(Default)]
 struct Content {
     /// `None` after the last part, which releases the state that the parts came from.
     parts: Option<SnapshotParts>,
-    /// The chunks that may have to be sent, by their offsets.
+    /// The chunks that the receiver has not acknowledged, by their offsets.
     chunks: BTreeMap<u64, Bytes>,
     len: u64,
     hash: Box<Xxh3>,
@@ -138,11 +143,14 @@ struct Content {
 impl Content {
     /// Returns the chunk at `offset`, or `None` at the end.
     async fn chunk(&mut self, offset: u64) -> io::Result<Option<Bytes>> {
+        // If all chunks so far have been sent, produce more.
         if offset == self.len
             && let Some(mut parts) = self.parts.take()
         {
             let read = blocking::run(move || {
                 let mut data = Vec::with_capacity(CHUNK_BYTES);
+
+                // Stop before the chunk is full, to leave room for the last part.
                 while data.len() < CHUNK_BYTES / 4 * 3 {
                     let Some(part) = parts.next() else {
                         return io::Result::Ok((data, None));
@@ -161,6 +169,7 @@ impl Content {
             }
         }
         match self.chunks.get(&offset) {
+            // The receiver asks for bytes that it had acknowledged, and they were dropped.
             None if offset != self.len => Err(io::Error::other("the receiver has lost its part")),
             chunk => Ok(chunk.cloned()),
         }
@@ -177,6 +186,7 @@ struct OutgoingTransfer<'s> {
 }
 
 impl OutgoingTransfer<'_> {
+    /// Repeats attempts until the snapshot is installed, and returns the receiver's vote.
     async fn run(&mut self, content: &mut Content) -> Result<Vote, SnapshotSendError> {
         let mut stalled_attempts = 0;
         loop {
@@ -249,6 +259,8 @@ impl OutgoingTransfer<'_> {
         let mut window: VecDeque<(u64, Call)> = VecDeque::with_capacity(MAX_CHUNKS_IN_FLIGHT);
         let mut offset = self.acknowledged;
         while self.acknowledged < content.len || content.parts.is_some() {
+            // Drop the acknowledged chunks. Then send another chunk if the window has room, and
+            // otherwise wait for the oldest response.
             content.chunks = content.chunks.split_off(&self.acknowledged);
             if window.len() < MAX_CHUNKS_IN_FLIGHT
                 && let Some(data) = content
@@ -289,7 +301,7 @@ impl OutgoingTransfer<'_> {
         Ok(())
     }
 
-    /// Returns the bulk-lane connection to the store's current address.
+    /// Returns the connection for large messages to the store's current address.
     fn peer(&self) -> Result<Peer, SendFailure> {
         let address = self.shared.address(self.store)?;
         Ok(self.shared.client.peer(&address, Lane::Bulk))

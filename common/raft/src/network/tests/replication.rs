@@ -1,3 +1,8 @@
+//! Tests of log replication and heartbeats over the Raft network, and of invalid messages.
+//!
+//! `write(leader, from, count, len)` proposes `count` commands of `len` bytes, numbered from
+//! `from`.
+
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -81,8 +86,9 @@ async fn partitioned_follower_catches_up() {
     cluster.stop().await;
 }
 
-/// openraft does not purge entries that a stream may still read, and the stream to this follower
-/// never breaks.
+/// openraft does not purge entries that a replication stream may still read. This follower is slow
+/// but responds, so its stream never breaks by itself. The leader must still purge its log, and
+/// send the follower a snapshot.
 #[tokio::test]
 async fn slow_follower_does_not_pin_the_leaders_log() {
     let cluster = Cluster::start(3).await;

@@ -1,3 +1,10 @@
+//! Tests of Raft snapshot transfers.
+//!
+//! A sender *offers* a snapshot, sends it in chunks, and asks the receiver to install it. The
+//! receiver *stages* the chunks in a file, and responds with the number of bytes that it has. Each
+//! incoming transfer takes one of its two *slots*. The *host* stands for the store, which may
+//! reject a snapshot, for example for lack of space.
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -115,6 +122,7 @@ async fn no_further_snapshot_is_taken_while_the_follower_is_unreachable() {
     let (taken, lookups) = (sender.taken(), cluster.network.lookups(1));
     let has_retried = || cluster.network.lookups(1) >= lookups + 5;
     wait_until("the follower was tried five times", has_retried).await;
+    // One attempt may already have been running.
     assert!(sender.taken() <= taken + 1);
 
     learner
@@ -161,7 +169,7 @@ async fn rejected_snapshot_is_retried() {
     cluster.stop().await;
 }
 
-/// Sends handcrafted snapshot messages in place of a leader.
+/// Sends handcrafted snapshot messages from store 2 to store 1, in place of a leader.
 struct FakeLeader<'c> {
     cluster: &'c Cluster,
     header: SnapshotHeader,
@@ -170,6 +178,7 @@ struct FakeLeader<'c> {
 }
 
 impl<'c> FakeLeader<'c> {
+    /// Creates a sender for range 1. Its install request claims this `len` and `checksum`.
     fn new(cluster: &'c Cluster, transfer_id: u64, len: u64, checksum: u64) -> Self {
         let route = Route {
             range: RangeId(1),
@@ -254,6 +263,7 @@ impl<'c> FakeLeader<'c> {
 async fn corrupt_snapshot_is_not_installed() {
     let cluster = Cluster::start(2).await;
     cluster.process(1).create(1).await;
+    // The length matches the six bytes that are sent, but the checksum does not.
     let sender = FakeLeader::new(&cluster, 7, 6, 12345);
     assert_eq!(sender.offer().await, Ok(SnapshotAck::Received(0)));
     assert_eq!(sender.chunk(0, b"abc").await, Ok(SnapshotAck::Received(3)));

@@ -29,6 +29,8 @@ async fn ack_is_credited_to_the_earliest_matching_append() {
     let has_all = |store| same_commands(&cluster.process(store).machine(1).commands(), &commands);
     wait_until("replication is idle", || has_all(2) && has_all(3)).await;
 
+    // Commit an entry through `fast` alone. Two appends are then held for `slow`: the entry, and a
+    // later, empty one that ends at the same entry.
     let mut to_fast = fast.intercept_appends();
     let mut to_slow = slow.intercept_appends();
     let commit_without_slow = async {
@@ -44,6 +46,7 @@ async fn ack_is_credited_to_the_earliest_matching_append() {
     let (_, (entry, after_entry, _commit)) =
         tokio::join!(write(&leader, 1, 1, 8), commit_without_slow);
 
+    // Deliver only the first. The leader must credit the response to its send time.
     slow.deliver(entry);
     let last = metrics(&leader).last_applied;
     let matched = || metrics(&leader).replication.expect("replica is the leader")[&replica(1, 3)];
@@ -72,12 +75,15 @@ async fn superseded_stream_ends_and_follower_gets_a_snapshot() {
         .await
         .expect("add learner");
 
-    // More than a stream keeps in flight, so it still has entries to read when they are purged.
+    // Stall the learner, and write more entries than a replication stream keeps in flight. The
+    // stream then still has entries to read when they are purged.
     let mut stalled = learner.intercept_appends();
     let mut commands = Vec::new();
     for number in 0..100 {
         commands.extend(write(&leader, number, 1, 8).await);
     }
+
+    // Remove the learner, which supersedes its stream, and purge the log.
     let removal = ChangeMembers::RemoveNodes([id].into());
     leader
         .change_membership(removal, false)
@@ -92,6 +98,7 @@ async fn superseded_stream_ends_and_follower_gets_a_snapshot() {
         .expect("trigger a snapshot");
     wait_until("the log is purged", || metrics(&leader).purged >= last).await;
 
+    // Let the old stream continue, and add the learner again.
     stalled.close();
     while let Some(append) = stalled.recv().await {
         learner.deliver(append);
@@ -114,6 +121,8 @@ async fn superseded_stream_ends_and_follower_gets_a_snapshot() {
 async fn granting_a_pre_vote_does_not_prevent_campaigning() {
     let cluster = Cluster::start(3).await;
     let term = leaderless_range(&cluster, 1, &no_election_timings()).await;
+
+    // Store 2 grants a pre-vote to a made-up replica 9, and then campaigns itself.
     let mut rival = cluster
         .process(1)
         .peer_client(1, replica(1, 9), replica(1, 2), 2)
@@ -132,6 +141,8 @@ async fn randomized_timeouts_resolve_a_split_vote() {
     let cluster = Cluster::start(3).await;
     let term = leaderless_range(&cluster, 1, &RaftTimings::default()).await;
     let candidates = [2, 3].map(|store| cluster.process(store).raft(1));
+
+    // Both candidates vote for themselves in the same term.
     cluster.network.isolate(3);
     for candidate in &candidates {
         candidate
@@ -157,6 +168,8 @@ async fn randomized_timeouts_resolve_a_split_vote() {
     cluster.stop().await;
 }
 
+/// openraft reads the log as the stream of requests is polled. After one attempt has failed, the
+/// next must fail without polling that stream.
 #[tokio::test]
 async fn retries_to_an_unreachable_follower_read_no_entries() {
     let cluster = Cluster::start(2).await;

@@ -1,3 +1,9 @@
+//! Tests of votes, pre-votes and leadership transfers over the Raft network.
+//!
+//! Process `n` is store `n`, and `replica(range, store)` is the ID of its replica. Most tests use
+//! range 1, which store 1 leads. `write(raft, first, count, len)` commits `count` numbered
+//! commands.
+
 use std::sync::atomic::Ordering;
 
 use openraft::errors::RPCError;
@@ -20,6 +26,7 @@ pub(super) fn vote_request(term: u64, from: u64) -> VoteRequest<crate::types::Ty
 #[tokio::test]
 async fn isolated_replica_fails_pre_vote_and_keeps_its_term() {
     let cluster = Cluster::start(3).await;
+    // `create` sets election timeouts that never fire in a test. Only store 3 gets short ones.
     cluster.process(1).create(1).await;
     cluster.process(2).create(1).await;
     cluster
