@@ -5,8 +5,8 @@
 //! rights.
 //!
 //! Waiters are served in order of arrival, and new reservations do not overtake them. The exception
-//! is a waiting tenant, which may only have used up its own share. It therefore delays only its own
-//! requests.
+//! is a waiting tenant. It may be waiting because its own share is used up while the resource still
+//! has room, so it delays only its own later requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -26,8 +26,9 @@ pub struct Process {
     other_members: Arc<Mutex<Vec<Arc<str>>>>,
     is_server: bool,
     has_joined: watch::Sender<bool>,
-    /// The placement member's cluster. It keeps a server's other roles from following a redirect to
-    /// an address that another cluster has taken.
+    /// The ID of the cluster that the placement member belongs to. A server's store and router
+    /// expect this ID from the placement driver. Otherwise a redirect to an address that another
+    /// cluster has since taken over could lead them into that cluster.
     pub cluster: ClusterIdCell,
 }
 
@@ -82,9 +83,9 @@ impl Process {
 
     /// Returns the RPC addresses of a few placement members on other servers.
     ///
-    /// A store detects a rollback of its disk by comparing its WAL position with other stores. A
-    /// disk that was restored to a time when it was the only store names none, so the store also
-    /// compares with these members.
+    /// A store detects that its disk was restored from an older copy by asking the other stores
+    /// that it knows for the WAL position that it last reported. If the copy is from a time when it
+    /// was the only store, it knows no others. So the store also asks these members.
     pub fn other_members(&self) -> Vec<Arc<str>> {
         self.other_members.lock().clone()
     }

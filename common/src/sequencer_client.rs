@@ -49,7 +49,8 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_SEARCH_INTERVAL: Duration = Duration::from_millis(4);
 const MAX_SEARCH_INTERVAL: Duration = Duration::from_millis(64);
 
-/// A round tries this many stores from the start of the list, and as many of the others.
+/// A round of the search tries this many of the likeliest leaders in [`Locator::addresses`], and as
+/// many of the other stores, from a random offset.
 const SEARCH_STORES: usize = 4;
 
 const NO_LEADER: &str = "no leader responded; a majority of its replicas must be running";
@@ -91,7 +92,8 @@ pub struct SequencerClient {
 pub struct Allocation {
     /// The first of the revisions.
     pub first: Revision,
-    /// True if a restore was in progress. Its end will compact these revisions.
+    /// True if a backup was being restored. When the restore ends, the history up to then is
+    /// compacted, including these revisions.
     pub is_restoring: bool,
     /// One verdict for each lease use of the request, in order.
     pub verdicts: Vec<LeaseVerdict>,
@@ -150,7 +152,8 @@ impl SequencerClient {
 
     /// Allocates `count` consecutive revisions. The sequencer then checks `uses`, the puts among
     /// these writes that attach a key to a lease. Passes the result to `done`, or an error after
-    /// about 500 ms. A batch that is served out of order gets that time again.
+    /// about 500 ms. If the sequencer serves the batch out of order, it is sent again with a new
+    /// timeout.
     ///
     /// This method never calls or drops `done`, so the caller may hold a lock. Callbacks run one at
     /// a time in call order, with increasing revisions. They may call this method, and must not
@@ -327,6 +330,7 @@ impl Batch {
     /// and a current revision of 15, they start at 11 and 13.
     fn complete(self, bounds: RevisionBounds, verdicts: Vec<LeaseVerdict>) {
         let mut last = self.revision_before(bounds.current);
+        // A lease use for which the response has no verdict was not checked, and must not pass.
         let missing = std::iter::repeat(Err(LeaseRefusal::NotLoaded));
         let mut verdicts = verdicts.into_iter().chain(missing);
         for caller in self.callers {
@@ -412,8 +416,10 @@ impl Pipeline {
                 }
             };
 
-            // Any other batch was sent after the previous response. It can only be below that after
-            // a rollback of the cluster, and would then be discarded forever.
+            // A pipelined batch may have been served before the previous one. If so, request its
+            // revisions again. A batch that was not pipelined was sent after the previous response,
+            // so it is lower only if the cluster was rolled back to older disks. Accept it, or
+            // every response from then on would be discarded.
             let bounds = served.bounds;
             if is_pipelined && batch.revision_before(bounds.current) < previous {
                 self.discard_pipelined(batch.callers);
@@ -569,6 +575,8 @@ struct Transport {
 #[derive(Default)]
 struct KnownLeader {
     address: Target,
+    /// The sequencer's generation, which each unsafe recovery increases. It is encoded in the high
+    /// bits of every revision.
     generation: u64,
 }
 

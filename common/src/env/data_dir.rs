@@ -1,5 +1,9 @@
-//! Data directory locking and disk usage. A directory belongs to one process at a time: the one
-//! that holds the lock on its `LOCK` file.
+//! File operations on a data directory: locking, atomic replacement, disk usage, and telling
+//! damaged files from other I/O errors.
+//!
+//! A directory belongs to one process at a time: the one that holds the lock on its `LOCK` file.
+//! Data that the process cannot use is *quarantined*: moved aside within the directory, and not
+//! deleted.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::Write as _;
@@ -45,6 +49,8 @@ fn lock_with_timeout(dir: &Path, timeout: Duration) -> io::Result<Option<File>> 
         Err(TryLockError::WouldBlock) => {}
         Err(TryLockError::Error(error)) => return Err(error),
     }
+
+    // A blocking lock has no timeout, so another thread waits for it.
     let (sender, receiver) = mpsc::channel();
     // If the caller has timed out by the time this thread gets the lock, the lock is released
     // immediately.

@@ -162,9 +162,10 @@ impl<T: RoleFields> Identity<T> {
     /// # Errors
     /// Fails on an I/O error, or if the directory is rejected. A rejected one is left unchanged.
     pub fn claim(dir: &Path, name: &str, fields: T) -> Result<Self, Error> {
-        // A corrupt `IDENTITY` leads to quarantine, which must not happen to an unrelated directory
-        // after a wrong `--data-dir`. So the directory must have this role's subdirectory, or only
-        // the entries that a new process creates first.
+        // A directory with a corrupt `IDENTITY` is quarantined: it is marked as corrupt, and its
+        // data may be moved aside. That must not happen to an unrelated directory after a wrong
+        // `--data-dir`. So the directory must have this role's subdirectory, or only the entries
+        // that a new process creates first.
         let early_entries = [IDENTITY_FILE, "raft", "staging", "REVOKED"];
         let stored = Self::read(dir);
         if matches!(stored, Err(Error::Corrupt(..)))
@@ -234,7 +235,8 @@ impl<T: RoleFields> Identity<T> {
     /// Returns true if `text` becomes a valid file when one bit is flipped.
     ///
     /// The format, the role and the version are checked before the checksum, which another release
-    /// may compute differently. Damage to them would otherwise pass for the file of such a release.
+    /// may compute differently. Without this search, a flipped bit in one of them would be reported
+    /// as a file of another release or role, and not as corruption.
     fn has_flipped_bit(text: &[u8]) -> bool {
         let is_valid = |text: &[u8]| Self::parse(Path::new(""), text).is_ok();
         let is_valid_with = |bit: usize| {

@@ -2,6 +2,10 @@
 //!
 //! A client can drag out its TLS handshake for up to [`HANDSHAKE_TIMEOUT`], so the handshake runs
 //! on the connection's own task instead of the accept loop.
+//!
+//! Each port has a *limiter*, which bounds what connections can use before they authenticate. It
+//! refuses no connection. If it needs room, it *evicts* (closes) an unauthenticated one. A
+//! connection's *slot* is its entry in the limiter.
 
 use std::io;
 use std::net::SocketAddr;
@@ -66,7 +70,8 @@ impl Listener {
         }
     }
 
-    /// Creates a listener of the kind [`ListenerKind::Public`].
+    /// Creates the listener for a router's clients ([`ListenerKind::Public`]). The router has its
+    /// own setting for the number of connections, so [`MAX_CONNECTIONS`] does not apply.
     pub fn public(tcp: TcpListener, tls: Option<Tls>) -> Self {
         Self {
             kind: ListenerKind::Public,
@@ -108,6 +113,8 @@ impl IncomingConn {
         let addr = self.addr;
         let slot = self.slot;
         let accepting = async {
+            // The limiter paces the TLS handshakes. A client that has sent nothing yet must not
+            // take a turn, so wait for its first byte.
             if self.tls.is_some() {
                 self.socket.peek(&mut [0]).await?;
                 slot.begin_handshake().await;

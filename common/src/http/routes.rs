@@ -4,11 +4,13 @@
 //! share a process with Raft groups and have no memory accounting of their own. Therefore:
 //!
 //! * Requests run on a separate thread, so that they cannot delay heartbeats or elections.
-//! * Each request is charged for its head, its body and its response, until the client has read
-//!   that. The requests of an unauthenticated connection count toward the limits at which it is
-//!   evicted. The others use their principal's share of [`MEMORY_BYTES`], or get status 503.
+//! * The memory of a request's head, body and response is *charged* until the client has read the
+//!   response. Before a connection has authenticated, the charge counts toward the limits at which
+//!   the port *evicts* (closes) such connections. Afterwards it comes from the share of
+//!   [`MEMORY_BYTES`] that the connection's principal (its user) may use. A request that does not
+//!   fit gets status 503.
 //! * A body is read only when a handler asks for it, and must then arrive in time.
-//! * Requests from the pages of other sites are rejected.
+//! * Requests that a browser sends for a page of another site are rejected (CSRF).
 
 use std::io;
 use std::sync::Arc;
@@ -141,6 +143,8 @@ impl Charge {
         let mut held = self.held.lock();
         held.bytes += bytes;
         let slot = &self.conn_state.slot;
+        // The slot accepts a charge only while the connection is unauthenticated. The charge may
+        // get this very connection evicted.
         if let Some(charge) = slot.charge(bytes) {
             held.unauthenticated.push(charge);
             return !slot.evicted().is_cancelled();
@@ -247,7 +251,8 @@ impl HttpService for RouteService {
                 response.map(Body::full)
             });
 
-            // In HTTP/2, a stream can end early without affecting the others on its connection.
+            // In HTTP/1, the unread rest of a body would precede the next request, so close the
+            // connection. In HTTP/2, a stream can end early without affecting the others.
             let headers = response.headers_mut();
             headers.insert(X_REQUEST_ID, id);
             if is_http1 && !is_read.load(Ordering::Relaxed) {
@@ -255,7 +260,8 @@ impl HttpService for RouteService {
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
             }
 
-            // A short body also keeps the charge, because a client can leave many of them unread.
+            // Keep the charge until the body is sent. `with_guard` would drop it at once for a
+            // short body, but a client can leave many of those unread.
             response.map(|body| match body {
                 Body::Full(Some(bytes)) => Body::full(attach_guard(bytes, charge)),
                 other => other.with_guard(charge),
@@ -277,6 +283,8 @@ impl RouteService {
             return Err(exhausted());
         }
 
+        // Reject the changes that another site's page requests. With DNS rebinding, such a page
+        // appears to be of this site, so also check `Host` unless the routes require credentials.
         let is_safe = head.method.is_safe();
         if !is_safe && csrf::is_cross_site(&head.headers, &head.uri) {
             return Err((FORBIDDEN, "cross-site request rejected".to_owned()));

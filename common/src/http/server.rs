@@ -1,6 +1,10 @@
 //! The server of an HTTP port: accepts connections up to a limit until shutdown. Each connection
 //! runs as one task on the worker with the fewest connections. Clients use HTTP/1.1, or HTTP/2 from
 //! the first byte (prior knowledge).
+//!
+//! A *principal* is the identity under which a client is authenticated. A connection has none until
+//! a request presents a credential. Until then it can be evicted to make room for a new connection,
+//! so that clients without credentials cannot use up the port.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -61,7 +65,8 @@ pub trait HttpService: Send + Sync + 'static {
         started: Instant,
     ) -> impl Future<Output = Response<Body>> + Send + 'a;
 
-    /// Returns true if new connections count as authenticated, because none needs a credential.
+    /// Returns true if the port is *open*: no client needs a credential. New connections then count
+    /// as authenticated.
     fn is_open(&self) -> bool {
         false
     }
@@ -154,6 +159,7 @@ struct HttpWorker<S> {
     runtime: Handle,
     connections: TaskTracker,
     service: Arc<S>,
+    /// The number of connections of each principal, across all workers.
     conn_shares: Arc<ConnShares>,
     timeouts: ConnTimeouts,
     /// Closes connections gracefully.
@@ -183,6 +189,8 @@ fn dispatch_connection<S: HttpService>(
         service.count_rejected_connection();
         return incoming.reject(TOO_MANY_CONNECTIONS);
     }
+
+    // On an open port, exempt the connection from the limits on unauthenticated ones.
     if is_open {
         incoming.slot.assign(PrincipalId::Anonymous);
     }
@@ -198,6 +206,8 @@ fn dispatch_connection<S: HttpService>(
     worker.connections.spawn_on(serving, &worker.runtime);
 }
 
+/// Runs one connection on its worker: the TLS handshake if any, the detection of the protocol, and
+/// then its requests.
 async fn serve_connection<S: HttpService>(
     incoming: IncomingConn,
     service: Arc<S>,
@@ -256,6 +266,8 @@ async fn serve_http1<S: HttpService>(
         let body = IncomingBody::from_http1(body);
         let serving = S::serve(service, head, body, conn_state, clock::now());
         serving.map(|mut response| {
+            // The response holds a resource that other requests may need, such as memory. Close the
+            // connection if the client reads it too slowly.
             if let Some(held) = response.extensions_mut().remove::<HeldResource>() {
                 response = response.map(|body| body.with_guard(conn_state.enforce_pace(held)));
             }
@@ -263,8 +275,8 @@ async fn serve_http1<S: HttpService>(
         })
     });
 
-    // Do not enable `pipeline_flush`: with it, hyper 1.12 never writes the response to headers that
-    // it rejects.
+    // `TimeoutSocket` enforces the header timeout, so hyper's own is off. Do not enable
+    // `pipeline_flush`: with it, hyper 1.12 never writes the response to headers that it rejects.
     let connection = http1::Builder::new()
         .max_header_size(MAX_HEAD_BYTES)
         .max_buf_size(MAX_BUFFER_BYTES)

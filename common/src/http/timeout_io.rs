@@ -4,6 +4,9 @@
 //! disconnected. A client whose request is rejected before it is fully sent can still read the
 //! error.
 //!
+//! [`TimeoutSocket`] sees only bytes. It learns where requests begin and end from the counters in
+//! [`ConnState`], which also holds the other state that the requests of a connection share.
+//!
 //! Each connection has one timer, re-armed only when it fires, so a request costs two clock reads
 //! and no timer operations.
 
@@ -84,7 +87,8 @@ pub struct ConnState {
     pub memory_queue: Arc<tokio::sync::Mutex<()>>,
     /// The highest revision that the client may have seen, or 0 before its first etcd call.
     pub seen_revision: Arc<AtomicU64>,
-    /// HTTP/1 only: the pace of the response that is being written.
+    /// HTTP/1 only: the transfer rate of the response that is being written. See
+    /// [`Self::enforce_pace`].
     pace: Mutex<Weak<Mutex<Pace>>>,
 }
 
@@ -134,8 +138,9 @@ impl ConnState {
         IdleExemption(self.clone())
     }
 
-    /// Until the result is dropped, closes the connection if its client reads too slowly to keep
-    /// `held`. HTTP/1 has no other way to abort a response.
+    /// A response can hold a resource that other requests need, such as memory, until the client
+    /// has read it. Until the result is dropped, this closes the connection if the client reads too
+    /// slowly while `held` delays another request. HTTP/1 has no other way to abort a response.
     pub fn enforce_pace(&self, held: HeldResource) -> Arc<Mutex<Pace>> {
         let pace = Arc::new(Mutex::new(Pace::new(Some(held))));
         *self.pace.lock() = Arc::downgrade(&pace);
@@ -241,6 +246,7 @@ impl TimeoutSocket {
         Ok(http2)
     }
 
+    /// Updates the start of the idle and header timeouts after a read or a write of `bytes`.
     fn record_progress(&mut self, is_read: bool, bytes: usize) {
         let started = self.conn_state.started.load(Ordering::Relaxed);
         let between_requests = started == self.conn_state.completed.load(Ordering::Relaxed);
@@ -255,12 +261,14 @@ impl TimeoutSocket {
         }
         self.last_progress = clock::now();
         match self.partial_head {
+            // More of the same headers have arrived. Their timeout keeps running.
             Some((_, before)) if before == started && is_read => {}
             // A pipelined request waits until the previous response is fully written, so writing
             // restarts its header timeout.
             Some((_, before)) if before == started => {
                 self.partial_head = Some((self.last_progress, started))
             }
+            // A read between requests is the start of the next headers.
             _ => {
                 self.partial_head =
                     (is_read && between_requests).then_some((self.last_progress, started))
@@ -305,6 +313,8 @@ impl TimeoutSocket {
                 continue;
             }
 
+            // A new request does not re-arm the timer, so it must fire at least once per header
+            // timeout.
             self.timer
                 .as_mut()
                 .reset(deadline.min(now + self.timeouts.headers));

@@ -5,6 +5,9 @@
 //! the other has. A CRL file on one host thus reaches all hosts, and a placement driver that has
 //! lost its state gets the revocations back. The same loop reports TLS files that fail to reload,
 //! because a revocation in one would have no effect.
+//!
+//! A process is *synced* once it has the cluster's revocations. It signals this by cancelling the
+//! token of [`Tls::synced`].
 
 use std::convert::Infallible;
 use std::io::{self, Write};
@@ -34,9 +37,10 @@ const MAX_SENT: usize = 25_000;
 pub struct RevocationSync {
     tls: Option<Tls>,
     dir: Option<PathBuf>,
-    /// The version of the access rules in the leader's last response. `replicated` has the
-    /// certificates of that response, and `tls` includes them.
+    /// The leader stores the revocations with the access rules. This is the version of those rules
+    /// in its last response, or `None` if there was no response or the last request failed.
     version: Option<u64>,
+    /// The revoked certificates in that response. `tls` includes them.
     replicated: Arc<RevokedCerts>,
     /// The number of certificates in [`FILE`], if it exists. `tls` includes them too.
     saved: Option<usize>,
@@ -102,6 +106,8 @@ impl RevocationSync {
             version: self.version,
             missing: RevokedCerts::default(),
         };
+        // `own` includes `replicated`, so it is larger only if it has certificates that the leader
+        // lacks.
         let own = tls.revoked();
         if self.version.is_some() && own.count() > self.replicated.count() {
             request.missing = own.without(&self.replicated).truncated(MAX_SENT);
@@ -114,6 +120,7 @@ impl RevocationSync {
             deadline,
         );
         match call.await {
+            // The leader's set is still at `self.version`.
             Ok(None) => {}
             Ok(Some((version, replicated))) => {
                 tls.revoke(&replicated);

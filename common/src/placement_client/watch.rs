@@ -96,7 +96,8 @@ impl MapWatcher {
         }
     }
 
-    /// Passes the stores' addresses to the RPC client.
+    /// Passes the stores' addresses to the RPC client, which uses the stores as relays if a direct
+    /// link is broken.
     fn update_relays(&mut self, event: &MapEvent) {
         if event.stores.is_empty() {
             return;
@@ -107,6 +108,8 @@ impl MapWatcher {
         for store in &event.stores {
             self.stores.insert(store.id, store.clone());
         }
+
+        // A store that is lost or removed has no name in the map.
         self.stores.retain(|_, store| store.name.is_some());
 
         let stores = self.stores.values();

@@ -3,6 +3,9 @@
 //!
 //! The rules have only hashes of tokens and passwords, so reading them does not let a process
 //! authenticate as a client.
+//!
+//! A *login* is a temporary token that a client gets for its password. "Since 0.4" names the
+//! cluster version from which a message may be sent (`docs/internals/upgrades.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -37,15 +40,18 @@ pub enum AccessUpdate {
     /// Keepalive: the rules have not changed.
     Unchanged,
     /// Keepalive: the rules have not changed, and a majority of the stores knows of no newer ones.
-    /// If the router has seen a higher version, a disk rollback of the placement driver has lost
-    /// that version, so these rules apply nevertheless.
+    ///
+    /// A router ignores rules with a lower version than it has seen, because they may come from a
+    /// placement driver that has lost its state. This message shows that the stores were rolled
+    /// back too, so the router then applies those rules.
     Confirmed,
-    /// Like `Rules`, with the users' rate limits. The encoding of [`User`] cannot change, so it
-    /// omits [`User::limits`]. Since 0.4.
+    /// Like `Rules`, with the users' rate limits. Earlier releases must still decode a [`User`], so
+    /// its encoding omits [`User::limits`]. Since 0.4.
     RulesWithLimits(AccessRules, UserLimits),
     /// All exceeded storage quotas. Sent before the first rules and after each change. Since 0.4.
     ExceededQuotas(Vec<ExceededQuota>),
-    /// All prefixes whose puts must be slowed. Sent like `ExceededQuotas`. Since 0.5.
+    /// All prefixes whose puts must be slowed, because their MVCC history is too large. Sent like
+    /// `ExceededQuotas`. Since 0.5.
     HistoryLimits(Vec<HistoryLimit>),
 }
 

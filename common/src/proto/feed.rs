@@ -6,7 +6,8 @@
 //! [poll](PollRequest) shows which of any number of subscriptions need no read.
 //!
 //! A revision is *allocated* once the sequencer has issued it. A range has *resolved* a revision
-//! once it has applied every change up to it, and no other can appear.
+//! once it has applied every change up to it, and no other can appear. Changes are ordered by
+//! revision, position and key. A change's *position* is the index of its action in its transaction.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -55,8 +56,8 @@ pub enum FeedNotice {
     Refresh,
 }
 
-/// Finds the subscriptions that may have changes in ranges that one store leads. It waits for no
-/// lock.
+/// Finds the subscriptions that may have changes in ranges that one store leads. Unlike a read, it
+/// does not wait for the locks of transactions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PollRequest {
     /// The owner of the subscriptions.
@@ -142,6 +143,8 @@ impl FeedCursor {
 
     /// Returns the part of `span` that can have changes between this cursor and `end`, if any.
     pub fn narrow(&self, span: &Span, end: &Self) -> Option<Span> {
+        // Changes are in key order only within one position. So the keys of the cursors narrow the
+        // span only if all changes between them have the same revision and position.
         if *end > self.next_position() {
             return Some(span.clone());
         }
@@ -294,6 +297,7 @@ impl FeedPage {
         );
         self.truncate(other.end);
 
+        // Cut the page at the size limit, but keep at least one change.
         let mut bytes = 0;
         let fitting = self.changes.iter().take_while(|item| {
             bytes += item.change.size();

@@ -1,8 +1,9 @@
 //! Key-value requests and responses between a router and a range's leader.
 //!
-//! A revision is *allocated* once the sequencer has issued it. A transaction across ranges uses
-//! two-phase commit (2PC), whose terms [`super::txn`] defines. `docs/internals/write-path.md`
-//! describes how requests are served.
+//! A revision is *allocated* once the sequencer has issued it. A *lease* is a client's lease, as in
+//! etcd, unless it is called a leader lease. A *principal* is the user to which a request is
+//! charged. A transaction across ranges uses two-phase commit (2PC), whose terms [`super::txn`]
+//! defines. `docs/internals/write-path.md` describes how requests are served.
 
 use std::cmp::Ordering;
 
@@ -45,7 +46,8 @@ pub enum Consistency {
     /// changes to the keys up to this revision. Before cluster version 0.5, only for scans.
     Local(Revision),
     /// Like `Snapshot`, but the leader gets the current revision from the sequencer and returns it.
-    /// Only for the `_LATEST` methods.
+    /// Only for the RPC methods whose names end in `_LATEST`, because their responses include a
+    /// revision.
     Current,
     /// Like `Local`, but the replica chooses a revision that it has reached and returns it. Only
     /// for the `_LATEST` methods.
@@ -322,9 +324,10 @@ pub enum ActionKind {
     Expire,
     /// Reads the record.
     Get,
-    /// Removes the locked records from the action's key up to `end`. Only in a commit under span
-    /// locks, and no other action may overlap it. The router that finishes the transaction lists
-    /// the keys and deletes them in chunks, all at the position of this action.
+    /// Removes the records from the action's key up to `end`. The transaction must have locked that
+    /// whole span, and no other action may overlap it. After the commit, the router that finishes
+    /// the transaction lists the keys and deletes them in chunks. Watches see all those deletes at
+    /// this action's place in the transaction.
     DeleteSpan {
         /// The exclusive end, or empty for the end of the key space.
         end: Bytes,
@@ -372,9 +375,9 @@ pub struct IdempotencyKey {
     /// scoped to the write's key: the same bytes on another key identify a different write. The
     /// router prefixes it with its owner ([`crate::types::principal::PrincipalId::scope`]).
     pub bytes: Bytes,
-    /// Deduplication window in milliseconds, on the sequencer clock. Since 0.4, a write with 0 can
-    /// only get a recorded outcome. If there is none, it fails with
-    /// [`Error::IdempotencyTableFull`].
+    /// Time for which the range keeps the outcome, in milliseconds on the sequencer's clock. Since
+    /// 0.4, a write with 0 is never applied. It returns the recorded outcome of an earlier write,
+    /// or fails with [`Error::IdempotencyTableFull`] if there is none.
     pub window_ms: u64,
     /// For an idempotency key of the form `prefix/number`, the client's promise not to resend any
     /// write with that prefix and a number below this value. The range may discard those entries,
@@ -479,8 +482,9 @@ pub struct DeleteSpanRequest {
     /// identify the request. The leader replaces its key and its mutation with those of the
     /// transaction that deletes the listed keys.
     pub write: WriteRequest,
-    /// The keys to delete. With `None`, the leader proposes a transaction whose condition fails.
-    /// That returns the outcome of an earlier attempt, or keeps it from being applied later.
+    /// The keys to delete. `None` only settles an earlier attempt with the same sequence number:
+    /// the leader proposes a transaction whose condition fails. That returns the earlier attempt's
+    /// outcome, or keeps it from being applied later.
     pub span: Option<Span>,
     /// If set, only the keys of this lease are deleted. It must have ended.
     pub lease: Option<Lease>,
@@ -528,8 +532,9 @@ pub struct CommittedTxn {
     /// The results of the branch's [`ActionKind::Get`] actions, in order. `None` in the response to
     /// a duplicate, because the range does not store them. The router then reads at `revision`.
     pub reads: Option<Vec<Option<Record>>>,
-    /// The locked keys that the commit itself has written and released, starting with the first.
-    /// `None` if there are none, and in the response to a duplicate.
+    /// The keys of a cross-range transaction stay locked until the router writes them after the
+    /// commit. These are the locked keys, from the first one on, that the commit itself has already
+    /// written and released. `None` if there are none, and in the response to a duplicate.
     pub finished: Option<Span>,
 }
 

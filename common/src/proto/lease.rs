@@ -32,7 +32,7 @@ pub struct Lease {
     pub id: LeaseId,
     /// A random number that identifies the grant, since IDs can be used again.
     pub nonce: u64,
-    /// The principal that granted it, toward whose share it counts.
+    /// The client that granted it. Each client may hold only a share of the leases.
     pub owner: PrincipalId,
     /// The granted TTL in seconds.
     pub ttl_seconds: u64,
@@ -141,8 +141,9 @@ pub enum LeaseRefusal {
     /// Neither the lease nor any of its keys exists.
     #[error("it does not exist")]
     NotFound,
-    /// The lease has ended or is [about to](Op::Fence), but its keys may still exist. The write
-    /// must be evaluated again.
+    /// The lease has ended or is [about to](Op::Fence), but its keys may still exist. Their
+    /// deletion can change the result of the write's conditions, so the write must be evaluated
+    /// again.
     #[error("it has ended")]
     Ended,
     /// The router must first [register](Op::Register) a span that contains the key.

@@ -205,7 +205,8 @@ pub mod method {
     /// The caller's [`super::store_status::StoreStatus`] → `()`, between stores.
     pub const STORE_STATUS: u16 = 0x0413;
     /// A range's ID and a follower's applied index (`u64`) → `Option<u64>`. The leader returns an
-    /// index that covers all acknowledged writes. A router uses this to confirm the leadership.
+    /// index that covers all acknowledged writes. A follower applies up to it before a read. A
+    /// router sends it only to check that the store still leads the range.
     pub const STORE_READ_INDEX: u16 = 0x0412;
     /// `StoreId` → `Vec<LockInfo>`, from a router that checks if it can reach the store. The
     /// response lists locks that keep records from expiring.
@@ -312,6 +313,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         (Role::Placement, Role::Router, 0x03) => {
             matches!(method, PLACEMENT_WATCH_MAP | method::PLACEMENT_MEMBERS)
         }
+        // A replica reads from its leader to check that it has missed no split or merge.
         (Role::Store, Role::Store, 0x01) => method == method::KV_GET,
         (Role::Store, Role::Store, 0x02) => true,
         (Role::Store, Role::Store, 0x04) => between_stores,

@@ -390,7 +390,8 @@ impl LeaderStats {
     }
 }
 
-/// Number of keys with a TTL or a lease up to which they do not cause a split.
+/// Number of a range's keys with a TTL or a lease above which it is split. These keys are indexed,
+/// and a store sorts their index rows in memory when it installs a snapshot.
 pub const MAX_INDEXED_KEYS: u64 = 1 << 20;
 
 /// The ranges that a store leads and that exceed [`MAX_INDEXED_KEYS`]. It replaces the store's

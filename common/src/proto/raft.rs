@@ -302,8 +302,12 @@ pub struct WalPosition {
     pub batch: u64,
 }
 
-/// Asks a peer to record the sender's WAL position, for disk rollback detection. The response is
-/// the position that the peer has on record afterwards.
+/// Asks a peer to record the sender's WAL position. The response is the position that the peer has
+/// on record afterwards.
+///
+/// A process whose disk was *rolled back* to an older copy has lost votes and entries that it
+/// acknowledged, and the disk does not show that. It detects the rollback when a peer has a
+/// position on record that its WAL does not contain (`docs/internals/disk-rollback.md`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalPositionReport {
     /// The sender's store or member ID.

@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct Issuer {
     /// The distinguished name of the CA.
     pub name: String,
-    /// True for the list of a client CA, which must not be able to revoke a node or an admin.
+    /// True if the revocation applies only to clients. It is set for the list of a *client CA*,
+    /// which is trusted only for a router's clients and must not be able to revoke a node or an
+    /// admin.
     pub clients_only: bool,
 }
 
@@ -83,5 +85,6 @@ pub struct SyncRequest {
     pub missing: RevokedCerts,
 }
 
-/// The version of the access rules and their revocations, unless the sender has that version.
+/// The leader's version of the access rules, with all revocations in them. It is `None` if the
+/// request already named that version.
 pub type SyncResponse = Option<(u64, RevokedCerts)>;

@@ -56,6 +56,9 @@ pub fn discard_limit(target: Revision) -> Revision {
 
 /// Returns the revision that is `count` after `base`, counting only the first half of each
 /// generation.
+///
+/// A target in the second half would exceed [`advance_limit`], so it continues in the next
+/// generation instead. With a `count` of 0, this only moves `base` out of a second half.
 pub fn skip_revisions(base: Revision, count: u64) -> Revision {
     let (size, half): (u64, u64) = (1 << GENERATION_BITS, 1 << (GENERATION_BITS - 1));
     let offset = (base.0 % size).saturating_add(count);
@@ -126,7 +129,8 @@ pub enum Request {
     /// Returns the bounds.
     Current,
     /// Allocates this many consecutive revisions. `current` in the response is the last of them.
-    /// The leader then checks the leases of the writes that get these revisions.
+    /// The list names the client leases that the writes with these revisions use. The leader checks
+    /// each after the allocation, and returns a verdict for it.
     Allocate(u32, Vec<LeaseUse>),
     /// Looks up a time in milliseconds since the Unix epoch. `current` in the response is the
     /// revision that was current then.

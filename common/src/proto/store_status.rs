@@ -10,11 +10,11 @@ pub struct StoreStatus {
     pub is_behind_relays: bool,
     /// Its disk does not keep up with its Raft log.
     pub is_slow: bool,
-    /// It is short of space, and discarding history would help.
+    /// It is short of space, and discarding MVCC history would help.
     pub has_excess_history: bool,
-    /// Its disk is so low that its leaders reject puts.
+    /// It has so little free disk space that its leaders reject puts.
     pub is_low: bool,
-    /// Its disk is lower still, so that it should receive entries only if a quorum needs it.
+    /// It has even less space, so that it should receive entries only if a quorum needs it.
     pub is_almost_full: bool,
     /// Its compactions are so far behind that it should receive entries only if a quorum needs it.
     pub is_write_stalled: bool,

@@ -39,13 +39,16 @@ pub struct PreparedTxn {
     /// The transaction.
     pub txn: TxnId,
     /// The smallest locked key. All later keys of the transaction are locked too, and no earlier
-    /// ones. It may be the anchor.
+    /// ones. If it is the anchor, all keys are locked.
     pub first_locked_key: Key,
     /// True if the conditions on the locked keys hold.
     pub conditions_met: bool,
 }
 
-/// A 2PC step other than the commit. Steps are not deduplicated.
+/// A 2PC step other than the commit. Unlike other writes, steps are not deduplicated.
+///
+/// A step is sent as the mutation of an ordinary write request. That request's key, *the write's
+/// key* below, selects the range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnStep {
     /// Locks keys of one range, all or none. The write's key is one of them.
@@ -59,7 +62,8 @@ pub enum TxnStep {
     /// write's key is the anchor.
     Forget(TxnId),
     /// Like `Lock`, for a transaction that puts none of these keys. A store with a full disk
-    /// accepts it, and proposes it as `Lock`. Needs cluster version 0.5.
+    /// rejects `Lock`, but must let clients delete keys. So it accepts this step, and proposes it
+    /// as `Lock`. Needs cluster version 0.5.
     LockToDelete(Box<LockKeys>),
 }
 
@@ -84,7 +88,10 @@ pub struct FinishKeys {
 }
 
 /// The leases that a transaction may attach keys to: 0 for none, the ID of the only one, or
-/// `u64::MAX` for several. The end of a lease waits only for the locks that may concern it.
+/// `u64::MAX` for several.
+///
+/// When a lease ends, its keys are deleted, and a locked key may be about to become one of them.
+/// This value lets the deletion wait only for the locks that may concern that lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachedLeases(pub u64);
 
@@ -154,7 +161,8 @@ pub struct LockKeysResponse {
 pub struct SecondaryActions {
     /// The transaction's revision, at which the actions are applied.
     pub revision: Revision,
-    /// The actions in key order, with their positions. See [`Txn::secondary_actions`].
+    /// The actions in key order, each with its index in the transaction's branch. See
+    /// [`Txn::secondary_actions`].
     pub actions: Vec<(u32, Action)>,
 }
 

@@ -67,7 +67,9 @@ pub(super) trait FrameHandler {
     /// Called after all frames from one socket read have been handled.
     fn on_read_complete(&self) {}
 
-    /// Called periodically while data keeps arriving and every read ends inside a frame.
+    /// Called periodically while data keeps arriving and every read ends inside a frame. Pings and
+    /// pongs are then queued behind large frames, so the handler can use this as a sign of life
+    /// instead.
     fn on_slow_transfer(&self) {}
 }
 

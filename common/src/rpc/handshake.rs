@@ -13,6 +13,10 @@
 //! magic u32 | role u8 | node ID u64 | name length u8 | name | lease u32 |
 //! oldest | newest | active | required     (two bytes each; the last two are 0 if unknown)
 //! ```
+//!
+//! `oldest` and `newest` are the cluster versions that the sender's binary supports. The other two
+//! describe the cluster, as far as the sender knows: `active` is the version in use, and `required`
+//! the one that every binary must support. They differ only while an upgrade is finalized.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -103,7 +107,8 @@ impl PeerInfo {
         })
     }
 
-    /// Returns this server's identity on a relay.
+    /// Returns the identity under which a relay knows this RPC server: its `address` and, for a
+    /// store, its name.
     pub(super) fn endpoint(&self, address: String) -> Endpoint {
         let store = (self.role != Role::Placement).then(|| self.name.clone());
         Endpoint { store, address }
@@ -346,6 +351,8 @@ mod tests {
 
     #[test]
     fn both_sides_must_support_the_later_state() {
+        // Each side has its supported versions and the state that it knows, as in `process`. The
+        // last column names the side that cannot run in the cluster.
         for (a, b, refused) in [
             (((3, 3), Some((3, 3))), ((3, 4), Some((3, 3))), None),
             (((3, 3), Some((3, 3))), ((3, 4), Some((3, 4))), Some("a")),

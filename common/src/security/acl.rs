@@ -7,6 +7,12 @@
 //! A client presents a token, a certificate or a *login*, which is a temporary token that it gets
 //! for a password (see [`login`](super::login)). The verified form of any of these is a [`Proof`].
 //! The principal keeps it, so that a long request can be checked against later rules.
+//!
+//! A certificate is an *admin* or a *client* certificate from the cluster's CA, or an *external*
+//! one from a router's separate client CA. Two switches decide what a request needs.
+//! *Authentication* is turned on in the access rules, for the whole cluster. A process can also
+//! *require* a credential while authentication is off, for example because it listens on a public
+//! address.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -40,7 +46,8 @@ pub const TOKEN_PREFIX: &str = "hf_";
 /// Number of random bytes in a token.
 pub const TOKEN_BYTES: usize = 32;
 
-/// Marks a request that the console's proxy forwards for a client without a certificate.
+/// A placement member forwards the console's requests to a router, over a connection with its own
+/// certificate. This header marks a request whose client had presented none.
 pub const NO_CERTIFICATE_HEADER: &str = "x-holdfast-no-certificate";
 
 /// Name of the client certificate with which Prometheus sees the names of users and rules.
@@ -159,7 +166,7 @@ pub struct Authenticated {
     /// The name of the user, or else of the certificate.
     name: Arc<str>,
     credential: Option<Arc<Credential>>,
-    /// They can grow during a request, but never shrink. See [`AccessTable::revalidate`].
+    /// The rights can grow during a request, but never shrink. See [`AccessTable::revalidate`].
     rights: Mutex<Arc<Rights>>,
 }
 
@@ -506,6 +513,8 @@ impl AccessTable {
             Proof::None | Proof::Login(_) if !self.required => return Ok(Principal::Anonymous),
             Proof::None => return Err(AccessDenied::Missing),
             Proof::AdminCertificate(name) => return Ok(with_all_rights(name, &proof, None)),
+            // As in etcd, the client CA alone decides who has access until authentication is turned
+            // on.
             Proof::ExternalCertificate(name) if !self.rules.auth_required => {
                 return Ok(with_all_rights(name, &proof, user_of(name)));
             }
@@ -528,7 +537,10 @@ impl AccessTable {
                     None if !self.required => {
                         return Ok(with_all_rights(name, &proof, user_of(name)));
                     }
+                    // A certificate without a common name identifies no user.
                     None if name.is_empty() => return Err(AccessDenied::Missing),
+                    // Such a user exists only for its own credential. A certificate must not get
+                    // its rights by having its name.
                     None if name.starts_with(TOKEN_NAME_PREFIX) => {
                         return Err(AccessDenied::NoGrant);
                     }

@@ -137,7 +137,8 @@ impl ConnTable {
             (usage.bytes() as u128 * age_ms, Reverse(**id))
         });
 
-        // Rank each by what its host would still use after losing its costlier connections.
+        // Rank each by what its host would still use after losing its costlier connections. One
+        // ranking then gives the same order as choosing the largest host again after each eviction.
         let mut by_host = BTreeMap::<_, usize>::new();
         let mut ranked = Vec::from_iter(by_cost.into_iter().map(|(id, usage)| {
             let used = by_host.entry(usage.host).or_default();
@@ -161,7 +162,8 @@ impl ConnTable {
             self.bytes += usage.bytes();
         }
 
-        // Free more than necessary, so that a flood rarely causes a ranking.
+        // Ranking sorts all connections. Evict down to 95% of the limits, so that a flood does not
+        // cause a ranking for each new connection.
         if self.exceeds(100) {
             let mut victims = self.unauthenticated_victims();
             while self.exceeds(95) && self.evict(victims.next()) {}
@@ -224,7 +226,9 @@ pub struct ConnSlot {
     evicted: CancellationToken,
     limiter: Arc<ConnLimiter>,
     is_authenticated: AtomicBool,
+    /// True once a principal that is not anonymous was admitted on the connection.
     has_owner: AtomicBool,
+    /// True if the next call of `poll_read` must yield first.
     must_yield: AtomicBool,
 }
 
@@ -249,10 +253,12 @@ impl ConnSlot {
         }
     }
 
-    /// Makes room for this connection by evicting some unauthenticated ones, if there are others.
+    /// Makes room for this connection on a port that is at its connection limit, by evicting a
+    /// twentieth of the unauthenticated ones. Returns false if there was no other to evict.
     pub fn evict_others(&self) -> bool {
         let table = &mut *self.limiter.table.lock();
-        // Anonymous connections remain from the time before authentication was turned on.
+        // While authentication is off, clients are admitted as anonymous. Such connections can
+        // remain after it is turned on, and are evicted after the unauthenticated ones.
         let anonymous = table
             .authenticated
             .iter()
@@ -268,6 +274,8 @@ impl ConnSlot {
 
     /// Waits until a peer that has sent its first byte may start its handshake.
     pub(crate) async fn begin_handshake(&self) {
+        // A flood of handshakes must not occupy the thread. Each holds a permit while it yields, so
+        // only `HANDSHAKES_PER_TURN` start before the other tasks have run.
         let _turn = self.limiter.handshake_turns.acquire().await;
         tokio::task::yield_now().await;
         self.update(|usage| usage.held = ACTIVE_BYTES);

@@ -1,7 +1,9 @@
 //! Per-principal connection limits, so that no client can use up all connections. Performs no I/O.
 //!
-//! The principal of a connection is known only from its first request and may change with the next
-//! one. A connection is therefore charged to the principal of its latest authenticated request.
+//! A *principal* is the user that a request authenticates as. The principal of a connection is
+//! known only from its first request and may change with the next one. A connection is therefore
+//! charged to the principal of its latest authenticated request. Anonymous requests are not
+//! charged.
 
 use std::sync::Arc;
 use std::time::Duration;

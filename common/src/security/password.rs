@@ -1,4 +1,5 @@
-//! Hashes and checks passwords, off the request threads and at a limited rate.
+//! Hashes and checks passwords, off the request threads and at a limited rate. Each listening
+//! *port* has its own [`PasswordHasher`], and thus its own queue and limits.
 //!
 //! Failed logins never lock out a user or an address, because an attacker may share the user's
 //! address. Wrong passwords take longer instead.
@@ -35,8 +36,8 @@ const PASSES: u32 = 2;
 const MAX_RUNNING: usize = 2;
 const MAX_WAITING: usize = 1024;
 
-/// Minimum time for which a wrong password counts as running. A port thus tries at most 25 per
-/// second.
+/// Minimum time for which a wrong password counts as running. With `MAX_RUNNING` at once, a port
+/// thus checks at most 25 wrong passwords per second.
 const MIN_GUESS_TIME: Duration = Duration::from_millis(80);
 
 /// A port responds to `FAILURE_BURST` wrong passwords without this delay, and regains one of those
@@ -66,6 +67,7 @@ pub enum PasswordError {
 #[derive(Default)]
 pub struct PasswordHasher {
     queue: Arc<Mutex<HashQueue>>,
+    /// Random keys for the fast hashes that identify guesses and sources in the queue.
     keys: RandomState,
 }
 
@@ -105,6 +107,8 @@ impl PasswordHasher {
     ) -> Result<Ed25519KeyPair, PasswordError> {
         let salt = stored.unwrap_or_default().salt;
         let host = host_of(from);
+        // A client with an outdated password repeats the same guess. Reject that without another
+        // Argon2 hash. A new password has a new salt, so earlier guesses no longer match.
         let guess = self.keys.hash_one((host, name, &text, salt));
         if self.queue.lock().wrong.contains(&guess) {
             return Err(PasswordError::Wrong);
@@ -115,7 +119,8 @@ impl PasswordHasher {
         let source = [self.keys.hash_one(host), self.keys.hash_one((host, name))];
         let slot = self.slot(source).await?;
 
-        // The task keeps the slot even if the client disconnects.
+        // The task keeps the slot even if the client disconnects. An attacker could otherwise skip
+        // `MIN_GUESS_TIME` by disconnecting.
         let checking = tokio::spawn(async move {
             let started = clock::now();
             let key = blocking::run(move || derive_key(&text, &salt))
@@ -154,7 +159,8 @@ fn derive_key(text: &str, salt: &[u8; 16]) -> Option<Ed25519KeyPair> {
     Ed25519KeyPair::from_seed_unchecked(&seed).ok()
 }
 
-/// The hashes of a client's address, and of that together with a user name.
+/// The origin of a request in the queue: a fast hash of the client's address, and one of that
+/// address with the user name.
 type Source = [u64; 2];
 
 /// The right to run one hash. Dropping it starts the next.
@@ -175,24 +181,26 @@ fn start_next(queue: &Arc<Mutex<HashQueue>>) {
     }
 }
 
-/// The order of the hashes. Addresses take turns, and so do the user names at one address. Among
-/// equals the newest goes first, because under overload the oldest are about to give up.
+/// The queue of password hashes. Addresses take turns, and so do the user names at one address.
+/// Among equals the newest goes first, because under overload the oldest are about to give up.
 #[derive(Default)]
 struct HashQueue {
     running: usize,
     /// In order of arrival.
     waiting: Vec<(Source, oneshot::Sender<Slot>)>,
+    /// The number of hashes that have started, which numbers the turns.
     turn: u64,
     /// The last turn of each part of a [`Source`].
     turns: HashMap<u64, u64>,
-    /// The time at which [`FAILURE_BURST`] is whole again.
+    /// The time at which the port has regained all [`FAILURE_BURST`] undelayed failures.
     recovers_at: Option<Instant>,
     /// Wrong guesses. Clients that keep retrying an old password need no hash.
     wrong: HashSet<u64>,
 }
 
 impl HashQueue {
-    /// Returns the rank of the waiter at `index`. The lowest runs first.
+    /// Returns the rank of the waiter at `index`. The lowest runs first: the address whose last
+    /// turn is longest ago, then the user name, then the newest waiter.
     fn rank(&self, index: usize) -> impl Ord + use<> {
         let last_turns = self.waiting[index]
             .0

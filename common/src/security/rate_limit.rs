@@ -4,6 +4,9 @@
 //! Each rate is a token bucket with a burst of one second. Bytes and operations are known only
 //! after admission, so a bucket can go negative. Until it has refilled, streams wait and requests
 //! are rejected.
+//!
+//! A *slot* is one of a user's concurrent requests. The limits belong to a user, or to one of its
+//! credentials, such as a token. Limits on the user replace those of its credentials.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -19,7 +22,8 @@ use parking_lot::{Mutex, RwLock};
 const MIN_CHUNK_BYTES: usize = 256;
 
 /// A request takes a token from the bucket when it is admitted. If its body arrives later than
-/// this, it must take another one. This equals the burst.
+/// this, it must take another one. A client could otherwise save up admitted requests, and complete
+/// them all at once. This equals the burst.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A principal has exceeded one of its limits.

@@ -11,6 +11,9 @@ pub fn without_secrets(text: &str) -> String {
     if text.contains("PRIVATE KEY") {
         return REDACTED.to_owned();
     }
+
+    // A word is a token if enough characters follow the prefix to encode the random bytes. Shorter
+    // ones, such as a name with the same prefix, are kept, and so is the separator after a token.
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_';
     let words = text.split_inclusive(is_separator);
     words

@@ -12,10 +12,11 @@ pub enum MetricKind {
     Counter,
     /// Can increase and decrease.
     Gauge,
-    /// A gauge whose series [come and go](super::scoped).
+    /// A gauge whose series exist only [while a guard is held](super::scoped), for labels that come
+    /// and go, such as stores.
     #[strum(serialize = "gauge")]
     ScopedGauge,
-    /// A counter whose series come and go.
+    /// Like `ScopedGauge`, but exposed as a counter.
     #[strum(serialize = "counter")]
     ScopedCounter,
     /// Counts observations in buckets.
@@ -87,6 +88,7 @@ pub fn describe(metrics: &[Metric]) {
         match metric.kind {
             MetricKind::Counter => metrics::describe_counter!(name, unit, help),
             MetricKind::Gauge => metrics::describe_gauge!(name, unit, help),
+            // These bypass the recorder, which cannot remove a series.
             MetricKind::ScopedGauge | MetricKind::ScopedCounter => {}
             MetricKind::Histogram => metrics::describe_histogram!(name, unit, help),
         }

@@ -58,7 +58,8 @@ impl AddAssign for Usage {
 /// The usage of a span by child.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Breakdown {
-    /// Children by their full names. An estimate of no keys means that some may have been missed.
+    /// Children by their full names. A child with an estimate of zero keys was not seen in any
+    /// sample, but may have keys.
     pub children: Vec<(Bytes, Usage)>,
     /// All keys that `children` does not count.
     pub other: Usage,
@@ -72,8 +73,8 @@ impl Breakdown {
         total
     }
 
-    /// Makes the estimates add up to `total`. They shrink if they exceed it, and `other` gets the
-    /// rest.
+    /// Makes the estimates add up to `total`, which the caller knows more accurately. The estimated
+    /// children are scaled down if the children exceed it, and `other` gets the rest.
     pub fn fit(&mut self, total: Usage) {
         let shrink = |amount: u64, total: u64, sum: u64| {
             let scaled = u128::from(amount) * u128::from(total.min(sum));
@@ -159,6 +160,8 @@ pub fn choose_samples(
         }
     }
 
+    // Divide the parts into groups of at most `stride` that have the same entry in `children`. A
+    // part that must be measured is a group of its own. Then choose one part of each group.
     let is_required =
         |at: usize| (finds_all && children[at].is_none()) || required.binary_search(&at).is_ok();
     let positions = Vec::from_iter(0..parts.len());
@@ -209,6 +212,7 @@ impl Tally {
             Some((last, sum)) if last[..] == *name => *sum += usage,
             _ => children.push((Bytes::copy_from_slice(name), usage)),
         }
+        // Pruning sorts the list, so wait until that has doubled.
         if children.len() > 2 * self.kept + 64 {
             self.prune();
         }
@@ -232,10 +236,12 @@ impl Tally {
             return self.add(&child, total.times(sample.weight));
         }
 
-        // The other parts have other children, whose names are unknown.
+        // The group spans several children. Those in its unmeasured parts have unknown names, so
+        // their estimate goes to `other`.
         self.sum.other += total.times(sample.weight - 1);
 
-        // A child at a bound may continue in those parts.
+        // A child at a bound of the group or of the sample may continue in the unmeasured parts, so
+        // its count is not exact. The calls must be in key order.
         self.mark_estimated(sample.group.start());
         self.mark_estimated(sample.span.start());
         self.merge(measured);
@@ -269,6 +275,7 @@ impl Tally {
         sum
     }
 
+    /// Moves all children into `other`, except for the `limit` largest, the first and the last.
     fn prune(&mut self) {
         let children = std::mem::take(&mut self.sum.children);
         let count = children.len();

@@ -1,6 +1,6 @@
-//! ID types. The placement driver allocates each ID once and never reuses it, so a stale message or
-//! data directory can always be distinguished from a current one. Zero is never allocated and means
-//! "not known yet".
+//! ID types. Unless a type says otherwise, the placement driver allocates each ID once and never
+//! reuses it, so a stale message or data directory can always be distinguished from a current one.
+//! Zero is never allocated and means "not known yet".
 
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -93,6 +93,7 @@ impl ClusterId {
     /// Returns the ID in the same trust domain whose bootstrap ID is the high half of `random`.
     #[must_use]
     pub fn with_bootstrap_id(self, random: u64) -> Self {
+        // `max` keeps the bootstrap ID from being zero.
         let bootstrap_id = (random & !Self::TRUST_DOMAIN_MASK).max(Self::TRUST_DOMAIN_MASK + 1);
         Self(bootstrap_id | (self.0 & Self::TRUST_DOMAIN_MASK))
     }
@@ -103,8 +104,8 @@ impl ClusterId {
     }
 }
 
-/// A fast hash for ID-keyed maps on the per-message path. Clients cannot choose IDs, so it need not
-/// resist collision attacks.
+/// A fast hash for ID-keyed maps on the per-message path. It does not resist collision attacks, so
+/// do not use it for an ID that clients can choose, such as a [`LeaseId`].
 pub type IdHash = BuildHasherDefault<IdHasher>;
 
 /// The hasher built by [`IdHash`].

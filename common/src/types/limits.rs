@@ -28,8 +28,8 @@ pub const MAX_TXN_OPS: usize = 10_000;
 /// Maximum total number of conditions and actions in a transaction.
 pub const MAX_TXN_ITEMS: usize = 3 * MAX_TXN_OPS;
 
-/// Maximum number of actions that a transaction under span locks may commit. One action can delete
-/// any number of keys.
+/// Maximum number of actions that a transaction may commit under *span locks*, which lock whole
+/// intervals of keys. One action can delete any number of keys.
 pub const MAX_SPAN_TXN_WRITES: usize = 100_000;
 
 /// Maximum number of span locks of one transaction in one range.

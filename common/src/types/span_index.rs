@@ -10,7 +10,8 @@ use bytes::Bytes;
 
 use super::key::Span;
 
-/// A set of user spans with unique IDs. The spans may overlap.
+/// A set of spans with unique IDs. The spans may overlap. The *system span*, which stands for the
+/// sequencer's range and contains no key, must not be added.
 pub struct SpanIndex<T> {
     root: Tree<T>,
     /// State of the generator of priorities.
@@ -24,6 +25,7 @@ struct Node<T> {
     id: T,
     /// At least the priorities of the children.
     priority: u32,
+    /// The greatest end key in this subtree. An empty end key is unbounded.
     max_end: Bytes,
     left: Tree<T>,
     right: Tree<T>,
@@ -60,6 +62,7 @@ impl<T: Copy + Ord> SpanIndex<T> {
 
     /// Removes a span, if it is present.
     pub fn remove(&mut self, span: &Span, id: T) {
+        // `split` drops the node that matches.
         let (lower, upper) = split(self.root.take(), (span.start(), id));
         self.root = join(lower, upper);
     }
@@ -82,6 +85,7 @@ impl<T: Copy + Ord> SpanIndex<T> {
         key: &Bytes,
         is_started: impl Fn(&Bytes) -> bool,
     ) -> impl Iterator<Item = T> {
+        // Visit the nodes in order, and skip each subtree whose spans all end at or before `key`.
         let mut next = self.root.as_deref();
         let mut ancestors = Vec::new();
         let in_order = iter::from_fn(move || {
@@ -135,6 +139,7 @@ fn join<T>(lower: Tree<T>, upper: Tree<T>) -> Tree<T> {
     }
 }
 
+/// Recomputes `max_end` after the node's children have changed.
 fn with_max_end<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     let mut end = node.span.end();
     for child in [&node.left, &node.right] {
@@ -149,6 +154,7 @@ fn with_max_end<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     node
 }
 
+/// Returns true if `key` is before the end key `end`, which is unbounded if it is empty.
 fn is_before(key: &Bytes, end: &Bytes) -> bool {
     end.is_empty() || key < end
 }

@@ -184,8 +184,10 @@ pub enum VersionError {
 #[derive(Clone, Debug)]
 pub struct VersionCell {
     supported: SupportedVersions,
+    /// The state that the process uses. A process with a data directory has synced it there.
     state: watch::Sender<Option<VersionState>>,
-    /// The latest state from the placement driver. It may not be synced or supported.
+    /// The latest state from the placement driver. It becomes `state` only after the process has
+    /// checked that it supports it, and has synced it.
     learned: watch::Sender<Option<VersionState>>,
 }
 
@@ -249,7 +251,8 @@ impl VersionCell {
         wait_for(&self.learned, |state| self.supported.check(state).err()).await
     }
 
-    /// Waits until the state is one that `peer` does not support.
+    /// Waits until the cluster's version is one that `peer` does not support. `peer` describes the
+    /// other end of an RPC connection, which must then be closed.
     pub async fn excludes(&self, peer: &Self) -> VersionError {
         let check = |state| {
             peer.supported

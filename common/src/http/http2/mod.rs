@@ -27,11 +27,13 @@ use super::request_id::X_REQUEST_ID;
 use super::server::{ConnError, HttpService, MAX_HEAD_BYTES};
 use super::timeout_io::{ConnState, TimeoutSocket};
 
-/// Maximum number of header lines, as in HTTP/1. One byte can encode a line that takes a hundred.
+/// Maximum number of header lines, as in HTTP/1. With HPACK, one byte on the wire can encode a line
+/// that takes a hundred bytes of memory.
 const MAX_HEADER_LINES: usize = 100;
 
-/// Bytes of overhead allowed for small DATA frames that have arrived together, at 256 each. A gRPC
-/// client can fill a stream's window with lease keep-alives of 15 bytes.
+/// `h2` limits the small DATA frames that have arrived together, and counts 256 bytes of overhead
+/// for each. This budget is large because a gRPC client can fill a stream's window with lease
+/// keep-alives of 15 bytes.
 const DATA_FRAME_BUDGET_BYTES: usize = 8 << 20;
 
 /// State shared by the requests of one connection.
@@ -109,6 +111,7 @@ impl<S: HttpService> Http2Connection<'_, S> {
             }
 
             while let Poll::Ready(Some(())) = requests.poll_next_unpin(context) {}
+            // The request bodies may have changed the size of the connection's flow-control window.
             if window_bytes != window.bytes() {
                 window_bytes = window.bytes();
                 connection.set_target_window_size(window_bytes);

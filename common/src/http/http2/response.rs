@@ -1,10 +1,10 @@
 //! Sends a response on an HTTP/2 stream, with backpressure and a write timeout.
 //!
-//! `h2` buffers whatever it is given, whether or not the client reads. A long response is therefore
-//! handed over chunk by chunk and completes only when the last chunk is written. It holds shared
-//! resources (a scan permit or memory), so its stream is reset if the client leaves it unread. The
-//! connection stays open, since other streams may be active. Short responses hold no counted
-//! resources and need no timer.
+//! `h2` buffers whatever it is given, whether or not the client reads. A *long* response, one that
+//! is streamed or large, is therefore handed over chunk by chunk and completes only when the last
+//! chunk is written. It holds shared resources (a scan permit or memory), so its stream is reset if
+//! the client leaves it unread. The connection stays open, since other streams may be active. Short
+//! responses hold no counted resources and need no timer.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -62,6 +62,7 @@ pub(super) async fn send(
     let is_rejection = !head.status.is_success();
     head.headers.insert(DATE, date::now());
     let trailers = head.extensions.remove::<Trailers>();
+    // The shared resource that the response holds until it is sent, if any.
     let held = head.extensions.remove();
     if let (Some(length @ 1..), None) = (length, &trailers) {
         head.headers.insert(CONTENT_LENGTH, length.into());
@@ -69,8 +70,10 @@ pub(super) async fn send(
 
     let mut stream = reply.send_response(Response::from_parts(head, ()), length == Some(0))?;
 
-    // A rejection can precede the end of its request. If flow control holds it back, the stream
-    // must outlive it: `h2` fails a debug assertion for a dropped stream in that state.
+    // A rejection can be sent while the client is still sending its request. If the client's
+    // flow-control window is also too small for the body, dropping the stream fails a debug
+    // assertion in `h2`. So send such a response like a long one, which keeps the stream until the
+    // body is written.
     let is_blocked = is_rejection && !is_long && {
         stream.reserve_capacity(length.unwrap_or(0));
         stream.capacity() < length.unwrap_or(0)
@@ -105,6 +108,8 @@ pub(super) async fn send(
     Ok(())
 }
 
+/// Sends `body` one chunk at a time. Fails if a chunk takes longer than `write_timeout`, or if
+/// `pace` finds the client too slow while other requests wait for the resource that it holds.
 async fn send_long(
     body: Body,
     stream: &mut SendStream<Bytes>,

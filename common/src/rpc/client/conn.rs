@@ -1,5 +1,11 @@
 //! The lifecycle of one client connection, from dialing to close, and the dispatch of incoming
-//! frames to pending calls and streams.
+//! frames to pending calls and streams (`docs/internals/rpc.md`).
+//!
+//! A client has a separate connection to a peer for each *lane*, or class of traffic. The *link*
+//! (`PeerLink`) outlives these connections: it dials, and backs off after a failure. The *monitor*
+//! watches an open connection, and dials a replacement if it stalls or a better path appears, for
+//! example through a relay. The link keeps that replacement as its *standby* until this connection
+//! has closed.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -46,7 +52,7 @@ pub(super) struct ClientConn {
     timer_changed: Notify,
     /// See [`Self::progress`].
     progress: AtomicU64,
-    /// The progress and the time at which a ping last became overdue.
+    /// The value of `progress` and the time when a ping last became overdue.
     pub(super) overdue_ping: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -58,7 +64,8 @@ struct ClientConnState {
     /// Calls submitted before the connection was established, in order.
     unsent: VecDeque<UnsentCall>,
     unsent_bytes: usize,
-    /// The task in [`ClientConn::wait_for_call`].
+    /// Wakes the monitor, which waits in [`ClientConn::wait_for_call`] while the connection is
+    /// idle.
     idle_monitor: Option<Waker>,
 }
 
@@ -224,6 +231,8 @@ impl ClientConn {
             Some(reason) = close_signals.next() => return conn.close(reason),
         };
 
+        // An established connection also closes when the cluster version rises to one that the peer
+        // does not support, or when the monitor has dialed a replacement.
         if let Ok(DialedConn { path, peer, .. }) = &dialed {
             let (ours, theirs) = (&conn.shared.identity.versions, peer.versions.clone());
             close_signals.push(Box::pin(async move {
@@ -261,8 +270,10 @@ impl ClientConn {
         close_signals
     }
 
-    /// Spawns the writer task and returns the reader, or records the error if dialing failed. This
-    /// runs once and is kept out of line; see [`dial`](super::dial::dial).
+    /// Spawns the writer task and returns the reader, or records the error if dialing failed.
+    ///
+    /// This runs once. It is not inlined, so that it does not enlarge the stack frame below which
+    /// all incoming frames are handled.
     #[inline(never)]
     fn start_writer(
         self: &Arc<Self>,
@@ -296,6 +307,8 @@ impl ClientConn {
 
     /// Marks the connection open and sends the calls queued while dialing.
     fn open(&self, peer: PeerInfo) {
+        // A store's handshake states the duration of its Raft leases. Leaders must not rely on a
+        // longer one, so record it before any of the store's responses is processed.
         self.shared.leases.record(&peer);
         let now = clock::now();
         let mut state = self.state.lock();
@@ -430,6 +443,7 @@ impl ClientConn {
                 waiter: CallWaiter::Stream(inbox),
                 deadline,
             }) => {
+                // The deadline applies only until the stream has started.
                 *deadline = None;
                 Some(inbox.clone())
             }
@@ -543,7 +557,8 @@ impl Drop for CloseGuard {
         };
 
         // The error tells callers whether a retry is safe. Nothing was sent on a connection that
-        // never opened, but on any other a pending call may have been executed.
+        // never opened, but on any other a pending call may have been executed. `later_error` is
+        // for the calls that the link rejects during its backoff, which are never sent.
         let not_connected = || unreachable(&conn.addr, &reason);
         let (opened_at, pending_error, later_error) = match phase {
             ConnPhase::Connecting { failed } => {

@@ -54,9 +54,11 @@ impl DialedConn {
     }
 }
 
-/// Connects to `addr` and performs the handshake within the connect timeout. Boxed and not inlined,
-/// because the handshake needs far more stack than frame handling, which would otherwise run below
-/// that large stack frame.
+/// Connects to `addr` and performs the handshake within the connect timeout.
+///
+/// The handshake needs far more stack than frame handling does. If it were inlined into the
+/// connection's task, all frames would be handled below that large stack frame. So it is boxed and
+/// not inlined.
 #[inline(never)]
 pub(super) fn dial<'a>(
     addr: &'a Arc<str>,
@@ -127,6 +129,9 @@ pub(super) async fn handshake(
             ));
         }
     }
+
+    // The peer must be in this cluster, or not know its cluster yet (`true`). With TLS, the role
+    // and the name that it claims must also match its certificate.
     check_cluster_id(ours, theirs, true).map_err(|_| Error::WrongCluster { ours, theirs })?;
     let peer =
         PeerInfo::decode(&body, theirs, peer_addr).map_err(|error| unreachable(addr, error))?;
@@ -154,6 +159,8 @@ pub(super) async fn handshake(
         tracing::warn!(%addr, %error, "incompatible release");
         return Err(unreachable(addr, error));
     }
+
+    // The peer has passed all checks, so lift the small frame size limit of the handshake.
     reader.allow_large_bodies();
     Ok(DialedConn {
         reader,

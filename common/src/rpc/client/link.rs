@@ -26,8 +26,8 @@ use crate::rpc::handshake::PeerInfo;
 /// Time that a direct connection attempt runs alone before relays are tried as well (RFC 8305).
 const RELAY_DELAY: Duration = Duration::from_millis(250);
 
-/// The link to one address and lane. It outlives its connections, which are opened on demand by
-/// calls and never in advance.
+/// The link to one address and lane. A *lane* is a class of traffic with its own socket. The link
+/// outlives its connections, which are opened on demand by calls and never in advance.
 #[derive(Debug)]
 pub(super) struct PeerLink {
     pub(super) addr: Arc<str>,
@@ -38,6 +38,7 @@ pub(super) struct PeerLink {
     state: Mutex<PeerLinkState>,
     /// Notified when a standby connection is set.
     standby_set: Notify,
+    /// Delays the return from a relay to a direct link that keeps failing.
     pub(super) return_backoff: Mutex<ReturnBackoff>,
 }
 
@@ -79,6 +80,7 @@ impl PeerLink {
         self.state.lock().current.as_ref()?.peer_info()
     }
 
+    /// Returns true if no connection is established, and an earlier one has failed.
     pub(super) fn has_failed(&self) -> bool {
         self.peer_info().is_none() && self.state.lock().last_error.is_some()
     }
@@ -174,6 +176,7 @@ impl PeerLink {
                 link.use_standby();
             }
 
+            // `is_searching` stays set during this pause, which limits the rate of searches.
             let searches = link.state.lock().searches;
             clock::sleep(search_interval(searches)).await;
             let mut state = link.state.lock();
@@ -188,7 +191,8 @@ impl PeerLink {
         self.standby_set.notify_one();
     }
 
-    /// Starts the standby connection, if any, so that it responds to the peer's pings.
+    /// Starts the standby connection, if there is one and no current connection. It would otherwise
+    /// wait for the next call, and not respond to the peer's pings meanwhile.
     pub(super) fn use_standby(self: &Arc<Self>) {
         if self.state.lock().standby.is_some() {
             // This fails only if the client is closed.

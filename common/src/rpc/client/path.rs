@@ -6,6 +6,10 @@
 //! would then fail its calls for nothing. Such a peer does not respond through a relay either. So a
 //! connection is replaced only after a handshake over another path, and the timeouts here can be
 //! much shorter than the keepalive timeout.
+//!
+//! A *search* is one attempt to connect through the relays. A *probe* is a new direct connection
+//! that tests whether the link works again. A connection's *progress* is a counter that advances
+//! while it works in both directions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,8 +39,8 @@ const _: () = assert!(3 * CHECK_INTERVAL.as_millis() < DEFAULT_ELECTION_TIMEOUT.
 /// Interval between checks of other connections.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Ping timeout on the bulk lane. It outlasts two TCP retransmissions, because a snapshot starts
-/// over on a new connection.
+/// Ping timeout on the bulk lane, the connection for large transfers. A Raft snapshot starts over
+/// on a new connection, so this is long enough for two TCP retransmissions.
 const BULK_PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Minimum time between two searches for a relay.
@@ -56,7 +60,8 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 const MIN_LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns the pause after a search for a relay, which doubles with each `earlier` one up to 4 s.
+/// Returns the pause after a search for a relay. It doubles with the number of `earlier` searches,
+/// up to 4 s.
 pub(super) fn search_interval(earlier: u32) -> Duration {
     SEARCH_INTERVAL * (1 << earlier.min(4))
 }
@@ -69,6 +74,8 @@ pub(super) struct ReturnBackoff {
 }
 
 impl ReturnBackoff {
+    /// Returns the number of probes for the next return to the direct link. It doubles if the link
+    /// has failed again soon after the last return.
     fn required_probes(&self, now: Instant) -> u32 {
         match self.last {
             Some((at, probes)) if now < at + STABLE_AFTER => MAX_PROBES.min(2 * probes),
@@ -90,6 +97,9 @@ pub(super) struct Path {
 
 impl Path {
     /// Waits until there is a better connection than `conn`, and passes it to `link`.
+    ///
+    /// `conn.shared.direct` is the client for calls to relays. It is `None` in that client itself,
+    /// whose connections must not be relayed.
     pub(super) async fn monitor(self, conn: &ClientConn, link: &PeerLink) -> CloseReason {
         let is_direct_by_name = self.relay.is_none() && link.addr.parse::<SocketAddr>().is_err();
         link.set_standby(tokio::select! {
@@ -102,6 +112,7 @@ impl Path {
         CloseReason::Replaced
     }
 
+    /// Waits until `conn` stalls, and returns a connection to the same peer through a relay.
     async fn relay_when_stalled(&self, conn: &ClientConn, link: &PeerLink) -> DialedConn {
         let ping_timeout = match conn.lane {
             Lane::Fast | Lane::Control => CHECK_INTERVAL,
@@ -119,6 +130,7 @@ impl Path {
             conn.wire.push(FrameKind::Ping, 0, Bytes::new());
             clock::sleep(ping_timeout + self.round_trip.min(CHECK_INTERVAL)).await;
 
+            // Unless something has arrived by now, search until a relay works or `conn` recovers.
             let is_stalled = || conn.progress() == seen;
             *conn.overdue_ping.lock() = Some((seen, clock::now()));
             for earlier in (0..u32::MAX).take_while(|_| is_stalled()) {
@@ -130,6 +142,8 @@ impl Path {
         }
     }
 
+    /// Probes the direct link while `conn` uses a relay. Returns a direct connection to the same
+    /// process once enough consecutive probes have succeeded.
     async fn direct_when_repaired(&self, conn: &ClientConn, link: &PeerLink) -> DialedConn {
         let addr = &link.addr;
         let mut successes = 0;

@@ -4,6 +4,10 @@
 //! Here a *server* is any process that serves RPCs: a store or a placement member. Each is also a
 //! *relay* for the others. The client and the server both connect to the relay, and present a
 //! *ticket* from it. The relay then joins their sockets into a *tunnel*.
+//!
+//! A client *searches* for a relay when it cannot connect to a server, or when its connection
+//! *stalls*: a ping gets no response. Calls to the relays themselves use the `direct` client, which
+//! never uses a relay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -41,7 +45,8 @@ const LISTEN_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of connections that a server opens to one relay at a time.
 const MAX_CONCURRENT_ACCEPTS: usize = 64;
 
-/// Time for which a link counts as broken after a failed probe. Longer than the time between two.
+/// Time for which a direct link counts as broken after a probe of it has failed. It is longer than
+/// the time between two probes, so a link that stays broken stays listed.
 const BROKEN_LINK_TTL: Duration = Duration::from_secs(3);
 
 /// A process's knowledge of the network, shared by all its clients.
@@ -65,8 +70,9 @@ impl Servers {
         self.stores.keys().chain(&self.placement)
     }
 
-    /// Returns the identity that the server at `address` must prove. In doubt, that is the most
-    /// trusted one: a placement member.
+    /// Returns the identity that the server at `address` must prove: a store's name, or `None` for
+    /// a placement member. If the address is unknown or ambiguous, this requires a placement
+    /// member, because that role is the most trusted.
     fn endpoint(&self, address: &str) -> Endpoint {
         let store = self.stores.get(address).cloned().flatten();
         Endpoint {
@@ -111,6 +117,7 @@ impl Client {
     pub fn set_stores<'a>(&self, stores: impl IntoIterator<Item = (&'a str, Option<&'a str>)>) {
         let mut names = BTreeMap::new();
         for (address, name) in stores {
+            // An address that several stores claim gets no name.
             let entry = names.entry(address.into()).and_modify(|name| *name = None);
             entry.or_insert(name.map(str::to_owned));
         }
@@ -214,8 +221,9 @@ pub(super) async fn dial(
             clock::timeout(CONNECT_TIMEOUT, attempt).await
         });
     }
-    // An attempt that the fault affects lasts until its timeout. A caller that needs none of them
-    // must not wait for that, or it would miss the next stall of its connection.
+    // An attempt that the fault affects lasts until its timeout. So check `is_needed` whenever any
+    // attempt ends. A caller whose connection has recovered would otherwise keep waiting here, and
+    // miss the next stall of that connection.
     loop {
         let attempt = attempts.next().await.filter(|_| is_needed())?;
         if let Ok(Some(dialed)) = attempt {

@@ -1,4 +1,12 @@
 //! The lifecycle of one server connection, from handshake to close.
+//!
+//! After the TLS handshake, if any, the client sends `Hello` with its identity, and the server
+//! responds with `Welcome` or an error. The server then reads requests until the connection closes.
+//! At shutdown it *drains*: it sends `Goodbye`, rejects new requests and finishes the others.
+//!
+//! The same port also accepts the sockets of two other processes for which this one is the *relay*.
+//! Such a socket starts with a *ticket* that the relay has issued, and is passed to it without a
+//! handshake.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -98,6 +106,7 @@ fn establish(
             return Ok(None);
         }
 
+        // TLS handshakes are expensive, so wait for a turn.
         if context.config.tls.is_some() {
             slot.begin_handshake().await;
         }
@@ -124,7 +133,8 @@ fn establish(
         let (peer, _permit) =
             admitted.map_err(|(code, message)| HandshakeError::Rejected { code, message })?;
 
-        // The client makes the same check with the `Welcome`, which tells it the release to use.
+        // Check the versions only after sending the `Welcome`. The client makes the same check with
+        // it, and so learns which release it needs.
         own.check_versions(&peer)?;
         reader.allow_large_bodies();
         Ok(Some(EstablishedConn {
@@ -165,6 +175,8 @@ fn admit_peer(
     let claim = identity.map_or(Ok(()), |it| it.check_claim(*role, name, theirs));
 
     if let Err(code) = check_cluster_id(ours, theirs, context.config.accept_unknown_cluster) {
+        // If only the bootstrap ID differs, the peer is from a cluster that was created separately
+        // but can use the same certificates. Report that to the service.
         if ours.shares_trust_domain(theirs) && claim.is_ok() {
             context.service.rejected_other_bootstrap(&peer);
         }
@@ -449,7 +461,8 @@ impl FrameHandler for ServerSession {
     }
 
     fn on_slow_transfer(&self) {
-        // The client's ping is queued behind its own data, so respond before it arrives.
+        // A large frame is still arriving, and the client's keepalive ping is queued behind it.
+        // Send a pong without waiting for the ping, or the client would give up on this server.
         self.0.wire.push(FrameKind::Pong, 0, Bytes::new());
     }
 }

@@ -43,7 +43,8 @@ pub(super) struct Relay {
     /// The servers that accept connections through this relay. Each has an open stream, so the
     /// limits on streams bound this map.
     listeners: Mutex<HashMap<Endpoint, mpsc::Sender<ConnectNotice>>>,
-    /// The tunnel ends that have yet to connect, at most one per connection slot.
+    /// The tunnel ends that have yet to connect. Each tunnel counts against the connection limit,
+    /// which bounds this map.
     tickets: Mutex<HashMap<Ticket, oneshot::Sender<TcpStream>>>,
 }
 
@@ -85,7 +86,8 @@ impl Relay {
         });
     }
 
-    /// Handles `RELAY_OPEN`. The tunnel takes two of the caller's connection `slots`.
+    /// Handles `RELAY_OPEN`. `slots` is the connection limit for the caller's role. The tunnel has
+    /// two sockets, so it takes two.
     pub(super) fn open(self: Arc<Self>, request: &Request, reply: Reply, slots: Arc<Semaphore>) {
         let target = proto::decode::<Endpoint>(&request.body);
         let (Ok(target), Some(client)) = (target, request.peer.addr) else {

@@ -1,3 +1,9 @@
+//! Tests of unary RPC calls: ordering, size limits, deadlines, errors and overload.
+//!
+//! The test server's `ECHO` method returns the request body. `HOLD` does not respond, but passes
+//! its reply handle to the test through `next_held`. `DROP` drops that handle, and `FAIL` returns
+//! an error.
+
 use futures::future::join_all;
 
 use super::*;
@@ -51,6 +57,8 @@ async fn calls_arrive_in_submission_order() {
     assert_eq!(server.calls(), (0..1_000).map(number).collect::<Vec<_>>());
 }
 
+/// The server calls `Service::flush` after the requests of each socket read, so that the service
+/// can process them as a batch.
 #[tokio::test]
 async fn requests_from_one_read_share_a_flush() {
     let server = TestServer::start().await;
@@ -179,6 +187,7 @@ async fn call_that_expires_while_dialing_is_not_sent() {
     );
     let error = call.await.expect_err("must time out during the handshake");
     assert_eq!(error, Error::DeadlineExceeded { sent: false });
+    // Complete the handshake only now. The first request to arrive must be this second call.
     let held = client.call(
         &addr.to_string(),
         Lane::Fast,

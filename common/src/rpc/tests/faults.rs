@@ -1,3 +1,6 @@
+//! Tests of the RPC transport with lost connections, misbehaving peers, connection limits, and
+//! peers from another cluster or release.
+
 use super::*;
 use crate::types::version::{ClusterVersion, SupportedVersions, VersionCell, VersionState};
 
@@ -188,6 +191,7 @@ async fn oversized_frame_closes_the_connection() {
     let mut raw = RawPeer::handshake(&server.addr).await;
     let mut bytes = BytesMut::new();
     FrameHeader::new(FrameKind::Request, 1, CLUSTER).encode_into(0, &mut bytes);
+    // Overwrite the body length in the header.
     bytes[4..8].copy_from_slice(&(MAX_BODY_BYTES as u32 + 1).to_be_bytes());
     raw.send_bytes(&bytes).await;
     assert_eq!(raw.receive().await, None);
@@ -199,6 +203,7 @@ async fn frame_size_is_limited_before_the_handshake() {
     let server = TestServer::start().await;
     let mut raw = RawPeer::connect(&server.addr).await;
     let mut bytes = BytesMut::new();
+    // A `Hello` may have at most 1,024 bytes.
     FrameHeader::new(FrameKind::Hello, 0, CLUSTER).encode_into(2_000, &mut bytes);
     raw.send_bytes(&bytes).await;
     assert_eq!(raw.receive().await, None);
@@ -404,6 +409,10 @@ async fn stalled_handshake_is_evicted_by_a_new_connection() {
     );
 }
 
+/// The server supports this binary's newest cluster version and the next. *Finalizing* the upgrade
+/// makes the next one required, which excludes the client. A process exits when it learns of a
+/// version that it does not support (`refused`), but it accepts that version only from a placement
+/// member.
 #[tokio::test]
 async fn finalizing_disconnects_an_old_client_and_only_a_placement_member_makes_it_exit() {
     let oldest = SupportedVersions::BINARY.newest;

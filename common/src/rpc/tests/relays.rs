@@ -1,4 +1,8 @@
-//! Tests of relayed connections.
+//! Tests of relayed connections (`docs/internals/relays.md`).
+//!
+//! A client that cannot reach a server connects through a store, the *relay*, with which that
+//! server has registered. The relay opens a *tunnel* between the two, and admits one socket at each
+//! end by a secret *ticket*.
 
 use super::*;
 use crate::proto::relay::Ticket;
@@ -111,6 +115,7 @@ async fn ticket_admits_one_socket() {
     let (relay, _store) = relay_and_store(CLOSED_PORT, client_with_role(Role::Store), |_| {}).await;
     let ticket = open_tunnel(&relay).await;
     for (ticket, is_admitted) in [(Ticket::default(), false), (ticket, true), (ticket, false)] {
+        // A tunnel's preamble is a magic byte, the ticket, and nine bytes for the role and node ID.
         let mut bytes = BytesMut::from(&[&[0xF7][..], &ticket, &[0; 9]].concat()[..]);
         let header = FrameHeader::new(FrameKind::Hello, 0, CLUSTER);
         let body = identity(Role::Router).encode();
@@ -130,6 +135,7 @@ async fn server_reports_progress_while_a_request_arrives_slowly() {
     FrameHeader::new(FrameKind::Request, 1, CLUSTER).encode_into(1_000, &mut header);
     raw.send_bytes(&header).await;
 
+    // Send the announced 1,000 bytes one at a time, until the server sends a frame.
     let frame = loop {
         raw.send_bytes(&[0]).await;
         if let Ok(frame) = clock::timeout(Duration::from_millis(10), raw.receive()).await {

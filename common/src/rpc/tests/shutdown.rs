@@ -1,3 +1,8 @@
+//! Tests of calls and streams while the server shuts down or the client closes.
+//!
+//! The test server responds to `ECHO` at once. For `HOLD`, it passes the reply handle to the test
+//! (`next_held`), so the call stays in flight until the test responds.
+
 use futures::StreamExt;
 
 use super::*;

@@ -1,3 +1,9 @@
+//! Tests of RPC response streams: ordering, flow control, cancellation and errors.
+//!
+//! A server may send about one *window* of data ahead of the reader, which grants more credit as it
+//! reads. The test server responds to `ECHO` with the request, and fails `FAIL`. For `STREAM` it
+//! opens a stream and passes its writer to the test. For `HOLD` it passes the unanswered reply.
+
 use futures::StreamExt;
 
 use super::*;
@@ -153,7 +159,8 @@ async fn stream_cancelled_early_is_cancelled_on_start() {
     let opening = client.stream(&server.addr, Lane::Fast, HOLD, Bytes::new(), far_deadline());
     let reply = server.next_held().await;
     drop(opening);
-    // The cancel arrives before the stream exists, so the server ignores it.
+    // The cancel arrives before the stream exists, so the server ignores it. This call ensures that
+    // it has arrived. The client must cancel again when the stream starts.
     client
         .call(&server.addr, Lane::Fast, ECHO, Bytes::new(), far_deadline())
         .await

@@ -1,5 +1,9 @@
 //! Mutual TLS tests: peers with valid certificates can connect, and no other peer reaches the
 //! service.
+//!
+//! A certificate names its holder in a URI of the form `holdfast://CLUSTER/ROLE/NAME`. These tests
+//! run cluster 7. `Tls::presenting` replaces the certificate that a peer presents and keeps the CAs
+//! that it trusts. It skips the checks at loading, so that the peer can present an invalid one.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -88,6 +92,7 @@ impl TestCa {
         Tls::load(self.issue_to(dir.path(), uri, |_| ())).expect("load the certificates")
     }
 
+    /// Like `tls`, but presents a modified certificate, which may be invalid.
     fn tls_with(&self, uri: &str, customize: impl FnOnce(&mut CertificateParams)) -> Tls {
         let dir = TempDir::new().expect("create a temporary directory");
         self.tls(uri)
@@ -116,6 +121,8 @@ impl std::io::Write for LogCapture {
     }
 }
 
+/// Starts store `s1`. Adding `0x0100` gives the test methods the access rules of the KV methods,
+/// which routers may call and admins may not.
 async fn server(tls: Tls) -> TestServer {
     TestServer::start_with(|config| {
         config.identity = PeerInfo::new(Role::Store, 1, "s1");
@@ -185,7 +192,7 @@ async fn relayed_caller_has_its_own_identity_and_rights() {
     call_until_delivered(&peer, ECHO, number(1)).await;
     assert_eq!(store.service.requests.lock()[0].peer.name, "r1");
 
-    // The relay is a store, and may call this method.
+    // The relay is a store and may call this method, but the router must not gain that right.
     let vote = peer.call(RAFT_VOTE, number(2), far_deadline()).await;
     assert!(matches!(vote, Err(Error::Remote { code, .. }) if code == ErrorCode::Forbidden));
 }
@@ -220,6 +227,7 @@ async fn invalid_client_certificates_are_rejected() {
     let server_only = ca.tls_with(router_uri, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
+    // Each case has a name, a part of the reason that the server must log, and a client.
     let cases = [
         (
             "plaintext without a certificate",
@@ -360,6 +368,7 @@ async fn certificates_rotate_under_load() {
         })
     };
     let both = old.issuer.pem() + &new.issuer.pem();
+    // The pointer changes when a process has reloaded its files.
     let material_ptr = |tls: &Tls| Arc::as_ptr(&tls.current());
     // Trust both CAs, then replace the certificates, then stop trusting the old CA.
     for step in 0..3 {
@@ -492,6 +501,8 @@ enum TrustLoss {
     Revocation,
 }
 
+/// Connects `local` to two peers: one with a certificate from the `old` CA, and one (`kept`) from
+/// the `new` CA. After `loss`, only the first connection must fail, and that peer cannot reconnect.
 async fn check_trust_loss(loss: TrustLoss, kind: Option<ListenerKind>) {
     let (old, new, dir) = (TestCa::new(), TestCa::new(), TempDir::new().unwrap());
     let both = old.issuer.pem() + &new.issuer.pem();
@@ -561,6 +572,9 @@ async fn open_connection_fails_once_its_peer_is_no_longer_trusted() {
         .expect("every connection is closed");
 }
 
+/// The old CA starts as both a cluster CA and a client CA, and is then removed from the cluster
+/// CAs. The admin's certificate is still trusted, but only as that of a client. Its open connection
+/// must not keep the admin's rights.
 #[tokio::test]
 async fn admin_loses_its_connection_when_its_ca_becomes_a_client_ca() {
     let (old, new, dir) = (TestCa::new(), TestCa::new(), TempDir::new().unwrap());

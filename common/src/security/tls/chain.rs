@@ -18,8 +18,9 @@ pub(super) struct OwnChain {
     pub(super) key: Arc<CertifiedKey>,
     /// Earliest expiry time in the chain, with its root, in seconds since the Unix epoch.
     pub(super) not_after: i64,
-    /// The names of the issuers whose certificates are known, and of the next one, if any.
+    /// The names of the issuers in the chain, starting with that of the key's certificate.
     known_issuers: Vec<String>,
+    /// The name of the issuer whose certificate was not found, unless the chain ends in a root.
     unknown_issuer: Option<String>,
 }
 
@@ -57,6 +58,7 @@ impl OwnChain {
             return Err(invalid("its extended key usage lacks serverAuth".into()));
         }
 
+        // Follow the issuers up to a self-signed root, or as far as their certificates are known.
         let mut chain = vec![leaf];
         let mut last = leaf;
         while !is_issued_by(last, last) {
@@ -96,6 +98,9 @@ impl OwnChain {
         let issuer = self.unknown_issuer.as_ref()?;
         let mut old_intermediates = old.key.cert[1..].iter().flat_map(|der| parse(der));
         let was_sent = old_intermediates.any(|it| it.subject().to_string() == *issuer);
+        // A renewal may come from a new intermediate, which the old chain does not name. So it also
+        // counts as incomplete if it has no issuer's certificate at all although `old` had one,
+        // unless it was issued directly by the CA at the top of the old chain.
         let was_root = old.unknown_issuer.as_ref().or(old.known_issuers.last()) == Some(issuer);
         let lost_all = self.known_issuers.is_empty() && !old.known_issuers.is_empty();
         (was_sent || (lost_all && !was_root)).then_some(issuer)

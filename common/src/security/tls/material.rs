@@ -73,6 +73,8 @@ impl TlsMaterial {
         let errors = Vec::new();
         let mut parts = Parts { old, errors };
 
+        // Add the certificate revocation lists (CRLs) that have changed. The client CA's list
+        // applies only to clients, so that it cannot revoke a node or admin certificate.
         let mut revoked = old.map(|old| old.revoked.clone()).unwrap_or_default();
         let mut crl_stamps = old.map(|old| old.crl_stamps).unwrap_or_default();
         let client_crl = client_files.crl().filter(|path| *path != files.crl());
@@ -95,6 +97,8 @@ impl TlsMaterial {
             *included = current;
         }
 
+        // Read the node's certificate and both CAs. If the new files would let the client CA issue
+        // node certificates, either may be at fault, so keep the old versions of both.
         let node = NodeMaterial::read(files, &revoked, old.map(|old| &old.node), now);
         let mut node = parts.or_old(node, |old| &old.node)?;
         let client_roots = client_files.ca.as_deref().map(Roots::read).transpose();
@@ -164,6 +168,9 @@ impl TlsMaterial {
         let der = chain.first().ok_or("no certificate".to_owned())?;
         let leaf = parse(der)?;
         let cluster = self.node.identity.cluster;
+
+        // A certificate can name an identity in the cluster, such as a node or an admin. That claim
+        // counts only if the cluster CA has issued it, for this cluster.
         let claimed = CertIdentity::from_certificate(der);
         let as_member = |path: TrustPath| {
             let identity = claimed.clone();
@@ -177,6 +184,8 @@ impl TlsMaterial {
             return as_member(self.verify_member(chain, side, now)?);
         }
 
+        // A router's client may have such a certificate too. If its claim fails, it may still be a
+        // valid certificate of a user.
         let member_error = if claimed.is_ok() {
             match self.verify_member(chain, Side::Client, now) {
                 Ok(path) => return as_member(path),
@@ -196,8 +205,9 @@ impl TlsMaterial {
         let path = path.map_err(|error| member_error.unwrap_or(error))?;
         let name = common_name(&leaf).unwrap_or_default();
 
-        // A placement member forwards the console's requests, so its certificate must give them no
-        // rights even if only the client CA file still trusts it.
+        // A placement member forwards the console's requests to routers, with its own certificate.
+        // If that counted as a user's, the console's clients would get that user's rights. So a
+        // process's certificate gives no identity here, even if the client CA file still trusts it.
         let is_process = claimed.is_ok_and(|it| it.kind.is_process());
         let kind = match self.client_roots {
             _ if is_process => None,
@@ -264,7 +274,9 @@ impl NodeMaterial {
 
         // A process accepts only the intermediate CAs of its own certificate (`verify_member`).
         // Peers that have not been renewed yet would thus reject a certificate from other
-        // intermediates, so do not switch to one.
+        // intermediates, so do not switch to one. The old certificate stands in for those of the
+        // peers. If it no longer verifies, for example because it has expired, compare the direct
+        // issuers.
         let issuer = |node: &Self| parse(&node.path.issuers[0]).map(|it| names(&it));
         let is_accepted_by =
             |old: &Self| match new
@@ -295,14 +307,16 @@ impl NodeMaterial {
         )
     }
 
-    /// Fails if a client CA could issue node certificates. A file with this node's direct issuer is
-    /// exempt, because it is not meant to be separate.
+    /// Fails if a client CA could issue node certificates, because it is also in the cluster's CA
+    /// file or is one of this node's intermediates. A client CA file that has this node's direct
+    /// issuer is exempt: the administrator then uses one CA for both on purpose.
     fn check_separate(&self, client: &Roots) -> Result<(), Error> {
         if client.has_key_of(&self.path.issuers[0]) {
             return Ok(());
         }
 
-        // Both files can have the same roots, but that exempts no intermediate.
+        // The two CAs may be intermediates under one root, which is then in both files. In that
+        // case, skip the root certificates, but still check every intermediate.
         let shared = self.path.issuers.last().filter(|it| client.has_key_of(it));
         let intermediates = self.path.intermediate_names();
         for der in &client.certificates {

@@ -56,11 +56,14 @@ pub struct Tls(Arc<Mutex<ReloadState>>);
 struct ReloadState {
     files: TlsFiles,
     client_files: ClientTlsFiles,
+    /// The certificates, keys, CAs and revocations that are in use.
     material: Arc<TlsMaterial>,
     /// Cancelled and replaced when the cluster revokes a certificate.
     next_revocation: CancellationToken,
+    /// Cancelled once the process has the cluster's revocations.
     synced: CancellationToken,
     expiry: GaugeGuard,
+    /// The inode, length and ctime of each file at the last reload, which reveal a change.
     stamps: Vec<Option<FileStamp>>,
     /// The errors of the last reload.
     errors: Vec<String>,
@@ -171,7 +174,8 @@ impl Tls {
             state.checked_at = now;
             state.reload(wall_seconds());
 
-            // A file that fails is read again at each check, which takes long for a large list.
+            // A file that fails to load is read again at each check. That takes long for a large
+            // revocation list, so postpone the next check.
             if !state.errors.is_empty() {
                 state.checked_at += (RETRY_PAUSE_FACTOR * now.elapsed()).min(MAX_RETRY_PAUSE);
             }
@@ -195,7 +199,8 @@ impl ReloadState {
             return;
         };
 
-        // Replacing the material verifies all open connections again.
+        // Replacing the material makes every open connection verify its peer again. So keep it if
+        // neither the files nor the errors have changed.
         let errors = Vec::from_iter(errors.iter().map(Error::to_string));
         if stamps == self.stamps && errors == self.errors {
             return;
@@ -222,7 +227,8 @@ fn wall_seconds() -> i64 {
     (clock::wall_ms() / 1_000).cast_signed()
 }
 
-/// The roles of a server each load their own files, and the gauge shows the earliest expiry.
+/// Exports the earliest expiry time in `material` until the guard is dropped. The roles of a server
+/// each load their own files, and the gauge shows the earliest of their times.
 fn export_expiry(material: &TlsMaterial) -> GaugeGuard {
     let client_ca = material.client_ca_not_after().unwrap_or(i64::MAX);
     let not_after = material.not_after().min(client_ca);

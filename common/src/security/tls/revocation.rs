@@ -39,6 +39,7 @@ pub fn read_crls(
     let sections: Result<Vec<_>, _> = sections.collect();
     let sections = sections.map_err(|error| invalid_file(path, error))?;
     let mut encoded = Vec::from_iter(sections.iter().map(|der| &der[..]));
+    // A file without PEM sections must be DER.
     if encoded.is_empty() {
         encoded.push(&text);
     }
@@ -69,7 +70,8 @@ pub fn format_serial(serial: &[u8]) -> String {
     BigUint::from_bytes_be(serial).to_str_radix(16)
 }
 
-/// Reads the certificates that a CRL file revokes. See [`Issuer::clients_only`].
+/// Reads the certificates that a CRL file revokes. `clients_only` is true for the file of a client
+/// CA, which must not be able to revoke the certificate of a cluster process or an admin.
 pub(super) fn read_revoked(path: &Path, clients_only: bool) -> Result<RevokedCerts, Error> {
     let mut revoked = RevokedCerts::default();
     read_crls(path, |crl| {
@@ -82,7 +84,7 @@ pub(super) fn read_revoked(path: &Path, clients_only: bool) -> Result<RevokedCer
     Ok(revoked)
 }
 
-/// The revocations that have one value of [`Issuer::clients_only`].
+/// The revocations from either the cluster CA's lists or the client CA's lists.
 #[derive(Clone, Copy)]
 pub(super) struct RevokedSet<'a> {
     all: &'a RevokedCerts,

@@ -1,4 +1,9 @@
 //! Tests of trust decisions, of loading and reloading, and of handshakes with ordinary clients.
+//!
+//! The *cluster CA* (usually `nodes` here) issues the certificates of processes and admins. Their
+//! URI `holdfast://CLUSTER/ROLE/NAME` is their identity. A router may also trust a *client CA*,
+//! whose certificates only stand for the *external* user in their common name. `PeerKind::Public`
+//! is the router's view of its clients. The URI `x:y` marks a certificate without an identity.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,6 +31,7 @@ fn read_roots(path: &Path) -> rustls::RootCertStore {
 
 const ROUTER: &str = "holdfast://7/router/r1";
 const ADMIN: &str = "holdfast://7/admin/ops";
+/// The identity of a certificate from the client CA, with the common name that `Cert::leaf` sets.
 const ALICE: &str = "holdfast://7/external/alice";
 
 /// The way in which stores and placement members see their clients.
@@ -110,6 +116,8 @@ impl Cert {
                 .to_vec()
         };
 
+        // Remove the version field from the DER of an ordinary certificate, and sign the rest
+        // again.
         let leaf = Self::new("alice", Some(self), |_| ());
         let body = chain::parse(&leaf.der)
             .unwrap()
@@ -124,11 +132,12 @@ impl Cert {
         Self { der, ..leaf }
     }
 
+    /// Writes a revocation list with `other` to `dir`.
     fn revoke(&self, other: &Self, dir: &Path) {
         fs::write(dir.join(CRL_FILE), self.list(other, 0).pem().unwrap()).unwrap();
     }
 
-    /// Returns a list of `other` and of `older` further certificates.
+    /// Returns a revocation list of `other` and of `older` further certificates.
     fn list(&self, other: &Self, older: u128) -> rcgen::CertificateRevocationList {
         let time = date_time_ymd(2001, 1, 1);
         let serial = chain::parse(&other.der).unwrap().serial.to_bytes_be();
@@ -192,6 +201,8 @@ impl Secret {
         TlsFiles { ca, cert, key }
     }
 
+    /// Loads these files as a router's own, with the client CA and the public certificate in
+    /// `client`.
     fn load_with(&self, client: &Self) -> Result<Tls, Error> {
         let TlsFiles { ca, cert, key } = client.files();
         let ca = Some(ca);
@@ -200,6 +211,7 @@ impl Secret {
     }
 }
 
+/// Returns the files for a router's clients, with `cas` as the client CA.
 fn client_secret(cas: &[&Cert]) -> Secret {
     Secret::new(cas, &Cert::new("server", None, |_| ()), &[])
 }
@@ -229,6 +241,9 @@ fn assert_contains(text: impl ToString, part: &str) {
     assert!(text.to_string().contains(part), "{}", text.to_string());
 }
 
+/// A CA that the router trusts for clients forges a certificate with a cluster identity. However
+/// that CA is related to the cluster's, the certificate is at most a user on the client port, and
+/// is rejected between processes.
 #[test]
 fn client_ca_never_issues_a_node_or_an_admin() {
     let root = ca("root", None);
@@ -273,6 +288,8 @@ fn client_ca_never_issues_a_node_or_an_admin() {
     }
 }
 
+/// Intermediates are compared by name. So a client CA with the name of the cluster's intermediate
+/// could issue node certificates, and so could one that is in the cluster's CA file.
 #[test]
 fn client_ca_that_the_cluster_trusts_is_refused() {
     let (root, other) = (ca("root", None), ca("other", None));
@@ -332,6 +349,8 @@ fn ordinary_certificate_is_its_common_name() {
             it.distinguished_name.push(DnType::CommonName, name)
         })
     });
+    // The chain that a client presents, and a part of its identity or of the reason for rejecting
+    // it.
     let cases: [(&[&Cert], &str); 17] = [
         (&[&teletex], ALICE),
         (&[&bmp], ALICE),
@@ -372,6 +391,7 @@ fn revocations_keep_their_scope_and_apply_despite_a_failed_renewal() {
     let client = client_secret(&[&root, &users]);
     let tls = node.load_with(&client).unwrap();
     let admin = nodes.leaf(ADMIN);
+    // Empty both certificate files, so that every reload fails in part.
     for secret in [&node, &client] {
         fs::write(secret.files().cert, "").unwrap();
     }
@@ -380,6 +400,8 @@ fn revocations_keep_their_scope_and_apply_despite_a_failed_renewal() {
         assert_contains(reload(&tls, wall_seconds()), "no certificate found");
         assert_contains(identify(&tls, PeerKind::Public, chain), expected);
     };
+    // The client CA's revocation list does not apply to an admin, but does to its own
+    // intermediates.
     nodes.revoke(&admin, &client.dir());
     check(&[&admin, &nodes], ADMIN);
     client.write(&[&root, &users], &admin, &[]);
@@ -512,6 +534,9 @@ fn server_chain_is_kept_complete_and_has_the_earliest_expiry() {
     assert_eq!(tls.current().not_after(), year(2800));
 }
 
+/// A renewal that lacks an issuer of the old chain is rejected, because clients may need it. But
+/// the CA may have dropped a cross-signature on purpose, so that lasts only until the old chain
+/// expires.
 #[test]
 fn shorter_server_chain_replaces_an_expired_one() {
     let (nodes, root) = (ca("nodes", None), ca("root", None));

@@ -1,4 +1,9 @@
 //! Verification of a certificate chain against one CA file.
+//!
+//! webpki builds and verifies the chain. It sees a certificate in the CA file only as a *trust
+//! anchor*, which has a name and a key but no dates. So this module checks the dates and the
+//! revocation of each certificate itself. It also accepts two kinds of client certificate that etcd
+//! accepts and webpki does not.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -102,7 +107,9 @@ impl Roots {
         let check = |der: &CertificateDer<'_>| check_status(der, revoked, now);
         let leaf_not_after = check(der)?;
 
-        // The file can hold both an expired CA certificate and its renewal.
+        // Completes a path with the certificate in the CA file that `anchor` stands for. Returns
+        // `None` if any issuer is expired or revoked. The file can hold both an expired CA
+        // certificate and its renewal, which have the same anchor, so choose one that is valid.
         let complete = |mut issuers: Vec<CertificateDer<'static>>, anchor: &TrustAnchor<'_>| {
             let mut roots = self.anchors.iter().zip(&self.certificates);
             let (_, root) = roots.find(|(it, der)| *it == anchor && check(der).is_ok())?;
@@ -111,6 +118,9 @@ impl Roots {
             let not_after = expiries.try_fold(leaf_not_after, |min, it| Some(min.min(it?)))?;
             Some(TrustPath { issuers, not_after })
         };
+
+        // webpki calls this for each path that it finds, and tries another one after an error.
+        // `CertRevoked` also stands for an expired issuer. The exact reason is determined below.
         let complete_path = |path: &VerifiedPath<'_>| {
             let issuers = path.intermediate_certificates();
             let issuers = issuers.map(|it| it.der().into_owned()).collect();
@@ -132,13 +142,17 @@ impl Roots {
                 Some(&|path| complete_path(path).map(drop)),
             )?)
         });
+
+        // If webpki rejects a client's certificate, it may be one of the kinds that only etcd
+        // accepts.
         let result = result.or_else(|error| {
             let issuer = (side == Side::Client).then(|| self.legacy_issuer(&leaf));
             let path = issuer.flatten().and_then(|it| complete(Vec::new(), it));
             path.ok_or(error)
         });
 
-        // webpki's errors do not say which certificate is at fault.
+        // webpki's errors do not say which certificate is at fault. So report an expired or revoked
+        // issuer if there is one, and otherwise explain the error.
         result.map_err(|error| {
             let presented = Vec::from_iter(chain.iter().flat_map(|der| parse(der)));
             let is_issuer =
@@ -153,6 +167,8 @@ impl Roots {
     /// Returns the CA in the file that signed a client certificate of version 1, or one that is
     /// marked as a CA. OpenSSL creates both by default and etcd accepts them, but webpki does not.
     fn legacy_issuer(&self, leaf: &X509Certificate<'_>) -> Option<&TrustAnchor<'static>> {
+        // webpki has not checked this certificate, so do that here. It must allow client
+        // authentication, have no unknown critical extension, and not be signed with SHA-1.
         let mut extensions = leaf.iter_extensions();
         let is_for_clients = extensions.all(|extension| match extension.parsed_extension() {
             ParsedExtension::ExtendedKeyUsage(usage) => usage.client_auth,
@@ -167,6 +183,7 @@ impl Roots {
             return None;
         }
 
+        // Name constraints are not evaluated here, so a CA that has any does not count.
         let has_signed = |ca: X509Certificate<'_>| {
             ca.subject() == leaf.issuer() && leaf.verify_signature(Some(ca.public_key())).is_ok()
         };
@@ -176,6 +193,7 @@ impl Roots {
         root.map(|(anchor, _)| anchor)
     }
 
+    /// Converts an error of webpki into a TLS alert and a message that says what to change.
     fn explain(&self, leaf: &X509Certificate<'_>, side: Side, error: &webpki::Error) -> Rejection {
         use webpki::Error as E;
         let file = self.file.display();

@@ -1,9 +1,9 @@
 //! A TLS stream that fails once the peer's certificate is no longer trusted.
 //!
-//! TLS verifies a certificate only in the handshake. Here, a task verifies it again when it expires
-//! and when the TLS files change. If that fails, all reads and writes fail, including those that
-//! are waiting. Every TLS connection of a server process uses this stream, so the protocols above
-//! it need no checks of their own.
+//! TLS verifies a certificate only in the handshake. Here, a task verifies it again when it
+//! expires, when the TLS files change and when the cluster revokes a certificate. If that fails,
+//! all reads and writes fail, including those that are waiting. Every TLS connection of a server
+//! process uses this stream, so the protocols above it need no checks of their own.
 
 use std::io;
 use std::pin::Pin;
@@ -57,6 +57,7 @@ impl PeerTrust {
     /// Returns the handle for the peer of `socket`.
     pub fn of(socket: &Socket) -> Self {
         match socket {
+            // A plaintext connection has no certificate.
             Socket::Left(_) => Self::default(),
             Socket::Right(stream) => stream.trust.clone(),
         }
@@ -76,6 +77,7 @@ struct PeerChain {
     chain: Vec<CertificateDer<'static>>,
     kind: PeerKind,
     tls: Tls,
+    /// The CAs and revocations of that verification. Any change to them creates a new `Arc`.
     verified_with: Arc<TlsMaterial>,
     peer: VerifiedPeer,
 }
@@ -87,7 +89,9 @@ impl PeerChain {
         let now = wall_seconds();
         if now > self.peer.not_after || !Arc::ptr_eq(&material, &self.verified_with) {
             let peer = material.identify(&self.chain, self.kind, now)?;
-            // An admin becomes a user if its CA moves to the client CA file.
+            // The identity also depends on the CA file. For example, an admin becomes an ordinary
+            // user if its CA moves to the client CA file. The connection must not keep its old
+            // rights.
             if peer.identity != self.peer.identity {
                 return Err("the certificate now has another identity".to_owned().into());
             }
@@ -99,6 +103,8 @@ impl PeerChain {
 
     async fn monitor(chain: Arc<Mutex<Self>>, tls: Tls, status: Arc<TrustStatus>) {
         let error = loop {
+            // The next revocation cancels this token. Take it before the check, so that none is
+            // missed.
             let revocation = tls.0.lock().next_revocation.clone();
             if let Err(error) = chain.lock().recheck() {
                 break error;

@@ -67,6 +67,7 @@ impl SimWorld {
     /// Creates a world with no machines.
     pub fn new(seed: u64) -> Arc<Self> {
         Arc::new(Self {
+            // The constants are arbitrary. They give the two generators different sequences.
             network: Mutex::new(SimNetwork::new(StdRng::seed_from_u64(seed ^ 0x6e65_7477))),
             volumes: Mutex::new(Volumes::default()),
             #[cfg(feature = "failpoints")]
@@ -94,8 +95,11 @@ impl SimWorld {
         self.crash_injector.lock()
     }
 
-    /// Returns the number of revision allocation responses that each listed machine may still
-    /// process. Further responses wait until the machine gets more permits or leaves the map.
+    /// Returns the number of *permits* that each listed machine has left.
+    ///
+    /// A test uses them to stall a write that already has its revision but is not yet proposed.
+    /// Each revision allocation response from the sequencer uses one permit. Without one, the
+    /// response waits until the machine gets more permits or leaves the map.
     pub fn allocation_permits(&self) -> parking_lot::MutexGuard<'_, BTreeMap<IpAddr, usize>> {
         self.allocation_permits.lock()
     }
@@ -164,7 +168,9 @@ pub fn disk() -> DiskCondition {
     condition.unwrap_or_default()
 }
 
-/// Returns true in every fourth seed, in which bounded tables are small enough to overflow.
+/// Returns true if the limits of in-memory tables, such as the session table, are lowered. With the
+/// normal limits, a short simulation would not reach the code that handles a full table. Every
+/// fourth seed lowers them.
 pub fn has_small_tables() -> bool {
     current_world().is_some_and(|world| world.small_tables)
 }

@@ -302,6 +302,10 @@ impl SimNetwork {
     }
 
     /// Returns the time until which the next packet of `pipe` waits for a slow link, if it must.
+    ///
+    /// The pipes of a machine take turns on its link. Each turn books the link for up to
+    /// `TURN_BYTES`, and credits them to the pipe in `crossed`. A packet is delivered once that
+    /// credit covers it.
     fn wait_for_turn(&mut self, pipe: &Pipe) -> Option<u64> {
         let link = self
             .slow_links
@@ -317,6 +321,7 @@ impl SimNetwork {
         let bytes = TURN_BYTES.min(pipe.in_flight_bytes - *crossed);
         *crossed += bytes;
         link.sent_bytes += bytes as u64;
+        // One megabit per second is one bit per microsecond.
         link.free_at_us = link.free_at_us.max(self.now * 1_000) + 8 * bytes as u64 / link.megabits;
         Some(link.free_at_us / 1_000)
     }
@@ -541,6 +546,7 @@ impl SimNetwork {
             self.due.insert((due, pipe.id));
         }
         pipe.in_flight_bytes += packet.as_ref().map_or(0, Bytes::len);
+        // On a slow link, divide a large write so that it arrives gradually.
         while let Some(bytes) = packet.as_mut().filter(|it| it.len() > TURN_BYTES)
             && self.slow_links.contains_key(&pipe.from)
         {
@@ -563,6 +569,7 @@ impl SimNetwork {
 }
 
 impl Pipe {
+    /// Returns true for the direction from the dialer to the listener, which gets the lower ID.
     fn is_from_client(&self) -> bool {
         self.id < self.reverse_id
     }
