@@ -1,5 +1,6 @@
-//! Fuzzes the files of a backup location ([`target`]) and the container of a snapshot
-//! ([`archive_target`]). Both correct the checksums, so that mutations reach the decoders.
+//! Fuzzes the files of a backup location ([`target`]), and the tar archive in which a snapshot
+//! packs such files ([`archive_target`]). Both correct the checksums, so that mutations reach the
+//! decoders.
 
 use std::hint::black_box;
 
@@ -17,7 +18,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::input::{Input, with_temp_dir};
 
 pub(crate) fn target(data: &[u8]) {
-    // The input as a compressed body, and then as a location.
+    // Use the input as the compressed body of one file of format version 2, and then as a whole
+    // location.
     let _ = format::decode::<u64>("file", &seal(2, data));
     let storage = Storage::remote(InMemory::new());
     for (name, contents) in files(data) {
@@ -39,6 +41,8 @@ pub(crate) fn files(data: &[u8]) -> Vec<(String, Bytes)> {
         file
     });
 
+    // A manifest identifies its files by their hashes, which mutations would never match. So point
+    // each manifest that decodes at the files above.
     for name in [1, 2, 3].map(manifest_name) {
         if let Ok(mut manifest) = format::decode::<Manifest>(&name, &next()) {
             manifest.metadata.config = config;
@@ -52,6 +56,7 @@ pub(crate) fn files(data: &[u8]) -> Vec<(String, Bytes)> {
     files
 }
 
+/// Returns a backup file with this body and a valid checksum.
 fn seal(version: u8, compressed: &[u8]) -> Bytes {
     let mut file = [&b"HFBACKUP"[..], &[version], compressed].concat();
     file.extend(xxh3_64(&file).to_le_bytes());
@@ -65,6 +70,7 @@ pub(crate) fn archive_target(data: &[u8]) {
 /// Reads a tar archive as a snapshot.
 pub(crate) fn read_archive(data: &[u8]) -> Result {
     let mut file = data.to_vec();
+    // Correct the checksum of each tar header, and append the SHA-256 that ends a snapshot.
     for block in file.chunks_exact_mut(512) {
         let mut header = tar::Header::from_byte_slice(block).clone();
         if header.as_ustar().is_some() {
@@ -90,7 +96,8 @@ async fn read(storage: Storage) -> Result {
         black_box(interval.end.to_string());
     }
 
-    // Damage must never select another revision.
+    // Damage must never select another revision. A restore to a revision (15 is arbitrary) either
+    // fails, or gets that revision or the end of an earlier backup.
     if let Ok(point) = catalog.resolve_verified(Target::Revision(15)).await {
         assert_eq!(point.revision, 15.min(point.last.end.revision));
     }

@@ -30,8 +30,9 @@ pub(crate) fn gateway_target(data: &[u8]) {
     check_reservation(input.rest(), |body| router::gateway(route, body));
 }
 
+/// `decode` decodes the input and returns the bytes that the router would reserve for that.
 fn check_reservation(input: &[u8], decode: impl FnOnce(&[u8]) -> usize) {
-    // The first call loads the descriptors.
+    // The first call loads the protobuf descriptors. Keep that memory out of the measurement.
     router::grpc(&[]);
     let (reserved, used) = memory::measure(|| decode(input));
     assert!(

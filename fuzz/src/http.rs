@@ -1,5 +1,8 @@
 //! Fuzzes the parsing of HTTP requests to the router ([`target`]) and the admin API
 //! ([`admin_target`]).
+//!
+//! The first byte of an input is a *selector*, one of the constants below, which chooses the parser
+//! for the remaining bytes. No parser may panic, and what it accepts must be within the limits.
 
 use bytes::Bytes;
 use holdfast_common::proto::access::AccessRules;
@@ -22,6 +25,7 @@ pub(crate) const TXN: u8 = 5;
 pub(crate) const CURSOR: u8 = 6;
 pub(crate) const HISTORY: u8 = 7;
 
+/// Selector of the admin API's query string. The selectors above are the router's.
 pub(crate) const QUERY: u8 = 0;
 /// Selector of the first admin API body. The other bodies have consecutive selectors.
 pub(crate) const BODY: u8 = 1;

@@ -1,4 +1,8 @@
 //! Fuzzes the on-disk records of the Raft log.
+//!
+//! The first byte of an input selects the kind of record: an entry, the vote, the last purged log
+//! ID, or the first log ID of each term (`LEADERS`). A record that decodes must have the same value
+//! after it is encoded and decoded again.
 
 use bytes::Bytes;
 use holdfast_raft::log::records;

@@ -156,6 +156,7 @@ pub(crate) fn target(data: &[u8]) {
 /// Decodes a message and checks that it round-trips. Compares encodings rather than values, because
 /// a float may be NaN.
 fn round_trip<T: Serialize + DeserializeOwned>(body: &[u8]) {
+    // This decoder also accepts the timing trailer that a store may append to a response.
     let Ok((message, _)) = proto::timing::decode::<T>(body) else {
         return;
     };

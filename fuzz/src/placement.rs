@@ -1,4 +1,6 @@
 //! Fuzzes the placement driver's state machine: log commands, snapshots and store heartbeats.
+//!
+//! An *image* is a snapshot file of the placement state.
 
 use std::fs;
 
@@ -13,6 +15,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::input::{Input, with_temp_dir};
 
+// The first byte of the input selects one of these modes. `RAW_IMAGE` reads the rest as a file.
+// That almost never has a valid checksum, so `IMAGE` adds a valid header to reach the decoder.
 pub(crate) const COMMANDS: u8 = 0;
 pub(crate) const RAW_IMAGE: u8 = 1;
 pub(crate) const IMAGE: u8 = 2;
@@ -42,6 +46,7 @@ fn commands(mut state: ClusterState, mut input: Input<'_>) {
     assert_eq!(self::image(&image.encode()), Some(image));
 }
 
+/// Reads `file` as a snapshot. Returns `None` if it is rejected.
 fn image(file: &[u8]) -> Option<StateSnapshot> {
     with_temp_dir(|dir| {
         let path = dir.join("image");

@@ -1,5 +1,10 @@
 //! Fuzzes a range's state machine with arbitrary stored rows and log commands. Every input must be
 //! either applied or rejected, and the state restored from the rows must equal the state in memory.
+//!
+//! The input consists of *sections*, which are bytes with a length prefix. The first is the *range
+//! row*, with the range's descriptor and applied index. Each further item starts with a byte that
+//! selects its kind, and is either a stored row or a command. A command's *stamp* is the cluster
+//! version that its log entry carries.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,6 +27,8 @@ use holdfast_store::storage::{engine, keys};
 
 use crate::input::Input;
 
+// The kinds of items. `OUTCOMES` is a row of the session table, and `DECISION` the stored outcome
+// of a cross-range transaction.
 pub(crate) const OUTCOMES: u8 = 0;
 pub(crate) const IDEMPOTENCY_KEY: u8 = 1;
 pub(crate) const RECORD: u8 = 2;

@@ -1,5 +1,10 @@
 //! Schemas: the postcard layout of types, as their `Deserialize` implementations request it.
 //!
+//! postcard encodes no names or types, so a changed type silently misreads the bytes of another
+//! release. The tests in `fuzz/tests/formats` therefore compare each *layout*, a text that lists
+//! the fields and variants of a type, with a committed copy. To *trace* a type is to find its
+//! layout by acting as its deserializer.
+//!
 //! `serde-reflection` identifies a type by its short name, so it cannot trace two instances of
 //! `Result`, or two enums called `Error`. This tracer uses the full name.
 
@@ -28,6 +33,7 @@ impl Tracer {
     /// Panics if `T` rejects the made-up values.
     pub fn trace<T: DeserializeOwned>(&mut self) -> String {
         loop {
+            // One value has only one variant of each enum, so repeat until no enum has any left.
             let unfinished = self.unfinished;
             if let Err(error) = T::deserialize(&mut *self) {
                 panic!("cannot trace {}: {error}", type_name::<T>());
@@ -169,6 +175,8 @@ impl<'de> de::Deserializer<'de> for &mut Tracer {
         visitor: V,
     ) -> Traced<V::Value> {
         let name = name_of::<V::Value>();
+        // Each finished variant has one line, so their number is the index of the next one. An enum
+        // that is finished must still produce a value, and uses its first variant.
         let next = self.types.get(&name).map_or(0, Vec::len);
         let unfinished = self.unfinished;
         let value = visitor.visit_enum(Variant(self, next % variants.len()))?;

@@ -50,6 +50,7 @@ pub(crate) fn build_file(list: &[u8]) -> Vec<u8> {
 }
 
 fn blocks(mut input: Input<'_>) -> Vec<u8> {
+    // The magic bytes and the format version.
     let mut file = b"HOLDSNAP\x03\0\0\0".to_vec();
     let mut block_index = 0u64;
     while !input.is_empty() {

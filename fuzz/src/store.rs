@@ -1,4 +1,7 @@
 //! Fuzzes a store's on-disk formats: commands, rows, keys and local metadata.
+//!
+//! The first byte of an input selects the format. No decoder may panic, and most values that decode
+//! must also survive a round trip through their encoder.
 
 use bytes::Bytes;
 use holdfast_common::types::ids::SessionId;
@@ -86,6 +89,8 @@ fn transactions(lock: Option<(Bytes, Bytes)>, decision: Option<(Bytes, Bytes)>) 
     }
 }
 
+/// Rebuilds the table that deduplicates writes, from one session and two *outcome rows*. Such a row
+/// has the results of the writes in one log entry. The log indexes 5 and 6 are arbitrary.
 fn outcomes(mut input: Input<'_>) {
     let floor = SessionMeta {
         session: SessionId(input.number()),
@@ -109,6 +114,7 @@ fn outcomes(mut input: Input<'_>) {
     );
 }
 
+/// Checks that each kind of row key that `key` decodes as encodes to the same bytes.
 fn key(key: &Bytes) {
     if let Some((user_key, idempotency_key)) = keys::decode_idempotency_key(key) {
         assert_eq!(keys::idempotency_key(&user_key, &idempotency_key), *key);
@@ -123,6 +129,7 @@ fn key(key: &Bytes) {
         assert_eq!(keys::range_row(range)[..], key[..]);
     }
     if let Some(index) = keys::decode_outcomes_index(key) {
+        // The log index follows a tag byte and the range ID.
         assert_eq!(key[9..], index.to_be_bytes());
     }
     if let Some(user_key) = keys::user_key(key) {

@@ -12,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::input::{Input, with_temp_dir};
 
+/// Values of the first input byte, which selects the kind of input.
 pub(crate) const RAW: u8 = 0;
 pub(crate) const BATCHES: u8 = 1;
 
@@ -24,6 +25,8 @@ pub(crate) fn target(data: &[u8]) {
     with_temp_dir(|dir| check(dir, &wal).expect("temp file I/O"));
 }
 
+/// Checks that verification changes the file only to cut off a torn tail, which is a last batch
+/// that a crash left incomplete, and that the file is clean afterwards.
 fn check(dir: &Path, wal: &[u8]) -> io::Result<()> {
     let file = dir.join("0.jnl");
     fs::write(&file, wal)?;
@@ -50,8 +53,9 @@ fn check(dir: &Path, wal: &[u8]) -> io::Result<()> {
     fs::remove_file(&file)
 }
 
-/// Flags in the first byte of a batch: it has a sequence marker, its checksum is wrong, it is
-/// truncated halfway.
+/// Flags in the first byte of a batch: it has a sequence marker (the row that ties a batch to its
+/// position in the WAL), its checksum is wrong, it is truncated halfway. The low three bits are its
+/// number of other items.
 const HAS_MARKER: u8 = 0x10;
 const BAD_CHECKSUM: u8 = 0x20;
 const TRUNCATED: u8 = 0x40;
@@ -83,6 +87,9 @@ fn batches(mut input: Input<'_>) -> Vec<u8> {
             count += 1;
         }
         let checksum = xxh3_64(&items) ^ u64::from(flags & BAD_CHECKSUM);
+
+        // Frame the items as fjall does (see `holdfast_lsm::wal`): tag 1 starts a batch, and tag 3
+        // ends it.
         let batch_start = wal.len();
         wal.push(1);
         wal.extend(count.to_le_bytes());
@@ -98,6 +105,8 @@ fn batches(mut input: Input<'_>) -> Vec<u8> {
     wal
 }
 
+/// Appends an item in fjall's format: tag 2, the value type, no compression, an arbitrary keyspace
+/// ID, the key length, the value length before and after compression, the key and the value.
 fn item(items: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     items.extend([2, 0, 0]);
     items.extend(7u64.to_le_bytes());

@@ -1,4 +1,9 @@
 //! Seeds for on-disk formats.
+//!
+//! A *seed* is a valid input from which a fuzzer starts its mutations. Each is built in the input
+//! format of its target, such as `crate::wal`. The argument of `InputBuilder::new` selects the kind
+//! of input, and a `section` is a byte string with a length prefix. IDs, indexes and times are
+//! arbitrary, but agree with each other so that commands apply to `range_row`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -109,8 +114,11 @@ fn log() -> Vec<Seed> {
     ]
 }
 
-/// Batch lists in the input format of the WAL target: a row count and flags for each batch.
+/// Seeds for the WAL target. A batch starts with a byte of flags: 0x10 adds a sequence marker, 0x20
+/// makes the checksum wrong, and 0x40 truncates the batch. The low three bits are the row count.
 fn wal_files() -> Vec<Seed> {
+    // After the flags come the step of the sequence number, the three fields of the marker, and one
+    // row.
     let batch = |builder: InputBuilder, flags: u8, commit: u64| {
         builder
             .byte(0x11 | flags)
@@ -131,6 +139,7 @@ fn wal_files() -> Vec<Seed> {
         builder.rest(b"")
     };
     let intact = list(&[0, 0, 0]);
+    // Skip the byte that selects the kind of input.
     let raw = wal::build_wal(&intact[1..]);
     vec![
         Seed::new("journal", "torn", list(&[0, 0, 0x40])),
@@ -176,6 +185,7 @@ pub(super) fn batch_header(bounds: u64) -> BatchHeader {
     }
 }
 
+/// Returns a batch with several kinds of write, for a range at bounds version `bounds`.
 fn writes(bounds: u64) -> Command {
     let idempotent = Write {
         idempotency_key: Some(idempotency_key()),
@@ -216,6 +226,7 @@ fn commit_merge() -> Command {
     })
 }
 
+/// Returns the persisted state of a range at bounds version 4, with one client session.
 pub(super) fn range_row() -> RangeRow {
     RangeRow {
         version: ClusterVersion::V0_3,
@@ -336,6 +347,8 @@ fn store_rows() -> Vec<Seed> {
     ]
 }
 
+/// Seeds for the range target: a range's stored rows, followed by commands to apply to them. A
+/// split, a freeze and an unfreeze each raise the bounds version, which later commands must name.
 fn ranges() -> Vec<Seed> {
     let with_rows = |row: RangeRow| {
         InputBuilder::default()
@@ -402,6 +415,7 @@ fn snapshot_files() -> Vec<Seed> {
         bytes += (stored.as_ref().len() + record().len()) as u64;
     }
     let end = [count.to_le_bytes(), bytes.to_le_bytes()].concat();
+    // The block kinds are 1 for the header, 2 for rows and 3 for the end.
     let blocks = InputBuilder::new(snapshots::BLOCKS)
         .byte(1)
         .section(&header)
@@ -513,9 +527,12 @@ fn placement_seeds() -> Vec<Seed> {
         last_membership: StoredMembership::new(Some(LogId::new_term_index(2, 70)), membership()),
     };
     let file = StateSnapshot::new(&meta, state).encode();
+    // The target adds the magic, the length and the checksum itself. It needs only the format,
+    // which is byte 7, and the body, which follows the header of 24 bytes.
     let checksummed = InputBuilder::new(placement::IMAGE)
         .byte(file[7])
         .section(&file[24..]);
+    // Three heartbeats, 200 ms apart.
     let heartbeats = (1..4).fold(
         InputBuilder::new(placement::HEARTBEATS),
         |builder, sequence| {

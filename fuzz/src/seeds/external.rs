@@ -1,4 +1,7 @@
 //! Seeds for input from clients and unauthenticated peers.
+//!
+//! A *seed* is a valid input from which the fuzzer starts its mutations. Its first byte, the
+//! `kind`, selects the parser within the fuzz target.
 
 use bytes::{Bytes, BytesMut};
 use holdfast_common::rpc::frame::{Frame, FrameHeader, FrameKind};
@@ -40,8 +43,10 @@ fn connections() -> Vec<Seed> {
     ];
     let mut stream = BytesMut::new();
     sent.iter().for_each(|frame| frame.encode_into(&mut stream));
+    // A header that claims a body of 16 MiB, which never follows.
     let mut header_only = BytesMut::new();
     FrameHeader::new(FrameKind::Request, 7, ClusterId(8)).encode_into(16 << 20, &mut header_only);
+    // The second byte selects the size of the chunks in which the target feeds its decoder.
     let input = |bytes: &[u8]| InputBuilder::new(frames::STREAM).byte(1).rest(bytes);
     vec![
         Seed::new("frames", "stream", input(&stream)),
@@ -174,6 +179,7 @@ fn admin_bodies() -> Vec<Seed> {
             r#"{"access":"read","keys":{"key":"a","range_end_base64":"/w=="}}"#,
         ),
     ];
+    // Each parser has its own kind, counted from `http::BODY`.
     let seeds = BODY_PARSERS.iter().zip(http::BODY..).zip(texts);
     let seeds = seeds.map(|(((name, _), kind), (expected_name, text))| {
         assert_eq!(

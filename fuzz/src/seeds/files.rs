@@ -1,4 +1,5 @@
-//! Seeds for imported files, backups and snapshots.
+//! Seeds (valid initial inputs) for the fuzz targets that read imported files, backups and snapshot
+//! archives.
 
 use holdfast_backup::format::{Base, Chunk, DataFile, Kind, Latest, Manifest, Metadata, Position};
 use holdfast_backup::scope::Scope;
@@ -18,7 +19,8 @@ const NDJSON: &str = r#"{"holdfast_export":"begin","revision":"7"}
 const TSV: &str = "# holdfast export begin revision=7\na\t1\n\
     # holdfast export end rows=1 crc32=8b879a59\n\\xff\\t\t\\\\\\n\r\n";
 
-/// The name, the index of the flags and the contents of each imported file.
+/// The imported files. Each has a name, the index of its command line in `import::FLAGS`, and its
+/// contents.
 const IMPORTS: [(&str, u8, &str); 8] = [
     ("ndjson", 0, NDJSON),
     ("tsv", 0, TSV),
@@ -62,7 +64,8 @@ pub(super) fn seeds() -> Vec<Seed> {
     seeds
 }
 
-/// Returns an input for [`backup::files`] with one backup of each kind.
+/// Returns an input for [`backup::files`], which builds the files of a backup location from it. The
+/// location has the format `version`, and one backup of each kind.
 fn location(version: u8) -> Vec<u8> {
     let at = |revision| Position {
         revision,
@@ -81,6 +84,9 @@ fn location(version: u8) -> Vec<u8> {
         position: at(30),
         scope: scope.expect("a valid scope"),
     };
+
+    // The sections are `LATEST`, `OLDEST`, the configuration, the leases and one chunk of rows. The
+    // manifests follow.
     let mut input = InputBuilder::new(version)
         .section(&encode(&latest))
         .section(&encode(&1u64))
@@ -122,6 +128,7 @@ fn location(version: u8) -> Vec<u8> {
     input.rest(&[])
 }
 
+/// Returns the same files as a tar archive.
 fn archive() -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (name, contents) in backup::files(&location(3)) {

@@ -1,4 +1,5 @@
-//! Seeds for gRPC and JSON gateway requests.
+//! Seeds (initial fuzzer inputs) for the `grpc` and `gateway` targets, which decode etcd requests
+//! in protobuf and in JSON. See `crate::grpc`.
 
 use super::Seed;
 
@@ -22,6 +23,7 @@ const WATCH_JSON: &str =
     r#"{"create_request":{"key":"aw==","filters":["NOPUT",1]}} {"progress_request":{}}"#;
 
 pub(super) fn seeds() -> Vec<Seed> {
+    // The first byte of a gateway input selects the method, as an index into `crate::grpc::ROUTES`.
     let json = |name, route: u8, body: &str| {
         Seed::new("gateway", name, [&[route], body.as_bytes()].concat())
     };
@@ -37,6 +39,7 @@ pub(super) fn seeds() -> Vec<Seed> {
         Seed::new(
             "grpc",
             "gzip-watch",
+            // A gRPC frame: the compression flag, a 32-bit length and the message.
             [&[1, 0, 0, 0, GZIP.len() as u8], GZIP].concat(),
         ),
         Seed::new("grpc", "timeout", b"99999999H".to_vec()),

@@ -1,4 +1,9 @@
 //! Seeds for cross-range transactions: messages, log entries and rows.
+//!
+//! A *seed* is a valid input from which the fuzzer starts its mutations. A transaction locks keys
+//! or spans, and commits in the range of its anchor. That range stores a *decision* row with the
+//! remaining writes. A `Finish` step applies those and unlocks their keys, `Decide` queries the
+//! outcome, and `Forget` deletes the decision. See `docs/internals/transactions.md`.
 
 use bytes::Bytes;
 use holdfast_common::proto;
@@ -77,6 +82,7 @@ fn prepared() -> Condition {
     }))
 }
 
+/// Returns the write requests of a transaction, and their responses.
 fn messages() -> Vec<Seed> {
     let commit = data::write(prepared(), Mutation::Txn(Box::new(txn())));
     let lock = data::write(Condition::None, lock_keys());
@@ -157,9 +163,12 @@ fn decision() -> Bytes {
         key: key("z"),
         kind: kv::ActionKind::Delete,
     };
+
+    // The fields are: conditions met, commit revision, and each remaining action with its index.
     proto::ROW.encode(&(true, NOW, vec![(0_u32, delete)]))
 }
 
+/// Returns the seeds of the `store` target: a log entry, and the keys and values of rows.
 fn rows() -> Vec<Seed> {
     let seed =
         |name, builder: InputBuilder, bytes: &[u8]| Seed::new("store", name, builder.rest(bytes));
@@ -214,6 +223,8 @@ fn range_seed() -> Seed {
             .byte(range::COMMAND)
             .section(&command.encode(ClusterVersion::V0_3))
     };
+
+    // The range starts at bounds version 4, and the split raises that to 5.
     let log = [writes(4), split(), writes(5)];
     Seed::new(
         "range",

@@ -1,4 +1,15 @@
-//! The replay log of the placement driver.
+//! Generates the placement driver's *replay log*: commands that every later release must apply with
+//! the same results and the same state (see `replay`).
+//!
+//! The commands cover each kind of command and its rejections, so many are repeated or invalid on
+//! purpose. This file asserts no results. They are recorded, under the name of each case, in
+//! `tests/fixtures/VERSION/placement.txt`.
+//!
+//! * `each` and `log.push` append cases on whose state the later ones build.
+//! * `log.undone` appends a case whose effect is discarded. A name such as "257 rules" is one more
+//!   than a limit of the state machine.
+//! * `log.limit` searches a range of sizes for the largest that is accepted, and appends a
+//!   discarded case for that size and for the next.
 
 use bytes::Bytes;
 use holdfast_api::rule::RuleSpec;
@@ -97,6 +108,8 @@ fn members(log: &mut Log<ClusterState>) {
         settings: [("max_operators".into(), "9".into())].into(),
         version: NEWEST,
     };
+    // A member ID is `slot + 100 * generation`. The founder has a later generation if it adopts a
+    // cluster whose placement state is lost.
     log.undone("adoption", entries([bootstrap((100 << 40) + 1)]));
     each(
         log,
@@ -125,6 +138,7 @@ fn members(log: &mut Log<ClusterState>) {
         admit("p2", 2, None, separate),
         admit("p2", 2, Some(2), separate),
         admit("p2", 9, None, separate),
+        // A name that is not in the member list, and an ID that was never assigned.
         admit("p9", 9, None, separate),
         admit("p9", 9, Some(9), separate),
         Command::AdmitMember(same_address),
@@ -142,6 +156,7 @@ fn members(log: &mut Log<ClusterState>) {
 }
 
 fn stores(log: &mut Log<ClusterState>) {
+    // `identity` is the cluster ID and the store ID in the store's data directory.
     let register = |name: &str, directory_id, identity: Option<(u64, u64)>| {
         let store = RegisterRequest {
             name: name.into(),
@@ -156,6 +171,7 @@ fn stores(log: &mut Log<ClusterState>) {
     let new = (1..=4).map(|id| register(&format!("s{id}"), id, None));
     log.push("new stores", entries(new));
     let commands = [
+        // A retry and a restart succeed. Another cluster, another directory and an unknown ID fail.
         register("s1", 1, None),
         register("s1", 1, Some((8, 1))),
         register("s1", 1, Some((9, 1))),
@@ -209,6 +225,7 @@ fn ranges_and_operators(log: &mut Log<ClusterState>) {
     let initial = planner.finish(2).expect("a plan");
     each(log, "initial ranges", [initial.clone(), initial]);
 
+    // A report of range `id` with this bounds version, and with `replica` as its only voter.
     let report = |id, span, bounds, replica| {
         Command::UpdateRanges(vec![Descriptor {
             id: RangeId(id),
@@ -275,6 +292,7 @@ fn ranges_and_operators(log: &mut Log<ClusterState>) {
         [start, advance(id, 0), advance(id, 0), cancel],
     );
 
+    // After a rollback of the placement driver's disk, a store reports the highest IDs it has seen.
     let restore = |seen| Command::RestoreState {
         ids: IdWatermarks {
             store: seen,
@@ -366,6 +384,8 @@ fn quotas(log: &mut Log<ClusterState>) {
         };
         Command::set_rule(Rule::new(name, spec).expect("a valid rule"))
     };
+    // Only the rule "q" has a quota. The cases set it again, raise it, move it to another prefix
+    // and remove it, to record which of these keep its exceeded flag.
     let exceeded = || Command::SetExceededQuotas(["b".into(), "q".into(), "x".into()].into());
     let commands = [
         rule("q", "b", Some(9)),
@@ -386,6 +406,7 @@ fn access(log: &mut Log<ClusterState>) {
     use AccessChange::*;
 
     fn commands(changes: impl IntoIterator<Item = AccessChange>) -> impl Iterator<Item = Command> {
+        // Each change has a time and a nonce, by which the state machine recognizes a retry.
         let numbered = (1..).zip(changes);
         numbered.map(|(nonce, change)| Command::ChangeAccess(Box::new(change), (9, nonce)))
     }
@@ -415,6 +436,7 @@ fn access(log: &mut Log<ClusterState>) {
             AddCredential(credential(&"c".repeat(len), "u")),
         ]))
     });
+    // The limit is 16 KiB, so 63 names of 256 bytes leave room for about one more.
     log.limit("role names of a user", 1..=256, |len| {
         let names = (0..63)
             .map(|it| format!("{it:0256}"))

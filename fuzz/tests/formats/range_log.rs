@@ -1,4 +1,15 @@
-//! The replay log of a store with two user ranges and the system range.
+//! Checks that this build applies a range's Raft entries exactly as earlier releases did. Otherwise
+//! replicas on different releases would diverge.
+//!
+//! This file generates a log for a store with two user ranges and the system range. Each release
+//! saves its log with checksums of the results and the state, and `replay.rs` compares them with
+//! those of this build. So the cases assert nothing themselves. There are three ways to add one:
+//!
+//! * `log.push` adds entries on whose effect the later cases build.
+//! * `log.undone` adds entries that are applied to a copy of the state.
+//! * `log.limit` searches for the size at which the last write fails, and adds a case on each side.
+//!
+//! The unusual numbers are at or next to a limit of apply, so that a change to the limit shows.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -59,7 +70,8 @@ fn range_apply_rules_are_frozen() {
     });
 }
 
-/// Released logs depend on the initial state, the log IDs and the checksum, so they cannot change.
+/// An in-memory store. Released logs depend on its initial state, its log IDs and its checksum, so
+/// those cannot change.
 #[derive(Clone)]
 struct Store {
     ranges: BTreeMap<u64, RangeState>,
@@ -172,6 +184,7 @@ impl Machine for Store {
     }
 }
 
+/// Records the enum variants that `command` uses. The test fails if the newest log omits one.
 fn cover(command: &Command, coverage: &mut Coverage) {
     coverage.add(command);
     let writes = match command {
@@ -202,7 +215,8 @@ fn entry(range: u64, command: &Command) -> Entry {
 struct Writer(Cell<u64>);
 
 impl Writer {
-    /// All revisions have the same encoded length, so that they do not move a limit.
+    /// Starts so high that all revisions have the same encoded length. Otherwise the size at which
+    /// a write reaches a limit would depend on its revision.
     fn new() -> Self {
         Self(Cell::new(1 << 28))
     }
@@ -418,6 +432,7 @@ fn single_keys(log: &mut Log<Store>, writer: &Writer) {
         "deletes",
         writer.now([put("b", 0), delete("b"), delete("b")]),
     );
+    // From 1,024 bytes on, a value is stored in a separate row.
     let sizes = [1_023, 1_024, 1_024, 200 << 10, 1];
     log.push(
         "separate values",
@@ -532,6 +547,7 @@ fn transactions(log: &mut Log<Store>, writer: &Writer) {
     ];
     log.undone("largest lock requests", writer.now(largest));
 
+    // From 64 deletes on, the history indexes them together, as a run.
     for count in [63, 64] {
         let names = Vec::from_iter((0..count).map(|number| format!("r{number:02}")));
         let mut entries = writer.now(names.iter().map(|name| put(name, 1)));
@@ -572,6 +588,7 @@ fn sessions(log: &mut Log<Store>, writer: &Writer) {
         writer.now([later].into_iter().chain(retries)),
     );
 
+    // A range keeps 256 sessions, and a session is idle after an hour.
     for (count, after_ms) in [(256, 0), (257, 3_599_999), (257, 3_600_000)] {
         let mut entries = writer.now((2..count).map(|id| in_session(id, 1, delete("s"))));
         let writes = [count, 1].map(|id| in_session(id, 10, delete("s")));
@@ -593,13 +610,15 @@ fn sessions(log: &mut Log<Store>, writer: &Writer) {
         );
     }
 
-    // Outcomes are evicted by entry, so the first two are in entries of their own.
+    // A range caches the outcomes of 16,384 writes. They are evicted by entry, so the first two are
+    // in entries of their own. The last entry retries those two.
     let numbered = |sequence| in_session(2, sequence, delete("s"));
     let entries = [1..2, 2..3, 3..16_386, 1..3].map(|it| writer.now(it.map(numbered)));
     log.undone("16,385 outcomes", entries.concat());
 }
 
 fn idempotency_keys(log: &mut Log<Store>, writer: &Writer) {
+    // A user can have 32,768 idempotency keys in a range.
     let short = (0..=32_768_u16).map(|id| idempotent(id.to_be_bytes().to_vec(), 0, delete("i")));
     let long_key = "i".repeat(MAX_KEY_BYTES);
     let of_tenant = (0..1_000_u16).map(|id| {
@@ -610,6 +629,7 @@ fn idempotency_keys(log: &mut Log<Store>, writer: &Writer) {
     entries.extend(writer.at(60_000, [delete("i")]));
     log.undone("full idempotency table, and its expiry", entries);
 
+    // One write evicts at most 256 keys that its client reports as finished.
     let numbered = |number, done| idempotent(format!("client/{number}"), done, delete("i"));
     let writes = (0..257).map(|number| numbered(number, 0));
     log.undone(
@@ -625,6 +645,7 @@ fn idempotency_keys(log: &mut Log<Store>, writer: &Writer) {
         numbered(4, 0),
     ];
     log.push("idempotency keys", writer.now(writes));
+    // The window is a minute. It starts again if the clock goes back by more than two minutes.
     for after_ms in [59_999, 60_000, -120_000, -120_001] {
         let retry = writer.at(after_ms, [idempotent("id", 0, put("i", 1))]);
         log.undone(&format!("retry after {after_ms} ms"), retry);

@@ -1,7 +1,10 @@
-//! Replays each version's Raft logs (`NAME.log.gz`), and compares the outcome (`NAME.txt`).
+//! Checks that this build applies Raft entries exactly as earlier releases did.
 //!
-//! A schema does not show a change in how an entry applies, such as another limit. Replicas that
-//! run different releases would then diverge. The logs are generated only by `just formats`.
+//! A release could keep the format of an entry and still apply it differently, for example with
+//! another size limit. Replicas that run different releases would then diverge. So
+//! `tests/fixtures/VERSION` has logs (`NAME.log.gz`), and checksums of their results and of the
+//! state (`NAME.txt`). This module replays the logs and compares the checksums. The logs are
+//! generated only by `just formats`.
 
 use std::any::type_name;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +37,8 @@ pub(crate) trait Machine: Clone {
     fn checksum(&self) -> u64;
 }
 
-/// Entries that share a line of the text file. This is the format of the released logs.
+/// One test case: a few entries, whose checksums are one line of `NAME.txt`. The released logs are
+/// stored in this format, so it must not change.
 #[derive(Serialize, Deserialize)]
 struct Case {
     name: String,
@@ -112,6 +116,8 @@ impl Coverage {
             BTreeSet::from_iter(tracer.types[name.trim_matches('`')].clone())
         });
         if !unused.is_empty() {
+            // postcard encodes the variant's index first, and each line of the traced schema starts
+            // with an index.
             let index = postcard::to_stdvec(variant).expect("an encodable value")[0];
             unused.retain(|line| !line.starts_with(&format!("{index} ")));
         }
@@ -120,8 +126,9 @@ impl Coverage {
 
 /// Replays the logs called `name`. `generate` writes that of the newest version.
 pub(crate) fn check<M: Machine>(name: &str, generate: fn(&mut Log<M>)) {
-    // Before 0.5, finalizing left idle ranges alone, so a log can hold entries of any earlier
-    // version. The release after 0.5 can drop those of 0.4 and earlier.
+    // Replay the logs of all released versions, not only the supported ones. Before 0.5, finalizing
+    // an upgrade left idle ranges alone, so a log can still hold entries of any earlier version.
+    // The release after 0.5 can drop those of 0.4 and earlier.
     let versions = BTreeSet::from_iter(released(RELEASES).chain(supported()));
     for version in versions.into_iter().rev() {
         let log_file = format!("{name}.log.gz");

@@ -1,5 +1,9 @@
-//! Sample bytes of the hand-written encodings, and of hashes that are stored or compared
-//! (`samples.txt`). The replay logs cover the rows that apply writes.
+//! Checks that the hand-written encodings, and the hashes that are stored or compared, do not
+//! change between releases.
+//!
+//! A *sample* is the bytes of one fixed value. This build must reproduce every sample in
+//! `tests/fixtures/VERSION/samples.txt`, for each cluster version that it supports. The rows that
+//! applying a log entry writes are covered by `replay.rs` instead.
 //!
 //! Samples can be added, but a released one must keep its name and its bytes. A new version of an
 //! encoding therefore gets a new sample.
@@ -51,8 +55,8 @@ impl Samples {
 fn samples_are_frozen() {
     let mut samples = Samples::default();
 
-    // These seeds have Raft log records, commands, engine keys and rows. The fuzz targets decode
-    // them.
+    // Reuse the fuzz targets' initial inputs (seeds) that hold Raft log records, commands, engine
+    // keys and rows. The fuzz targets check that these decode.
     for seed in seeds::all() {
         if ["log", "store"].contains(&seed.target) || seed.name == "seed-append" {
             samples.add(&format!("{}/{}", seed.target, seed.name), seed.input);
@@ -142,6 +146,7 @@ fn storage(samples: &mut Samples) {
         expires_ms: 60_000,
         lease: LeaseId(7),
     };
+    // A small value is stored inside its record, and a large one in a separate row.
     for (name, len) in [("inline", 5), ("separate", 1_024)] {
         let record = StoredRecord::new(header, &vec![b'v'; len], header.revision);
         let decoded = StoredRecord::decode(record.disk_form()).expect("a valid record");
@@ -182,6 +187,7 @@ fn storage(samples: &mut Samples) {
     assert_eq!((decoded, totals.rows), (snapshot_header, 1));
     samples.add("range-snapshot", contents);
 
+    // A store's `IDENTITY` file must pass its checksum, and be rewritten to the same bytes.
     let checksum = xxh3_64(br#"11 "s1" 123 Some(8) Some(1) 0.3 0.3"#);
     let identity = format!(
         r#"{{"format":11,"version":{{"active":[0,3],"required":[0,3]}},"name":"s1",

@@ -1,4 +1,7 @@
-//! The layouts of all postcard types that are sent or stored (`schema.txt`).
+//! Checks that the layouts of all postcard types that are sent or stored stay compatible.
+//!
+//! postcard encodes no field names, so another release would misread a type whose layout has
+//! changed. Each cluster version therefore has its layouts in `tests/fixtures/VERSION/schema.txt`.
 //!
 //! The file lists the *roots*, such as a method's request, and then the types that they refer to.
 //! Comparisons follow the references, so a type can be renamed or moved. Names of fields and
@@ -30,6 +33,7 @@ type Schema<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
 /// Returns the roots other than RPC messages. Lease rows are part of a range command.
 fn other_roots(tracer: &mut Tracer) -> Vec<(&'static str, String)> {
+    // Traces a type that another crate does not export.
     fn private<T: DeserializeOwned>(tracer: &mut Tracer, _: PhantomData<T>) -> String {
         tracer.trace::<T>()
     }
@@ -72,9 +76,12 @@ fn other_roots(tracer: &mut Tracer) -> Vec<(&'static str, String)> {
     roots
 }
 
+/// Returns the lines of `schema.txt` for this build. Each root or type has a line with its name,
+/// followed by indented lines with its layout, in which the names of types are in backticks.
 fn today() -> Vec<String> {
     let mut tracer = Tracer::default();
     let mut lines = Vec::new();
+    // `MESSAGES` lists each method's request, and then its response.
     for (message, side) in MESSAGES.iter().zip(["request", "response"].iter().cycle()) {
         let (method, name) = (message.method, message.name);
         lines.push(format!("{ROOT}{method:#06x} {side} # {name}"));
@@ -135,6 +142,7 @@ fn schemas_are_frozen() {
         let frozen = read_lines(version, FILE, &today);
         let (old, new) = (parse(&frozen), parse(&today));
         let mut result = check_extends(&old, &new);
+        // The newest version's file must also list everything that this build has.
         if version == NEWEST {
             result = result.and(check_extends(&new, &old));
         }
@@ -159,6 +167,7 @@ fn every_method_has_a_schema() {
 
 #[test]
 fn only_renamed_types_appended_variants_and_new_roots_are_compatible() {
+    // Root `a` is a list of the enum `E`, whose second variant holds the struct `S`.
     let old = "root a\n    [`E`]\nE\n    0 A ()\n    1 B `S`\nS\n    { x: u8, y: u8 }";
     for (from, to, is_compatible) in [
         ("S", "T", true),
