@@ -2,6 +2,9 @@
 //!
 //! A new placement leader knows little until the heartbeats arrive. It leaves out what it does not
 //! know, so that a failover alone never looks like a failure or a recovery.
+//!
+//! A store is *absent* if it is lost or does not respond. It is *awaited* if it is not known to be
+//! absent, but has not sent this leader a complete report yet.
 
 use holdfast_api::event::{EventKind, EventSeverity};
 use holdfast_api::range::RangeHealth;
@@ -22,7 +25,8 @@ pub(crate) struct Condition {
     pub(crate) severity: EventSeverity,
     /// Differs between the states of the subject, and does not change within one.
     pub(crate) message: String,
-    /// True if this state is an event only when it follows another.
+    /// True for the usual state of the subject, such as a store that is up. It is an event only
+    /// when it follows another state.
     pub(crate) is_normal: bool,
 }
 
@@ -84,7 +88,8 @@ pub(crate) fn observe(view: &ClusterView<'_>) -> Vec<Condition> {
     conditions
 }
 
-/// A server is one process, which counts as up if its store is.
+/// Returns for each process whether it is up or down. A server is one process, which counts as up
+/// if its store is.
 fn processes(view: &ClusterView<'_>) -> Vec<Condition> {
     let state = view.state;
     let mut known = Vec::new();
@@ -107,6 +112,8 @@ fn processes(view: &ClusterView<'_>) -> Vec<Condition> {
         }
     }
 
+    // A member that has not reported to this leader is unknown until the timeout has passed. A
+    // *reserved* member has never started, so it is not reported as down.
     for (id, member) in &state.members {
         let reported_at = view.reports.members.get(id).map(|(at, _)| *at);
         let silence = view

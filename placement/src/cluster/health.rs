@@ -6,6 +6,17 @@
 //!
 //! A dead server or store is one problem: the checks of replicas, routers and members ignore what
 //! follows from it. A lost quorum is always reported.
+//!
+//! The checks use these terms for a store:
+//!
+//! * *present*: not removed from the cluster.
+//! * *live*: present, and has not lost its data. It may still be down.
+//! * *late*: has missed two heartbeats.
+//! * *absent*: has lost its data or does not respond.
+//! * *awaited*: not known to be absent, but this leader has no complete report from it yet.
+//!
+//! An *adoption* replaces a lost placement driver with a new one, which rebuilds the range map from
+//! the reports of the stores.
 
 use std::collections::BTreeMap;
 
@@ -94,6 +105,8 @@ impl ClusterHealth {
     /// Evaluates the leader's view of the cluster and the state of the placement group.
     pub(crate) fn evaluate(view: &ClusterView<'_>, group: GroupStatus) -> Self {
         let member_zones = placement_zone_majority(&group.voters, view);
+
+        // Omit the problems of members whose whole server is reported by another check.
         let mut members = group.problems;
         members.retain(|it| !it.name.iter().any(|name| is_server_affected(name, view)));
         let members = join_truncated(members.into_iter().map(|it| it.reason));
@@ -229,6 +242,7 @@ fn no_router(view: &ClusterView<'_>) -> Option<String> {
         .then(|| "no router is serving requests".to_owned())
 }
 
+/// Fails while a new placement leader knows too little to report `ok`.
 fn not_settled(view: &ClusterView<'_>) -> Option<String> {
     let awaited = view.state.live_stores().filter(|it| view.is_awaited(it.id));
     if let Some(stores) = join_truncated(awaited.map(store_label)) {
@@ -269,6 +283,7 @@ fn placement_zone_majority(voters: &[Vec<String>], view: &ClusterView<'_>) -> Op
     ))
 }
 
+/// Fails if keys belong to no range in the map, for longer than it takes to report a split.
 fn unknown_spans(view: &ClusterView<'_>) -> Option<String> {
     if view.state.map.is_empty() || !view.reports.lag.has_lasting_holes(view) {
         return None;
@@ -358,7 +373,8 @@ fn hosts_not_up(servers: bool, view: &ClusterView<'_>) -> Option<String> {
     let kind = if servers { "server" } else { "store" };
     let mut hosts = BTreeMap::new();
     let mut needs_start = false;
-    // A replacement has a higher ID, so its problem overwrites that of the lost store.
+    // A store that replaces a lost one has the same name and a higher ID. It therefore comes later,
+    // and its problem, if any, overwrites that of the lost store.
     for store in view.state.present_stores() {
         let is_replaced = || view.state.store_named(&store.name).is_some();
         let (problem, is_stopped) = match view.store_state(store) {
@@ -388,6 +404,7 @@ fn router_not_up(view: &ClusterView<'_>) -> Option<String> {
     join_truncated(view.state.routers.iter().filter_map(|(address, router)| {
         let problem = match view.router_state(address) {
             RouterState::Up(heartbeat) => {
+                // Report only the stores that are otherwise healthy.
                 let unreachable = view.state.live_stores().filter(|store| {
                     heartbeat.unreachable_stores.contains(&store.id)
                         && view.store_health(store.id) == StoreHealth::Up
@@ -420,6 +437,7 @@ fn tls_reload_failed(view: &ClusterView<'_>) -> Option<String> {
     ))
 }
 
+/// Fails if a process has revoked certificates in its own files that the cluster does not have.
 fn revocations_missing(view: &ClusterView<'_>) -> Option<String> {
     let counts = view.reports.tls.unreplicated.current(view.now);
     let counts = join_truncated(counts.map(|(name, count)| format!("{count} on {name}")))?;

@@ -11,6 +11,9 @@
 //!   never qualify, because they all report its utilization, and moving leaders would not help.
 //! * It gathers again once all stores have been quiet for the *hold time*. If the load returns
 //!   after a pause, the hold time becomes twice that pause, so a periodic load stays spread.
+//!
+//! A store's `own` utilization is what it causes itself. Its `total` also includes other processes
+//! on its CPUs. See `docs/internals/load-balancing.md`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -66,11 +69,13 @@ pub(crate) struct LoadHistory {
 
 #[derive(Clone, Copy, Debug)]
 struct StoreHistory {
+    /// Number of leaders on the store, and the time since which that number has not changed.
     leaders: usize,
     leaders_since: Millis,
     /// The recent peak of the utilization that the store itself causes.
     peak_percent: f64,
-    /// Restarts when the store loses a leader, which may have relieved it.
+    /// The time since which the store is saturated. It restarts when the store loses a leader,
+    /// which may have relieved it.
     saturated_since: Option<Millis>,
 }
 

@@ -1,14 +1,17 @@
 //! Derives the use of storage quotas from the sizes that range leaders report. Performs no I/O.
 //!
-//! Ranges are split at the bounds of every rule, so the size under a prefix is a sum of range
-//! sizes. Some sizes may be unknown, for example during an election, and the sum is then too low. A
-//! full prefix would accept puts again at each election. But waiting for all sizes could reject
-//! puts for as long as the merges after a large delete take. So a quota becomes exceeded by the
-//! known sizes alone, and stays exceeded while the unknown ranges could still fill it.
+//! A quota is part of a placement *rule*, which applies to a key prefix. Ranges are split at the
+//! bounds of every rule, so the size under a prefix is a sum of range sizes.
 //!
-//! Overwrites add no live bytes, but their history could fill the disks. A prefix therefore has an
-//! *allowance* of [`HISTORY_FACTOR`] times its quota in recent history, and routers slow its puts
-//! above that.
+//! Some sizes may be unknown, for example during an election, and the sum is then too low. If only
+//! that sum counted, a full prefix would accept puts again at each election. But if the quota
+//! stayed exceeded until all sizes are known, it could reject puts for as long as the merges after
+//! a large delete take. So a quota becomes exceeded by the known sizes alone, and stays exceeded
+//! while the unknown ranges could still fill it.
+//!
+//! Overwrites add no live bytes, but their MVCC history could fill the disks. A prefix therefore
+//! has an *allowance* of [`HISTORY_FACTOR`] times its quota in recent history, and routers slow its
+//! puts above that. History is *recent* for the retention time, `history_retention_seconds`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +53,8 @@ impl Usage {
     }
 }
 
-/// Returns the size of `span` for reports, or `None` until it is split off and has a size.
+/// Returns the size of `span` to show to users. Returns `None` until the ranges are split at its
+/// bounds, and while a sum of zero may only be due to unknown sizes.
 pub(crate) fn used_bytes(span: &Span, view: &ClusterView<'_>) -> Option<u64> {
     let usage = usage(span, view);
     let has_size = usage.bytes > 0 || usage.unknown_ranges == 0;

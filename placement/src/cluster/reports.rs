@@ -229,7 +229,8 @@ impl StoreReports {
         effects
     }
 
-    /// Adds the requests since the store's previous report to `served`.
+    /// Adds the requests since the store's previous report to `served`. Replicas report running
+    /// totals, so this needs a complete earlier report of the same process to subtract.
     fn count_served(&mut self, heartbeat: &StoreHeartbeat) {
         let store = self.stores.get(&heartbeat.store);
         let Some(store) = store.filter(|it| it.complete && it.incarnation == heartbeat.incarnation)
@@ -244,7 +245,7 @@ impl StoreReports {
                 .map(total)
                 .unwrap_or_default();
             let added = total(report).plus(&before.scaled(-1.0));
-            // A replica that has restarted counts from zero.
+            // A replica that has restarted counts from zero. Skip its negative difference.
             let counts = [
                 added.reads,
                 added.writes,

@@ -48,6 +48,9 @@ impl StoreReports {
         heartbeat: RouterHeartbeat,
         now: Millis,
     ) {
+        // Another incarnation at the same address is a restart, or a second router that advertises
+        // that address. Remember when the previous one was last seen, since it may still be
+        // running.
         let incarnation = heartbeat.incarnation;
         if let Some((received, previous)) = self.routers.insert(address, (now, heartbeat))
             && previous.incarnation != incarnation
@@ -60,7 +63,9 @@ impl StoreReports {
 impl<'a> ClusterView<'a> {
     /// Returns true if a running router may not have `version` of the access rules yet.
     pub(crate) fn router_may_lack_access_version(&self, version: u64) -> bool {
-        // A replaced router is still running if two routers advertise the same address.
+        // If two routers advertise the same address, their heartbeats overwrite each other, and the
+        // version of one is unknown. So assume the worst until the overwritten one would count as
+        // down.
         let replaced = self.reports.replaced_router_seen_at;
         if replaced.is_some_and(|seen_at| self.now.saturating_sub(seen_at) < DOWN_AFTER_MS) {
             return true;
@@ -83,6 +88,8 @@ impl<'a> ClusterView<'a> {
     /// server removes its router, but another heartbeat registers the router again.
     pub(crate) fn router_of_removed_server(&self) -> Option<u64> {
         let state = self.state;
+
+        // The server has left if a store once had its name, but no current store or server has.
         let (_, router) = state.routers.iter().find(|(address, router)| {
             self.router_state(address) == RouterState::Down
                 && state.stores.values().any(|store| store.name == router.name)

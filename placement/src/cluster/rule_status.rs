@@ -1,4 +1,8 @@
 //! Checks whether placement rules can be satisfied, and whether they are. Performs no I/O.
+//!
+//! A *rule* sets the replica count, the allowed stores, the leader preference or the storage quota
+//! of a key prefix. The longest matching prefix decides a key's placement, so ranges must be split
+//! at the *bounds* of every prefix. A rule that has only a quota takes no part in placement.
 
 use std::collections::BTreeMap;
 
@@ -65,6 +69,7 @@ pub(crate) fn evaluate<'a>(
         }
     }
 
+    // The sequencer's range has no user keys, but it also follows a rule.
     if let Some(range) = view.state.map.system()
         && let Some(rule) = rules.for_sequencer(view.state.settings.replication_factor)
         && let Some(status) = statuses.get_mut(rule.name.as_str())
@@ -131,7 +136,8 @@ impl<'a> RuleStatus<'a> {
             .filter(|store| self.rule.allows(store))
             .count();
 
-        // The sequencer may have optional voters.
+        // The sequencer gets up to five voters if there are enough stores. Those beyond the
+        // required number are not surplus.
         let wanted = if range.span.is_system() {
             sequencer::required_voters(self.replicas).max(allowed)
         } else {
@@ -149,7 +155,8 @@ impl<'a> RuleStatus<'a> {
             return;
         }
 
-        // The replicas are in place, so only the leader may still have to move.
+        // The replicas are in place, so only the leader may still have to move. A lower rank is
+        // more preferred, and rank 0 matches the first label of the preference.
         let rank = |store: &StoreRecord| store.preference_rank(&self.rule.leader_preference);
         self.without_preferred_voter += usize::from(voters.iter().all(|store| rank(store) > 0));
         let leader = view
@@ -165,6 +172,8 @@ impl<'a> RuleStatus<'a> {
             usize::from(has_better_leader && view.state.settings.schedulers.balance_leaders);
     }
 
+    /// Returns the reason why the schedulers cannot fix `range` now, if any. `needs_target` is true
+    /// if the range needs a replica on another store.
     fn blocked_reason(
         &self,
         range: &Descriptor,
@@ -227,6 +236,7 @@ impl<'a> RuleStatus<'a> {
     fn can_survive_zone_failure(&self) -> bool {
         let mut zones = BTreeMap::<_, usize>::new();
         for store in &self.stores {
+            // A store without a zone label counts as a zone of its own.
             *zones.entry(store.zone().ok_or(store.id)).or_default() += 1;
         }
         let minority = self.replicas.saturating_sub(1) / 2;
@@ -286,6 +296,7 @@ impl<'a> RuleStatus<'a> {
                 .push("one zone failure can cause an outage: allow more zones or stores".into());
         }
 
+        // The first match is this rule, and the second is the one with the next shorter prefix.
         if let Some(outer) = rules.matching(self.rule.span.start()).nth(1)
             && self.stores.iter().any(|store| !outer.allows(store))
         {

@@ -5,8 +5,9 @@
 //! snapshot beside them. Such a replica is *stuck*. The `repair` scheduler removes it, which frees
 //! the space, and adds a new one once that fits.
 //!
-//! A new replica also receives the range's history, which includes the deleted values. If only that
-//! keeps it from fitting, the stores drop their history.
+//! A new replica also receives the range's MVCC history, which includes the deleted values. If only
+//! the history keeps it from fitting, the placement driver lowers the retention, so that the stores
+//! drop their history.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,11 +16,13 @@ use holdfast_common::types::range::{Descriptor, Replica};
 
 use super::view::{ClusterView, Millis, StoreHealth};
 
-/// Time without an acknowledged entry after which a voter that is behind counts as stalled. A store
-/// that deletes in steps pauses for less between them.
+/// Time without an acknowledged entry after which a voter that is behind counts as stalled. A
+/// nearly full store also pauses between batches of deletes while it reclaims space, but for less
+/// time than this.
 const STALL_MS: Millis = 20_000;
 
-/// Bytes that a store can use without any data, for its WAL files and its reserve file.
+/// Bytes that a store can use without any data, for its WAL files and the file that it preallocates
+/// as an emergency reserve.
 const STORE_OVERHEAD_BYTES: u64 = 160 << 20;
 
 /// A snapshot may need this multiple of its range's size: once for the received file and once to
@@ -29,7 +32,8 @@ const SNAPSHOT_SPACE_FACTOR: u64 = 4;
 /// The stores that are short of space, and what keeps their replicas from recovering.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SpaceTracker {
-    /// The last entry that each voter has acknowledged, and since when it has been behind there.
+    /// For each voter that is behind its leader: the index of the last entry that it has
+    /// acknowledged, and the time since which that index has not advanced.
     stalls: HashMap<ReplicaId, (u64, Millis)>,
     stores: BTreeMap<StoreId, StoreData>,
     /// True if an under-replicated range would get a replica if there were no history.
@@ -47,6 +51,8 @@ impl SpaceTracker {
     /// Returns the tracker in `view`, updated with the latest reports. Call it periodically.
     pub(crate) fn observe(view: &ClusterView<'_>) -> Self {
         let mut tracker = Self::default();
+
+        // Track nothing while every store has room for two snapshots of a range at its split size.
         let ample_bytes = view.state.settings.split_bytes;
         let ample_bytes = ample_bytes.saturating_mul(2 * SNAPSHOT_SPACE_FACTOR);
         let is_short = |store| available(view, store).is_some_and(|bytes| bytes < ample_bytes);
@@ -118,7 +124,8 @@ impl SpaceTracker {
             return false;
         }
 
-        // Installing a snapshot also writes a tombstone for each stale row.
+        // The voter is stuck if a snapshot does not fit beside its stale data. Installing a
+        // snapshot also writes a tombstone for each stale row.
         let stale_bytes = capacity.used.saturating_sub(needed);
         let tombstone_bytes = stale_bytes.min(view.state.settings.split_bytes);
         let snapshot_bytes = view
@@ -139,6 +146,7 @@ impl SpaceTracker {
 
     /// Returns true if `range` lacks a voter and fits on no store, but would without any history.
     fn history_blocks_repair(&self, range: &Descriptor, view: &ClusterView<'_>) -> bool {
+        // `last_resorts` lists the stores on which the replica fits at all, with its history.
         if range.voters().count() >= view.target_voters(range)
             || view.last_resorts(range).next().is_some()
             || view.leader(range.id).is_none()

@@ -1,4 +1,4 @@
-//! The state of each store and range, as operators see it. Performs no I/O.
+//! The state of each store and range, as administrators see it. Performs no I/O.
 //!
 //! Health, the lists and counts of the admin API, and the metrics all read
 //! [`ClusterView::store_state`] and [`ClusterView::range_status`], so they cannot disagree. Both
@@ -6,6 +6,9 @@
 //!
 //! They report a failure within `store_suspect_after_ms`. The schedulers wait for
 //! `store_down_after_ms` instead, because a restart should move no data.
+//!
+//! A store is *lost* if its data is permanently corrupt or gone, and *absent* if it is lost or does
+//! not respond. A store's *report* is the list of its replicas in its heartbeats.
 
 use std::collections::BTreeMap;
 
@@ -149,8 +152,9 @@ impl<'a> ClusterView<'a> {
     }
 
     fn assess_store(&self, store: &StoreRecord) -> StoreCondition {
-        // A router can notice a failure before the store is suspect, so two missed heartbeats are
-        // enough if there is this second sign.
+        // A store normally counts as absent only after `store_suspect_after_ms`. Two missed
+        // heartbeats are enough if there is a second sign: a router cannot reach the store, or the
+        // router of the same server is down too.
         let id = store.id;
         let misses_store = |(address, state): (&str, RouterState<'_>)| match state {
             RouterState::Up(heartbeat) => heartbeat.unreachable_stores.contains(&id),
@@ -209,7 +213,9 @@ impl<'a> ClusterView<'a> {
             majority_zone = majority_zone.or(self.majority_zone(range, old.into_iter()));
         }
 
-        // A range is not unavailable merely because its leader has not been reported yet.
+        // A range with a quorum may have a leader that has not been reported yet: a voter's store
+        // has yet to send its report, or has just failed and an election is running. That range
+        // does not count as unavailable.
         let may_hide_leader = |voter: &Replica| {
             let store = self.condition(voter.store);
             store.is_awaited || store.has_just_failed
@@ -251,6 +257,8 @@ impl<'a> ClusterView<'a> {
         }
     }
 
+    /// Returns the worse of a follower's replication state and its store's state. `is_replicating`
+    /// is false if the range has no leader and is not merely changing it. Lag then means nothing.
     fn follower_state(
         &self,
         range: &Descriptor,

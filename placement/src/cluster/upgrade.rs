@@ -4,6 +4,9 @@
 //! the *active* one. Once all processes run the new release, an administrator *finalizes* the
 //! upgrade. That raises `required`. When every member and store has *synced* that to its data
 //! directory, no old binary can start there, and the leader raises `active`.
+//!
+//! In an *adoption*, a placement driver that has lost its state takes over the existing stores. It
+//! learns of them, and of their versions, only as they report.
 
 use holdfast_api::upgrade::{UpgradeProcess, UpgradeRole, UpgradeState, UpgradeStatus};
 use holdfast_common::types::version::{
@@ -109,6 +112,7 @@ pub(crate) fn status(view: &ClusterView<'_>) -> UpgradeStatus {
         || participants(view).any(|it| it.synced().is_some() && it.lacks(version))
         || participants(view).any(|it| it.is_router_behind(version));
 
+    // Find what each process holds up: the finalizing if that has begun, and otherwise its start.
     let blocker = |it: &Participant<'_>| match is_finalizing {
         true if it.lacks(version) || it.is_router_behind(version) => {
             let required = version.required;
@@ -167,8 +171,8 @@ pub(crate) fn finalize(view: &ClusterView<'_>) -> Result<Option<VersionState>, S
     }
 }
 
-/// Returns a process that has not reported to this leader. Only its report can show that there is
-/// nothing to finalize.
+/// Returns a process that has not reported to this leader. That process may run a newer release, so
+/// the leader cannot conclude yet that there is nothing to finalize.
 pub(crate) fn unreported(view: &ClusterView<'_>) -> Option<String> {
     let silent = participants(view).find(|it| it.report.is_none())?;
     Some(format!("{} {}", silent.role, silent.name))

@@ -3,6 +3,11 @@
 //!
 //! Schedulers, operator progress checks and the replica checker are all functions of a
 //! [`ClusterView`].
+//!
+//! A store's *health* follows from its heartbeats. Its *intent* is replicated state, and records
+//! whether it is active, being emptied, or lost. A *placement rule* sets the number of voters for a
+//! span of keys, and the stores that they may use. *User ranges* are all but the system range,
+//! which has the sequencer.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
@@ -305,9 +310,10 @@ impl<'a> ClusterView<'a> {
         stores.filter(move |store| self.is_valid_target(store, range))
     }
 
-    /// Like [`Self::candidates`], but requires only the replica's own size to be free. The replica
-    /// may then use the store's [`headroom`]. While its snapshot is installed, that may also use
-    /// the disk reserve, which the store keeps beyond the space that it reports as available.
+    /// Like [`Self::candidates`], but requires only the replica's own size to be free, so the
+    /// replica may use the store's [`headroom`]. Installing its snapshot briefly takes as much
+    /// again. That part may use the disk reserve, which the store keeps beyond the space that it
+    /// reports as available.
     pub(crate) fn last_resorts(&self, range: &Descriptor) -> impl Iterator<Item = &'a StoreRecord> {
         let needed = self.replica_bytes(range.id);
         self.state.stores.values().filter(move |store| {
@@ -322,6 +328,7 @@ impl<'a> ClusterView<'a> {
         self.is_eligible(store, range) && self.has_space_for(store.id, range.id)
     }
 
+    /// Like [`Self::is_valid_target`], but ignores the store's free space.
     pub(super) fn is_eligible(&self, store: &StoreRecord, range: &Descriptor) -> bool {
         store.intent == StoreIntent::Active
             && self.store_health(store.id) == StoreHealth::Up
@@ -335,7 +342,8 @@ impl<'a> ClusterView<'a> {
         stats.map_or(0, |stats| stats.replica_bytes())
     }
 
-    /// Returns true if a store has enough free space for a replica of a range, with headroom.
+    /// Returns true if a store has enough free space for a replica of a range, with headroom. The
+    /// size counts twice, because the store holds the received snapshot while it installs it.
     pub(super) fn has_space_for(&self, store: StoreId, range: RangeId) -> bool {
         self.can_store(store, self.replica_bytes(range).saturating_mul(2))
     }
@@ -346,6 +354,7 @@ impl<'a> ClusterView<'a> {
             return false;
         };
         let needed = headroom(report.capacity).saturating_add(bytes);
+        // A total of 0 means that the capacity is unknown.
         report.capacity.total == 0 || report.capacity.available > needed
     }
 
@@ -363,7 +372,8 @@ impl<'a> ClusterView<'a> {
             && self.store_health(store) != StoreHealth::Down
     }
 
-    /// Returns a store's fitness to lead. An unfit store transfers its leaders away by itself.
+    /// Returns a store's fitness to lead. It is unfit if its disk is full or slow, or if most other
+    /// stores reach it only through a relay. An unfit store transfers its leaders away by itself.
     pub(crate) fn fitness(&self, store: StoreId) -> Fitness {
         let status = StoreStatus {
             is_behind_relays: self.is_behind_relays(&Process::Store(store)),
@@ -425,8 +435,8 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    /// Returns true if a range should lose a voter. One that crosses the bound of a rule never
-    /// should, because a part of it may need all its voters after the split.
+    /// Returns true if a range should lose a voter. One that crosses the bound of a placement rule
+    /// never should. It will be split at that bound, and one part may then need all its voters.
     pub fn has_surplus_voter(&self, range: &Descriptor) -> bool {
         range.voters().count() > self.max_voters(range)
             && !self.state.rules.has_bound_in(&range.span)
@@ -453,7 +463,8 @@ impl<'a> ClusterView<'a> {
         })
     }
 
-    /// Returns the ranges known to have diverged, unless all suspect replicas were removed.
+    /// Returns the ranges whose replicas differed in a consistency check. The *suspects* are those
+    /// that disagreed with the majority. A range is omitted once all of them have been removed.
     pub(crate) fn divergent_ranges(&self) -> Vec<&'a CheckReport> {
         let is_present = |id| self.state.present_stores().any(|store| store.id == id);
         let reports = self.reports.diverged_ranges(is_present);
@@ -471,6 +482,8 @@ impl<'a> ClusterView<'a> {
         current.collect()
     }
 
+    /// Returns the number of voters, and how many of them are down. Omits those that a joint
+    /// configuration is removing.
     fn count_voters(&self, range: &Descriptor) -> (usize, usize) {
         let voters = range.staying_voters();
         let down = voters

@@ -68,6 +68,9 @@ pub(crate) async fn sync_revocations(
     sender: Arc<PeerInfo>,
 ) -> Result<Bytes, Error> {
     let leader = member.leader_state()?;
+
+    // `request.missing` has the sender's revocations that the last response lacked. `new` is those
+    // that the cluster still lacks. `is_current` means that the sender has seen the latest list.
     let (new, is_current, is_adopting) = {
         let state = member.state();
         let rules = &state.access.rules;
@@ -82,12 +85,16 @@ pub(crate) async fn sync_revocations(
     let is_store = sender.role == Role::Store;
     let count = new.count();
     if count == 0 {
+        // The store has compared its list with the latest one, and has nothing to add.
         if is_store && is_adopting && is_current && request.missing.count() == 0 {
             confirm_revocations(&member, &leader, StoreId(sender.node_id));
         }
     } else {
-        // The sender repeats the certificates until the cluster has them. Proposing those that do
-        // not fit would add a large entry to the log every second.
+        // Outside an adoption, the rules must not change while this member's disk may have been
+        // rolled back to an older copy. Their new version would hide the rollback.
+        //
+        // The list has a size limit, and the sender repeats its certificates until the cluster has
+        // them. Proposing those that do not fit would add a large entry to the log every second.
         let mut is_replicated = false;
         let is_allowed = is_adopting || (!is_store && member.check_not_rolled_back().is_ok());
         let bytes = encoded_len(&new);
@@ -98,6 +105,8 @@ pub(crate) async fn sync_revocations(
                 |error: &_| tracing::error!(%error, "cannot replicate revoked certificates");
             is_replicated = result.inspect_err(failed).is_ok();
         }
+
+        // Let the health check report the revocations that only the sender has.
         if !is_replicated {
             let unreplicated = &mut leader.reports.lock().tls.unreplicated;
             unreplicated.record(&sender.name, &count.to_string(), member.now());

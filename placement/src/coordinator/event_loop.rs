@@ -3,6 +3,9 @@
 //! It updates the range map from store reports, advances operators, runs the schedulers and sends
 //! operator steps to stores. Pure functions of a [`ClusterView`] make all decisions; this module
 //! turns them into Raft commands and RPCs.
+//!
+//! Raft may share this thread. So work that visits every range (a *scan*) runs through a
+//! `ScanPacer`, which inserts pauses and measures the time spent.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -160,7 +163,10 @@ async fn wait_for_quorum_loss(member: &Member) {
 /// during the pause have not been read yet, and will not all be read at the same time.
 async fn coordinate(member: &Arc<Member>) {
     let leader = Arc::new(LeaderState::new(member.now()));
+    // Start a new map stream, so that every subscriber gets the full map from this leader.
     member.hub().restart();
+    // Some requests wait until enough stores have reported to rule out a rollback of this member's
+    // disk. Without stores no heartbeat would end that wait, so check once here.
     member.with_view(&leader, |view| member.update_rollback_check(view));
     member.set_leader_state(Some(leader.clone()));
     METRICS.leader.set(1);
@@ -199,6 +205,7 @@ async fn coordinate(member: &Arc<Member>) {
             if is_due(&mut last_scheduled, schedule_interval) {
                 schedule_interval = schedule(member, &leader).await?;
             }
+            // Removing a server removes its router, but a late heartbeat can register it again.
             let leftover = member.with_view(&leader, |view| view.router_of_removed_server());
             if let Some(incarnation) = leftover {
                 let command = Command::RemoveRouter { incarnation };
@@ -225,6 +232,9 @@ async fn coordinate(member: &Arc<Member>) {
 
 /// Updates the metrics, the load sampling threshold and the heatmap, requeues reports that the map
 /// has missed, and drops the data of removed ranges, stores and routers. Returns the time spent.
+///
+/// `elapsed` is the time since the last call. `gauges` keeps the current metric series alive until
+/// the next one, and `logged` prevents the same problems from being logged each time.
 async fn update_stats(
     member: &Member,
     leader: &LeaderState,
@@ -266,6 +276,8 @@ async fn update_stats(
     scans.busy
 }
 
+/// Updates the load from which range leaders sample their keys, and adds the requests that were
+/// served in the last `elapsed` to the heatmap.
 fn update_loads(member: &Member, leader: &LeaderState, elapsed: Duration) {
     let served = std::mem::take(&mut leader.reports.lock().served);
     let seconds = elapsed.as_secs_f64().max(0.001);
@@ -288,6 +300,8 @@ fn update_loads(member: &Member, leader: &LeaderState, elapsed: Duration) {
         .observe(clock::wall_ms() / 1_000, seconds, loads.into_iter());
 }
 
+/// Requeues the reports that could fill a hole in the range map, and drops those of removed
+/// routers, members, ranges and stores.
 fn reconcile_reports(member: &Member, leader: &LeaderState) {
     leader.mark_dirty(member.with_view(leader, replica_checker::reports_filling_holes));
     let state = member.state();
@@ -325,7 +339,8 @@ async fn advance_upgrade(member: &Member, leader: &LeaderState) -> Result<(), Er
     Ok(())
 }
 
-/// Updates the history limits, and records which storage quotas are exceeded if that has changed.
+/// Updates the limits on puts under prefixes that have too much MVCC history for their quota. Also
+/// records which storage quotas are exceeded, if that has changed.
 async fn update_quotas(member: &Member, leader: &LeaderState) -> Result<(), Error> {
     let previous = leader.quota_history.lock().clone();
     let history = member.with_view(leader, |view| previous.next(view));
@@ -345,6 +360,7 @@ async fn update_quotas(member: &Member, leader: &LeaderState) -> Result<(), Erro
 
 /// Proposes the reported descriptors that are newer than the range map.
 async fn update_range_map(member: &Member, leader: &LeaderState) -> Result<(), Error> {
+    // A replica is *dirty* if its last report has not been merged into the map yet.
     let dirty = leader.take_dirty_replicas();
     let mut remaining = dirty.iter();
     let mut scans = ScanPacer::default();
@@ -506,7 +522,8 @@ fn on_operator_ended(
     leader.wake();
 }
 
-/// Assigns creation of an initial range to another store if the original has left the cluster.
+/// A new cluster has one store create each of its *initial ranges*: the first range and the system
+/// range. Assigns that to another store if the original has left the cluster.
 async fn reassign_initial_range(member: &Member, leader: &LeaderState) -> Result<(), Error> {
     let Some(intent) = member.with_view(leader, execution::reassign_initial_range) else {
         return Ok(());
@@ -531,6 +548,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
     };
     scans.run(|| member.with_view(leader, check)).await;
 
+    // Run the schedulers one at a time, so that Raft can run in between.
     let settings_version = member.state().settings_version;
     let mut pass = SchedulerPass::default();
     let mut run_next = |view: &ClusterView<'_>| {
@@ -608,6 +626,9 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
     member.with_view(leader, |view| {
         let mut scheduling = leader.scheduling.lock();
         for operator in view.state.operators.running() {
+            // By now another store may have the address, and two stores must never create the same
+            // range from scratch. So such a step is only sent in response to the intended store's
+            // heartbeat.
             let action = operator
                 .current_step()
                 .filter(|action| !action.creates_empty_range());

@@ -1,5 +1,8 @@
 //! Volatile state of the placement leader: store reports and scheduling state. It is not
 //! replicated, and is discarded when leadership ends.
+//!
+//! The *coordinator* is the leader's background loop. On each tick, or when it is woken, it merges
+//! the reports into the range map and runs the schedulers and operators.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -59,7 +62,8 @@ pub struct LeaderState {
     pub(crate) heatmap: Mutex<Heatmap>,
     /// Replicas whose latest report may be newer than the range map.
     dirty_replicas: Mutex<BTreeSet<(StoreId, ReplicaId)>>,
-    /// See [`StoreHeartbeatResponse::sample_threshold`].
+    /// The load above which a range's leader samples the keys of its requests. See
+    /// [`StoreHeartbeatResponse::sample_threshold`].
     pub(crate) sample_above: AtomicU64,
     /// Queue for large heartbeats and range map pages, which arrive in a burst after a failover.
     pub(crate) bulk_work: WorkQueue,
@@ -171,6 +175,9 @@ impl LeaderState {
         steps.extend(self.due_steps(heartbeat.store, &view));
         steps.truncate(MAX_STEPS_PER_HEARTBEAT);
 
+        // The placement driver may have lost state, so it learns from the stores whether
+        // authentication was on. It also waits for enough of their reports to rule out a rollback
+        // of its own disk.
         member.record_seen_auth(seen_auth, &view);
         member.update_rollback_check(&view);
 
@@ -190,6 +197,8 @@ impl LeaderState {
             auth_required: member.is_auth_required(&view),
         };
 
+        // Send the leader changes to the processes that watch the range map. The buffer of changes
+        // grows with the map.
         member.hub().reserve(state.map.len());
         member.hub().publish_leaders(accepted.leader_changes);
         self.wake();
@@ -246,8 +255,10 @@ pub(crate) fn is_long_pause(waited: Duration, store_down_after_ms: u64) -> bool 
 fn history_retention(view: &ClusterView<'_>) -> (u64, u64) {
     let settings = &view.state.settings;
     // A placement driver that has adopted a cluster has lost the settings, and its defaults could
-    // discard history. 0 seconds leaves the sequencer's retention as it is. The second case is a
-    // missing replica that fits on a store only without the history.
+    // discard history. 0 seconds leaves the sequencer's retention as it is.
+    //
+    // If a missing replica would fit on a store only without its history, keep the minimum, so that
+    // the range can be repaired.
     if view.state.awaits_settings() {
         (0, u64::MAX)
     } else if view.reports.space.is_history_in_the_way && settings.schedulers.repair {

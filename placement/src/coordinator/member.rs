@@ -65,15 +65,18 @@ pub struct Member {
     pub group: PlacementGroup,
     /// RPC client for calls to stores and other members.
     pub client: Client,
-    /// Serializes the start and the end of a restore, which each change two Raft groups.
+    /// Serializes the start and the end of a restore from a backup, which each change two Raft
+    /// groups.
     pub restore_lock: tokio::sync::Mutex<()>,
-    /// Serializes the requests that read a rule or limits, and replace them with a changed copy.
+    /// Serializes the admin requests that read a rule or limits and write back a changed copy, so
+    /// that none overwrites the change of another.
     pub edit_lock: tokio::sync::Mutex<()>,
     /// The console's statistics. No other lock is taken while this one is held.
     pub(crate) history: Mutex<History>,
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
-    /// The authentication switch according to the stores. See [`Member::record_seen_auth`].
+    /// `Some(true)` if the stores report that authentication was on, and `None` while that is
+    /// unknown. See [`Member::record_seen_auth`].
     seen_auth: RwLock<Option<bool>>,
     started_at: Instant,
     /// The last time at which a leader confirmed this member.
@@ -158,6 +161,8 @@ impl Member {
             return;
         }
         let stores = view.state.live_stores().count();
+
+        // After an adoption, an empty store list only means that no store has registered yet.
         if (stores == 0 && !view.state.is_adopted())
             || 2 * view.reports.stores().count() > stores
             || has_reports_from_every_range(view)
@@ -166,8 +171,9 @@ impl Member {
         }
     }
 
-    /// Returns the fitness to lead of the store on a member's server. Only the leader has the
-    /// reports for that. Without them, or without such a store, the result is `Fit`.
+    /// Returns the *fitness* of the store that runs in the same server as member `id`: how suitable
+    /// that store is as a leader, for example not at all if it is stopping. Only the placement
+    /// leader has the reports for that. Without them, or without such a store, the result is `Fit`.
     pub(crate) fn fitness_of(&self, id: MemberId) -> Fitness {
         let of_store = |view: &ClusterView<'_>| {
             let member = view.state.members.get(&id).filter(|it| it.is_server)?;
@@ -262,6 +268,9 @@ impl Member {
         let is_voter = |id| voter_sets.is_voter(id);
         let voters = state.members.keys().filter(|id| is_voter(replica_id(id)));
         let voters = voters.count();
+
+        // The members of servers beyond three stay learners. So a server that does not vote is a
+        // problem only while the group has fewer than three voters and could have them.
         let lacks_voters = voters < 3 && state.members.len() >= 3;
         let admitted = state.members.iter().filter_map(|(id, member)| {
             let problem = match replica_id(id) {
@@ -274,9 +283,9 @@ impl Member {
         });
 
         let count = state.members.len();
-        // An even count after a removal means that a replacement is missing. Servers choose their
-        // voters from any number of members, so with servers that is reported only if two members
-        // are left and both vote.
+        // Separate members are deployed in odd numbers, so an even count after a removal means that
+        // a replacement is missing. A cluster of servers may have any size, because only some of
+        // them vote. With servers, this is reported only if two members are left and both vote.
         let is_incomplete = count.is_multiple_of(2)
             && !state.removed_members.is_empty()
             && ((count, voters) == (2, 2) || !state.members.values().any(|it| it.is_server));
@@ -328,7 +337,8 @@ impl Member {
         response.ok()
     }
 
-    /// Keeps passing the applied cluster version to the process, which syncs and then reports it.
+    /// Keeps passing the cluster version from the applied state to the rest of the process, which
+    /// makes it durable and then reports it to the leader.
     ///
     /// The log is truncated before a new active version is passed on. Once every member reports
     /// that version, none can replay an entry from before it.
@@ -365,10 +375,12 @@ impl Member {
         confirmed_at.is_none_or(|at| at.elapsed() > 3 * CONFIRM_INTERVAL)
     }
 
-    /// Returns true if this member may have missed changes to the access rules: no leader has
-    /// confirmed its membership within `ACCESS_STALE_AFTER`, and none does so now. If the rules
-    /// have admitted the client as anonymous, one confirmation since the start is enough, as on a
-    /// router.
+    /// Returns true if this member may have missed changes to the access rules, and no leader
+    /// confirms its membership now.
+    ///
+    /// The rules count as current for `ACCESS_STALE_AFTER` after a confirmation. For a client that
+    /// they admit without credentials (`is_anonymous`), they do not expire, and one confirmation
+    /// since the start is enough. A router does the same.
     pub(crate) async fn has_stale_access_rules(&self, is_anonymous: bool) -> bool {
         let confirmed_at = *self.confirmed_at.read();
         confirmed_at.is_none_or(|at| !is_anonymous && clock::now() - at > ACCESS_STALE_AFTER)

@@ -1,4 +1,7 @@
-//! Derives the cluster-wide metrics from the leader's state.
+//! Derives the cluster-wide metrics from the placement leader's state.
+//!
+//! A series that names a store or a range must disappear with it. Such a series is exported only
+//! while its `GaugeGuard` exists, so the functions here return the guards for the caller to keep.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,9 +37,9 @@ pub(super) fn operator_ended(operator: &Operator, status: &OperatorStatus, durat
     METRICS.operator_duration[kind].record(duration);
 }
 
-/// Sets the gauges that only the leader reports to NaN, because zero would mean that nothing is
-/// wrong. Prometheus's `max` ignores NaN unless no member has a value. At startup, this creates the
-/// series of each health check.
+/// Resets the gauges that only the leader can compute, on a member that is not the leader. They
+/// become NaN, because zero would mean that nothing is wrong. Prometheus's `max` ignores NaN unless
+/// no member has a value. At startup, this creates the series of each health check.
 pub(crate) fn reset_leader_gauges() {
     let single = [
         &METRICS.health,
@@ -92,6 +95,8 @@ pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
     set_backup(view.state.backup);
     let replication_factor = view.state.settings.replication_factor;
     METRICS.replication_factor.set(replication_factor);
+    // 1 while a heavy load makes the schedulers spread the range leaders over the stores. Otherwise
+    // they gather them on the sequencer's store.
     METRICS
         .spreading
         .set(u8::from(view.reports.history.is_spreading()));
@@ -131,6 +136,7 @@ pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
     gauges
 }
 
+/// Exports the limit and the usage of each quota, and counts those that are at least 80% used.
 fn quotas(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
     let mut nearly_full = 0_u32;
     let gauges = view.state.rules.iter().filter_map(|rule| {
@@ -160,7 +166,8 @@ fn stores(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
         .stores
         .set_counts(view.state.stores.values().map(state));
 
-    // A replacement has the name of a lost store and a higher ID, so it takes over the series.
+    // The series are labeled by name, and a store that replaces a lost one has the same name. It
+    // has a higher ID, so it comes later and overwrites the lost store in this map.
     let by_name = BTreeMap::from_iter(view.state.present_stores().map(|it| (&it.name, it)));
     let loads = current_store_loads(view);
     let mut gauges = Vec::new();
@@ -200,7 +207,8 @@ fn stores(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
     gauges
 }
 
-/// Ranges are identified by ID. Their bounds are user keys, and `/metrics` needs no credentials.
+/// Exports the request rates of the busiest ranges. They are labeled by ID and not by their bounds,
+/// because those are user keys, and `/metrics` needs no credentials.
 fn hot_ranges(view: &ClusterView<'_>, direction: Direction) -> Vec<GaugeGuard> {
     let mut rates = Vec::from_iter(view.state.map.iter().filter_map(|range| {
         let stats = view.reports.leader_stats(range.id)?;

@@ -1,9 +1,11 @@
-//! Reconciles the placement group's Raft membership with the replicated member list. An admitted
-//! member becomes a learner, then a voter once it has caught up. A removed member leaves the group.
+//! Reconciles the placement group's Raft membership with the replicated member list. A member is
+//! *admitted* while it is in that list. It becomes a learner, then a voter once it has caught up. A
+//! removed member leaves the group.
 //!
 //! A member that runs as a separate process always votes. The members that are part of servers fill
 //! the group up to three voters, or five if ranges have that many. The other servers remain
-//! learners, and replace a voter that is down or leaving.
+//! learners, and replace a voter that is down or *leaving*, which means that its server's store was
+//! decommissioned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,7 +40,8 @@ struct Candidate {
     record: MemberRecord,
     /// The zone of its server's store.
     zone: Option<String>,
-    /// True if that store is down, which takes longer than a restart.
+    /// True if that store is down or unknown. A restart is too short to make a store count as down,
+    /// so it does not cost a server its vote.
     is_store_down: bool,
 }
 
@@ -114,6 +117,8 @@ impl Group {
             return Some(Change::Remove(*id));
         }
 
+        // Change the voters only if a majority of the new set responds. Otherwise the change could
+        // never commit, and would block the group.
         let mut wanted = self.choose_voters();
         let has_quorum = 2 * wanted.intersection(&self.responsive).count() > wanted.len();
         if wanted == self.voters || !has_quorum {
@@ -134,6 +139,7 @@ impl Group {
             return Some(ChangeMembers::AddVoterIds(BTreeSet::new()));
         }
 
+        // Add an admitted member as a learner, once its replica runs and can receive entries.
         let is_present = |id| self.voters.contains(id) || self.learners.contains(id);
         let mut running = self.admitted.iter().filter(|(_, it)| it.record.is_running);
         if let Some((new, _)) = running.find(|(id, _)| !is_present(id)) {
@@ -141,6 +147,7 @@ impl Group {
             return Some(ChangeMembers::AddNodes([(*new, Node { store })].into()));
         }
 
+        // Remove the members that are no longer admitted, but never the last voter.
         let admitted = BTreeSet::from_iter(self.admitted.keys().copied());
         let voters = &self.voters - &admitted;
         let learners = &self.learners - &admitted;
@@ -155,6 +162,7 @@ impl Group {
         let eligible = self.admitted.iter().filter(|(id, candidate)| {
             !candidate.record.is_leaving && (self.voters.contains(id) || self.is_caught_up(id))
         });
+        // `chosen` starts with the separate members, which always vote.
         let (mut servers, mut chosen): (Vec<_>, Vec<_>) =
             eligible.partition(|(_, candidate)| candidate.record.is_server);
 
@@ -174,7 +182,8 @@ impl Group {
         }
 
         // Avoid a group of two voters, which stops if either fails. Promote the second voter
-        // together with the third.
+        // together with the third. The exceptions are a cluster of only two separate members, in
+        // which no third is expected, and a leader that is being replaced.
         let expects_third =
             self.admitted.len() > 2 || chosen.iter().any(|it| it.1.record.is_server);
         let chosen = BTreeSet::from_iter(chosen.into_iter().map(|(id, _)| *id));
@@ -228,6 +237,7 @@ async fn apply(member: &Member, change: Change) -> Result<(), Box<dyn std::error
         }
         Change::Remove(id) => member.remove_member(MemberId(id.0)).await?,
         Change::Raft(change) => {
+            // A voter that only loses its vote stays as a learner. A removed one leaves the group.
             let keeps_learners = !matches!(change, ChangeMembers::RemoveVoters(_));
             let raft = member.group.raft();
             raft.change_membership(change, keeps_learners).await?;

@@ -45,6 +45,7 @@ pub struct ReplicaChecker {
 enum Anomaly {
     Orphan(ReplicaId),
     Missing(ReplicaId),
+    /// A range in a joint configuration without an operator, and its membership version.
     Joint(RangeId, u64),
 }
 
@@ -71,6 +72,8 @@ impl ReplicaChecker {
             let first_seen = previous.get(&anomaly).copied().unwrap_or(view.now);
             self.first_seen.insert(anomaly, first_seen);
             let pending = self.pending.entry(store).or_default();
+            // `Fence` destroys a replica of an abandoned Raft group. That group could still serve
+            // requests, so the step does not wait for the grace period.
             let is_urgent = matches!(step, Step::Fence { .. });
             if (is_urgent || view.now.saturating_sub(first_seen) >= GRACE_MS)
                 && pending.len() < MAX_STEPS_PER_STORE
@@ -145,10 +148,12 @@ fn is_orphan(report: &ReplicaReport, store: &StoreReport, view: &ClusterView<'_>
 /// Returns true if the replica's range, which is not in the map, was merged away and the replica is
 /// safe to destroy.
 ///
-/// The bounds version of a key's range only grows, so an owner of the start key with a higher
-/// version is the successor. The left neighbor on the same store may still need this replica to
-/// apply the merge, unless its bounds version has reached the owner's: a merged range has a higher
-/// version than both inputs.
+/// The `owner` is the range that has this range's start key now. The bounds version of a key's
+/// range only grows, so if the owner's is higher, it has replaced this range.
+///
+/// But the replica of the left neighbor on the same store may lag, and needs this replica to apply
+/// the merge. A merged range has a higher bounds version than both inputs, so that neighbor is past
+/// the merge once its version has reached the owner's.
 fn was_merged_away(report: &ReplicaReport, store: &StoreReport, view: &ClusterView<'_>) -> bool {
     let source = &report.descriptor;
     if !view.state.is_unplanned_replica(report.replica) {
@@ -176,8 +181,9 @@ fn was_merged_away(report: &ReplicaReport, store: &StoreReport, view: &ClusterVi
     })
 }
 
-/// Returns true if unsafe recovery has replaced the replica's Raft group. The replica may still be
-/// the leader of the old group, so it must be stopped immediately.
+/// Returns true if unsafe recovery has replaced the replica's Raft group. Each recovery increases
+/// the *generation* in the range's epoch. The replica may still be the leader of the old group, so
+/// it must be stopped immediately.
 fn is_abandoned(report: &ReplicaReport, view: &ClusterView<'_>) -> bool {
     let range = view.state.map.get(report.descriptor.id);
     let generation = report.descriptor.epoch.generation();

@@ -54,7 +54,11 @@ pub fn check_progress(
         return OperatorProgress::End(OperatorStatus::Failed(format!("{}: {reason}", step.name())));
     }
 
-    // An operator can be planned from an outdated range map, for example after a disk rollback.
+    // An operator can be planned from an outdated range map, for example after the placement
+    // driver's disk was restored from an older copy. Fail it if one of its ranges has since left
+    // the map. There are two exceptions. An *irrevocable* operator, which creates an initial range
+    // or performs an unsafe recovery, must run to completion. And a replica can be destroyed
+    // without its range.
     let needs_ranges = !operator.intent.kind.is_irrevocable()
         && !matches!(step, OperatorStep::DestroyReplica { .. });
     let is_gone = |range: &_| needs_ranges && view.state.map.get(*range).is_none();
@@ -63,6 +67,7 @@ pub fn check_progress(
         return OperatorProgress::End(OperatorStatus::Failed(reason));
     }
 
+    // A step that waits for a Raft snapshot gets extra time for the size of the range.
     let timeout = step.timeout();
     match timeout.map(|timeout| timeout + step::transfer_allowance(step, range, view)) {
         Some(timeout) if u128::from(elapsed) > timeout.as_millis() => {

@@ -1,5 +1,9 @@
 //! For each operator step: the command to send to a store, and the conditions under which the step
 //! is done or has failed.
+//!
+//! An `OperatorStep` is a part of the placement driver's plan, and a `Step` is the command that it
+//! sends for that. A range's *bounds version* is the part of its epoch that splits and merges
+//! increase. A store that misses its heartbeats is first *suspect*, and later *down*.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -106,6 +110,7 @@ pub fn next_command(operator: &Operator, view: &ClusterView<'_>) -> Option<(Stor
             range,
             replica: *replica,
         }),
+        // Raft replicates to the learner without a command, so this step only waits.
         OperatorStep::CatchUp { .. } => None,
         OperatorStep::ChangeVoters(change) => change_voters_command(range, change, view),
         OperatorStep::TransferLeader { to } => to_leader(Step::TransferLeader { range, to: to.id }),
@@ -154,6 +159,8 @@ pub(super) fn outage_reason(
                 && view.is_unresponsive(replica.store))
     };
 
+    // Find a replica that the step needs but whose store is out. Without one, the step can still
+    // lack a quorum.
     let mut replicas = descriptor.replicas.iter().filter(|replica| is_out(replica));
     let missing = match step {
         OperatorStep::CreateReplica { replica }
@@ -163,9 +170,10 @@ pub(super) fn outage_reason(
         OperatorStep::ChangeVoters(change) if !descriptor.is_joint() => {
             replicas.find(|replica| change.promote.contains(&replica.id))
         }
+        // A merge that has not begun needs every replica of the range.
         OperatorStep::Merge { bounds } if descriptor.epoch.bounds == *bounds => replicas.next(),
         OperatorStep::ChangeVoters(_) | OperatorStep::Split { .. } => None,
-        // These steps need no quorum or must not be abandoned.
+        // A merge that has begun must not be abandoned. The other steps need no quorum.
         OperatorStep::Merge { .. }
         | OperatorStep::CreateFirst { .. }
         | OperatorStep::DestroyReplica { .. }
@@ -273,7 +281,8 @@ pub fn change_voters_command(
 }
 
 /// Picks the leader for after `leaving` is removed: the remaining voter with the least lag on the
-/// fittest store that is up. The leader refuses a transfer to a less fit one.
+/// fittest store that is up. A store is less *fit* to lead if its disk is full or slow, or if it is
+/// reachable only through relays. The leader refuses a transfer to a less fit store.
 fn pick_successor(
     descriptor: &Descriptor,
     leaving: &[ReplicaId],

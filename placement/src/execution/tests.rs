@@ -1,4 +1,8 @@
 //! End-to-end operator tests, which check the sequence of commands sent to the stores.
+//!
+//! Ranges and replicas take their IDs from one counter. The first range is 1, and its replica on
+//! store 1 is 2. `start` takes the ID of a range, and `run` executes the operators and returns
+//! their commands. Each call of `heartbeats` advances the time by one second.
 
 use holdfast_api::operator::StepName;
 use holdfast_common::proto::placement::{Step, StoreStopping, VoterChange};
@@ -13,6 +17,7 @@ use crate::fsm::command::Command;
 use crate::operator::*;
 use crate::tests::mock_cluster::MockCluster;
 
+/// Returns four stores. Range 1 has the replicas 2 (the leader), 3 and 4 on stores 1, 2 and 3.
 fn replicated_cluster() -> MockCluster {
     let mut cluster = MockCluster::new(&["a", "b", "c", "d"]);
     cluster.replicate(&[2, 3]);
@@ -183,6 +188,8 @@ const MOVE_2_TO_4: OperatorKind = OperatorKind::MoveReplica {
     to: StoreId(4),
 };
 
+/// Stops a store gracefully, so that it tells the placement driver. In the mock cluster, the
+/// incarnation of a store is its ID.
 fn shut_down(cluster: &mut MockCluster, store: u64) {
     cluster.reports.record_stopping(StoreStopping {
         store: StoreId(store),
@@ -195,6 +202,7 @@ fn shut_down(cluster: &mut MockCluster, store: u64) {
 fn stopping_store_is_suspect_until_it_restarts() {
     let mut cluster = replicated_cluster();
     let store = StoreId(2);
+    // A delayed heartbeat of the stopped incarnation (2), and the first of a new one (77).
     let late = cluster.stores.heartbeat(store, 2, 1_000);
     let restarted = cluster.stores.heartbeat(store, 77, 1);
     shut_down(&mut cluster, 2);
@@ -228,6 +236,7 @@ fn operators_do_not_wait_for_stopped_stores() {
                 shut_down(&mut cluster, *store)
             }
         }
+        // A killed store sends no notice, so it takes longer to detect.
         for _ in 0..if is_killed { 5 } else { 2 } {
             cluster.heartbeats();
         }
@@ -340,6 +349,7 @@ fn step_timeout_ends_the_operator() {
         .unwrap();
     let progress_since =
         |step_started| check_progress(cluster.operator(id), step_started, &cluster.view());
+    // A leader transfer may take 15 seconds.
     assert_eq!(progress_since(cluster.now - 15_000), OperatorProgress::Wait);
     assert!(matches!(
         progress_since(cluster.now - 15_001),
@@ -415,6 +425,7 @@ fn advance_and_end_are_idempotent() {
 fn removed_leader_does_not_transfer_to_an_unfit_store() {
     for (unfit, fit) in [(2, 3), (3, 2)] {
         let mut cluster = replicated_cluster();
+        // Two of the three other stores cannot connect to this one, which makes it unfit to lead.
         for client in [1, 4] {
             let [client, server] = [client, unfit].map(|id| Process::Store(StoreId(id)));
             cluster.reports.links.record(client, server, cluster.now);
@@ -440,6 +451,7 @@ fn removed_leader_does_not_transfer_to_an_unfit_store() {
 fn removed_leader_transfers_to_least_lagging_voter() {
     let mut cluster = replicated_cluster();
     let leader = cluster.stores.ranges[&RangeId(1)].leader.unwrap();
+    // Store 2 stops responding, which leaves the voter on store 3.
     cluster.stores.running.remove(&StoreId(2));
     for _ in 0..10 {
         cluster.heartbeats();
@@ -567,6 +579,7 @@ fn merge_fails_on_rollback_or_down_store() {
     cluster.run();
     let merge = OperatorKind::Merge { into: RangeId(1) };
     let rolled_back = cluster.start(5, merge.clone()).unwrap();
+    // A merge that is rolled back leaves its source with a higher bounds version.
     cluster.stores.range_mut(RangeId(5)).descriptor.epoch.bounds += 2;
     cluster.run();
     assert!(matches!(

@@ -2,7 +2,9 @@
 //! balance bytes, in that order.
 //!
 //! Below, one store is *fuller* than another if its replicas weigh more relative to its capacity.
-//! It is *nearly full* if less than 5% of that capacity is free.
+//! It is *nearly full* if less than 5% of that capacity is free, and *full* if nothing is. A store
+//! is *penalized* for some time after a new replica on it has timed out. A *pass* is one run of the
+//! scheduler.
 //!
 //! **Disk space.** A store whose disk is nearly full moves replicas to any store that is less full,
 //! however much data that store holds.
@@ -84,7 +86,8 @@ struct BalancePlan<'a> {
     moved: BTreeSet<RangeId>,
 }
 
-/// A store's zone, and for each placement rule, whether it allows the store.
+/// A store's zone, and for each placement rule, whether it allows the store. Zones and rules permit
+/// the same moves to all stores of one class.
 type StoreClass<'a> = (Option<&'a String>, Vec<bool>);
 
 struct ZoneSkewedRange<'a> {
@@ -100,6 +103,7 @@ impl<'a> BalancePlan<'a> {
         let store_loads = StoreLoads::new(view);
         let space = ProjectedSpace::new(view);
 
+        // A range counts as skewed only if a better zone has an allowed store with room for it.
         let stores: Vec<_> = weights
             .keys()
             .filter_map(|store| view.state.stores.get(store))
@@ -111,6 +115,8 @@ impl<'a> BalancePlan<'a> {
             targets.copied().filter_map(StoreRecord::zone).collect()
         };
 
+        // Add up the weight that each store will have after the running operators, and collect the
+        // ranges that can move. A range is backed off, for example, after an operator on it failed.
         let mut zones_by_rule = BTreeMap::new();
         let mut movable: BTreeMap<StoreId, Vec<(u64, &Descriptor)>> = BTreeMap::new();
         let pinned = PinnedLeaders::new(view).transferred;
@@ -279,8 +285,9 @@ impl<'a> BalancePlan<'a> {
         let mean = self.mean();
         let order = self.stores_by_weight();
         for (source_weight, from) in order.iter().rev() {
-            // Cache the eligible ranges per class of targets. With unequal zones or with rules the
-            // list is permanently empty, and a class may have a hundred stores.
+            // With zones of unequal size or with placement rules, a gap can remain although no
+            // range may cross it. A class may have a hundred stores, so search the source's ranges
+            // once per class of targets, and not once per target.
             let mut eligible = BTreeMap::new();
             for (target_weight, to) in &order {
                 let gap = source_weight.saturating_sub(*target_weight);
@@ -288,6 +295,7 @@ impl<'a> BalancePlan<'a> {
                     break;
                 }
 
+                // A light store with a small disk can be fuller than a heavy one with a large disk.
                 let is_fuller = self
                     .space
                     .is_fuller((*to, *target_weight), (*from, *source_weight));
@@ -297,6 +305,8 @@ impl<'a> BalancePlan<'a> {
                     continue;
                 }
 
+                // A range of at most half the gap leaves the source at least as heavy as the
+                // target.
                 let ranges = eligible
                     .entry(self.classes.get(to))
                     .or_insert_with(|| self.eligible_ranges(*from, *to));

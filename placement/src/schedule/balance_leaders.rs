@@ -1,8 +1,10 @@
-//! The `balance_leaders` scheduler: follows `leader_preference`, and balances large leader counts,
-//! which bounds the elections after a store fails.
+//! The `balance_leaders` scheduler: follows `leader_preference`, and keeps a store from leading too
+//! many ranges, all of which would need elections if it failed.
 //!
-//! A store keeps up to [`MAX_GATHERED`] leaders whatever the others have. A leader also stays if
-//! `gather_leaders` wants it near the sequencer, or if an administrator has transferred it.
+//! Writes are cheaper if their leaders are on the sequencer's store, and the `gather_leaders`
+//! scheduler moves them there. So counts need not be equal: a store gives up leaders for balance
+//! only if it has more than [`MAX_GATHERED`]. It keeps those that `gather_leaders` wants there, and
+//! those that an administrator has recently transferred.
 //!
 //! If `leader_preference` ranks stores by label, leadership moves to a voter on a more preferred
 //! store. Counts are then balanced among equally preferred stores.
@@ -44,6 +46,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         counts.entry(store).and_modify(|count| *count = projected);
     }
 
+    // Group the movable ranges by their leader's store. A range is not movable while an operator
+    // runs on it, or while this scheduler is backing off from it after a failure.
     let mut led_ranges: BTreeMap<StoreId, Vec<&Descriptor>> = BTreeMap::new();
     let idle = view.idle_ranges();
     for range in idle.filter(|range| !view.is_backed_off(range.id)) {
@@ -68,6 +72,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         }
     }
 
+    // Balance the counts. `chosen` has the ranges that must not be picked, so add those whose
+    // leaders stay where they are.
     chosen.extend(PinnedLeaders::new(view).transferred);
     chosen.extend(gathered_leaders(view).into_values().flatten());
     led_ranges
@@ -119,6 +125,8 @@ fn preference_proposal(
     Proposal::new(range, OperatorKind::TransferLeader { to }, reason, vec![])
 }
 
+/// Returns the next transfer that balances the counts, with its source and target. Tries the stores
+/// with the most leaders first, and skips the ranges in `chosen`.
 fn best_transfer(
     counts: &BTreeMap<StoreId, usize>,
     store_loads: &StoreLoads,
@@ -131,12 +139,15 @@ fn best_transfer(
     let mut order = Vec::from_iter(counts.iter().map(|(store, count)| (*count, *store)));
     order.sort_unstable_by_key(|(count, store)| (std::cmp::Reverse(*count), *store));
     let min_count = order.last()?.0;
+
+    // Leaders are gathered only once the sequencer exists. Until then, balance small counts too.
     if view.state.map.system().is_some() {
         order.retain(|(count, _)| *count > MAX_GATHERED);
     }
 
-    // With thousands of ranges, the pass rate limits the transfer rate, and slower passes run less
-    // often. So avoid evaluating ranges needlessly.
+    // With thousands of ranges, a pass is slow, and slow passes run less often, which limits the
+    // rate of transfers. So skip the stores that cannot be over the tolerance, and stop at the
+    // first range that can move to a store with the fewest leaders.
     for (source_count, from) in order
         .into_iter()
         .filter(|(source_count, _)| source_count - min_count > tolerance)

@@ -2,10 +2,13 @@
 //!
 //! The space of a removed replica is reclaimed only by compaction, which may happen much later. If
 //! only free space counted, a nearly full store would keep shedding replicas until it was empty,
-//! and get them all back later. So replicas never move to a *fuller* store: one whose replicas
-//! weigh more relative to its usable capacity (used plus free bytes). A replica's weight is its
-//! size plus a small constant. Compaction does not change that sum. The rule is not applied between
-//! nearly empty stores, or small disks would stay empty.
+//! and get them all back later.
+//!
+//! So stores are compared by the *weight* of their replicas relative to their *usable capacity*. A
+//! replica's weight is its size plus a small constant. The usable capacity is the used plus the
+//! free bytes, which compaction does not change. Balancing does not move a replica to a store that
+//! is *fuller* by this measure. The rule applies only once that store is a third full, or small
+//! disks would stay empty.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +24,7 @@ pub(super) struct ProjectedSpace(BTreeMap<StoreId, StoreSpace>);
 #[derive(Clone, Copy, Debug)]
 struct StoreSpace {
     /// Bytes that should stay free, so that replicas can move away before the store rejects puts.
-    /// See `headroom`.
+    /// This is 5% of `usable`.
     reserve: u64,
     /// Free bytes.
     free: u64,

@@ -1,5 +1,9 @@
 //! Operator controller: runs the schedulers and admits their proposals within the concurrency
 //! limits.
+//!
+//! A *proposal* is a change to a range that a scheduler wants. A *pass* runs each scheduler once,
+//! in priority order, and an admitted proposal becomes an operator. After a failure, the scheduler
+//! *backs off* from that range for a while.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -17,8 +21,8 @@ use crate::plan::is_sequencer_repair;
 const BACKOFF_MS: Millis = 60_000;
 
 /// The shorter backoff for urgent work. It applies after a failed repair, because the range still
-/// has too few replicas. It also applies after a leader transfer of `evacuate`, because a drain is
-/// waiting for that transfer.
+/// has too few replicas. It also applies after a failed leader transfer of the `evacuate`
+/// scheduler, because the drain of a store is waiting for that transfer.
 const URGENT_BACKOFF_MS: Millis = 10_000;
 
 /// Time for which a store is penalized after a new replica on it timed out. A penalized store
@@ -167,7 +171,9 @@ pub struct SchedulerPass {
 }
 
 impl SchedulerPass {
+    /// Checks `intent` against the limits and counts it, or returns the reason for its rejection.
     fn admit(&mut self, intent: &OperatorIntent, view: &ClusterView<'_>) -> Result<(), String> {
+        // Every write depends on the sequencer, so its repair must not wait for other operators.
         let is_limited = !is_sequencer_repair(intent, view.state);
         let running = view.state.operators.len_for_limit();
         if is_limited && running + self.admitted >= view.state.settings.max_operators as usize {
@@ -190,7 +196,8 @@ impl SchedulerPass {
             return Err("the sequencer is being spread over the zones first".to_owned());
         }
 
-        // A down store sends no data. Other stores send its replicas, and each has its own limit.
+        // A move away from a down store takes its data from the other replicas. So the down store's
+        // limit does not apply, which would only slow down its replacement.
         stores.retain(|store| view.store_health(*store) != StoreHealth::Down);
         let limit = view.state.settings.max_operators_per_store as usize;
         for store in &stores {
@@ -246,6 +253,7 @@ impl SchedulerPass {
 /// Returns the stores that a change moves data to or from.
 fn affected_stores(intent: &OperatorIntent, view: &ClusterView<'_>) -> Vec<StoreId> {
     match &intent.kind {
+        // A merge first moves replicas until both ranges are on the same stores.
         OperatorKind::Merge { into } => {
             let stores = |range| -> HashSet<StoreId> {
                 let range = view.state.map.get(range);

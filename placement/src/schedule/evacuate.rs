@@ -1,5 +1,8 @@
 //! The `evacuate` scheduler: moves leaders off draining stores, and replicas off decommissioning
 //! stores.
+//!
+//! An administrator sets both states. A *draining* store keeps its replicas, and a
+//! *decommissioning* store is leaving the cluster permanently.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +17,7 @@ use crate::cluster::view::ClusterView;
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::OperatorKind;
 
-/// See [`Propose`](super::Propose).
+/// Proposes at most one change per range. See [`Propose`](super::Propose).
 pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     let with_intent = |intent: StoreIntent| {
         let stores = view.state.stores.values();
@@ -28,7 +31,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         return Vec::new();
     }
 
-    // Skip ranges without a quorum, for the same reason as `repair`.
+    // Skip ranges that already have an operator. Also skip those without a quorum: they cannot be
+    // changed, and there may be enough of them to starve the others.
     let idle = view
         .state
         .map
@@ -40,6 +44,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     let mut leaders = projected_leader_counts(view);
     let mut moves = BTreeMap::new();
 
+    // Prefer a replica move. A proposal without a `change` only reports why the move is blocked, so
+    // a leader transfer replaces it.
     let proposal = |range: &Descriptor| {
         let replica_move = decommissioning
             .iter()
@@ -54,6 +60,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     limit_proposals(idle.filter_map(proposal), view)
 }
 
+/// Proposes to move or remove the range's voter on `store`. `assigned` counts the replicas that
+/// this pass has already sent to each store.
 fn move_replica(
     range: &Descriptor,
     store: &StoreRecord,
@@ -79,6 +87,8 @@ fn move_replica(
     Some(propose_move(range, replica, reason, assigned, view))
 }
 
+/// If `store` leads the range, proposes a transfer to the candidate with the fewest leaders in
+/// `counts`.
 fn transfer_leader(
     range: &Descriptor,
     store: &StoreRecord,

@@ -1,5 +1,6 @@
 //! The `gather_leaders` scheduler: moves the leaders of written ranges to the store that leads the
-//! sequencer, unless the cluster is spreading its load. It shares the switch of `balance_leaders`.
+//! sequencer, unless the cluster is spreading its load. The `balance_leaders` setting turns it on
+//! and off too.
 //!
 //! Such leaders get revisions without a network call, and their entries share messages and fsyncs.
 //! A range without a voter on that store goes to a voter in the same zone. No replica is moved.
@@ -29,7 +30,7 @@ pub(super) const MAX_GATHERED: usize = 512;
 /// Gathering may raise a store's utilization to this percentage.
 const MAX_TARGET_PERCENT: f64 = 65.0;
 
-/// See [`Propose`](super::Propose).
+/// Proposes one round of leader transfers. See [`Propose`](super::Propose).
 pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     let history = &view.reports.history;
     let sequencer = history.stable_sequencer_store(view);
@@ -37,7 +38,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         return Vec::new();
     };
 
-    // The busiest ranges gain the most.
+    // Take the written ranges that have no operator, except those whose leader an administrator has
+    // recently placed (*pinned*). The busiest come first, because they gain the most.
     let pinned = PinnedLeaders::new(view);
     let mut ranges = Vec::from_iter(view.idle_ranges().filter(|range| {
         history.is_written(range.id)
@@ -59,6 +61,9 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         let to = closer_store(range, from, sequencer, view)?;
         let gathered = gathered.entry(to).or_default();
         let added = added.entry(to).or_insert(0.0);
+        // Estimate the utilization that moves with the leader, from the range's share of its
+        // store's load. `added` is the sum for this round's earlier transfers to the same store.
+        // `own()` is what a store itself uses, and `total()` includes other processes.
         let [source, target] = [from, to].map(|store| view.reports.utilization(store));
         let share = view.reports.load(range.id)?.leader_units() / loads.get(&from)?.max(1.0);
         let cost = source.own() * share;

@@ -1,8 +1,10 @@
 //! The `hot` scheduler: moves load off overloaded stores (like PD's hot region scheduler).
 //!
 //! A store's *utilization* is the percentage in use of its busiest resource, and decides whether to
-//! act. *Load* is a weighted rate of requests and bytes, and decides what to move. The *fair share*
-//! is the mean leader load per store. See `docs/internals/load-balancing.md`.
+//! act. *Load* is a weighted rate of requests and bytes, in *units* per second, and decides what to
+//! move. The *fair share* is the mean leader load per store. A store's *level* is the load that it
+//! would have in a balanced cluster, and its *excess* is the load above that. A store is
+//! *overloaded* if its excess is large. See `docs/internals/load-balancing.md`.
 //!
 //! The scheduler acts only while the cluster is *spreading*, which starts once a store has been
 //! saturated: it is busy while another has headroom (`cluster::load_history`). It moves data only
@@ -41,7 +43,8 @@ use crate::operator::{OperatorKind, ReplicaMove};
 /// Minimum difference between the utilization of a source and a target, in percent.
 const MARGIN_PERCENT: f64 = 10.0;
 
-/// The same for a split, which makes writes more expensive until the ranges merge again.
+/// Minimum difference in utilization that justifies a split. It is larger, because a split makes
+/// writes more expensive until the ranges merge again.
 const SPLIT_MARGIN_PERCENT: f64 = 20.0;
 
 /// Maximum number of changes per pass, and of stores reported as impossible to relieve.
@@ -50,14 +53,16 @@ const MAX_CHANGES_PER_PASS: usize = 4;
 /// A change must move at least this fraction of the source's excess load.
 const MIN_EXCESS_FRACTION: f64 = 0.1;
 
-/// Ranges below that threshold are moved too if together they make up this fraction of the excess.
+/// Ranges with less load than `MIN_EXCESS_FRACTION` requires are moved too, if together they make
+/// up this fraction of the excess.
 const MIN_COMBINED_FRACTION: f64 = 0.5;
 
 /// After a change, the source must exceed the target's previous load by at least this fraction of
 /// the fair share.
 const MARGIN_RATIO: f64 = 0.1;
 
-/// See [`Propose`](super::Propose).
+/// Proposes changes that relieve the most loaded stores, followed by a report on each store that no
+/// change can relieve. See [`Propose`](super::Propose).
 pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     if !view.reports.history.is_spreading() {
         return Vec::new();
@@ -78,6 +83,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
             }
         }
     }
+    // No load can be balanced, but a store may be saturated at its fair share.
     if proposals.is_empty() {
         proposals.extend(plan.relieve_saturated_store());
     }
@@ -88,7 +94,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
 
 /// Returns the overloaded stores that no change would relieve.
 pub(super) fn stuck_stores(view: &ClusterView<'_>) -> BTreeSet<StoreId> {
-    // Ignore the calling scheduler's backoff, because this scheduler can still move those ranges.
+    // A scheduler *backs off* from a range, for example after its operator on it has failed. Ignore
+    // the calling scheduler's backoff, because this scheduler can still move those ranges.
     let view = &view.with_backoff(HashSet::new());
     let plan = HotPlan::new(view);
     let overloaded = plan.sources();
@@ -130,10 +137,12 @@ struct HotSolution<'a> {
 /// Returns [`HotSolution::peak_load`] for moving a load to a store, or `None` if it would not help.
 type PeakAfter<'a> = &'a dyn Fn(f64, StoreId) -> Option<f64>;
 
+/// The state of one pass. Each proposed change updates it, so that the next builds on the result.
 struct HotPlan<'a> {
     view: &'a ClusterView<'a>,
     store_loads: StoreLoads,
-    /// The ranges with non-negligible leader load, by projected leader store.
+    /// The ranges with non-negligible leader load, highest first, by the store that will lead them
+    /// once the running operators are done.
     led_ranges: BTreeMap<StoreId, Vec<(f64, &'a Descriptor)>>,
     /// The ranges that this pass or an administrator has already placed.
     chosen: BTreeSet<RangeId>,
@@ -169,6 +178,8 @@ impl<'a> HotPlan<'a> {
         let overloaded = self.store_loads.overloaded().into_iter();
         overloaded.filter(|(store, _)| {
             let used = self.view.reports.utilization(*store);
+            // `total` includes other processes on the same CPUs. Moving load helps only if the
+            // store itself (`own`) causes enough of the utilization.
             used.total() >= MIN_SOURCE_PERCENT && used.own() >= QUIET_PERCENT
         })
     }
@@ -213,6 +224,7 @@ impl<'a> HotPlan<'a> {
             let load = self.store_loads.get(from)?;
             let source = self.utilization(from);
             let peak_after = |units: f64, to| {
+                // Assume that utilization is proportional to load, and the same on both stores.
                 let cost = source * units / load;
                 let target = self.utilization(to) + cost;
                 let helps = measured.contains(&to) && target + MARGIN_PERCENT <= source;
@@ -264,6 +276,8 @@ impl<'a> HotPlan<'a> {
             .then(|| (load - units).max(target_load + units))
     }
 
+    /// Returns the best change for a store with `load`. Tries the targets in the sequencer's zone
+    /// first, and within each group a leader transfer before a replica move.
     fn find_solution(&self, from: StoreId, load: f64) -> Option<HotSolution<'a>> {
         [true, false].into_iter().find_map(|is_near| {
             let peak_after = |units, to| {
@@ -309,6 +323,7 @@ impl<'a> HotPlan<'a> {
             self.view.candidates(range).filter_map(move |store| {
                 let to = store.id;
                 let peak_load = peak_after(range_load(range.id, self.view).units(), to)?;
+                // A store is *penalized* if adding a replica to it has recently timed out.
                 if self.view.is_penalized(to)
                     || self.gap(from, to) < MARGIN_PERCENT
                     || !self.is_target(range, from, to)

@@ -49,6 +49,8 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
             }
             None => previous = current,
         }
+
+        // A proposal for a range that is backing off cannot start now, so it does not count.
         if actionable == MAX_PROPOSALS {
             break;
         }
@@ -75,6 +77,7 @@ fn merge_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a Lea
         return None;
     }
 
+    // The reports tell since when the range has had its bounds version.
     let store = view.leader(range.id)?.store;
     let (bounds, since) = view.reports.bounds_version(range.id)?;
     let age = view.now.saturating_sub(since);
@@ -83,9 +86,10 @@ fn merge_stats<'a>(range: &Descriptor, view: &ClusterView<'a>) -> Option<&'a Lea
     }
     let stats = view.reports.leader_stats(range.id)?;
 
-    // While the schedulers spread load over the stores (`cluster::load_history`), a range that is
-    // idle but was written recently may be between two bursts, so it is not cold. At other times, a
-    // range is cold if it is idle or its leader's store has little load.
+    // After a store has been saturated, the schedulers *spread* load over the stores for a while
+    // (`cluster::load_history`). A range that is idle but was written recently may then be between
+    // two bursts, so it is not cold. At other times, a range is cold if it is idle or its leader's
+    // store has little load.
     let history = &view.reports.history;
     let is_idle = stats.load().operations() <= IDLE_OPS_PER_SECOND;
     let is_cold = if history.is_spreading() {

@@ -1,14 +1,18 @@
 //! Moves the sequencer's leader to the stores that leader preferences name. It is a part of the
 //! `balance_leaders` scheduler.
 //!
+//! A *leader preference* is a list of store labels in a placement rule or in the cluster's
+//! settings. A store's *rank* is the position of the first label that it has, and lower is better.
+//!
 //! A preference can keep a range's leader out of the sequencer's zone, and each of the range's
 //! entries then crosses zones for its revision. The sequencer therefore moves instead. Its own
-//! preference comes first. Among equally ranked stores, it follows the rules of the written ranges.
+//! preference comes first. Among equally ranked stores, it follows the rules of the *written*
+//! ranges, those with recent writes. Such a range *avoids* a store that its rule excludes, or ranks
+//! worse than the store of its current leader.
 //!
-//! A transfer delays all writes, and rules can name different zones. A move *joins* a recently
-//! written range if the range's rule would let the new store lead it but not the old one, and
-//! *leaves* it in the opposite case. The sequencer follows rules only if it joins more than twice
-//! as many ranges as it leaves.
+//! A transfer delays all writes, and rules can name different zones. A move *joins* a written range
+//! that avoids the old store but not the new one, and *leaves* it in the opposite case. The
+//! sequencer follows rules only if it joins more than twice as many ranges as it leaves.
 //!
 //! The sequencer cannot move back and forth. Each move takes it to a store that its own preference
 //! ranks better, or that fewer ranges avoid, and neither measure depends on where it is now.
@@ -46,6 +50,7 @@ pub(super) fn propose(view: &ClusterView<'_>) -> Option<Proposal> {
 
 /// Written ranges that have the same rule, and whose leaders have the same rank in it.
 struct RuledRanges<'a> {
+    /// Any one of the ranges, through which their rule is looked up.
     example: &'a Descriptor,
     leader_rank: usize,
     count: usize,
@@ -143,6 +148,9 @@ impl SequencerPlan<'_> {
         }
 
         let voters = || range.voters().map(|voter| voter.store);
+
+        // Choose the follower to replace: the one whose move spreads the voters best over zones,
+        // and among those the one with the worst rank.
         let source = |to| {
             let followers = voters().filter(|from| *from != self.leader);
             let gains =

@@ -1,5 +1,8 @@
 //! Precheck for draining or decommissioning a store: what would have to move, and whether it can.
 //! Performs no I/O.
+//!
+//! *Draining* transfers a store's leaders away, and *decommissioning* moves its replicas too. Both
+//! are an *evacuation*. A store's *intent* is its target state.
 
 use std::collections::BTreeMap;
 
@@ -87,6 +90,8 @@ struct EvacuationPlanner<'a> {
 }
 
 impl EvacuationPlanner<'_> {
+    /// Checks that enough other stores remain for the replication factor, and for each placement
+    /// rule that allows replicas on `store`.
     fn check_remaining_stores(&mut self, store: &StoreRecord) {
         let state = self.view.state;
         let stays = |other: &&StoreRecord| other.id != store.id && other.is_staying();
@@ -113,6 +118,7 @@ impl EvacuationPlanner<'_> {
         }
     }
 
+    /// Adds a replica to the plan's totals. For a drain, checks that its leadership can move.
     fn count_replica(&mut self, range: &Descriptor, replica: Replica, intent: StoreIntent) {
         let is_leader = self.view.leader_store(range.id) == Some(replica.store);
         if range.span.is_system() {
@@ -147,6 +153,9 @@ impl EvacuationPlanner<'_> {
         let Some(to) = scores.iter().find(fits).map(|best| best.store) else {
             return self.add_problem(format!("range {}: no eligible target store", range.id));
         };
+
+        // The sequencer's range needs a target too, but the plan lists only the moves of user
+        // ranges.
         if range.span.is_system() {
             return;
         }

@@ -27,6 +27,7 @@ const FAULT_TOLERANT_VOTERS: usize = 3;
 pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     // Skip ranges without a quorum. They cannot be changed, and there may be enough of them to
     // starve the others.
+    // A range is *idle* if no operator or joint configuration is in progress on it.
     let idle = view
         .idle_ranges()
         .filter(|range| view.can_run_operator(range));
@@ -36,6 +37,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         })
         .collect();
     if waits_for_sequencer(view) {
+        // Defer the ranges that have two live voters, and would now get their third.
         let deferred = RepairPriority::UnderReplicated(FAULT_TOLERANT_VOTERS - 1);
         unhealthy.retain(|(priority, ..)| *priority != deferred);
     }
@@ -64,8 +66,8 @@ pub(crate) fn is_sequencer_changing(view: &ClusterView<'_>) -> bool {
 }
 
 /// Returns true if user ranges must not get a third voter yet, because the sequencer has fewer than
-/// three. They would appear fault tolerant, although one failure could stop all writes. They never
-/// wait for a sequencer that cannot be repaired.
+/// three. They would appear fault tolerant, although one failure could stop all writes. They wait
+/// only while the sequencer is changing, so one that cannot be repaired does not block them.
 fn waits_for_sequencer(view: &ClusterView<'_>) -> bool {
     let system = view.state.map.system();
     system.is_none_or(|range| view.live_voters(range) < FAULT_TOLERANT_VOTERS)
@@ -85,6 +87,7 @@ fn repair_sequencer(view: &ClusterView<'_>) -> Option<Proposal> {
 
 /// Proposes to move a follower out of a zone whose failure would cost the range its quorum.
 fn spread_over_zones(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
+    // Choose the follower with the most *peers*, which are the range's other replicas in its zone.
     let leader = view.leader(range.id)?.replica;
     let zone_peers = |store, leaving| count_zone_peers(range, Some(leaving), store, view);
     let followers = range.voters().filter(|voter| voter.id != leader);
@@ -95,6 +98,7 @@ fn spread_over_zones(range: &Descriptor, view: &ClusterView<'_>) -> Option<Propo
             Reverse(view.move_count(voter.store)),
         )
     })?;
+    // Move it to a zone where it has fewer peers, if its own zone has half of the voters or more.
     let from = voter.store;
     let peers = zone_peers(voter.store, voter);
     let mut scores = rank_targets(range, Some(voter), view);
@@ -115,8 +119,11 @@ fn spread_over_zones(range: &Descriptor, view: &ClusterView<'_>) -> Option<Propo
 enum RepairPriority {
     /// Holds the number of live voters. Fewer is more urgent.
     UnderReplicated(usize),
+    /// One zone has half of the voters or more.
     ZoneMajority,
+    /// The range has too many voters.
     Surplus,
+    /// A learner is left over from an operator that has ended.
     StrayLearner,
 }
 
@@ -136,6 +143,8 @@ enum RepairAction {
     SpreadOverZones,
 }
 
+/// Returns the next repair of an idle range, if it needs one. A voter is *lost* if its store has
+/// lost its data, or if it has been down or unreachable for `store_replace_after_ms`.
 fn needed_repair(
     range: &Descriptor,
     view: &ClusterView<'_>,
@@ -237,9 +246,9 @@ fn add_voter(
 ) -> Proposal {
     let mut scores = rank_targets(range, replaced, view);
     if scores.is_empty() {
-        // No store has enough free space, so use one that will be nearly full afterwards. `balance`
-        // cannot move the replica away again until another store has space, and that store is then
-        // a better place for it.
+        // No store has enough free space, so use one that will be nearly full afterwards. This
+        // cannot make the replica move back and forth: the `balance` scheduler moves it away only
+        // once another store has space, and that store is then a better place for it.
         scores = rank_stores(view.last_resorts(range), range, replaced, view);
     }
     let change = match (replaced.map(|it| it.store), choose_target(&scores, view)) {
@@ -250,9 +259,12 @@ fn add_voter(
     Proposal::new(range, change, reason, scores)
 }
 
-/// Picks the best store that is below `max_operators_per_store`, among those that differ from the
-/// best only in their replica counts (its tier). If there is none, picks the best store. Repairs
-/// thus do not queue for the emptiest store, which other stores may be unable to reach.
+/// Picks the target of a repair from `scores`, which lists the best store first.
+///
+/// If every repair chose the emptiest store, all would queue for it, and other stores may be unable
+/// to reach it. So this considers the best store's *tier*: the stores that differ from it only in
+/// their replica counts. It picks the first that is below `max_operators_per_store`, or else the
+/// best store.
 fn choose_target(scores: &[StoreScore], view: &ClusterView<'_>) -> Option<StoreId> {
     let best = scores.first()?;
     let limit = view.state.settings.max_operators_per_store as usize;

@@ -16,7 +16,9 @@ use super::selector::{
 use crate::cluster::view::ClusterView;
 use crate::operator::{OperatorKind, ReplicaMove};
 
-/// A store is eligible if it holds at most this many replicas more than the best store.
+/// A store is eligible if its score is at most this much above the best. A score is the store's
+/// number of replicas, plus a much larger cost for each other replica of the range in its zone. So
+/// one more replica is acceptable, but a worse zone is not.
 const SCORE_SLACK: f64 = 1.5;
 
 /// Chooses new stores for the voters of a range, and its leader. `pick(n)` must return a random
@@ -27,6 +29,7 @@ pub fn scatter(
     pick: &mut dyn FnMut(usize) -> usize,
 ) -> OperatorKind {
     let mut voters: Vec<Replica> = range.staying_voters().copied().collect();
+    // Shuffle the voters, because the earlier ones have more stores to choose from.
     for i in (1..voters.len()).rev() {
         voters.swap(i, pick(i + 1));
     }
@@ -69,6 +72,7 @@ fn choose_store(
 ) -> Option<StoreId> {
     let mut scores: Vec<StoreScore> = rank_targets(range, Some(voter), view);
     scores.retain(|score| !placed.contains(&score.store));
+    // Score the current store as if it did not have this voter, like the other candidates.
     let store = voter.store;
     if is_schedulable(store, view) && view.is_allowed(range, store) {
         let others = view.replica_count(store).saturating_sub(1);

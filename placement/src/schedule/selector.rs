@@ -1,4 +1,7 @@
 //! Filters and scores for selecting the target store of a replica or a leader. Performs no I/O.
+//!
+//! A *score* is a sum of costs, so the lowest is the best. A *pass* is one run of a scheduler. It
+//! proposes several operators before any of them starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -144,8 +147,8 @@ pub(super) fn zone_gain(
     peers(from).checked_sub(peers(to))
 }
 
-/// Returns true if some zone has at least two more replicas of the range than one of `zones`, where
-/// one of them would be safer.
+/// Returns true if some zone has at least two more replicas of the range than one of `zones`.
+/// Moving a replica from the former to the latter would then spread the range more evenly.
 pub(super) fn is_zone_skewed<'z>(
     range: &Descriptor,
     zones: impl IntoIterator<Item = &'z String>,
@@ -206,8 +209,9 @@ pub(super) fn projected_leader_counts(view: &ClusterView<'_>) -> BTreeMap<StoreI
     }))
 }
 
-/// Returns the stores whose utilization reflects the leaders that they will have after the running
-/// transfers.
+/// Returns the stores whose reported utilization is still a valid basis for moving leaders. Such a
+/// store has had the same number of leaders for long enough to measure their cost, and the running
+/// transfers do not change that number.
 pub(super) fn measured_stores(view: &ClusterView<'_>) -> BTreeSet<StoreId> {
     let counts = projected_leader_counts(view);
     let is_measured = |store: &StoreId| {
@@ -225,8 +229,11 @@ pub(super) fn measured_stores(view: &ClusterView<'_>) -> BTreeSet<StoreId> {
 /// The ranges whose leader is still where an administrator has recently placed it.
 #[derive(Default)]
 pub(super) struct PinnedLeaders {
+    /// The administrator transferred the leader to this store.
     pub(super) transferred: BTreeSet<RangeId>,
-    /// A scatter asks for no particular store, so it only prevents gathering.
+    /// The leader was placed by a scatter, which spreads ranges over the stores. The administrator
+    /// did not choose the store, so balancing may move the leader. Only `gather_leaders`, which
+    /// moves leaders to the sequencer's store and would undo the scatter, leaves it alone.
     pub(super) scattered: BTreeSet<RangeId>,
 }
 

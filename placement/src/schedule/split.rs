@@ -1,5 +1,5 @@
-//! The `split` scheduler: splits ranges that exceed `split_bytes` with their history, or have too
-//! many keys with a TTL or a lease.
+//! The `split` scheduler: splits ranges whose size, including MVCC history, exceeds `split_bytes`.
+//! It also splits ranges with too many *indexed keys*, which are the keys with a TTL or a lease.
 
 use holdfast_api::settings::Settings;
 use holdfast_common::proto::placement::{LeaderStats, MAX_INDEXED_KEYS};
@@ -10,8 +10,9 @@ use super::{Proposal, limit_proposals};
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
-/// Returns the number of keys with a TTL or a lease above which a range is split. Installing a
-/// snapshot sorts their index keys in memory, so small records need a limit of their own.
+/// Returns the number of indexed keys above which a range is split. Installing a snapshot sorts
+/// their index entries in memory, and a range of small records can have too many before it reaches
+/// `split_bytes`. The limit grows with that setting once it exceeds 512 MiB.
 pub(super) fn max_keys(settings: &Settings) -> u64 {
     (settings.split_bytes / 512).max(MAX_INDEXED_KEYS)
 }
@@ -47,6 +48,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         } else {
             format!("{keys} keys that may expire exceed the limit of {max_keys}")
         };
+        // Without a split key, the range's leader splits at the middle of its data.
         Proposal::new(
             range,
             OperatorKind::Split { at: Vec::new() },

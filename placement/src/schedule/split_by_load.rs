@@ -1,12 +1,13 @@
 //! The `split_by_load` scheduler: splits hot ranges at keys that divide their load.
 //!
-//! A split costs batching, so it must help in one of two ways. Either the range has too much load
-//! to move from its overloaded store to one with headroom. Or it spends most of the time applying
-//! writes, which is serial, while its store could do more in parallel.
+//! Two ranges batch their writes less well than one, so a split must help in one of two ways.
+//! Either the range has too much load to move from its overloaded store to one with headroom. Or it
+//! spends most of the time applying writes, which is serial, while its store could do more in
+//! parallel.
 //!
-//! A store at its limit hides how much demand there is. Its range is then split at once into parts
-//! of about one *fair share*, the mean leader load per store. `hot` and `balance` then move the
-//! parts to other stores. Any other range is halved.
+//! On a store at its limit, the measured load understates the demand. Its range is then split at
+//! once into parts of about one *fair share*, the mean leader load per store. The `hot` and
+//! `balance` schedulers then move the parts to other stores. Any other range is halved.
 //!
 //! The load must be sustained, and the leader must have found a key that really divides the
 //! requests. If a single key receives the load, the scheduler only reports that key.
@@ -22,8 +23,9 @@ use crate::cluster::load_history::BUSY_PERCENT;
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
-/// A range with more than this fraction of a store's fair share is too hot to balance. Ranges at or
-/// below it can always be placed so that no store exceeds 1.4 times the mean.
+/// A range with more than this fraction (0.4) of a store's fair share is too hot to balance. Ranges
+/// at or below it can always be placed so that no store exceeds 1.4 times the mean. A leader starts
+/// to sample its keys at half of this load.
 const MAX_RANGE_LOAD_RATIO: f64 = 2.0 * SAMPLING_RATIO;
 
 /// A store is at its limit above this utilization, in percent.
@@ -35,12 +37,16 @@ const BUSY_APPLY_PERCENT: u8 = 70;
 /// See [`Propose`](super::Propose).
 pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
     let store_loads = StoreLoads::new(view);
+
+    // A store is *stuck* if it is overloaded and the `hot` scheduler has no move that relieves it.
     let stuck = if view.state.settings.schedulers.hot {
         hot::stuck_stores(view)
     } else {
         BTreeSet::new()
     };
 
+    // Find the ranges that a split would help. Here, "idle" means that no operator or membership
+    // change is in progress.
     let mut hot_ranges = Vec::new();
     for range in view.idle_ranges() {
         let (Some(leader), Some(stats)) =
@@ -80,6 +86,7 @@ pub(crate) fn propose(view: &ClusterView<'_>) -> Vec<Proposal> {
         }
     }
 
+    // The number of proposals is limited, so put the hottest ranges first.
     hot_ranges.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.range.cmp(&b.1.range)));
     limit_proposals(hot_ranges.into_iter().map(|(_, proposal)| proposal), view)
 }

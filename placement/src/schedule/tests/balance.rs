@@ -1,4 +1,9 @@
 //! Tests of replica moves for disk space and zone spread, on a mock cluster.
+//!
+//! A cluster is given as two lists of zones, with one entry for each store: the stores that hold
+//! the ranges at first, and the empty ones that are added. Store IDs count from 1 across both
+//! lists. Each range has three replicas. A store is *nearly full* if less than 5% of its usable
+//! space is free, and *penalized* if a new replica on it has recently timed out.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -61,6 +66,8 @@ fn full_store_sheds_leaders_first_and_gets_none_back() {
     run_until_converged(&mut cluster, balance_leaders::propose);
     let leader_count = leader_counts(&cluster)[3];
     assert!(leader_count >= 5, "{leader_count}");
+
+    // Keep store 4 full while it gives up five replicas. Each must be one that it leads.
     for held in (14..=18).rev() {
         set_free_space(&mut cluster, 4, held, 0);
         let mut proposals = balance::propose(&cluster.view());
@@ -92,10 +99,14 @@ fn full_store_sheds_leaders_first_and_gets_none_back() {
 fn zone_spread_takes_priority_over_disk_space() {
     let mut cluster = balanced_cluster(&["a", "b", "c"], &["a"]);
     assert_eq!(replica_counts(&cluster), [12, 24, 24, 12]);
+
+    // Store 3 is alone in zone c, so any move away from it would put two replicas in one zone.
     set_free_space(&mut cluster, 3, 24, 0);
     assert_eq!(balance::propose(&cluster.view()), []);
 }
 
+/// Store 7 is alone in zone c, and could not give up a replica later without losing zone spread. So
+/// it takes only 18 of the 24 ranges, of 40 GiB each.
 #[test]
 fn only_store_of_a_zone_keeps_a_quarter_free() {
     let mut cluster = build_cluster(&["a", "a", "b"], 24, &["a", "b", "b", "c"]);
@@ -137,6 +148,8 @@ fn other_files_on_the_disk_do_not_exclude_a_store() {
     assert_eq!(replica_counts(&cluster), [18, 18, 18, 18]);
 }
 
+/// Every range should move a replica to store 4, in the new zone. Those moves must not use up the
+/// whole pass, so store 5 gets replicas too.
 #[test]
 fn bytes_are_balanced_alongside_zone_moves() {
     let cluster = build_cluster(&["a", "a", "a"], 40, &["b", "a"]);

@@ -1,4 +1,8 @@
 //! Tests of the schedulers that move replicas and leaders, on a mock cluster.
+//!
+//! A cluster is described by the zone of each store, and stores are numbered from 1. Each call of
+//! `heartbeats` advances the time by one second. A proposal without a `change` is *blocked*: the
+//! range needs one, but none is possible. The *precheck* is the dry run of a drain or decommission.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -105,6 +109,8 @@ fn has_three_voters(cluster: &MockCluster) -> bool {
 fn new_stores_get_their_share_and_balancing_converges() {
     let mut cluster = build_cluster(&["a", "a", "a"], 60, &["a", "a"]);
     assert_eq!(replica_counts(&cluster), [60, 60, 60, 0, 0]);
+    // An even share is 36 of the 180 replicas and 12 of the 60 leaders. Filling the two new stores
+    // takes 72 moves.
     let moves = run_until_converged(&mut cluster, balance::propose);
     assert!(
         replica_counts(&cluster)
@@ -141,6 +147,9 @@ fn in_flight_moves_are_not_proposed_again() {
 
 #[test]
 fn backed_off_ranges_are_skipped_but_counted() {
+    // A scheduler leaves a *backed-off* range alone, for example after a failed operator. Each case
+    // has the number of proposals at first, and the number once those ranges are backed off. The
+    // imbalance is the same then, so all remaining ranges of the 12 are proposed.
     let cases: [(Propose, &[&str], [usize; 2]); 2] = [
         (balance::propose, &["a"], [9, 3]),
         (balance_leaders::propose, &[], [8, 4]),
@@ -446,6 +455,8 @@ fn only_small_ranges_with_old_bounds_are_merged() {
 fn only_indexed_keys_count_toward_the_key_limit() {
     let mut cluster = build_cluster(&["a", "a", "a"], 1, &[]);
     let range = cluster.state.map.iter().next().unwrap().clone();
+    // The range has two million keys, but none is *indexed*, that is, has a TTL or a lease. Before
+    // version 0.5, stores do not report that, so all keys count.
     cluster.stores.record_bytes = 100;
     cluster.stores.range_mut(range.id).size_bytes = 200 << 20;
     cluster.heartbeats();
@@ -456,6 +467,7 @@ fn only_indexed_keys_count_toward_the_key_limit() {
 
     let store = cluster.view().leader(range.id).unwrap().store;
     let current = range.epoch.bounds;
+    // A count that was made for earlier bounds of the range is ignored.
     for (bounds, keys, splits) in [
         (current, MAX_INDEXED_KEYS + 1, 1),
         (current, MAX_INDEXED_KEYS, 0),

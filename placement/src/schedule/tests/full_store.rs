@@ -1,4 +1,9 @@
-//! A store that filled first, and has missed the later writes and the deletes.
+//! Tests of the recovery of a store whose disk has filled before the others.
+//!
+//! A full store receives no log entries, so it also misses the deletes that would free its disk.
+//! The repair scheduler therefore *rebuilds* its stale replicas: it removes one, and later adds a
+//! new one in the freed space. `set_sizes` sets the sizes that the leaders report, while the stale
+//! replicas keep theirs.
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Key;
@@ -68,6 +73,7 @@ fn stale_replicas_are_rebuilt_one_at_a_time_once_their_data_is_deleted() {
 fn replica_that_pauses_briefly_is_kept() {
     let mut cluster = cluster_with_full_store();
     set_sizes(&mut cluster, [1, 1]);
+    // A replica counts as stalled after 20 seconds without progress.
     assert_eq!(removals_after(&mut cluster, 15), []);
     assert_eq!(removals_after(&mut cluster, 10).len(), 1);
 }
@@ -86,6 +92,7 @@ fn stale_replica_is_kept_while_the_quorum_needs_it() {
 fn stale_replica_is_kept_if_another_program_has_filled_the_disk() {
     let mut cluster = cluster_with_full_store();
     set_sizes(&mut cluster, [1, 1]);
+    // The replicas take only 1 MiB each, so removing them would not help.
     cluster.stores.stalled.values_mut().for_each(|it| *it = MIB);
     cluster.stores.usable_bytes.insert(FULL, 0);
     assert_eq!(removals_after(&mut cluster, 60), []);
@@ -93,6 +100,8 @@ fn stale_replica_is_kept_if_another_program_has_filled_the_disk() {
 
 #[test]
 fn history_is_dropped_only_if_that_lets_a_replica_be_rebuilt() {
+    // The range lacks its third replica, and the only store for it has room for 800 MiB. The MVCC
+    // history is *in the way* if the range fits there only without it.
     for (history_mib, size_mib, is_in_the_way) in
         [(900, 1, true), (100, 1, false), (900, 850, false)]
     {

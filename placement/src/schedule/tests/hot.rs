@@ -1,4 +1,11 @@
 //! Load balancing tests, which run all schedulers together on a mock cluster.
+//!
+//! `build_cluster(zones, ranges, added_zones)` creates a store for each zone entry. The added
+//! stores are empty, and range `n` starts at the key `n` with four digits. Leaders report load only
+//! after a warm-up, so tests that run no schedulers first send 12 heartbeats.
+//!
+//! A store is *stuck* if it is overloaded and no change would relieve it. A proposal without a
+//! change only reports the reason for that.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -90,6 +97,7 @@ fn store_behind_relays_attracts_no_load() {
     let mut cluster = build_cluster(&["a"; 4], 20, &[]);
     run_schedulers(&mut cluster, 60);
     saturate(&mut cluster, skewed(20, 3_000.0, 0.0));
+    // The other stores reach store 4 only through relays. With this time, the reports never expire.
     for client in 1..4 {
         let [client, server] = [client, 4].map(|id| Process::Store(StoreId(id)));
         cluster.reports.links.record(client, server, u64::MAX);
@@ -141,6 +149,7 @@ fn uniform_load_is_balanced_by_count_onto_new_stores() {
     saturate(&mut cluster, even.collect());
     run_schedulers(&mut cluster, 300);
     assert_balanced(&cluster);
+    // 60 ranges on five stores are 36 replicas and 12 leaders each.
     assert!(
         replica_counts(&cluster)
             .iter()
@@ -216,6 +225,7 @@ fn leader_transfer_is_preferred_to_replica_move() {
             .all(|proposal| matches!(proposal.change, Some(OperatorKind::TransferLeader { .. }))),
         "{first:?}"
     );
+    // Spread the leaders over the first three stores. Only a move can then use the fourth.
     for range in cluster
         .state
         .map
@@ -297,6 +307,8 @@ fn backed_off_ranges_are_skipped_but_counted() {
     for _ in 0..12 {
         cluster.heartbeats();
     }
+    // A pass proposes at most four changes. With those ranges *backed off*, as after a failed
+    // operator, the next pass must choose the other two.
     let view = cluster.view();
     let backed_off: HashSet<RangeId> = hot::propose(&view)
         .iter()

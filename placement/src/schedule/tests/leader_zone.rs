@@ -1,4 +1,11 @@
 //! Tests that leaders and the sequencer meet in one zone, with all schedulers on a mock cluster.
+//!
+//! A leader outside the sequencer's zone adds a round trip between zones to each write. So the
+//! schedulers *gather* the leaders of written ranges on or near the sequencer's store, and *spread*
+//! them again once a store is saturated.
+//!
+//! Range `n` starts at `n` in four digits, so the prefix `001` covers ranges 10 to 19.
+//! `run_schedulers(cluster, n)` runs `n` heartbeat rounds, and returns the operators that started.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +20,7 @@ use crate::operator::{OperatorIntent, OperatorKind, SYSTEM_RANGE, source};
 use crate::schedule::gather_leaders::MAX_GATHERED;
 use crate::tests::mock_cluster::{MockCluster, intent};
 
+/// The rate of requests per second that fully utilizes a store.
 const CAPACITY: f64 = 100_000.0;
 
 fn start_key(index: usize) -> Key {
@@ -45,6 +53,7 @@ fn spread_cluster(zones: &[&str], ranges: usize) -> MockCluster {
     }
     cluster.converge();
 
+    // Assign the leaders to the zones in turn.
     let ranges = Vec::from_iter(cluster.state.map.iter().cloned());
     for (index, range) in ranges.iter().enumerate() {
         let mut stores = Vec::from_iter(range.voters().map(|voter| voter.store));
@@ -57,6 +66,7 @@ fn spread_cluster(zones: &[&str], ranges: usize) -> MockCluster {
 
     let stores = cluster.state.stores.keys();
     cluster.stores.traffic.capacity = stores.map(|store| (*store, CAPACITY)).collect();
+    // The mock's traffic is given as reads. This adds one write for each.
     cluster.stores.traffic.writes_per_read = 1.0;
     cluster
 }
@@ -83,11 +93,13 @@ fn leader_zones(cluster: &MockCluster) -> String {
     zones.into_iter().collect()
 }
 
+/// Adds a placement rule that prefers leaders in `zone` for the keys with `prefix`.
 fn prefer(cluster: &mut MockCluster, prefix: &str, zone: &str) {
     let spec = json!({"prefix": prefix, "leader_preference": [format!("zone={zone}")]});
     set(cluster, &format!("rule-{prefix}"), spec);
 }
 
+/// A load of 0.3 stores fits on the sequencer's store, and one of 1.3 stores saturates it.
 #[test]
 fn hundreds_of_leaders_gather_and_spread_only_under_load() {
     for zones in [["a", "b", "c"], [""; 3]] {
@@ -108,6 +120,7 @@ fn hundreds_of_leaders_gather_and_spread_only_under_load() {
     }
 }
 
+/// The sequencer's zone `a` has either one store, or two (the first and the fourth).
 #[test]
 fn each_store_of_the_zone_gathers_up_to_the_limit() {
     let ranges = MAX_GATHERED + 30;
@@ -146,6 +159,7 @@ fn load_leaves_the_zone_only_once_the_zone_is_busy() {
     assert_eq!(leader_zones(&cluster), "a", "{started:?}");
     assert_converged(&mut cluster);
 
+    // This load makes both stores of the zone busy.
     write(&mut cluster, led, 1.9);
     run_schedulers(&mut cluster, 100);
     assert_eq!(leader_zones(&cluster), "abc");
@@ -171,6 +185,8 @@ fn sequencer_and_other_leaders_follow_the_preference_of_a_written_prefix() {
     assert_converged(&mut cluster);
 }
 
+/// The sequencer changes zones only if that brings it to more than twice as many written ranges as
+/// it leaves. Four written ranges prefer `b`. In turn 0, 8 and 10 prefer `c`.
 #[test]
 fn sequencer_moves_between_preferred_zones_only_for_a_clear_majority() {
     let mut cluster = spread_cluster(&["a", "b", "c"], 30);
@@ -223,6 +239,8 @@ fn sequencer_gets_a_voter_in_a_preferred_zone_that_has_none() {
     assert_converged(&mut cluster);
 }
 
+/// The sequencer's voter in zone `c` has a slow disk, which makes it unfit to lead. The other store
+/// of that zone has no replica, and must not get one.
 #[test]
 fn unfit_voter_in_the_preferred_zone_is_not_replaced() {
     let mut cluster = MockCluster::with_sequencer(&["a", "b", "c", "c"]);

@@ -1,4 +1,8 @@
-//! The schedulers leave manual splits and moves alone.
+//! Tests that the schedulers do not undo an administrator's splits and moves.
+//!
+//! The cluster state records the changes whose source is `ADMIN`. Such a split stays until it is
+//! merged by hand, and a moved range is not balanced or merged for `MOVE_PIN_MS` (an hour). A split
+//! with the source `PRESPLIT` is temporary.
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Key;
@@ -21,6 +25,7 @@ fn cluster(version: ClusterVersion) -> MockCluster {
     cluster
 }
 
+/// Starts an operator on behalf of `source`, and runs it to completion.
 fn request(cluster: &mut MockCluster, source: &str, range: RangeId, kind: OperatorKind) {
     let source = source.to_owned();
     cluster
@@ -63,6 +68,7 @@ fn manual_split_stays_until_it_is_merged_by_hand() {
     let temporary = split(&mut cluster, source::PRESPLIT, "t");
     assert_eq!(merges(&cluster), [temporary]);
 
+    // The record survives a snapshot of the state.
     let dir = tempfile::tempdir().unwrap();
     let snapshots = SnapshotStore::open(dir.path()).unwrap();
     let snapshot = StateSnapshot::new(&SnapshotMeta::default(), cluster.state.clone());
@@ -87,6 +93,8 @@ fn manual_split_stays_until_it_is_merged_by_hand() {
     assert_eq!(cluster.state.manual, ManualChanges::default());
 }
 
+/// Until cluster version 0.5 is active, the upgrade can be rolled back to a release that cannot
+/// read the records.
 #[test]
 fn nothing_is_recorded_while_a_rollback_is_possible() {
     let mut cluster = cluster(ClusterVersion::V0_4);
@@ -125,12 +133,14 @@ fn moved_ranges_stay_for_an_hour_unless_their_store_must_be_emptied() {
         .ended_ms
         .unwrap();
 
+    // After the hour, the ranges would be merged, or balanced if merging is off.
     cluster.reports.history.wall_ms = moved_ms + MOVE_PIN_MS;
     assert_eq!(schedulers(&cluster), ["merge"]);
     cluster.state.settings.schedulers.merge = false;
     assert_eq!(schedulers(&cluster), [source::BALANCE]);
     cluster.state.settings.schedulers.merge = true;
 
+    // Within the hour, only decommissioning their store moves them.
     cluster.reports.history.wall_ms = moved_ms + MOVE_PIN_MS / 2;
     assert_eq!(schedulers(&cluster), [""; 0]);
     cluster.state.stores.get_mut(&to).unwrap().intent = StoreIntent::Decommissioning;

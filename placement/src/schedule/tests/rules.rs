@@ -1,4 +1,8 @@
 //! Tests of placement rules, with all schedulers running on a mock cluster.
+//!
+//! A *rule* sets the replica count, the allowed stores, the leader preference or the storage quota
+//! of a key prefix. The longest matching prefix decides a key's placement, and ranges are split at
+//! the bounds of each prefix. The default is three replicas.
 
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
@@ -15,7 +19,8 @@ use crate::schedule::precheck::plan_evacuation;
 use crate::schedule::{evacuate, scatter};
 use crate::tests::mock_cluster::MockCluster;
 
-/// Returns a balanced cluster of six stores. Its ranges start at `0001`, `0002` and so on.
+/// Returns a balanced cluster with stores 1 and 2 in zone `a`, 3 and 4 in `b`, and 5 and 6 in `c`.
+/// Its ranges start at `0001`, `0002` and so on.
 fn six_stores(ranges: usize) -> MockCluster {
     let mut cluster = build_cluster(&["a", "a", "b", "b", "c", "c"], ranges, &[]);
     cluster.state.settings.schedulers.merge = false;
@@ -76,6 +81,7 @@ fn nested_rules_converge_and_then_nothing_moves() {
     assert_eq!(state(&cluster, "outer"), "converging");
     assert!(is_violated(&cluster));
     cluster.converge();
+    // These keys follow the outer rule. `00150` is the first key after the inner prefix.
     for key in (10..20)
         .map(|number| format!("00{number}"))
         .chain(["00150".into()])
@@ -139,6 +145,7 @@ fn no_key_loses_replicas_before_its_range_is_split() {
     let mut cluster = six_stores(1);
     set(&mut cluster, "five", json!({"prefix": "", "replicas": 5}));
     cluster.converge();
+    // The single range now falls under a rule for one replica, but `m` must keep its five.
     set(&mut cluster, "five", json!({"prefix": "m", "replicas": 5}));
     set(&mut cluster, "one", json!({"prefix": "", "replicas": 1}));
     for _ in 0..20 {
@@ -186,6 +193,7 @@ fn unsatisfiable_rule_keeps_its_replicas_until_stores_match() {
     assert_eq!(state(&cluster, "pin"), "unsatisfiable");
     assert!(is_violated(&cluster));
 
+    // Only four stores match. A fifth then gets the label, but has no free space at first.
     let rule = json!({"prefix": "m", "replicas": 5, "require": ["zone=a", "zone=b"]});
     set(&mut cluster, "pin", rule);
     cluster.converge();
@@ -227,6 +235,7 @@ fn nothing_places_a_replica_on_an_excluded_store() {
     assert_eq!(stores_of(&cluster, "m"), [1, 2, 3, 4]);
 }
 
+/// Returns stores 1 to 3 in zone `old`, 4 and 5 in `new`, and 6 in `x`.
 fn two_sites() -> MockCluster {
     let mut cluster = MockCluster::with_sequencer(&["old", "old", "old", "new", "new", "x"]);
     cluster.converge();
@@ -245,6 +254,8 @@ fn sequencer_leaves_a_site_that_all_rules_exclude() {
     let three = |prefix| json!({"prefix": prefix, "forbid": ["zone=old"]});
     let one = |prefix| json!({"prefix": prefix, "replicas": 1, "require": ["zone=x"]});
     let two = json!({"prefix": "", "replicas": 2, "require": ["zone=new"]});
+    // The sequencer follows the rule for all keys. If that has fewer than three replicas, a rule
+    // with more takes its place.
     for (specs, expected) in [
         (vec![three("")], vec![4, 5, 6]),
         (vec![three(""), one("m")], vec![4, 5, 6]),
@@ -373,7 +384,8 @@ fn quota_counts_nested_rules_and_is_released_only_with_all_sizes() {
     resize(&mut cluster, [50, 60, 0, 0]);
     assert_eq!(exceeded(&mut cluster), "outer inner");
 
-    // A new placement leader has no reports.
+    // A new placement leader has no reports, so the quotas stay exceeded. Setting the same limit
+    // again does not release one, but raising it does.
     assert!(!quota::is_lower_bound(&span, &cluster.view()));
     cluster.reports = Default::default();
     set(&mut cluster, "outer", outer(100));

@@ -1,4 +1,8 @@
 //! Tests of the placement of the system range.
+//!
+//! Every write needs this range, the sequencer. So it gets three or five voters if there are enough
+//! stores, even if user ranges have fewer. With three or more zones, it gets five only if no zone
+//! needs more than two. A string such as `aab` lists the zone of each store or voter.
 
 use holdfast_common::types::ids::StoreId;
 
@@ -63,6 +67,7 @@ fn sequencer_gets_its_third_voter_before_user_ranges() {
     let voters = |cluster: &MockCluster| {
         [SYSTEM_RANGE, FIRST_RANGE].map(|id| cluster.state.map.get(id).unwrap().voters().count())
     };
+    // The voters of the sequencer and of the user range, after each round of scheduling.
     for expected in [[1, 1], [2, 2], [3, 2], [3, 3]] {
         cluster.schedule();
         assert_eq!(voters(&cluster), expected);
@@ -100,6 +105,7 @@ fn five_stores_can_be_decommissioned_to_three() {
 
 #[test]
 fn dead_voter_is_replaced_or_the_sequencer_shrinks() {
+    // Five voters shrink to three if no other store can replace the dead one.
     for (stores, expected) in [(4, 3), (5, 3), (6, 5)] {
         let mut cluster = MockCluster::with_sequencer(&vec!["a"; stores]);
         let before = cluster.state.map.system().cloned().unwrap();

@@ -1,4 +1,11 @@
 //! Tests of when leaders gather and when load spreads, with all schedulers on a mock cluster.
+//!
+//! Under a light load, the schedulers *gather* the leaders on the store that leads the sequencer.
+//! Once a store has been saturated for a while and another has clearly more headroom, they *spread*
+//! the load by splitting ranges and moving leaders. See `docs/internals/load-balancing.md`.
+//!
+//! In the mock, each read comes with one write, and a follower does a third of a leader's work. A
+//! round of the schedulers takes one second. `leader_counts` has one number per store.
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Key;
@@ -12,9 +19,11 @@ use crate::schedule::store_load::StoreLoads;
 use crate::tests::mock_cluster::MockCluster;
 
 const KEYS: usize = 360;
+/// Reads per second that fully utilize the store of their leader.
 const CAPACITY: f64 = 100_000.0;
 
-/// Returns an idle cluster whose leaders are spread over three stores. Store 1 leads the sequencer.
+/// Returns an idle cluster with one store for each item of `zones`, and `ranges` ranges whose
+/// leaders are spread over three stores. Store 1 leads the sequencer.
 fn presplit(zones: &[&str], ranges: usize) -> MockCluster {
     let mut cluster = MockCluster::with_sequencer(zones);
     cluster.state.settings.schedulers.merge = false;
@@ -62,6 +71,8 @@ fn run_load(cluster: &mut MockCluster, stores: f64, seconds: usize) -> usize {
     run_schedulers(cluster, seconds).len()
 }
 
+/// In the second case, all stores share one machine that is 95% utilized, so spreading would not
+/// help.
 #[test]
 fn light_load_and_shared_machine_gather_and_never_split() {
     for (load, shared_percent) in [(0.4, None), (0.9, Some(95))] {
@@ -83,6 +94,8 @@ fn gathering_stops_before_the_store_is_busy() {
     assert_converged(&mut cluster);
 }
 
+/// At a load of 2.4, the followers are almost as busy as the leader. At 1.1 they have headroom, but
+/// that counts only once their recent peak has been forgotten.
 #[test]
 fn brief_headroom_of_busy_followers_spreads_nothing() {
     let mut cluster = presplit(&["a"; 3], 1);
@@ -137,6 +150,9 @@ fn store_load_includes_followers_and_the_sequencer() {
     (0..10).for_each(|_| cluster.heartbeats());
     let loads = StoreLoads::new(&cluster.view());
     let loads = [1, 2, 3].map(|store| loads.get(StoreId(store)));
+
+    // The writes cost 200, and a follower is charged half of that. Store 1 is charged all of it,
+    // 100 for the reads and 7 for the sequencer's calls.
     assert_eq!(loads, [307.0, 100.0, 100.0].map(Some));
 }
 
@@ -170,6 +186,8 @@ fn ascending_keys_with_a_rolling_delete_do_not_pile_up() {
         // Without merges, there would be 80.
         let ranges = cluster.state.map.iter().count();
         assert!(ranges <= 50, "{ranges} ranges in round {round}");
+
+        // Each record has three replicas, on five stores.
         let mean = RETAINED as u64 * RECORD_BYTES * 3 / 5;
         for (store, report) in cluster.reports.stores() {
             let used = report.capacity.used;
@@ -186,11 +204,16 @@ fn ascending_keys_with_a_rolling_delete_do_not_pile_up() {
 fn periodic_load_and_new_placement_leader_move_nothing() {
     let mut cluster = presplit(&["a"; 3], 9);
     run_load(&mut cluster, 0.1, 30);
+
+    // A cycle is a burst and a pause, and returns the number of operators in each. At first, six of
+    // the nine leaders spread and gather again. Once the load has returned, it counts as periodic,
+    // and they stay spread.
     let cycle = |cluster: &mut _| [run_load(cluster, 1.3, 40), run_load(cluster, 0.1, 200)];
     assert_eq!(cycle(&mut cluster), [6, 6]);
     assert_eq!(cycle(&mut cluster), [6, 0]);
     assert_eq!(cycle(&mut cluster), [0, 0]);
 
+    // A new placement leader starts without the load history.
     cluster.reports = Default::default();
     assert_eq!(run_load(&mut cluster, 0.1, 100), 0);
     run_load(&mut cluster, 0.1, 300);
@@ -253,6 +276,8 @@ fn explicit_placement_wins_for_ten_minutes() {
     ] {
         let mut cluster = presplit(&["a"; 3], 1);
         request(&mut cluster, source::ADMIN, FIRST_RANGE, kind);
+
+        // The request is remembered even by a new placement leader, which has no reports.
         cluster.reports = Default::default();
         assert_eq!(run_load(&mut cluster, 0.1, 590), 0);
         assert_eq!(run_load(&mut cluster, 0.1, 20), 1);
@@ -315,6 +340,8 @@ fn replicas_stay_balanced_while_leaders_gather() {
     assert_converged(&mut cluster);
 }
 
+/// The range is below the size limit, but its 1.5 million keys exceed the limit of about a million.
+/// Its halves are small, but have too many keys to be merged.
 #[test]
 fn many_small_keys_split_a_range_and_prevent_its_merge() {
     let mut cluster = presplit(&["a"; 3], 1);

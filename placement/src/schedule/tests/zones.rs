@@ -12,7 +12,8 @@ use crate::operator::{FIRST_RANGE, OperatorKind, SYSTEM_RANGE};
 use crate::schedule::{OperatorController, repair};
 use crate::tests::mock_cluster::MockCluster;
 
-/// Returns a cluster with a store for each letter, four user ranges and no scheduler but `repair`.
+/// Returns a cluster with four user ranges and no scheduler but `repair`. Each letter of `zones`
+/// stands for one store and names its zone.
 fn cluster_in(zones: &str, replication_factor: u8) -> MockCluster {
     let zones = Vec::from_iter((0..zones.len()).map(|i| &zones[i..=i]));
     let mut cluster = MockCluster::registered(&zones);
@@ -31,7 +32,8 @@ fn cluster_in(zones: &str, replication_factor: u8) -> MockCluster {
     cluster
 }
 
-/// Returns six stores, just after stores 1 and 2 in zone a have returned from a long outage.
+/// Returns six stores, just after stores 1 and 2 in zone a have returned from a long outage. Their
+/// replicas were replaced meanwhile, so all voters are in zones b and c.
 fn after_zone_outage() -> MockCluster {
     let mut cluster = cluster_in("aabbcc", 3);
     let zone = [StoreId(1), StoreId(2)];
@@ -77,6 +79,8 @@ fn other_moves_wait_until_the_sequencer_is_spread() {
     cluster.state.settings.schedulers.balance = true;
     let user_ranges = |cluster: &MockCluster| Vec::from_iter(cluster.state.map.iter().cloned());
     let before = user_ranges(&cluster);
+
+    // The sequencer gains one voter in each pass, while the user ranges stay unchanged.
     for voters in [4, 5] {
         cluster.schedule();
         assert_eq!(cluster.state.map.system().unwrap().voters().count(), voters);
@@ -89,6 +93,9 @@ fn other_moves_wait_until_the_sequencer_is_spread() {
 #[test]
 fn sequencer_does_not_wait_for_other_moves() {
     let mut cluster = after_zone_outage();
+
+    // Start all repairs except the first, which is the sequencer's. That one must still start when
+    // the others exceed the limits on operators.
     for proposal in repair::propose(&cluster.view()).into_iter().skip(1) {
         let change = proposal.change.unwrap();
         cluster.start(proposal.range.0, change).unwrap();
@@ -109,10 +116,14 @@ fn zone_without_space_is_reported_as_a_blocked_repair() {
     }
     cluster.heartbeats();
     let proposals = repair::propose(&cluster.view());
+
+    // The sequencer and the four user ranges each get a proposal without a change.
     assert_eq!(proposals.len(), 5);
     assert!(proposals.iter().all(|proposal| proposal.change.is_none()));
 }
 
+/// With three zones and at least three replicas, a range is expected to survive the loss of a zone.
+/// Fewer zones or replicas count as the administrator's choice, and do not degrade health.
 #[test]
 fn layout_that_no_move_can_fix_is_degraded_unless_it_is_deliberate() {
     for (zones, factor, expected) in [
