@@ -1,5 +1,5 @@
 //! Handlers that describe the local process: liveness, readiness, metrics and the OpenAPI document.
-//! They are never forwarded.
+//! Unlike other admin requests, they are never forwarded to the leader.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -55,7 +55,8 @@ pub(super) async fn metrics(
     let table = admin.access_table();
     let reader = table.metrics_reader(authorization, remote.identity.as_ref(), clock::wall_ms());
 
-    // Only the leader reports these series, and its rules and revocations are current.
+    // Only the leader reports the series of placement rules. It also has the current access rules
+    // and revoked certificates, whereas a follower might accept a credential that was withdrawn.
     let audience = if reader.is_some() && admin.is_leader() && !remote.trust.has_ended() {
         Audience::Trusted
     } else {

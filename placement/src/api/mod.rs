@@ -63,11 +63,15 @@ pub async fn serve(admin: AdminState, stop: CancellationToken) -> io::Result<Joi
 fn routes(admin: AdminState) -> Router {
     let to_leader = from_fn_with_state(admin.clone(), route_to_leader);
     let leader_routes = v1::routes().route_layer(to_leader);
+
+    // Every member serves the remaining routes itself, so they work without a leader.
     let check_lock = Extension(v1::readiness::CheckLock::default());
     let local_api = Router::new()
         .route("/v1/readiness", get(v1::readiness::show).layer(check_lock))
         .route("/v1/targets", get(v1::targets::list))
         .route_layer(from_fn(reject_unverified));
+
+    // The last two routes are the console's proxies to a router and to `holdfast up`.
     let local_routes = Router::new()
         .route("/health", get(health::health))
         .route("/livez", get(health::health))
@@ -85,6 +89,7 @@ fn routes(admin: AdminState) -> Router {
         .route("/router/{*path}", any(proxy::upstream::router))
         .route("/api/control/{*path}", any(proxy::upstream::control));
 
+    // The layer that is added last runs first, so a session is resolved before authorization.
     leader_routes
         .merge(local_routes)
         .fallback(console::serve)
@@ -107,8 +112,9 @@ async fn route_to_leader(
     };
 
     match member.leader_state() {
-        // This member became leader after the auth middleware had deferred the token check to the
-        // leader.
+        // A follower that does not know a token marks the request as unverified, and leaves the
+        // check to the leader. This member has become leader since, so nothing else would check the
+        // token.
         Ok(_) if request.extensions().get::<UnverifiedToken>().is_some() => {
             Problem::denied(AccessDenied::Unknown).into_response()
         }

@@ -119,6 +119,8 @@ impl Problem {
     /// The path does not exist. It has its own code so that a client that mistakes this member for
     /// a router does not read it as a missing key.
     pub(super) fn unknown_path<B>(request: &axum::http::Request<B>) -> Self {
+        // A server's ports are fixed offsets from its client port, so derive that from the admin
+        // port.
         let port = requested_port(request.headers(), request.uri());
         let client_port = port.and_then(|port| port.checked_sub(ServerPort::Admin as u16));
         let detail = format!(

@@ -1,4 +1,7 @@
-//! In-memory map from this member's sessions to their tokens. Performs no I/O.
+//! The login sessions of the web console on this placement member. Performs no I/O.
+//!
+//! The browser has a cookie with a random value, and this in-memory map has the access token for
+//! which the session was opened.
 //!
 //! Sessions are keyed by the SHA-256 of the cookie value. A session grants nothing by itself: its
 //! token is checked on every request, so the session ends when the token does.
@@ -19,7 +22,7 @@ use parking_lot::Mutex;
 pub(super) const SESSION_TTL: Duration = Duration::from_secs(12 * 60 * 60);
 
 /// Maximum number of sessions. At the limit, a new session evicts the oldest one of the principal
-/// that has the most.
+/// (user) that has the most. So one user's logins cannot end the sessions of all others.
 const MAX_SESSIONS: usize = 1_000;
 
 /// Number of random bytes in a cookie value.

@@ -1,4 +1,8 @@
-//! The state that the handlers and the middleware share.
+//! The state that the admin API's handlers and middleware share, and the access checks that depend
+//! on it.
+//!
+//! An *adoption* replaces a lost placement driver with a new one, which is rebuilt from the stores.
+//! It starts without access rules, so it has no users and no list of revoked certificates.
 
 use std::ops::Deref;
 use std::sync::atomic::AtomicUsize;
@@ -93,15 +97,19 @@ impl AdminState {
             .is_some_and(|member| member.leader_state().is_ok())
     }
 
-    /// Returns true if this member's copy of the rules requires no credentials. Ignores the local
-    /// override, because routers follow only the rules.
+    /// Returns true if this member's copy of the rules requires no credentials. Ignores
+    /// `require_auth`, because routers follow only the rules.
     pub(super) fn is_auth_disabled(&self) -> bool {
         let member = self.member.get();
         member.is_none_or(|member| !member.state().access.rules.auth_required)
     }
 
-    /// Returns the access table for this member's current rules.
+    /// Returns the access table: this member's current rules in the form that authorizes requests.
+    /// When the rules have changed, this rebuilds it, and applies their revocations and rate
+    /// limits.
     pub(super) fn access_table(&self) -> Arc<AccessTable> {
+        // After an adoption the rules are empty, but authentication may have been on. The leader
+        // then requires credentials unless the stores report that it was off.
         let require_auth = self.require_auth
             || self
                 .member
@@ -129,25 +137,30 @@ impl AdminState {
         }
     }
 
-    /// An *adoption* replaces a lost placement driver with one that has no users. So that an
-    /// administrator can still authenticate, it writes a token to the data directory. Returns true
-    /// if `authorization` has that token, and authentication has not been turned on or off since.
+    /// An adoption writes a token to the data directory, so that an administrator can authenticate
+    /// although there are no users. Returns true if `authorization` has that token, and
+    /// authentication has not been turned on or off since.
     pub(super) fn is_adoption_token(&self, authorization: &str) -> bool {
         let hash = hash_token(authorization.trim_start_matches("Bearer "));
         let state = self.member.get().map(|member| member.state());
         state.is_some_and(|it| it.access.is_behind_lost_rules() && it.adoption_token == Some(hash))
     }
 
-    /// Fails unless the client's certificate, if it has one, is known not to be revoked. The leader
-    /// cannot check that for a forwarded request.
+    /// Fails unless the client's certificate, if it has one, is known not to be revoked. This
+    /// member must check that itself, because the leader does not see the certificate of a
+    /// forwarded request.
     pub(super) async fn check_certificate(&self, client: &RemotePeer) -> Result<(), Problem> {
         let (Some(_), Some(tls)) = (&client.identity, &self.tls) else {
             return Ok(());
         };
         self.check_rules_are_fresh(None).await?;
+
+        // After an adoption, the leader must first collect the revocations from the stores.
         if self.member()?.awaits_revocations() {
             return Err(Problem::unavailable(AWAITS_REVOCATIONS));
         }
+
+        // A follower that has just started must first get them from the leader.
         if !self.is_leader()
             && clock::timeout(DEFAULT_DEADLINE, tls.synced().cancelled())
                 .await

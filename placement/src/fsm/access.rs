@@ -7,6 +7,11 @@
 //! Routers cache the rules, and replace them with those of a higher version. That matters in two
 //! cases in which this state is lost. An *adoption* (`adoption.rs`) starts a new placement driver
 //! with empty rules. A *disk rollback* (`rollback.rs`) brings back old ones.
+//!
+//! A *credential* is a token or a client certificate that belongs to a user. An *admin* is a user
+//! with the role `root`. Each user and role has a *generation*: the time and nonce of its creation,
+//! or of the last change that withdrew access from it. Routers use that to recognize access that a
+//! rollback has brought back.
 
 use std::collections::VecDeque;
 use std::slice::from_ref;
@@ -85,8 +90,9 @@ impl AccessControl {
         version > self.rules.version && (!self.is_behind_lost_rules() || version >= self.last_id)
     }
 
-    /// Continues from a lost `version` of the rules. A store can thus turn authentication on, but
-    /// not off, and it cannot grant access.
+    /// Recovers from a disk rollback, after a store has reported that it saw the rules at
+    /// `version`. The lost rules themselves are not restored. A store can thus turn authentication
+    /// on, but not off, and it cannot grant access.
     pub(super) fn continue_from(&mut self, version: u64, auth_required: bool) {
         self.rules.version = version.min(MAX_SEEN_ID);
         self.last_id = self.last_id.saturating_add(SKIPPED_IDS);
@@ -117,6 +123,7 @@ impl AccessControl {
         if next.rules.auth_required && self.has_admin() && !next.has_admin() {
             return Err(AccessError::LastAdmin);
         }
+        // Rules that are already over the limit may still change, as long as they do not grow.
         let (size, before) = (next.encoded_len(), self.encoded_len());
         check(
             size <= MAX_RULES_BYTES.max(before),
@@ -250,7 +257,12 @@ impl AccessControl {
         Ok(0)
     }
 
-    /// Returns true if an admin has a password or a permanent credential, or uses certificates.
+    /// Returns true if some admin can authenticate, with a password or a credential that never
+    /// expires.
+    ///
+    /// A certificate authenticates the user that it names even without a credential. So a user
+    /// `root` that was created without a password also counts, unless its certificate has a
+    /// credential, whose expiry then decides.
     fn has_admin(&self) -> bool {
         let mut admins = self
             .rules
@@ -272,7 +284,8 @@ impl AccessControl {
         self.rules.auth_required = required;
     }
 
-    /// Returns `preferred` if it exceeds all earlier IDs, and otherwise the next ID.
+    /// Returns `preferred` if it exceeds all earlier IDs, and otherwise the next ID. A restored
+    /// user can thus keep its ID. Pass 0 for no preference.
     fn allocate_id(&mut self, preferred: u64) -> u64 {
         self.last_id = preferred.min(MAX_SEEN_ID).max(self.last_id + 1);
         self.last_id
@@ -361,6 +374,7 @@ impl AccessControl {
         let role = self.role(name)?;
         match role.permissions.iter_mut().find(|it| it.keys == *keys) {
             Some(existing) => {
+                // The new permission replaces the old one, so a narrower one withdraws access.
                 if ![existing.access, Access::ReadWrite].contains(&granted.access) {
                     role.generation = now;
                 }
@@ -412,6 +426,8 @@ impl AccessControl {
         now: Generation,
     ) -> Result<u64> {
         self.check_credential(&credential)?;
+        // The first credential turns authentication on. It must be an admin's and never expire, or
+        // it would lock everyone out.
         if self.rules.credentials.is_empty() && !self.rules.auth_required {
             if permissions.is_some() || credential.expires_ms.is_some() {
                 return Err(AccessError::LastAdmin);
@@ -463,6 +479,8 @@ impl AccessControl {
     ) -> Result<u64> {
         let saved_id = saved.id;
         let created_ms = saved.created_ms;
+        // A restore can send a user again. The creation time distinguishes that from another user
+        // with the same name. A new name is shortened, to leave room for its suffix.
         let is_other = |user: &User| user.created_ms != created_ms;
         if name.starts_with(TOKEN_NAME_PREFIX) && self.rules.users.get(&name).is_some_and(is_other)
         {
@@ -489,6 +507,8 @@ impl AccessControl {
             if existing().any(|it| it.name == credential.name) {
                 credential.name = format!("{:.96}-restored-{}", credential.name, credential.id);
             }
+            // A credential that was created together with its user has the user's ID. Preserve
+            // that, unless a credential already has this ID or a higher one.
             let shares_id =
                 is_new && credential.id == saved_id && existing().all(|it| it.id < user_id);
             let id = if shares_id {

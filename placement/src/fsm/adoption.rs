@@ -24,10 +24,12 @@ use holdfast_common::types::ids::StoreId;
 use super::access::AccessControl;
 use super::state::ClusterState;
 
-/// Lower bound for IDs after adoption, in case the wall clock has not been set.
+/// Lower bound for IDs after adoption, in case the wall clock has not been set. A counter at or
+/// above it also shows that the cluster was adopted.
 pub(super) const MIN_ADOPTED_ID: u64 = 1 << 40;
 
-/// Returns the member ID generation for an adoption at wall-clock time `now_ms`.
+/// Returns the generation of the member IDs for an adoption at wall-clock time `now_ms`. A member
+/// ID is `slot + 100 * generation`, where the slot is the member's place in the member list.
 pub(crate) fn generation(now_ms: u64) -> u64 {
     now_ms.max(MIN_ADOPTED_ID)
 }
@@ -55,13 +57,14 @@ impl ClusterState {
         self.is_adopted() && self.access.is_behind_lost_rules()
     }
 
-    /// Returns true if the map of an adopted cluster still has holes and no scheduler has been
-    /// enabled to proceed regardless.
+    /// Returns true while the range map of an adopted cluster has *holes*: spans for which no store
+    /// has reported a range yet. An administrator can end this state by enabling a scheduler.
     pub(crate) fn is_adoption_in_progress(&self) -> bool {
         self.awaits_settings() && !self.map.holes().is_empty()
     }
 
-    /// Returns true if stores and ranges may exist that this state has no record of.
+    /// Returns true if stores and ranges may exist that this state has no record of. That is so
+    /// after an adoption, and after a *rollback* of the placement driver's disk to an older state.
     pub(crate) fn has_lost_history(&self) -> bool {
         self.is_adopted() || self.was_rolled_back
     }

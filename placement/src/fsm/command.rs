@@ -111,7 +111,8 @@ pub enum Command {
         /// The new settings, already validated.
         settings: SettingValues,
     },
-    /// Changes the access rules. Has the time and the nonce of the change.
+    /// Changes the access rules. The second field is the wall-clock time in milliseconds and a
+    /// random nonce, by which a retry is recognized.
     ChangeAccess(Box<AccessChange>, Generation),
     /// Marks a store as permanently lost because its data is corrupt.
     MarkStoreLost {
@@ -310,6 +311,7 @@ impl ClusterState {
                 changes.access = true;
                 PlacementResult::Access(self.access.apply(change, *now))
             }
+            // Both restore commands raise the settings version, which makes earlier plans stale.
             Command::BeginRestore(restore) => {
                 self.settings_version = self.settings_version.saturating_add(1);
                 let recorded = self
@@ -379,6 +381,7 @@ impl ClusterState {
                 if existing.directory_id == join.directory_id
                     || (existing.is_reserved() && claimed_identity.is_none()) =>
             {
+                // The server has moved, so its router's old address is obsolete too.
                 if existing.is_server && existing.rpc_address != member.rpc_address {
                     self.routers.retain(|_, router| router.name != join.name);
                 }
@@ -398,7 +401,8 @@ impl ClusterState {
                     "member {id} is unknown to a leader whose disk may have been rolled back"
                 )));
             }
-            // The name belongs to another directory, or the member was removed.
+            // The member was removed, or its name belongs to another directory. A removed member of
+            // a server whose store is still in the cluster can rejoin under a new ID.
             (None, Some(_)) if member.is_server && has_store => return Err(Error::MustRejoin),
             (_, Some(_)) if member.is_server => return Err(Error::ServerRemoved(member.name)),
             (Some(_), _) | (None, Some(_)) => {
@@ -549,6 +553,8 @@ impl ClusterState {
         let Some(store) = self.stores.get_mut(&id) else {
             return false;
         };
+        // A removed store never changes, and a lost one can only be removed. This command cannot
+        // mark a store as lost.
         let allowed = match (store.intent, intent) {
             (StoreIntent::Decommissioning | StoreIntent::Lost, StoreIntent::Removed) => is_empty,
             (StoreIntent::Removed | StoreIntent::Lost, _)
@@ -556,6 +562,7 @@ impl ClusterState {
             _ => true,
         };
         if allowed && store.intent != intent {
+            // If the decommissioned store is part of a server, its placement member leaves too.
             if (store.intent, intent) == (StoreIntent::Decommissioning, StoreIntent::Removed) {
                 for member in self.members.values_mut() {
                     member.is_leaving |= member.is_server && member.name == store.name;
@@ -586,8 +593,9 @@ impl ClusterState {
         true
     }
 
-    /// Returns the error for a store that is not among the live stores. `is_same_store`
-    /// distinguishes it from another store with the same ID.
+    /// Returns the error for a store that is not among the live stores. If this state has its
+    /// record, the store has left the cluster. Otherwise the placement driver has lost that record.
+    /// `is_same_store` distinguishes it from another store with the same ID.
     pub(crate) fn unregistered_store_error(
         &self,
         id: StoreId,
@@ -610,6 +618,8 @@ impl ClusterState {
         }
     }
 
+    /// Checks a store that already has an ID. It must be registered with the same directory, unless
+    /// an adoption or a rollback may have lost its record.
     fn check_existing_store(&self, id: StoreId, store: &RegisterRequest) -> Result<StoreId, Error> {
         let is_same = |existing: &StoreRecord| existing.directory_id == store.directory_id;
         let is_registered = self.live_stores().any(|it| it.id == id && is_same(it));

@@ -143,7 +143,8 @@ impl WatchHub {
         }
     }
 
-    /// Returns true if so many changes follow `from` that listing them is bulk work.
+    /// Returns true if so many changes follow `from` that the caller should list them through the
+    /// leader's queue for bulk work.
     pub fn is_far_behind(&self, from: MapVersion) -> bool {
         let latest = self.ring.lock().version;
         latest.number.saturating_sub(from.number) > MIN_CAPACITY as u64
@@ -188,8 +189,9 @@ impl WatchHub {
     /// Returns the whole current map. `state` must be locked before the call, so that concurrent
     /// changes are sent again instead of missed.
     ///
-    /// While the map has holes, the events are not marked `full`. The watcher's cached routes for
-    /// those keys may be correct, and all of them are if the placement driver has lost its state.
+    /// An event that is marked `full` replaces the watcher's cached map. No event is marked while
+    /// this map has *holes*, spans without a known range. The watcher's cached routes for those
+    /// keys may be correct, and all of them are if the placement driver has lost its state.
     pub fn full_map(&self, state: &ClusterState) -> Vec<MapPage> {
         let version = self.ring.lock().version;
         let ranges: Vec<RangeId> = state.map.iter_with_system().map(|range| range.id).collect();

@@ -45,8 +45,9 @@ impl ClusterState {
             || self.access.has_lost(seen.access_version)
     }
 
-    /// Takes over the parts of a store's retained state that are newer. Returns false, and changes
-    /// nothing, if there are none.
+    /// Repairs the state if a store has `seen` higher watermarks. `auth_required` is the last
+    /// authentication setting that the store saw, and can only turn authentication on. Returns
+    /// false, and changes nothing, if the store has seen nothing newer.
     pub(super) fn restore(
         &mut self,
         seen: IdWatermarks,
@@ -89,6 +90,7 @@ impl ClusterState {
         cluster: ClusterId,
         now_ms: u64,
     ) -> Option<MemberId> {
+        // Replace all members with one that has a new ID, and remember the old ones.
         let id = self.next_member_id(MemberSlot::of(old_id))?;
         let member = self.members.get(&old_id)?.clone();
         let old_members = std::mem::replace(&mut self.members, [(id, member)].into());
@@ -98,6 +100,8 @@ impl ClusterState {
             .extend(old_members.keys().map(|id| (old_cluster, *id)));
         self.removed_members.extend(old_members.into_keys());
         self.routers.clear();
+
+        // Directory ID 0 marks a store as given up, unlike one that is lost later.
         for store in self.stores.values_mut() {
             if survivors.contains(&store.id) {
                 store.intent = StoreIntent::Active;
@@ -107,10 +111,13 @@ impl ClusterState {
             }
         }
 
-        // The other members may have committed more than this one received.
+        // The other members may have committed more than this one received, so skip the IDs that
+        // they may have allocated.
         self.access.continue_from(self.access.rules.version, false);
         self.skip_lost_state(IdWatermarks::default(), now_ms);
 
+        // Record what `abandoned_stores` needs. A sole survivor is also named, because release 0.4
+        // knows only that form.
         let sole = survivors.first().filter(|_| survivors.len() == 1);
         self.recovery.survivor = sole.copied().unwrap_or(StoreId::NONE);
         self.recovery.first_new_store = StoreId(self.next_ids.store);
@@ -153,6 +160,8 @@ impl ClusterState {
         );
 
         // These operators were planned for an old range map, possibly with IDs that are in use.
+        // Those that start a new Raft group are irrevocable, because the store may already have
+        // done so.
         let running = self.operators.running();
         let outdated = running.filter(|operator| !operator.intent.kind.is_irrevocable());
         for id in outdated.map(|operator| operator.id).collect::<Vec<_>>() {
@@ -168,7 +177,8 @@ impl ClusterState {
 mod tests {
     use super::*;
 
-    /// Restores from a store that saw the switch at `access_version`, and returns the new switch.
+    /// Restores from a store that saw `auth_required` at `access_version`. Returns true if
+    /// authentication is on afterwards.
     fn restore(state: &mut ClusterState, access_version: u64, auth_required: bool) -> bool {
         let seen = IdWatermarks {
             access_version,
@@ -222,6 +232,8 @@ mod tests {
         }
     }
 
+    /// An *adoption* rebuilds a lost placement driver from the stores, with empty access rules. The
+    /// stores still report versions from before it, which must not look like a rollback.
     #[test]
     fn only_versions_after_an_adoption_reveal_a_rollback() {
         let mut state = ClusterState::default();

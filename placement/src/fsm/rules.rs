@@ -319,6 +319,8 @@ impl Rules {
 
     /// Returns the rules whose prefix matches `key`, longest prefix first.
     pub(crate) fn all_matching<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a Rule> {
+        // Find the last prefix that sorts at or before the key. Then shorten the key to the longest
+        // part that can still have a match, and repeat.
         let mut rest = Some(key);
         std::iter::from_fn(move || {
             loop {
@@ -342,11 +344,12 @@ impl Rules {
             .find(|rule| rule.span.covers(span))
     }
 
-    /// Returns the rule that applies to the system range: the one for all keys. Without that rule,
-    /// no store is excluded for every key.
+    /// Returns the rule that applies to the system range: the one for all keys, whose prefix is
+    /// empty. If there is none, some keys may be placed on any store, and so may the system range.
     ///
-    /// Every write needs the sequencer, so it must not be the only part that cannot tolerate a
-    /// failure. If that rule has fewer than three replicas, one with more takes its place.
+    /// Every write needs the sequencer. If the rule for all keys has fewer than three replicas
+    /// while another has more, one failure could stop the writes to that rule's keys too. So the
+    /// first rule that comes closest to three replicas takes its place.
     pub(crate) fn for_sequencer(&self, replication_factor: u8) -> Option<&Rule> {
         self.matching(b"").next()?;
         let missing =

@@ -70,7 +70,7 @@ impl SharedState {
         &self.0.addresses
     }
 
-    /// Returns the hub that notifies watchers of changes.
+    /// Returns the hub that notifies the watchers of this state, such as routers, of its changes.
     pub fn hub(&self) -> &WatchHub {
         &self.0.hub
     }
@@ -115,7 +115,9 @@ impl PlacementStateMachine {
             Payload::Blank => PlacementResult::Done,
             Payload::Normal(Encoded(bytes)) => {
                 let command: Command = proto::LOG.decode(&bytes).map_err(|error| {
-                    // A later version's commands follow the entry that raised the version.
+                    // The command may be intact, but from a cluster version that this binary does
+                    // not support. In that case an earlier entry has raised the required version,
+                    // so report that the binary is too old, and not corruption.
                     match applied.state.version.required {
                         required if required > SupportedVersions::BINARY.newest => {
                             io::Error::other(snapshot::too_old(required))
@@ -134,6 +136,7 @@ impl PlacementStateMachine {
                     debug_assert_eq!(applied.state.validate(), Ok(()), "after entry {id}");
                 }
 
+                // These commands record the addresses of members.
                 if let Command::Bootstrap { .. }
                 | Command::ReserveMembers(_)
                 | Command::AdmitMember(_) = command

@@ -3,28 +3,31 @@
 //! **Bootstrap.** A member started with `--bootstrap` probes every other configured member until
 //! each has responded. If any of them belongs to a cluster or is bootstrapping too, the bootstrap
 //! is rejected. A cluster ID is generated only if all are empty, so a second cluster cannot replace
-//! the first while any member's data directory survives. The Raft group starts with the
-//! bootstrapping member as its only voter. Adopting a cluster that has lost all placement members
-//! works the same way, except for the cluster ID and the member ID: see `adoption`.
+//! the first while any member's data directory survives. The member then *founds* the cluster: the
+//! Raft group starts with it as the only voter.
 //!
-//! **Join.** Every other member sends a join request. The leader records the nonce of the member's
-//! data directory in the replicated state before responding. Only then does the member take part in
-//! the group, first as a learner and then as a voter. A member that has lost its directory presents
-//! a different nonce and is rejected, because it has lost its votes and the entries it
-//! acknowledged. Once an administrator removes it, it can join under a new member ID, which has
-//! never voted.
+//! **Adoption.** If all members are lost but the stores survive, `--adopt` creates a new placement
+//! driver for them. That works like a bootstrap, but keeps the cluster ID (see `adoption`).
 //!
-//! **Servers** have no member list. The leader assigns their slots (the positions that such a list
-//! would give them), and removes the predecessor of a server that has lost its directory. See
-//! [`Founding`] for when a server bootstraps. A server also keeps probing the members to which it
-//! has no connection, with an *invitation* that names its cluster. An invited server with an empty
-//! directory joins that cluster instead of founding another.
+//! **Join.** Every other member sends a join request with its *nonce*, a random number that
+//! identifies its data directory. The leader records the nonce in the replicated state before
+//! responding. Only then does the member take part in the group, first as a learner and then as a
+//! voter. A member that has lost its directory presents a different nonce and is rejected, because
+//! it has lost its votes and the entries it acknowledged. Once an administrator removes it, it can
+//! join under a new member ID, which has never voted.
+//!
+//! **Servers** have no member list, only *seeds*: the addresses in `--join` or `--initial-cluster`.
+//! The leader assigns their slots (the positions that such a list would give them), and removes the
+//! predecessor of a server that has lost its directory. See [`Founding`] for when a server
+//! bootstraps. A server also keeps probing the members to which it has no connection, with an
+//! *invitation* that names its cluster. An invited server with an empty directory joins that
+//! cluster instead of founding another.
 //!
 //! **Restart.** A member announces itself at every start. This updates its addresses, and lets a
 //! member that was removed in the meantime find out.
 //!
-//! **Rollback.** A member whose disk was [rolled back](holdfast_raft::rollback) has lost
-//! votes too. It asks the leader to remove it, moves its data aside and joins as a new member.
+//! **Rollback.** A member whose disk was [rolled back](holdfast_raft::rollback) has lost votes too.
+//! It asks the leader to *retire* (remove) it, moves its data aside and joins as a new member.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -135,6 +138,8 @@ impl SharedStatus {
     /// Records the probe's invitation, if any, and returns the response.
     pub fn handle_probe(&self, probe: ProbeRequest) -> MemberStatus {
         let status = self.published.read().clone();
+
+        // An invitation counts if it is for this server, which is not yet a member of that cluster.
         let is_news = |it: &Invitation| {
             it.name == status.name && Some(it.cluster) != status.member.and(status.cluster)
         };
@@ -158,8 +163,9 @@ pub struct Bootstrapper<'a> {
     pub status: &'a SharedStatus,
     /// Set as soon as the cluster is known.
     pub cluster: &'a ClusterIdCell,
-    /// The cluster named in this member's certificate, if any. The member may bootstrap or belong
-    /// to only a cluster in the same trust domain.
+    /// The cluster named in this member's certificate, if any. The certificate is valid in all
+    /// clusters whose IDs have the same low half, the *trust domain*. The member may bootstrap or
+    /// belong to only one of those.
     pub cert_cluster: Option<ClusterId>,
 }
 
@@ -170,6 +176,8 @@ impl Bootstrapper<'_> {
     /// Fails on an I/O error, if `--bootstrap` is given for a directory that already belongs to a
     /// cluster, or if the certificate is for another cluster.
     pub fn prepare(&self, dir: &mut DataDir) -> Result<(), Error> {
+        // An earlier run may have recorded that the cluster continues without this server. Its data
+        // is then served only if the administrator overrides that with `--accept-rollback`.
         match dir.fence() {
             Some(_) if self.config.accept_rollback => dir.set_fence(None)?,
             Some(reason) => return Err(Error::Fenced(reason.clone())),
@@ -214,7 +222,9 @@ impl Bootstrapper<'_> {
             )));
         }
 
-        // Persist the flag, so that a member that crashes now resumes the bootstrap without it.
+        // Persist `--bootstrap`, so that a member that crashes now resumes the bootstrap without
+        // the flag. With `--accept-rollback`, a rolled-back member that still has its log keeps its
+        // ID instead of joining again.
         match (dir.phase(), self.config.bootstrap) {
             (_, true) => dir.set_phase(adopted.map_or(JoinPhase::Bootstrapping, |cluster| {
                 JoinPhase::Adopting { cluster }
@@ -300,6 +310,8 @@ impl Bootstrapper<'_> {
 
     /// Returns true if a server without a member ID must found a cluster instead of joining one.
     async fn should_found(&self, server: &ServerMember, dir: &mut DataDir) -> Result<bool, Error> {
+        // A server that has saved the addresses of other members knows that a cluster exists. If it
+        // has no seeds either, it first gives an existing cluster the time to invite it.
         match server.founding {
             _ if !dir.peers().is_empty() => return Ok(false),
             Founding::IfFirst if server.store_cluster.is_none() => {
@@ -310,8 +322,9 @@ impl Bootstrapper<'_> {
             Founding::Alone | Founding::OnRequest => clock::sleep(INVITATION_TIME).await,
         }
 
-        // If a cluster's first server founded another after the loss of its disk, its clients
-        // would find all keys missing.
+        // The server that founded a cluster looks like a new one after the loss of its disk. If it
+        // founded another, its clients would find all keys missing. So it founds one only if
+        // neither an invitation nor its store shows that a cluster exists.
         match (self.status.take_invitation(), server.store_cluster) {
             (Some(invitation), _) => {
                 dir.set_phase_and_peers(JoinPhase::New, [invitation.sender])?;
@@ -350,7 +363,8 @@ impl Bootstrapper<'_> {
         let mut log_at = clock::now() + PROBE_TIMEOUT;
         loop {
             let listed = self.probe_seeds(server).await;
-            // The cluster may have grown beyond the listed servers.
+            // The cluster may have grown beyond the listed servers. Then all of those can be empty,
+            // and only an invitation from another server shows that the cluster exists.
             if let Some(invitation) = self.status.take_invitation().filter(|it| it.has_quorum) {
                 dir.set_phase_and_peers(JoinPhase::New, [invitation.sender])?;
                 return Ok(false);
@@ -386,7 +400,8 @@ impl Bootstrapper<'_> {
         }
     }
 
-    /// Checks that a server has a store of `cluster`, and that no seed has or starts a member.
+    /// Checks that a server may adopt `cluster`: its store has data of that cluster, and no seed
+    /// already has a placement member or is about to create one.
     async fn check_adoption(&self, server: &ServerMember, cluster: ClusterId) -> Result<(), Error> {
         if server.store_cluster != Some(cluster) {
             return Err(Error::NotFounding(format!(
@@ -418,6 +433,7 @@ impl Bootstrapper<'_> {
                 }
             }
             if !pending.is_empty() {
+                // Log after 10 rounds, and then every 50.
                 if rounds % 50 == 10 {
                     tracing::info!(members = ?pending.keys(), "waiting for these members to \
                         confirm that they belong to no cluster before bootstrapping");
@@ -443,14 +459,19 @@ impl Bootstrapper<'_> {
         let random = clock::random_id();
         let trust_domain = self.cert_cluster.unwrap_or(ClusterId(random));
         let cluster = adopted.unwrap_or(trust_domain.with_bootstrap_id(random));
+
+        // A member of the lost placement driver may reappear, so an adoption must not reuse its ID.
+        // The new ID is derived from the current time.
         let member = match adopted {
             Some(_) => MemberSlot::of(member).member_id(adoption::generation(clock::wall_ms())),
             None => member,
         };
 
+        // An adoption loses all users, so write a token for the administrator to the directory.
         let admin_token = adopted.map(|_| dir.create_admin_token()).transpose()?;
 
-        // An adoption must not finalize an upgrade. The stores report the real version.
+        // The adopted cluster may be in the middle of an upgrade, which the newest version would
+        // finalize. So start at the oldest one. The stores then report the real version.
         let version = VersionState::at(match adopted {
             Some(_) => self.config.versions.oldest,
             None => self.config.versions.newest,
@@ -602,7 +623,8 @@ async fn call_leader<T: DeserializeOwned>(
         {
             Ok(response) => return Ok(response),
             Err(placement_client::Error::Rejected(error)) => return Err(Error::Rejected(error)),
-            // The peer may be a duplicate, or have the address of a removed server.
+            // The peer may have founded a second cluster by mistake, or may have taken over the
+            // address of a removed server. Neither is a reason for this server to exit.
             Err(placement_client::Error::WrongCluster(error)) if config.server.is_some() => {
                 tracing::warn!(%error, "ignoring a server of another cluster");
                 clock::sleep(PROBE_TIMEOUT).await;

@@ -3,6 +3,9 @@
 //!
 //! Each server probes all servers in `--initial-cluster`, including itself. If another one has a
 //! cluster, it joins. Otherwise the first in the list founds one, once all have responded.
+//!
+//! A server with `--adopt` creates a new placement driver for an existing cluster, whose placement
+//! data is permanently lost. This is an *adoption* (`docs/operations/unsafe-recovery.md`).
 
 use std::collections::BTreeSet;
 
@@ -11,17 +14,20 @@ use holdfast_common::proto::placement::MemberStatus;
 /// The next action of a server that has `--initial-cluster`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
+    /// Another listed server belongs to a cluster.
     Join,
     /// This server is first in its list, but another may be first in a differently ordered list. So
     /// it must report `bootstrapping` in its responses to probes, and then probe the others again.
     /// Of two such servers, at least one then sees the other.
     Announce,
+    /// Create a new cluster.
     Found,
     /// The server with this name is also first in its own list.
     Conflict(String),
     /// Two listed addresses reached the server with this name. The server that one of them should
     /// reach has not responded, and may hold a cluster's data.
     Duplicate(String),
+    /// This server is not first in its list, or a listed server has not responded. Probe again.
     Wait,
 }
 
@@ -29,6 +35,7 @@ pub(super) enum Decision {
 ///
 /// A majority is not enough to found a cluster: any one server may hold an existing cluster's data.
 pub(super) fn decide(own: &MemberStatus, listed: &[Option<MemberStatus>]) -> Decision {
+    // A server recognizes its own response by the random ID of its data directory.
     let is_own = |status: &MemberStatus| status.directory_id == own.directory_id;
     let mut others = listed.iter().flatten().filter(|status| !is_own(status));
     let mut seen = BTreeSet::new();

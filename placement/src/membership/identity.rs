@@ -5,8 +5,12 @@
 //! rejected.
 //!
 //! A member that finds corrupt data may have lost votes, so it must not use that data again. It
-//! writes a `QUARANTINE` file with the reason. With `rebuild_corrupt`, it then rejoins under a new
-//! ID, like a member whose disk was rolled back.
+//! *quarantines* the directory by writing the reason to a `QUARANTINE` file, the *marker*. With
+//! `--rebuild-corrupt`, it then rejoins under a new ID, like a member whose disk was *rolled back*
+//! to an older copy.
+//!
+//! In an *adoption* (`--adopt`), a new placement driver takes over the stores of a cluster that has
+//! lost all its placement members.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -231,7 +235,8 @@ impl DataDir {
         let aside = path.join(format!("{QUARANTINE_DIR_PREFIX}{}", clock::wall_ms()));
         let mut kept = vec![LOCK_FILE, QUARANTINE_FILE, "lost+found"];
         match Identity::<MemberFields>::read(path) {
-            // The member asks the leader to remove its old ID.
+            // `IDENTITY` is intact, so keep it. In the phase `RolledBack`, the member asks the
+            // leader to remove its old ID. Also keep `REVOKED`, the list of revoked certificates.
             Ok(Some(mut identity)) => {
                 if let Some((cluster, member)) = identity.fields.phase.ids() {
                     identity.fields.phase = JoinPhase::RolledBack { cluster, member };
@@ -277,7 +282,8 @@ impl DataDir {
         identity.sync_versions(self.path.clone(), self.versions.clone(), stop)
     }
 
-    /// Returns the reason why this directory must not be served, if there is one.
+    /// Returns the reason why this member is *fenced*, if it is. It has then learned that its
+    /// cluster continues without it, and must not serve even after a restart.
     pub(crate) fn fence(&self) -> Option<&String> {
         self.identity.fields.fence.as_ref()
     }
@@ -313,9 +319,10 @@ impl DataDir {
         self.identity.fields.phase
     }
 
-    /// Returns the RPC addresses of other members that were saved when this one was invited, had to
-    /// rejoin, or took part in a recovery. The server that founded a cluster has no peers in its
-    /// configuration, so it could not rejoin without them.
+    /// Returns the saved RPC addresses of other members. The server that founded a cluster has no
+    /// peers in its configuration, so it could not rejoin without them. They are saved when a
+    /// member must rejoin, when it takes part in an unsafe recovery, and when a cluster *invites*
+    /// it: notifies an empty server that the cluster has a member with its name and address.
     pub fn peers(&self) -> &[String] {
         &self.identity.fields.peers
     }

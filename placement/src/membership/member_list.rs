@@ -122,6 +122,7 @@ impl MemberList {
                 )));
             }
 
+            // Take the slot that has this name, or else the first vacant one, or else a new one.
             let position = entries
                 .iter()
                 .position(|entry| entry.as_ref().is_some_and(|(other, _)| other == name))
@@ -136,7 +137,9 @@ impl MemberList {
             entries[position] = entry;
         }
 
-        // `--members` assigns slots by position, so it cannot express a list with a gap.
+        // `--members` assigns slots by position, so it cannot express a list with a gap. A removed
+        // member that `--members` still lists has an entry here, but its slot is vacant too. The
+        // list must not grow until that member is replaced.
         let has_vacancy = state.members.len() < self.0.len() && !state.removed_members.is_empty();
         if entries.contains(&None) || (has_vacancy && entries.len() > self.0.len()) {
             let reason = "a removed member's slot is vacant: first add a replacement with the same \

@@ -1,5 +1,9 @@
 //! Handle to the placement driver's own Raft group: proposals, linearizable reads and member
 //! addresses.
+//!
+//! A member's *recorded* address is the one in the replicated state, and its *configured* address
+//! the one on this process's command line. A member's *slot* is its position in the member list. A
+//! member that replaces another has a new ID, but the same slot.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -203,8 +207,9 @@ impl PlacementGroup {
         self.resolver.lookup(member)
     }
 
-    /// Keeps track of the members that respond only at one of the configured `seeds`. Searches for
-    /// them while `is_cut_off` returns true.
+    /// Finds the members that have moved: they respond at one of the configured addresses, `seeds`,
+    /// but not at their recorded one. Messages to them then go to the seed. Searches while
+    /// `is_cut_off` returns true, and for as long as any member counts as moved.
     ///
     /// Either source of addresses can be outdated: the configuration after another member has
     /// moved, and the replicated state after so many have moved that no quorum can record it.
@@ -315,7 +320,10 @@ impl MemberResolver {
 /// Scans the Raft log for the addresses of members that are not in the applied state yet.
 ///
 /// This member may need to reach them before it can learn that their entries are committed. Must be
-/// called before Raft starts. Returns true if the log ends with this member as the only voter.
+/// called before Raft starts.
+///
+/// Returns true if the log ends with this member as the only voter. Its disk may then have been
+/// restored to a time before the others joined, which the caller has to check.
 pub async fn scan_log(log: &LogEngine, me: ReplicaId, shared: &SharedState) -> bool {
     let log = log.clone();
     let shared = shared.clone();
@@ -368,8 +376,8 @@ impl AddressResolver for MemberResolver {
 
 /// Gives the Raft transport access to this process's only group.
 ///
-/// The slot is empty until the member has joined. Until then every message gets `Unreachable`, so a
-/// data directory that was never admitted cannot vote.
+/// It is empty until the member has joined. Until then every message is rejected, so a data
+/// directory that was never admitted cannot vote.
 #[derive(Clone, Default)]
 pub struct GroupSlot(Arc<OnceLock<LocalReplica>>);
 

@@ -42,8 +42,10 @@ pub use self::step::OperatorStep;
 /// ID of the first user range.
 pub const FIRST_RANGE: RangeId = RangeId(1);
 
-/// ID of the system range. It is fixed, so that a recreated system range is a later generation of
-/// the old one even if the placement driver has lost its state.
+/// ID of the system range. Unsafe recovery recreates that range if all its replicas are lost, and
+/// the new Raft group must count as a later *generation* of the same range, so that it supersedes
+/// the old one. The ID is therefore fixed: it is the same even if the placement driver has lost its
+/// state.
 pub const SYSTEM_RANGE: RangeId = RangeId(3);
 
 /// Number of finished operators retained.
@@ -178,14 +180,19 @@ pub struct RecoverySpec {
     pub lost_stores: Vec<StoreId>,
     /// The part of its span that the range keeps.
     pub span: Span,
-    /// The highest epoch of any survivor or of the range map. Its bounds version is at least that
-    /// of the range that owns the following keys.
+    /// The highest epoch of any survivor or of the range map. The recovered range gets a higher
+    /// one.
+    ///
+    /// If the survivor's log ends at a higher bounds version than this, its store assumes an
+    /// unreported split or merge, and ignores `span`. That log may still lack the split that
+    /// created the next range, and both ranges would then own the same keys. So the bounds version
+    /// here is at least that of the next range.
     pub max_epoch: Epoch,
 }
 
 impl OperatorKind {
-    /// Returns true if the operator must run to completion, because its command may have been
-    /// executed without being reported yet.
+    /// Returns true if the operator cannot be cancelled. These operators start a new Raft group,
+    /// and the store may already have done so without having reported it yet.
     pub fn is_irrevocable(&self) -> bool {
         matches!(self, Self::CreateFirst { .. } | Self::Recover(_))
     }

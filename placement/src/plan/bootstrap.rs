@@ -23,6 +23,8 @@
 //! If the placement state was rebuilt from the stores (an adoption) or its disk was rolled back,
 //! the system range may exist without any record of it. Only unsafe recovery assigns it to a store
 //! then.
+//!
+//! A range's *generation* is the part of its epoch that counts its unsafe recoveries.
 
 use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
@@ -42,6 +44,7 @@ impl Planner<'_> {
     /// Plans both initial ranges on the first live store, unless they were planned before.
     pub fn add_initial_ranges(&mut self) {
         let first = self.state.live_stores().next();
+        // The first plan allocates the first ID, so a higher counter means that a plan exists.
         let Some(on) = first.filter(|_| self.ids.range_or_replica == FIRST_RANGE.0) else {
             return;
         };

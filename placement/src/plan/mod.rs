@@ -1,8 +1,10 @@
 //! Operator planning: turns a requested change into steps, or rejects it.
 //!
-//! The leader plans, and the log carries the finished steps, so planning may differ between
-//! releases. It must read only the state that a [`Plan`] is checked against when it is applied.
-//! Range leaders and store liveness are consulted when the steps are executed.
+//! Only the placement leader plans. The Raft log carries the finished steps, so planning may differ
+//! between releases. The state can change before that entry is applied, so a [`Plan`] has a
+//! *basis*: the parts of the state that it was derived from, which must be unchanged at apply.
+//! Planning must therefore read nothing else. Range leaders and store liveness are consulted when
+//! the steps are executed.
 
 pub mod bootstrap;
 mod recover;
@@ -42,6 +44,9 @@ impl<'a> Planner<'a> {
     /// # Errors
     /// Fails if the change is invalid in the state, or conflicts with an earlier one of this plan.
     pub fn add(&mut self, intent: &OperatorIntent) -> Result<OperatorId, PlanError> {
+        // Reject a range that an earlier operator of this plan uses, and count those operators
+        // toward `max_operators`. *Irrevocable* operators (bootstrap and unsafe recovery) are
+        // exempt. They cannot be canceled, so one unresponsive store could block all scheduling.
         let mut running = self.state.operators.len_for_limit();
         for ((earlier, _), id) in self.operators.iter().zip(self.state.next_ids.operator..) {
             let is_shared = |range: &RangeId| earlier.ranges().any(|other| other == *range);
@@ -149,6 +154,7 @@ fn split(
     keys: &[Key],
     ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
+    // Check that each key is inside what remains of the range after the splits to its right.
     let mut span = range.span.clone();
     for key in keys.iter().rev() {
         (span, _) = span.split_at(key).ok_or_else(|| {
@@ -160,6 +166,8 @@ fn split(
         })?;
     }
 
+    // Without keys, plan one split at the middle of the data. Each split increments the bounds
+    // version, which the next step expects.
     let middle = keys.is_empty().then_some(None);
     let points = keys.iter().rev().cloned().map(Some).chain(middle);
     let steps = points.zip(range.epoch.bounds..).map(|(at, bounds)| {
@@ -289,8 +297,8 @@ fn add_learner_steps(
         )));
     }
 
-    // This finds only the rules of user ranges. For the system range, the scheduler or the admin
-    // API has checked the rule.
+    // Check the placement rule. `for_span` finds only the rules of user ranges. For the system
+    // range, the scheduler or the admin API has already checked the rule.
     if let Some(rule) = state.rules.for_span(&range.span)
         && !rule.allows(store)
     {

@@ -2,6 +2,11 @@
 //!
 //! The new process gets new IDs, so Raft is safe whatever becomes of the old one. The checks here
 //! protect the data instead: the old disk may be the last copy of a range, and may yet come back.
+//!
+//! A data directory gets a random `directory_id` when it is created. A request with the recorded
+//! one is a retry or a restart, and replaces nothing. `identity` is the IDs that a directory
+//! already has, and is `None` for an empty one. A *clone* is a process that runs on a copy of
+//! another's disk.
 
 use std::sync::Arc;
 
@@ -61,6 +66,8 @@ pub(crate) async fn replace_server(member: &Member, new: &JoinRequest) -> Result
             return Err(not_down_yet(&new.name));
         }
     }
+    // If the server has lost its store's data too, its store will replace the old one next. Check
+    // now that it can, so that the member is not removed in vain.
     if let Some(store) = store.filter(|_| !has_store) {
         check_store(member, &store, has_same_address).await?;
     }
@@ -72,7 +79,8 @@ pub(crate) async fn replace_server(member: &Member, new: &JoinRequest) -> Result
     }
 }
 
-/// Removes the member `id` at the request of a process that has an old state of its disk.
+/// Removes the member `id` at the request of a process whose disk was rolled back to an old state
+/// of that member. The process then joins under a new ID.
 ///
 /// # Errors
 /// Fails without a change while that member runs, because the sender is then a clone of it.
@@ -90,7 +98,8 @@ pub(crate) async fn check_not_a_clone(member: &Member, join: &JoinRequest) -> Re
     let is_free = member.state().check_address_is_free(join);
     match is_free {
         Err(error) if join.identity.is_none() => return Err(error),
-        // Members may have exchanged their addresses.
+        // The address is recorded for another member, but the two may have exchanged their
+        // addresses. Accept it if the process that responds there is the joining one.
         Err(error) => {
             let status = probe(&member.client, &join.rpc_address).await;
             if status.is_none_or(|it| it.name != join.name) {
@@ -100,6 +109,8 @@ pub(crate) async fn check_not_a_clone(member: &Member, join: &JoinRequest) -> Re
         Ok(()) => {}
     }
 
+    // A known member has a new address. It is a clone if a process with its ID still responds at
+    // the old one, unless that is the same process, reachable under both.
     if let Some((_, id)) = join.identity
         && let Some(old) = member
             .group
@@ -120,7 +131,8 @@ fn clone_error(id: MemberId) -> Error {
     ))
 }
 
-/// Checks that the cluster can give up `old`, and returns the request to do so.
+/// Checks that the cluster can give up `old`, and returns the request to do so. That is the same
+/// report with which a corrupt store asks to be given up.
 async fn check_store(
     member: &Member,
     old: &StoreRecord,
@@ -135,6 +147,8 @@ async fn check_store(
     let unresponsive = unresponsive_stores(member).await;
     let checked = member.with_view(&*member.leader_state()?, |view| {
         check_is_down(old, has_same_address, &unresponsive, view)?;
+        // A range that has no quorum without `old` according to the heartbeats rejects the
+        // replacement. One that only fails because of this probe's results delays it.
         check_can_lose(&report, &[], view)?;
         check_can_lose(&report, &unresponsive, view).map_err(|_| probe_failed())
     });

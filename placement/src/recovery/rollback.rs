@@ -19,6 +19,8 @@ use crate::fsm::rollback::MAX_SEEN_ID;
 pub(crate) fn check_heartbeat(member: &Member, heartbeat: &StoreHeartbeat) -> Result<(), Error> {
     let state = member.state();
     let seen = heartbeat.seen;
+    // The rollback may also have lost a change of the store's addresses or labels, which the
+    // heartbeat has as a hash. After the rejection, the store registers again.
     let registration = state
         .stores
         .get(&heartbeat.store)
@@ -50,6 +52,7 @@ pub(crate) async fn restore_state(
         return Err(Error::StateLost(store));
     }
 
+    // The counters continue above these values, and must not overflow.
     if ids.store.max(ids.range_or_replica).max(ids.access_version) > MAX_SEEN_ID {
         return Err(Error::Invalid(format!("IDs must not exceed {MAX_SEEN_ID}")));
     }

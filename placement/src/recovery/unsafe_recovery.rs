@@ -9,6 +9,10 @@
 //! Each recovery starts a new *generation* of the range's epoch, which shuts out the replicas of
 //! the old Raft group. The sequencer's generation also determines which revisions it allocates. A
 //! range's *bounds version* is the part of its epoch that splits and merges raise.
+//!
+//! The range map itself can be incomplete, and even lack the system range. That happens after an
+//! *adoption*, which starts a new placement driver for existing stores, and after the placement
+//! driver's disk is restored from an older copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -102,7 +106,8 @@ pub fn check_lost_stores(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Re
     Ok(())
 }
 
-/// Returns the ranges that, according to the map, may have lost their quorum with these stores.
+/// Returns the ranges that, according to the map, may have lost their quorum with these stores. The
+/// map may be out of date, so a range that has lost only a minority counts too if it has no leader.
 pub fn affected_ranges(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Vec<RangeId> {
     let is_affected = |range: &&Descriptor| {
         let (voters, surviving) = count_voters(range, lost);
@@ -203,6 +208,8 @@ pub fn plan_sequencer(
         recovery.max_epoch = recovery.max_epoch.max(Epoch::of_generation(generation));
     }
 
+    // Block the user ranges, unless the sequencer has a quorum, is in this plan, or is already
+    // being recovered.
     let running = view.state.operators.on_range(SYSTEM_RANGE);
     match assessment.decision {
         RecoveryDecision::Recover(_) | RecoveryDecision::HasQuorum(_) => return,
@@ -242,6 +249,7 @@ pub fn plan_empty_ranges(
             continue;
         }
 
+        // Choose the eligible store with the fewest replicas, including those planned in this loop.
         let unknown = Descriptor::unknown(assessment.range);
         let range = view.state.map.get(assessment.range).unwrap_or(&unknown);
         let load =
@@ -273,6 +281,8 @@ fn assess_range(
     reports: &SurvivorReports,
     view: &ClusterView<'_>,
 ) -> RangeAssessment {
+    // A survivor must be a member according to the map, and must have data. A replica whose own
+    // descriptor lists no members has not been initialized.
     let mut survivors: Vec<(StoreId, SurvivingReplica)> = reports
         .iter()
         .filter(|(store, _)| !lost.contains(store))
@@ -304,6 +314,7 @@ fn rank(range: &Descriptor, survivor: &SurvivingReplica) -> impl Ord + use<> {
     (survivor.log_end, is_voter)
 }
 
+/// Decides on a range that is in the map. `survivors` are ordered most up to date first.
 fn decide(
     range: &Descriptor,
     lost: &BTreeSet<StoreId>,
@@ -451,7 +462,8 @@ fn has_quorum_without(survivor: &SurvivingReplica, lost: &BTreeSet<StoreId>) -> 
         .all(|config| 2 * config.iter().filter(survives).count() > config.len())
 }
 
-/// Returns an upper bound on the survivor's epoch. Any entry in its log may be a membership change.
+/// Returns an upper bound on the survivor's epoch. The membership version is the log index of the
+/// last membership change, and any entry in the survivor's log may be one.
 fn max_possible_epoch(survivor: &SurvivingReplica) -> Epoch {
     survivor.descriptor.epoch.max(Epoch {
         bounds: 0,
@@ -488,6 +500,8 @@ fn recovered_span(
             *survivor_store == store && other.descriptor.span.contains(child.span.start())
         })
     };
+    // A range is lost if it is newer than the survivor, and no remaining store has its data. The
+    // survivor may then keep its keys.
     let is_lost = |other: &Descriptor| {
         let has_no_data =
             |store: StoreId| lost.contains(&store) || has_unsplit_parent(store, other);
@@ -507,6 +521,8 @@ fn recovered_span(
         return None;
     }
 
+    // End at the first live range within the survivor's span. If there is none, use the survivor's
+    // own end, or the map's if a merge has extended the range.
     let mut inside = view
         .state
         .map
@@ -1047,8 +1063,9 @@ mod tests {
         );
     }
 
-    /// By then the range's replica is gone and the operator cannot be cancelled, so it must finish
-    /// by itself.
+    /// The left neighbor's recovery can take over a range's keys, if its log ends with their merge.
+    /// The range's own recovery then has no replica to work on and cannot be cancelled, so it must
+    /// finish by itself.
     #[test]
     fn operator_ends_if_the_range_is_recovered_with_its_neighbor() {
         let mut cluster = five_stores();

@@ -3,6 +3,10 @@
 //! The stream carries the full rules at the start and after each change, and an "unchanged"
 //! keepalive every second. Prompt revocation of tokens depends on it, so a member sends only after
 //! confirming its leadership.
+//!
+//! Two failures can leave a member with rules that are too old. In a *disk rollback*, it restarts
+//! on an older copy of its disk (`docs/internals/disk-rollback.md`). In an *adoption* (`--adopt`),
+//! a new placement driver without any rules replaces a lost one.
 
 use holdfast_common::env::clock;
 use holdfast_common::proto;
@@ -59,6 +63,8 @@ pub(crate) async fn stream_rules(
             return Some(Error::Unavailable(AWAITS_REVOCATIONS.to_owned()));
         }
 
+        // Send the rules if they have changed, and otherwise a keepalive. A router that has seen a
+        // higher version accepts these rules only after the keepalive `Confirmed`.
         let item = member.with_view(leader, |view| {
             let rules = &view.state.access.rules;
             let auth_required = member.is_auth_required(view)?;
@@ -86,6 +92,8 @@ pub(crate) async fn stream_rules(
             let is_new = sent_quotas.replace(exceeded.clone()).as_ref() != Some(&exceeded);
             is_new.then_some(AccessUpdate::ExceededQuotas(exceeded))
         });
+        // The prefixes whose puts must be slowed, because they have too much history for their
+        // quota.
         let limits = leader.quota_history.lock().limits.clone();
         let is_new = member.state().version.active >= ClusterVersion::V0_5
             && sent_limits.replace(limits.clone()).as_ref() != Some(&limits);

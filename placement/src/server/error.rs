@@ -72,7 +72,8 @@ impl Error {
         matches!(self, Self::Identity(identity::Error::Quarantined { .. }))
     }
 
-    /// Returns true if the whole server must stop serving at once.
+    /// Returns true if the server has found that its cluster continues without it. All of its roles
+    /// must then stop serving at once.
     pub fn is_fenced(&self) -> bool {
         matches!(self, Self::Bootstrap(bootstrap::Error::Fenced(_)))
     }

@@ -3,7 +3,11 @@
 //! Each server keeps probing the members to which it has no connection. The probe carries an
 //! *invitation*, which tells the receiver that it belongs to the sender's cluster.
 //!
-//! Raft protects a server that needs the votes of others. Three kinds of server do not:
+//! A server's *seeds* are the peers in its configuration. An unsafe *recovery* continues a cluster
+//! from its survivors, and *gives up* the other members.
+//!
+//! Raft keeps a server that needs the votes of others from serving by itself. Three kinds of server
+//! need no such votes:
 //!
 //! * One that has lost its disk and founded a new cluster. The old cluster's invitation stops it.
 //! * One whose disk is from the time when it was alone. It asks its configured peers first.
@@ -111,6 +115,8 @@ pub(super) async fn ask_seeds(
 ) -> Result<(), DiskRollback> {
     let mut warn_at = clock::now() + WARNING_INTERVAL;
     while let Some(seed) = seeds.last() {
+        // Only another member of this cluster can know a newer state, so compare WAL positions with
+        // it. Any other response settles the seed.
         let is_settled = match probe(prober, seed).await {
             Some(peer)
                 if peer.cluster == Some(cluster) && peer.member.is_some_and(|id| id != me) =>
@@ -174,6 +180,7 @@ pub(super) async fn run(
             return format!("{sender} has a server with its name and address in cluster {cluster}");
         }
 
+        // Probe the other members. Only a server attaches an invitation.
         let mut others = member.group.shared().addresses().names();
         others.retain(|(id, _)| *id != member.id && !member.state().removed_members.contains(id));
         let invitations = others.into_iter().map(|(id, name)| {

@@ -10,6 +10,11 @@
 //!    to step 3, and join under a new member ID.
 //!
 //! It then runs Raft and its [tasks](super::tasks) until shutdown, or until one of them fails.
+//!
+//! A *disk rollback* is a restart on an older copy of the directory, such as a restored volume
+//! snapshot (`docs/internals/disk-rollback.md`). An *adoption* (`--adopt`) founds a new placement
+//! driver for the surviving stores after the old one is lost. *Seeds* are addresses of other
+//! members that this one knows without its Raft log.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -209,6 +214,8 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
             joined = bootstrapper.bootstrap_or_join(&mut dir) => joined?,
             () = shutdown.cancelled() => break Ok(()),
         };
+        // A member that has just joined asks for the cluster's revoked certificates before it
+        // starts Raft, so that it does not admit their holders.
         if is_joining
             && config.tls_ca.is_some()
             && matches!(dir.phase(), JoinPhase::Admitted { .. })
@@ -226,6 +233,7 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         let result = parts
             .run_member(&mut dir, storage, cluster, member_id, shutdown.clone())
             .await;
+        // If the log turned out to be corrupt while the member ran, the next start must not use it.
         if let Some(error) = log_failure
             .borrow()
             .as_ref()
@@ -323,7 +331,8 @@ impl MemberParts<'_> {
         let _ = group.raft().shutdown().await;
         log.close().await;
 
-        // Record what the next start must know.
+        // Record what the next start must know: that the cluster continues without this server,
+        // which must then not serve, or that the member must rejoin under a new ID.
         match &result {
             Err(Error::Bootstrap(bootstrap::Error::Fenced(reason))) => {
                 dir.set_fence(Some(reason.clone()))?;
@@ -532,6 +541,8 @@ impl MemberParts<'_> {
                 clock::sleep(clock::jittered(BOOTSTRAP_RETRY_DELAY)).await;
             }
         }
+        // An adoption has lost all users, so it writes a token for the administrator to this file.
+        // Replicate its hash, so that every member accepts the token.
         if let Ok(token) = std::fs::read_to_string(self.config.data_dir.join(ADMIN_TOKEN_FILE)) {
             let command = Command::SetAdoptionToken(hash_token(&token));
             while group.propose(&command).await.is_err() {

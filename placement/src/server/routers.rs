@@ -1,5 +1,5 @@
-//! Handles the requests of routers: heartbeats, deregistration, cluster health, `/leave` and
-//! changes to users and roles.
+//! Handles the requests of routers: heartbeats, deregistration, cluster health, changes to users
+//! and roles, and `/leave`, the route of the compatibility API that decommissions a store.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -74,6 +74,8 @@ pub(super) async fn heartbeat(
     Ok(member.with_view(&leader, |view| summarize(address, view)))
 }
 
+/// Returns the response to the heartbeat of the router at `address`. Free disk space is divided by
+/// the replication factor, so that it is comparable to `data_bytes`, which counts each range once.
 fn summarize(address: String, view: &ClusterView<'_>) -> ClusterSummary {
     let routers = view
         .routers()
@@ -116,7 +118,9 @@ pub(super) fn stores(member: &Member) -> Result<Vec<StoreSummary>, Error> {
     }))
 }
 
-/// Substitutes the IP address of `source` if routers on different machines could share `address`.
+/// Returns the address under which to register a router. A wildcard or loopback `address` can be
+/// the same on several machines, so its IP address is replaced with that of the connection's
+/// `source`. A loopback address is kept if the router is on this machine.
 pub(super) fn qualify(address: &str, source: Option<SocketAddr>) -> String {
     let source = source.map(|source| source.ip().to_canonical());
     match (address.parse::<SocketAddr>(), source) {
@@ -171,14 +175,16 @@ pub(super) async fn change_access(
     request: ChangeAccessRequest,
     require_auth: bool,
 ) -> Result<Result<u64, AccessError>, Error> {
-    // The router's rules may be old, so decide with those that are certainly current.
+    // The router has authorized the client, but its rules may be old. So check again with the
+    // current ones. That takes a read barrier and, if this is the only voter, confirmation from the
+    // stores that its disk was not rolled back to older rules.
     member.wait_for_rollback_check().await;
     member.leader_state()?;
     member.check_not_rolled_back()?;
     member.group.read_barrier().await?;
 
-    // This may be a retry of a change that has withdrawn the client's own rights. So a request
-    // whose nonce already has a recorded result is allowed too.
+    // This may be a retry of a change that has withdrawn the client's own rights. So a request is
+    // also allowed if its nonce, a random ID that retries share, already has a recorded result.
     let is_allowed = {
         let access = &member.state().access;
         let principal =
@@ -198,6 +204,8 @@ pub(super) async fn leave(
     request: LeaveRequest,
     require_auth: bool,
 ) -> Result<LeaveResponse, Error> {
+    // If the only voter was restarted from an old disk, its rules may wrongly have authentication
+    // off. Give it time to compare them with the stores.
     member.wait_for_rollback_check().await;
     let leader = member.leader_state()?;
     check_text("store", &request.store)?;

@@ -3,6 +3,11 @@
 //!
 //! Requests arrive on the connection's reader task, where small heartbeats are handled inline. A
 //! large heartbeat or a request that waits for Raft runs in its own task.
+//!
+//! A *member* is one process of the placement group. An *adoption* replaces a lost placement driver
+//! with a new one, which rebuilds its state from the existing stores. A *rollback* is the return of
+//! a disk to an older copy (`docs/internals/disk-rollback.md`). Expensive work goes through the
+//! leader's `bulk_work` queue, which lets other tasks run between two items.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -98,6 +103,8 @@ impl PlacementService {
     fn dispatch(&self, call: Call) -> Option<()> {
         let member = call.member.clone();
         let sender = call.request.peer.clone();
+
+        // An adoption loses the access rules, although authentication may have been on.
         let require_auth = self.require_auth || member.is_locked_by_adoption();
         match call.request.method {
             // Streams.
@@ -139,7 +146,8 @@ impl PlacementService {
                 call.spawn(async move { register_store(&member, store, &sender).await });
             }
             method::PLACEMENT_REPORT_CORRUPTION => {
-                // The directory ID in the report proves its sender.
+                // The report has the ID of the store's data directory, which proves its sender. So
+                // the check of `decode_report` is not needed.
                 let (lost, call) = call.decode()?;
                 call.spawn(async move { store_failure::handle_store_lost(&member, &lost).await });
             }
@@ -244,15 +252,17 @@ impl Service for PlacementService {
                     reply,
                 });
             }
-            // An error has the same encoding for every response type.
             (method::PLACEMENT_WATCH_MAP | method::PLACEMENT_WATCH_ACCESS, None) => {
                 reply.fail(ErrorCode::Unavailable, &not_running().to_string())
             }
+            // An error has the same encoding for every response type.
             (_, None) => reply.send(proto::encode(&Err::<(), _>(not_running()))),
         }
     }
 
     fn rejected_other_bootstrap(&self, peer: &PeerInfo) {
+        // The handshake has rejected a peer of a cluster with the same certificates but another
+        // bootstrap ID. Record such stores: health uses them to detect lost placement state.
         if peer.role == Role::Store
             && let Some(member) = self.member.get()
             && let Ok(leader) = member.leader_state()
@@ -485,7 +495,8 @@ async fn register_store(
         check_text("label", value)?;
     }
 
-    // A new store gets an ID, which rolled-back counters could allocate a second time.
+    // A new store gets an ID from a counter. If this member's state was rolled back or lost, that
+    // ID may already be in use, so rule out both first.
     if store.identity.is_none() {
         member.wait_for_rollback_check().await;
         member.with_view(&leader, check_no_unknown_stores)?;
@@ -502,7 +513,8 @@ async fn register_store(
             if let Err(Error::StateLost(id)) = &response {
                 leader.record_unknown_store(*id, &name, member.now());
             }
-            // If this fails, the store registers again. So none runs in a cluster without ranges.
+            // Start creating the initial ranges, if there are none. If this fails, the store
+            // registers again, so no store runs in a cluster without ranges.
             if response.is_ok() {
                 start_operators(member, &leader, |planner| planner.add_initial_ranges()).await?;
             }
@@ -605,7 +617,8 @@ async fn join_member(
             ));
         }
         replacement::replace_server(&member, &join).await?;
-        // The slots of these members stay free even if they have not joined yet.
+        // Pass on the names of the configured members, so that the server does not take the member
+        // ID of one that has not joined yet.
         join.members = member.group.configured_names();
     }
     match member.group.propose(&Command::AdmitMember(join)).await? {

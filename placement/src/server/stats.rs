@@ -1,5 +1,10 @@
 //! The console's statistics on a placement member. The leader receives the reports, takes the
 //! samples and records the events, and the other voters copy its history.
+//!
+//! Every process sends its totals in a *report* once per interval, and all do so at about the same
+//! time. A *sample* holds the rates and latencies between two rounds of reports. A *condition* is a
+//! fact such as "server c is down", and an *event* is a change of one. The *history* holds the
+//! samples and events, in each member's memory (`stats::history`).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -138,7 +143,8 @@ async fn take_over(member: &Member) {
         copy_history(member, &address).await;
     }
 
-    // Only a leader records events, so a time without one shows only as a gap in the samples.
+    // Only a leader records events, so an outage of the placement driver has left none. It shows
+    // only as a gap in the samples. Record it now, at the time of the last sample.
     let wall_ms = clock::wall_ms();
     let history = &mut member.history.lock();
     if let Some(sampled_ms) = history.newest_ms(HistorySeries::Recent)
@@ -159,7 +165,8 @@ fn sample(member: &Member, leader: &LeaderState) {
         let certificates = &mut leader.certificates.lock();
         certificates.retain(|source| is_registered(view.state, source));
 
-        // Stores do not know the zones of their peers.
+        // The sample needs to know which stores reach the sequencer across zones. They cannot
+        // report that, because they do not know the zones of their peers.
         let stores = view.state.live_stores().map(|store| store.id);
         let has_sequencer = view.sequencer_store().is_some();
         Vec::from_iter(stores.filter(|id| has_sequencer && !view.is_in_sequencer_zone(*id)))
@@ -174,6 +181,8 @@ fn sample(member: &Member, leader: &LeaderState) {
 
 /// Copies the items that the member at `address` has and this one lacks, for at most one interval.
 async fn copy_history(member: &Member, address: &str) {
+    // A response has a size limit, so ask again after a long one. A member that is up to date
+    // normally gets a single new sample, and needs no second request.
     let copy = async {
         while copy_items(member, address)
             .await

@@ -102,7 +102,8 @@ pub(super) async fn open_log(dir: PathBuf) -> Result<LogEngine, Error> {
     let options = LogOptions {
         role: Role::Placement,
         block_cache_bytes: 4 << 20,
-        // The stores' WAL positions are small rows, which would fill the default size for hours.
+        // Stores keep reporting the positions of their WALs, which reveal a disk rollback. Those
+        // are small rows, and would take hours to fill a memtable of the default size.
         memtable_bytes: 4 << 20,
         group_cache_bytes: 8 << 20,
         total_cache_bytes: 16 << 20,

@@ -49,6 +49,7 @@ pub struct RecoveryId {
     survivors: u64,
 }
 
+/// Returns a hash that does not depend on the order of the names.
 fn hash_names<'a>(names: impl IntoIterator<Item = &'a String>) -> u64 {
     let sorted = BTreeSet::from_iter(names.into_iter().map(String::as_str));
     xxh3_64(Vec::from_iter(sorted).join(",").as_bytes()) >> 32
@@ -121,19 +122,23 @@ impl Survivor {
         let machine = PlacementStateMachine::open(SnapshotStore::open(&dir.join(STATE_DIR))?)?;
         let shared = machine.shared();
 
-        // An interrupted recovery has already put the log into the snapshot.
+        // Apply the log to the snapshot, unless the snapshot has another cluster ID than the
+        // directory. A recovery was then interrupted after it saved its snapshot, which already
+        // includes the log.
         if shared.state().cluster.is_none_or(|it| it == cluster) {
             let log = open_log(dir.raft_dir()).await?;
             replay_log(&log, replica_id(&id), &machine)?;
             log.close().await;
         }
 
-        // Only a recovery writes a snapshot with the term 0.
+        // A recovery starts the new log at term 0, and any leader since then has a higher term. So
+        // term 0 means that the member has not run since its recovery.
         let state = shared.state().clone();
         let applied = shared.applied().map(|id| (id.leader_id.term, id.index));
         let mut log_end = applied.unwrap_or_default();
         let is_recovered = state.cluster.is_some() && log_end.0 == 0;
-        // A recovery by release 0.4 has no file, and only one survivor.
+        // The state of a recovered member no longer shows what it was recovered from, so read that
+        // from `RECOVERY_FILE`. Release 0.4 wrote no such file, and kept only this survivor.
         let (mut origin, mut kept_names) = (cluster, hash_names([&dir.name().to_owned()]));
         if is_recovered && let Ok(text) = std::fs::read_to_string(dir.join(RECOVERY_FILE)) {
             let id = text.parse::<RecoveryId>()?;
@@ -174,7 +179,9 @@ impl Survivor {
         let mut processes = BTreeSet::from_iter(processes);
         processes.retain(|(name, _)| name != self.dir.name());
 
-        // A completed recovery has permanently given up all others, and lists no other members.
+        // Check the list of survivors. If the command is repeated after a recovery, the state lists
+        // no other members, and those that were left out are given up permanently. The list must
+        // then be the same as before. Otherwise, each name must be part of the cluster.
         let mut survivors = BTreeSet::from_iter(others.iter().cloned());
         survivors.insert(self.dir.name().to_owned());
         let names = BTreeSet::from_iter(processes.iter().map(|(name, _)| name));
@@ -217,9 +224,10 @@ impl Survivor {
         self.dir.peers()
     }
 
-    /// Makes this the only member of a new cluster. On a server, the caller must record the
-    /// cluster's ID in the store. Until then the server refuses to start. Can be repeated, and then
-    /// returns the same ID.
+    /// Makes this the only member of a new cluster. Can be repeated, and then returns the same ID.
+    ///
+    /// On a server, the caller must also record the new cluster ID in the store's directory. Until
+    /// then the server refuses to start.
     ///
     /// # Errors
     /// Fails on an I/O error.
@@ -289,7 +297,8 @@ fn first_snapshot_meta(member: MemberId) -> Result<SnapshotMeta, Error> {
 }
 
 /// Makes the stopped member in `path` join the recovery `id` at its next start. Its copy of the
-/// state moves into a subdirectory. With `dry_run`, only checks that. Can be repeated.
+/// state moves into a subdirectory. With `dry_run`, runs the checks but changes nothing. Can be
+/// repeated.
 ///
 /// # Errors
 /// Fails if the member is not among the `survivors`, belongs to another cluster or has a newer
@@ -301,12 +310,16 @@ pub async fn follow(
     dry_run: bool,
 ) -> Result<(), Error> {
     let mut dir = DataDir::reopen(path)?;
+
+    // There is nothing to do if the directory belongs to no cluster, or already to the new one.
     let Some((cluster, member)) = dir.phase().ids().filter(|it| it.0 != id.cluster) else {
         return Ok(());
     };
     check_follower(dir.name(), cluster, id, survivors)?;
 
-    // A directory that must rejoin is out of date, or this function has begun to move its data.
+    // Check that the recovery does not lose a newer state of this member. Skip that in the phase
+    // `RolledBack`: either the disk was rolled back and the state is out of date, or an earlier
+    // call has passed the check and has begun to move the state aside.
     let mut peers = dir.peers().to_vec();
     if !matches!(dir.phase(), JoinPhase::RolledBack { .. }) {
         let own = Survivor::read(dir).await?;

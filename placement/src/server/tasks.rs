@@ -31,9 +31,9 @@ use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::bootstrap::{self, SharedStatus, announce};
 use crate::membership::identity::DataDir;
 
-/// Minimum time between two leadership transfers by one member while most stores reach it only
-/// through relays. The other members may have the same problem, and leadership would then keep
-/// moving.
+/// A leader resigns if most stores reach it only through relays. The other members may have the
+/// same problem, and leadership would then keep moving. So one member resigns for this reason at
+/// most once in this time.
 const MIN_RESIGNATION_INTERVAL_MS: u64 = 600_000;
 
 /// Time after which a new leader has heard from the stores that need relays to reach it.
@@ -85,7 +85,9 @@ impl TaskContext {
         tasks.spawn(stats::run(member()));
         tasks.spawn(update_log_metrics(self.log.clone()));
 
-        // The reasons for a member to exit.
+        // The watchdogs. The member exits if the cluster rejects it, its disk was rolled back, the
+        // cluster version is one that it does not support, or its server is a second copy of the
+        // cluster.
         tasks.spawn_watchdog(self.clone().announce_self(dir.nonce()));
         tasks.spawn_watchdog(self.clone().detect_rollback());
         let versions = self.member.client.versions().clone();
@@ -110,18 +112,21 @@ impl TaskContext {
             .await
     }
 
-    /// Returns a client of the leader, to which this member redirects the requests.
+    /// Returns a client for requests to the leader. It knows only this member's address, and
+    /// follows the redirect from there.
     fn leader_client(&self) -> PlacementClient {
         PlacementClient::new(vec![self.config.rpc_address()], self.member.client.clone())
     }
 
+    /// Keeps this process's list of revoked certificates up to date.
     async fn sync_revocations(self: Arc<Self>) {
         if self.tls.is_some() {
             self.revocations.clone().run(&self.leader_client()).await;
         }
     }
 
-    /// Keeps reporting the statistics of a separate member. A server's store reports for it.
+    /// Keeps reporting the process's statistics if the member runs on its own. In a server, the
+    /// store reports them for the whole process.
     async fn report_stats(self: Arc<Self>) {
         if self.config.server.is_none() {
             self.leader_client().report_stats(&self.process, None).await;
@@ -132,13 +137,18 @@ impl TaskContext {
         Err(Error::RolledBack(self.detector.run(|| self.peers()).await))
     }
 
+    /// Returns an error once this process turns out to serve a second copy of its cluster, for
+    /// example because the cluster was recovered without it.
     async fn detect_duplicate(self: Arc<Self>) -> Result<(), Error> {
         let reason = fencing::run(&self.member, &self.prober, &self.status, &self.config).await;
         Err(bootstrap::Error::Fenced(reason).into())
     }
 
-    /// Announces this member's addresses. Returns only if the cluster rejects the member, and `Ok`
-    /// if its server was removed while it ran.
+    /// Announces this member's addresses to the leader. `nonce` is the random ID of its data
+    /// directory. On a server, then keeps checking that the member has not been removed.
+    ///
+    /// Returns only if the cluster rejects the member. The result is `Ok` if its server was removed
+    /// while it ran, so that the process exits normally.
     async fn announce_self(self: Arc<Self>, nonce: u64) -> Result<(), Error> {
         let member = &self.member;
         let connect = || {
@@ -154,6 +164,8 @@ impl TaskContext {
         }
         self.process.set_joined();
 
+        // Record in the process's status when this member has caught up with the leader. Then log
+        // any warnings about the server's configuration.
         let catch_up = async {
             let request = || CatchUpRequest::Member(member.id);
             placement.wait_until_caught_up(request, drop).await;
@@ -162,7 +174,8 @@ impl TaskContext {
                 tracing::warn!("a single server has no redundancy: start two more with --join");
             }
 
-            // Only the leader's warning appears in the cluster status, so each server logs its own.
+            // The cluster status has this warning only for the leader's own configuration, so each
+            // server logs it too.
             loop {
                 let warning = self
                     .config

@@ -227,7 +227,8 @@ fn distribute(rows: &[HeatmapRow], buckets: &[Bytes]) -> Vec<Load> {
     values
 }
 
-/// Reduces the rows to at most [`MAX_ROWS`] by repeatedly merging the least loaded neighbors.
+/// Reduces the rows to at most [`MAX_ROWS`] by repeatedly merging the least loaded neighbors. Loads
+/// are compared in *units*, a weighted sum of reads, writes and bytes.
 fn coalesce(mut rows: Vec<HeatmapRow>) -> Vec<HeatmapRow> {
     while rows.len() > MAX_ROWS {
         // Each sweep merges pairs whose load is among the `excess` lowest, so a few sweeps suffice

@@ -75,7 +75,9 @@ impl History {
         Some(self.0.get(&series)?.back()?.0)
     }
 
-    /// Returns the finest series of a minute or more that has evicted nothing since `from_ms`.
+    /// Returns the series for a query that starts at `from_ms`. That is `Minutes`, unless it has
+    /// evicted samples that the query needs: it is full, and its oldest sample is more than one
+    /// minute after `from_ms`. The query then gets the coarser `FiveMinutes`.
     pub(crate) fn series_covering(&self, from_ms: u64) -> HistorySeries {
         match self.0.get(&HistorySeries::Minutes) {
             Some(items)

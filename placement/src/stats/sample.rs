@@ -1,7 +1,11 @@
 //! Computes rates and latencies from the totals that the processes report.
 //!
-//! All processes report at about the same time, and the leader then takes a sample. Quantiles
-//! cannot be averaged, so each longer interval adds up the histograms of its samples.
+//! Each process reports totals since its start. All do so at about the same time, and the placement
+//! leader then takes a *sample*: the rates and latencies since the previous one. A *rollup* is a
+//! sample of one or five minutes. Quantiles cannot be averaged, so a rollup adds up the histograms
+//! of its samples.
+//!
+//! A *stage* is a step of request processing that has its own latency histogram, such as an fsync.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -61,7 +65,8 @@ impl Source {
 struct Increase {
     /// The growth of the totals. The memory is the largest value that was reported.
     stats: ProcessStats,
-    /// The entries that its store has committed while outside the sequencer's zone.
+    /// The Raft entries that its store has committed while outside the sequencer's zone. Their
+    /// revisions needed a round trip to another zone.
     cross_zone_entries: f64,
     /// The part of the interval that its reports cover.
     seconds: f64,
@@ -79,7 +84,8 @@ impl Increase {
             combine(&mut stats.requests, &earlier.requests, histogram::subtract);
             combine(&mut stats.stages, &earlier.stages, histogram::subtract);
             for (label, totals) in &mut stats.users {
-                // Smaller totals mean that the user has left the heaviest ones, and returned.
+                // A router reports only its heaviest users, and a user's totals restart at zero
+                // whenever it joins them. Smaller totals thus mean that it has left and returned.
                 let before = earlier.users.get(label);
                 *totals = before
                     .and_then(|it| usage_since(*totals, *it))
@@ -282,6 +288,7 @@ impl Sampler {
             }
         }
 
+        // Keep the fewest intervals that cover the last minute.
         self.window.push_back(interval);
         while self.window.iter().skip(1).map(|it| it.seconds).sum::<f64>() >= WINDOW_SECONDS {
             self.window.pop_front();
@@ -341,7 +348,9 @@ impl Sampler {
                 user.bytes_in += rate(totals.bytes_in);
                 user.bytes_out += rate(totals.bytes_out);
 
-                // Routers count throttled time in advance, so even one router's share can exceed 1.
+                // `throttled` is the share of the time in which a rate limit applied to the user,
+                // on the router where that is highest. A router counts a whole wait when it begins,
+                // so the share can exceed 1 and is capped.
                 let share = throttled_by_router.entry((router, label)).or_default();
                 *share += rate(totals.throttled_micros) / 1e6;
                 user.throttled = user.throttled.max(*share).min(1.0);

@@ -21,7 +21,9 @@ pub(crate) struct SlowRequests {
 }
 
 impl SlowRequests {
-    /// Adds the requests of one heartbeat. Evicts the oldest of the principal that has the most.
+    /// Adds the requests from one heartbeat of a router. If the log is full, evicts the oldest
+    /// entry of the user that has the most, so that one user cannot displace the entries of the
+    /// others.
     pub(crate) fn record(&mut self, router: &str, requests: Vec<SlowRequest>) {
         for request in requests.into_iter().take(MAX_SLOW_REQUESTS) {
             if proto::encoded_len(&request) > MAX_ENTRY_BYTES {

@@ -51,6 +51,7 @@ pub(super) async fn create_token(
         .to_owned()
 }
 
+/// Creates the first token, which turns authentication on, and returns it.
 pub(super) async fn create_first_admin(placement: &TestPlacement) -> String {
     let reader = json!({"name": "reader", "role": "read-only"});
     let (status, problem) = placement.post(0, "/v1/tokens", reader).await;
@@ -68,6 +69,8 @@ pub(super) async fn create_first_admin(placement: &TestPlacement) -> String {
         .to_owned()
 }
 
+/// The holder of a stolen token starts a request, and delays its body until the token is revoked.
+/// The request must not create a new token then.
 #[tokio::test]
 async fn token_revoked_before_the_body_arrives_is_rejected() {
     let placement = TestPlacement::started(1).await;
@@ -353,6 +356,9 @@ async fn change_from_a_router_needs_a_current_admin() {
     }
 }
 
+/// Authentication is off in the cluster, but one follower is configured to require it. A follower
+/// normally leaves a token that it does not know to the leader. This leader would ignore a login
+/// token (`hf_login_`) and admit the request, so the follower must reject it itself.
 #[tokio::test]
 async fn member_that_requires_a_credential_relays_no_anonymous_client() {
     let mut placement = TestPlacement::started(3).await;

@@ -3,7 +3,9 @@
 //!
 //! Safety: no voter is destroyed, no destroyed replica becomes a voter again, and a fully
 //! replicated range never loses a voter. Liveness: once all stores are back, every range converges
-//! to the replication factor and no orphan replica remains.
+//! to the replication factor and no orphan remains. An *orphan* is a replica that still exists on
+//! its store but is not a member of its range. The *replica checker* destroys orphans, and repairs
+//! the other leftovers of crashes and lost messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,8 +90,11 @@ struct ChaosTest {
     cluster: MockCluster,
     controller: OperatorController,
     checker: ReplicaChecker,
+    /// The index of each operator's current step, and the time at which that step started.
     step_started: BTreeMap<OperatorId, (usize, Millis)>,
+    /// The time at which the current placement leader was elected.
     leader_since: Millis,
+    /// The steps that are not delivered yet, each with the time it was sent and its destination.
     in_flight: Vec<(Millis, StoreId, Step)>,
     /// Highest number of voters that each range has had.
     max_voters: BTreeMap<RangeId, usize>,
@@ -97,6 +102,7 @@ struct ChaosTest {
 
 impl ChaosTest {
     fn new() -> Self {
+        // Six stores in three zones.
         let mut cluster = MockCluster::with_sequencer(&["a", "b", "c", "a", "b", "c"]);
         cluster.state.settings.store_replace_after_ms = 60_000;
         let leader_since = cluster.now;
@@ -331,6 +337,7 @@ impl ChaosTest {
                 .replicas
                 .iter()
                 .all(|replica| replica.role == Role::Voter && stores.is_live(replica));
+            // With this many stores, the system range has more voters than a user range.
             let voters = if mock_range.descriptor.span.is_system() {
                 5
             } else {
@@ -369,6 +376,7 @@ proptest! {
     ) {
         let mut chaos = ChaosTest::new();
         events.iter().for_each(|event| chaos.handle(event));
+        // End the faults, and deliver every message until the cluster has converged.
         chaos.heal();
         for _ in 0..MAX_RECOVERY_ROUNDS {
             for (_, store, step) in std::mem::take(&mut chaos.in_flight) {
@@ -383,6 +391,8 @@ proptest! {
             }
         }
         prop_assert_eq!(chaos.find_problem(), None);
+
+        // The range map must match the ranges as they are on the stores.
         let now: BTreeMap<_, _> = chaos
             .cluster
             .stores

@@ -3,6 +3,8 @@
 use super::fake_store::{FakeStore, SharedMockStores};
 use super::*;
 
+/// After a pause of more than `store_down_after_ms`, every store would seem to be down. So the
+/// leader discards the reports that it has in memory, and waits for new heartbeats.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_resets_its_state_after_a_long_pause() {
     let placement = TestPlacement::started(1).await;

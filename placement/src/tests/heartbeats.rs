@@ -1,4 +1,7 @@
 //! Tests of store heartbeat handling: sender checks, chunking, abandoned replicas and map updates.
+//!
+//! A replica is *abandoned* if an unsafe recovery has rebuilt its range without it. The placement
+//! driver destroys it with a `Fence` step.
 
 use bytes::Bytes;
 use holdfast_common::proto::placement::{
@@ -164,7 +167,9 @@ async fn two_stores() -> (TestPlacement, u64) {
         assert_eq!(registered.unwrap().store.0, number);
     }
 
-    // The map accepts only allocated IDs, which include all that a store has seen.
+    // The map accepts only range and replica IDs that were allocated. Claim that store 1 has seen
+    // IDs up to 110, as it would after a rollback of the placement driver. Those then count as
+    // allocated, and the tests use them from 100 on.
     let request = RestoreStateRequest {
         store: StoreId(1),
         ids: IdWatermarks {
@@ -260,7 +265,8 @@ const OLD_EPOCH: Epoch = Epoch {
     membership: 5,
 };
 
-/// The step must be immediate, because other replicas of the old group may have returned too.
+/// Range 1 was recovered on store 1. Store 2 then returns with a replica of the old Raft group. The
+/// step must be immediate, because other replicas of that group may have returned too.
 #[tokio::test(flavor = "multi_thread")]
 async fn abandoned_replica_is_destroyed_in_the_first_response() {
     let (placement, free_id) = two_stores().await;
@@ -290,7 +296,9 @@ async fn abandoned_replica_is_destroyed_in_the_first_response() {
     assert!(steps.contains(&Step::Fence { range, replica }), "{steps:?}");
 }
 
-/// Stores report an unchanged replica only once.
+/// The map ignores the report of the right range, because a merge has superseded it. An unsafe
+/// recovery then undoes the merge. Stores report an unchanged replica only once, so the placement
+/// driver must learn the right range from the earlier report.
 #[tokio::test(flavor = "multi_thread")]
 async fn superseded_range_is_learned_once_its_keys_are_free() {
     let (placement, free_id) = two_stores().await;

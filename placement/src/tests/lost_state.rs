@@ -1,4 +1,13 @@
 //! Tests of a placement driver that has lost its state while its stores keep running.
+//!
+//! All of the state may be lost. A new placement driver then *adopts* the cluster (`--adopt`): it
+//! keeps the cluster ID, and rebuilds its state from the stores' reports. Or the disk of a *sole
+//! member*, the only one of its placement driver, may have been restored to an earlier state, which
+//! looks like a restart (`docs/internals/disk-rollback.md`).
+//!
+//! In both cases the member may have forgotten that authentication is on, and must not admit
+//! anonymous clients because of that. So each store's heartbeat reports whether it last saw
+//! authentication on. A router serves no client until it has received access rules.
 
 use futures::StreamExt;
 use holdfast_common::proto::access::{AccessUpdate, WatchAccessRequest};
@@ -37,6 +46,7 @@ async fn call_as_store<Resp: DeserializeOwned>(
     proto::decode(&response.expect("send request")).expect("decode response")
 }
 
+/// Sends a heartbeat from store `number`, which has last seen `auth_required`.
 async fn send_heartbeat(
     placement: &TestPlacement,
     number: u64,
@@ -92,7 +102,8 @@ async fn cluster_id(placement: &TestPlacement) -> ClusterId {
     )
 }
 
-/// Treating these stores as removed would make them stop serving.
+/// Stores of this cluster report to a placement driver that has no record of them. If it treated
+/// them as removed, they would stop serving.
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_stores_are_not_removed_and_block_new_stores() {
     let placement = TestPlacement::started(1).await;
@@ -146,6 +157,8 @@ async fn adoption_keeps_existing_stores_and_ranges() {
         let ids = registered.map(|it: RegisterResponse| (it.cluster, it.store));
         assert_eq!(ids, Ok((cluster, store)));
     }
+
+    // This test has no router, and an adoption disables the schedulers.
     wait_until("every range to be known", async || {
         let status = placement.get(0, "/v1/cluster").await;
         failed_checks(&status) == ["no_router", "repair_disabled"]
@@ -154,6 +167,8 @@ async fn adoption_keeps_existing_stores_and_ranges() {
     .await;
     split(&placement, "t").await;
     let ranges = placement.get(0, "/v1/ranges").await["items"].clone();
+
+    // After an adoption, new IDs start at the time in milliseconds, so that none is reused.
     let is_post_adoption = |id: u64| id > 1 << 40;
     assert!(
         ranges[2]["id"].as_u64().is_some_and(is_post_adoption),
@@ -215,7 +230,9 @@ async fn sole_member_accepts_tokens_while_its_stores_are_down() {
     assert_eq!(router_auth(&placement).await, Some(true));
 }
 
-/// The member's disk may be from before authentication was turned on.
+/// After a restart, the member's disk may be from before authentication was turned on. So routers
+/// get rules that admit anonymous clients only once a store has confirmed them. A change of the
+/// rules waits until most stores have reported.
 #[tokio::test(flavor = "multi_thread")]
 async fn sole_member_needs_one_store_to_open_routers_and_most_to_change_access() {
     let mut placement = TestPlacement::started(1).await;
@@ -340,7 +357,8 @@ async fn admin_api_opens_after_adoption_only_once_a_quorum_reports_off() {
     }
 }
 
-/// The store may have been down since before the cluster grew and turned authentication on.
+/// The only store that reports may have been down since before the cluster grew and turned
+/// authentication on. So routers get no rules until an administrator turns it off explicitly.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_an_administrator_opens_routers_after_adoption() {
     let mut placement = adopt_stores(1).await;

@@ -6,16 +6,20 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn added_members_join_and_are_found_without_config_change() {
+    // p1 (index 0) starts alone, and its configuration never lists the other two.
     let mut placement = TestPlacement::new(3);
     let all = placement.configs[0].members.clone();
     placement.configs[0].members.truncate(1);
     placement.start(0);
     placement.wait_until_ready().await;
     placement.configs[0].bootstrap = false;
+
+    // p2 cannot join before it is added.
     placement.start(1);
     let error = placement.wait_for_exit(1).await.unwrap_err().to_string();
     assert!(error.contains("holdfast placement add"), "{error}");
 
+    // Add both members, and start them one after the other.
     let (status, body) = placement
         .post(0, "/v1/placement/add", json!({"members": all[1..]}))
         .await;
@@ -56,6 +60,8 @@ async fn member_is_replaced_at_a_new_address() {
     let port = ReservedPort::new().unwrap();
     placement.kill(2).await;
     placement.wipe(2);
+
+    // p3 has lost its data. Remove it, and add it again at another address.
     let leader = placement.leader().await;
     let entry = format!("p3={}", port.address());
     for (path, body) in [
@@ -84,6 +90,8 @@ async fn member_is_replaced_at_a_new_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_members_move_at_once() {
     let mut placement = TestPlacement::started(3).await;
+
+    // This second group never starts. It only supplies new addresses.
     let moved = TestPlacement::new(3);
     for (i, config) in moved.configs.iter().enumerate() {
         placement.kill(i).await;

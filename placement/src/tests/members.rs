@@ -1,4 +1,7 @@
 //! Tests of bootstrapping, joining, losing and replacing placement members.
+//!
+//! The members at the indexes 0, 1 and 2 are named `p1`, `p2` and `p3`. At first, only `p1` is
+//! configured with `--bootstrap`.
 
 use holdfast_common::env::identity::Error::NameMismatch;
 use holdfast_common::proto::placement::Error as PlacementError;
@@ -178,6 +181,8 @@ async fn wiped_member_rejoins_with_a_new_id_after_removal() {
     assert_eq!(status, StatusCode::OK, "{body}");
     placement.start(1);
     placement.wait_until_ready().await;
+
+    // A member that replaces another gets its ID plus 100.
     wait_until("two followers", async || {
         let cluster = placement.get(0, "/v1/cluster").await;
         names_and_roles(&cluster)
@@ -216,6 +221,8 @@ async fn foreign_or_incomplete_directory_is_rejected() {
     let mut other = TestPlacement::started(1).await;
     placement.stop(0).await;
     other.stop(0).await;
+
+    // The directory belongs to a member with another name.
     let name = std::mem::replace(&mut placement.configs[0].name, "q".into());
     placement.configs[0].members = vec![format!("q={}", placement.configs[0].rpc)];
     placement.start(0);
@@ -227,6 +234,8 @@ async fn foreign_or_incomplete_directory_is_rejected() {
         ),
         "{error}"
     );
+
+    // The directory has the right name, but has lost its Raft log.
     placement.configs[0].name = name;
     std::fs::remove_dir_all(placement.path(0).join("raft")).unwrap();
     placement.configs[0].members = vec![format!("p1={}", placement.configs[0].rpc)];

@@ -215,7 +215,9 @@ impl TestPlacement {
         let mut request = self
             .http
             .request(method, format!("http://{}{path}", self.configs[i].http));
-        // An adoption leaves a token, which is valid until authentication is turned on or off.
+        // A placement driver that was rebuilt from the stores (an *adoption*) has no users. It
+        // writes an admin token to this file, which is valid until authentication is turned on or
+        // off.
         if let Ok(token) = std::fs::read_to_string(self.configs[i].data_dir.join("ADMIN_TOKEN")) {
             request = request.bearer_auth(token);
         }

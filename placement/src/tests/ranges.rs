@@ -1,4 +1,8 @@
 //! End-to-end tests of stores, ranges and operators through the placement driver.
+//!
+//! The placement members are real, and the stores are fakes that share one model of the ranges. The
+//! first argument of `get` and `post` is the index of the member to ask. Range 1 is the first user
+//! range, and range 3 is the system range.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -89,6 +93,7 @@ async fn first_range_is_created_and_replicated_as_stores_join() {
         .iter()
         .filter(|decision| decision["verdict"] == "taken" && decision["range_id"] == 1)
         .count();
+    // The schedulers have added the second and the third replica.
     assert_eq!(taken_count, 2, "{decisions}");
 }
 
@@ -115,6 +120,7 @@ async fn first_range_is_reassigned_if_its_store_is_removed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_split_move_and_leader_transfer_succeed() {
     let (placement, _mock_stores, _stores) = start_cluster(1, 4).await;
+    // Split at `m\xff`, which is `bf8=` in base64, and find both halves in the list.
     let (status, split) = placement
         .post(
             0,
@@ -151,6 +157,7 @@ async fn manual_split_move_and_leader_transfer_succeed() {
         (1, &json!(right))
     );
 
+    // Move the right half's leader to the store without a replica.
     let unused_store = (1..=4)
         .find(|store| !futures::executor::block_on(voters_of(&placement, right)).contains(store))
         .unwrap();
@@ -220,6 +227,7 @@ async fn step_is_resent_after_busy_and_its_rejection_is_seen() {
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_survives_failover_and_can_be_cancelled() {
     let (mut placement, mock_stores, _stores) = start_cluster(3, 4).await;
+    // The lag keeps the learner from catching up, so the move is still running at the failover.
     mock_stores.lock().range_mut(RangeId(1)).lag = 1_000_000;
     let unused_store = (1..=4)
         .find(|store| !futures::executor::block_on(voters_of(&placement, 1)).contains(store))
@@ -252,6 +260,7 @@ async fn operator_survives_failover_and_can_be_cancelled() {
     })
     .await;
 
+    // Stall a second move and cancel it. Cancelling it again is a conflict.
     mock_stores.lock().range_mut(RangeId(1)).lag = 1_000_000;
     let (_, operator) = placement
         .post(
@@ -352,6 +361,7 @@ async fn map_watch_continues_across_failover() {
     placement
         .post(0, "/v1/ranges/split?wait=true", json!({"key": "m"}))
         .await;
+    // The map has both halves and the system range.
     follow_until(&|map| map.len() == 3 && map.values().all(|route| route.leader.is_some())).await;
     let leader = placement.leader().await;
     placement.kill(leader).await;
@@ -558,6 +568,7 @@ async fn system_range_is_listed_on_request_and_moves_but_never_splits() {
     assert_eq!(placement.post(0, &path, json!({})).await.0, StatusCode::OK);
     assert_ne!(leader_of(&placement, 3).await, to);
 
+    // A rule for all keys also applies to the system range. This one allows no store.
     let rule = json!({"prefix": "", "require": ["zone=none"]});
     placement
         .request(0, Method::PUT, "/v1/rules/all?force=true", Some(rule))

@@ -49,11 +49,13 @@ async fn write_snapshot_ahead_of_log(dir: &Path) {
 async fn snapshot_ahead_of_the_log_takes_precedence() {
     let mut placement = TestPlacement::started(1).await;
     let cluster = placement.get(0, "/v1/cluster").await["id"].clone();
+    // Restart once, so that the log has entries from two leader terms.
     placement.stop(0).await;
     placement.start(0);
     placement.wait_until_ready().await;
     placement.stop(0).await;
     write_snapshot_ahead_of_log(&placement.path(0)).await;
+    // The first start must repair the log, and the second must accept the repaired one.
     for _ in 0..2 {
         placement.start(0);
         placement.wait_until_ready().await;

@@ -1,4 +1,5 @@
-//! Tests of a member whose disk may have been rolled back.
+//! Tests of a placement member that runs on an old copy of its disk
+//! (`docs/internals/disk-rollback.md`).
 
 use std::fs;
 use std::process::Command;
@@ -10,9 +11,12 @@ use holdfast_common::types::ids::{ClusterId, MemberId};
 
 use super::*;
 
+/// In the old copy of its log, the member is the only voter, so it could elect itself while the
+/// other two have their own leader. It must exit instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_from_before_the_group_grew_does_not_lead_alone() {
     let mut placement = TestPlacement::new(3);
+    // Start a group of one, and copy its log.
     let added = placement.configs[0].members.split_off(1);
     placement.start(0);
     placement.wait_until_ready().await;
@@ -28,6 +32,7 @@ async fn snapshot_from_before_the_group_grew_does_not_lead_alone() {
             .unwrap()
             .success()
     );
+    // Grow the group to three.
     placement.start(0);
     placement.wait_until_ready().await;
     placement
@@ -37,6 +42,7 @@ async fn snapshot_from_before_the_group_grew_does_not_lead_alone() {
     placement.start(2);
     placement.wait_until_ready().await;
 
+    // Restart the first member with the old log.
     placement.stop(0).await;
     placement.wait_until_ready().await;
     fs::remove_dir_all(&log).unwrap();
@@ -46,6 +52,9 @@ async fn snapshot_from_before_the_group_grew_does_not_lead_alone() {
     assert!(matches!(result, Err(Error::RolledBack(_))), "{result:?}");
 }
 
+/// A *clone* is a process that runs on a copy of a member's disk, and thus has its name and ID.
+/// While member 3 is running, its clone must neither remove it from the group nor change its
+/// address.
 #[tokio::test(flavor = "multi_thread")]
 async fn clone_cannot_retire_or_move_a_running_member() {
     let placement = TestPlacement::started(3).await;

@@ -21,6 +21,9 @@ impl TestPlacement {
     }
 }
 
+/// A leader without a quorum is asked for the first token, which enables authentication. The entry
+/// commits once the quorum is back. The client must have received the token, or it would be locked
+/// out.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_without_quorum_steps_down_and_loses_no_token() {
     let mut placement = TestPlacement::started(3).await;
@@ -89,6 +92,7 @@ async fn request_forwarded_to_a_paused_leader_times_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_leader_address_is_diagnosed() {
+    // Nothing listens at the advertised address, so followers cannot forward to the leader.
     let mut placement = TestPlacement::new(3);
     for config in &mut placement.configs {
         config.advertise_http = Some("127.0.0.1:1".to_owned());
@@ -106,6 +110,7 @@ async fn unreachable_leader_address_is_diagnosed() {
     })
     .await;
 
+    // A restart with the right address repairs it.
     for i in 0..3 {
         placement.stop(i).await;
         placement.configs[i].advertise_http = None;

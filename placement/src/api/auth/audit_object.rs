@@ -1,8 +1,9 @@
 //! Describes the object of an admin request for the audit log.
 //!
 //! The description consists of the request's query parameters and JSON body, so a new endpoint is
-//! covered without code of its own. Secrets are removed and keys are replaced by their tags. Both
-//! are recognized by the words in the field's name, and tokens and private keys also by their form.
+//! covered without code of its own. Secrets are removed. A user key is replaced by its *tag*, a
+//! short hash with which the log can be searched for a known key. Both are recognized by the words
+//! in the field's name, and tokens and private keys also by their form.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -86,6 +87,7 @@ fn redact(name: &str, value: Value) -> Value {
         _ if has_word(&SECRET_WORDS) => REDACTED.into(),
         Value::Number(_) => value,
         Value::String(text) if has_word(&KEY_WORDS) => {
+            // A key must have the same tag whether it was sent as text or in base64.
             let decoded = STANDARD
                 .decode(&text)
                 .ok()

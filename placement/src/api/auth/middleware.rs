@@ -13,6 +13,9 @@
 //! A follower checks a request before forwarding it, and the leader checks it again. A client
 //! certificate cannot be forwarded, so the follower passes the client's identity in a header. The
 //! leader trusts that header only from a peer with a placement member's certificate.
+//!
+//! A *principal* is the authenticated client with its rights. A *session* is a login to the
+//! console, which a cookie identifies.
 
 use std::error::Error;
 use std::time::Duration;
@@ -118,7 +121,7 @@ pub(crate) async fn authorize(
         return Ok(next.run(request).await);
     }
 
-    // The limits come before the rights, so that they also apply to requests that are denied.
+    // Apply the rate limits before checking the rights, so that denied requests count too.
     let (head, body) = request.into_parts();
     let mut request = Request::from_parts(head, ());
     let Some(principal) = identify(&admin, &request, identity.as_ref()).await? else {
@@ -127,6 +130,7 @@ pub(crate) async fn authorize(
     };
     let limit_guard = begin_limited(&admin, &principal)?;
     check_rights(&request, &principal, action)?;
+    // Charge the connection to the principal, so that a flood of other connections cannot evict it.
     remote.assign(principal.id())?;
 
     // A client could send the headers, and the body only after it has lost its rights or used up
@@ -165,6 +169,7 @@ pub(crate) async fn authorize(
         let decision = count_decision(Ok(()));
         write_audit_line(&request, &principal.to_string(), decision, Some(&object));
     }
+    // If this member forwards the request, the leader needs the verified identity.
     if let Some(value) = identity.and_then(|it| HeaderValue::from_str(&it.to_string()).ok()) {
         request.headers_mut().insert(IDENTITY_HEADER, value);
     }
@@ -186,6 +191,8 @@ async fn identify(
     identity: Option<&CertIdentity>,
 ) -> Result<Option<Principal>, Problem> {
     if let Some(member) = admin.member.get() {
+        // A sole member may have restarted from an older copy of its disk, with authentication off.
+        // Give it time to compare its state with the stores.
         member.wait_for_rollback_check().await;
     }
     admin.check_certificate(&remote(request)).await?;
@@ -193,6 +200,8 @@ async fn identify(
     let table = admin.access_table();
     let header = request.headers().get(header::AUTHORIZATION);
     let header = header.map(|value| value.to_str().unwrap_or_default());
+    // A placement driver that replaces a lost one (an adoption) has no users. The token that it
+    // wrote to its data directory then counts as an admin certificate.
     let authenticated = if header.is_some_and(|it| admin.is_adoption_token(it)) {
         table.resolve(Proof::AdminCertificate("adoption".into()), clock::wall_ms())
     } else {

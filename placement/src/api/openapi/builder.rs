@@ -27,6 +27,7 @@ impl Endpoint {
             .split('/')
             .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
         let parameters = names.map(|name| {
+            // An ID is a number, except that the path of a store also accepts its name.
             let schema = if name == "id" && !path.starts_with("/v1/stores/") {
                 u64::schema()
             } else {
@@ -35,6 +36,7 @@ impl Endpoint {
             json!({"name": name, "in": "path", "required": true, "schema": schema})
         });
 
+        // Operations are grouped by the segment after `/v1/`. Paths such as `/health` have none.
         let tag = path.split('/').nth(2).unwrap_or("process");
         let operation = json!({"tags": [tag], "parameters": Vec::from_iter(parameters)});
         Self {
@@ -160,7 +162,8 @@ impl Endpoint {
         self.component::<Problem>()
     }
 
-    /// Adds the launcher's errors, which the proxy returns unchanged.
+    /// Adds the errors of the launcher, the `holdfast up` process that runs a local cluster. The
+    /// admin API forwards requests to it, and returns its errors unchanged.
     pub(super) fn launcher_errors(self) -> Self {
         self.response::<LauncherError>(400, "The name is invalid")
             .response::<LauncherError>(404, "There is no such process, or no launcher")

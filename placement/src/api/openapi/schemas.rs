@@ -78,7 +78,8 @@ pub(super) fn refine(derived: &Map<String, Value>) -> Map<String, Value> {
             let name = part["$ref"]
                 .as_str()
                 .and_then(|path| path.rsplit('/').next());
-            // A request's schema would reject the fields of the other parts.
+            // A request's schema allows no additional properties, so as a part it would reject the
+            // fields of the other parts. Inline only its properties.
             if let Some(request) = name
                 .map(|name| &derived[name])
                 .filter(|target| is_request(target))
@@ -102,12 +103,14 @@ pub(super) fn refine(derived: &Map<String, Value>) -> Map<String, Value> {
     schemas
 }
 
+/// Returns true for the schema of a request, which is recognized by its rejecting unknown fields.
 fn is_request(schema: &Value) -> bool {
     schema["additionalProperties"] == false
 }
 
 /// A derived schema allows an `Option` to be both null and absent, which is right for a request. A
-/// response uses only one of the two, and the field's documentation says which.
+/// response uses only one of the two. If the field's documentation has the word "Absent", it is
+/// omitted and never null. Any other field is always present, and so becomes required.
 fn separate_null_from_absent(schema: &mut Value) {
     if is_request(schema) || !schema["properties"].is_object() {
         return;

@@ -86,6 +86,8 @@ pub(crate) async fn router(
             .insert(NO_CERTIFICATE_HEADER, HeaderValue::from_static("1"));
     }
     admin.check_certificate(&remote).await?;
+    // The router decides whether to admit the request. This member only counts the connection
+    // against the user's limit, instead of the limit for unauthenticated connections.
     if let Ok(principal) = authenticate(&table, &request) {
         remote.assign(principal.id())?;
     }
@@ -101,6 +103,8 @@ pub(crate) async fn control(
     State(admin): State<AdminState>,
     request: Request,
 ) -> Result<Response, Problem> {
+    // This request does not pass through the leader, so only this member's copy of the access rules
+    // authorizes it. A stale copy could still accept a revoked credential.
     let principal = request.extensions().get();
     admin.check_rules_are_fresh(principal).await?;
 

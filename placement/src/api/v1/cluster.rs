@@ -41,6 +41,9 @@ pub(crate) async fn show(
     let members = members(&ctx);
     let group = ctx.member.group_status();
     let mut cluster = ctx.with_view(|view| status(&ctx, &admin, members, group, view));
+
+    // Add the warnings that do not come from the view: certificates that expire soon, which go
+    // first, then this server's list of peers and the storage quotas.
     let missing_peers = admin
         .config
         .missing_peers_warning(ctx.state().members.len());
@@ -64,8 +67,8 @@ pub(crate) async fn show(
     Json(cluster)
 }
 
-/// Returns the cluster status. The caller collects the members first, because that takes a lock
-/// that `view` holds.
+/// Returns the cluster status. The caller passes in `members`, because collecting them locks the
+/// cluster state, which is already locked while `view` exists.
 fn status(
     ctx: &LeaderContext,
     admin: &AdminState,
@@ -161,6 +164,7 @@ fn non_leader_role(membership: &Membership, member: ReplicaId) -> MemberRole {
         (true, false) => MemberRole::Leaving,
         (false, true) => MemberRole::Joining,
         (false, false) if membership.get_node(&member).is_some() => MemberRole::Learner,
+        // The member is admitted, but has not been added to the Raft group yet.
         (false, false) => MemberRole::Joining,
     }
 }
@@ -214,7 +218,7 @@ pub(crate) async fn transfer_leader(
     Ok(Json(LeaderTransferred { leader: to, state }))
 }
 
-/// `POST /v1/placement/add`
+/// `POST /v1/placement/add`: reserves IDs for new members, which join when they are started.
 pub(crate) async fn add_members(
     ctx: LeaderContext,
     _: NoQuery,
@@ -273,7 +277,8 @@ pub(crate) async fn remove_member(
 async fn has_quorum_without(ctx: &LeaderContext, removed: MemberId) -> bool {
     let member = &ctx.member;
     let voters: BTreeSet<ReplicaId> = member.group.raft().voter_ids().collect();
-    // Recently removed members may still be Raft voters, so count only admitted ones.
+    // A member is removed from the cluster state before it is removed from the Raft group. So count
+    // only the voters that the state still lists.
     let admitted: Vec<MemberId> = ctx.state().members.keys().copied().collect();
     let remaining = admitted
         .into_iter()

@@ -1,4 +1,8 @@
 //! Handlers for draining, decommissioning and resuming stores.
+//!
+//! Each sets the store's target state (`StoreIntent`), and the schedulers do the work. A *drain*
+//! transfers the store's leaders away. *Decommissioning* also moves its replicas, and then removes
+//! the store.
 
 use std::time::Duration;
 
@@ -102,8 +106,9 @@ fn precheck(
     let name = view.state.store_name(id);
     let store = store.ok_or_else(|| Problem::not_found(format!("store {name} not found")))?;
     let plan = plan_evacuation(store, intent, view);
-    // A store that has not reported to this leader yet does not count as a target, so the plan may
-    // be wrong.
+    // A store that has not reported to this placement leader yet cannot be chosen to receive
+    // leaders or replicas, so the plan may list problems that do not exist. Do not show such a plan
+    // or reject a request because of it. A plan without problems can be carried out.
     if !view.has_all_reports()
         && intent != StoreIntent::Active
         && (dry_run || !plan.problems.is_empty())

@@ -38,6 +38,8 @@ pub(crate) async fn list(ctx: LeaderContext, RawQuery(raw_query): RawQuery) -> R
 
     Ok(ctx.with_view(|view| {
         let map = &view.state.map;
+
+        // A range's position for paging is its start key.
         let item = |range| {
             let position = map.effective_span(range).start().to_vec();
             (position, render::range(range, view))
@@ -89,6 +91,9 @@ pub(crate) async fn split(
         }
     };
     let at = Vec::from_iter(at);
+
+    // The source of the operator decides whether the halves may be merged automatically. A split by
+    // `ADMIN` stays until it is merged manually.
     let source = if body.temporary {
         source::PRESPLIT
     } else {
@@ -124,6 +129,7 @@ pub(crate) async fn merge(
             return Err(PlanError::SystemRange(into).into());
         }
 
+        // The effective span excludes the keys of a split that the range has not reported yet.
         let end = view.state.map.effective_span(range).end().clone();
         if end.is_empty() {
             return Err(Problem::conflict(format!(

@@ -19,7 +19,8 @@ use crate::api::response::Reply;
 use crate::api::state::AdminState;
 use crate::fsm::state::ClusterState;
 
-/// Timeout for one process. A placement member waits a second for its leader.
+/// Timeout for one process. It must exceed the second for which a placement member's `/ready` waits
+/// for a leader.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of processes that are checked concurrently.
@@ -32,7 +33,8 @@ const MAX_RESPONSE_BYTES: usize = 4096;
 #[derive(Clone, Default)]
 pub(crate) struct CheckLock(Arc<Mutex<()>>);
 
-/// A process's kind, the role that is checked, its name and its HTTP address.
+/// A process to check: its kind in the response, the role that its TLS certificate must have, its
+/// name and its HTTP address.
 type Process = (String, Role, String, String);
 
 /// `GET /v1/readiness`
@@ -42,6 +44,7 @@ pub(crate) async fn show(
     principal: Option<Extension<Principal>>,
     _: NoQuery,
 ) -> Reply<Readiness> {
+    // This request is not forwarded to the leader, so only this member's access rules authorize it.
     admin.check_rules_are_fresh(principal.as_deref()).await?;
 
     let _running = lock.0.lock().await;

@@ -27,7 +27,8 @@ use crate::stats::events;
 /// Time window of a heatmap request without `from`, in seconds.
 const DEFAULT_WINDOW_SECONDS: u64 = 3_600;
 
-/// `GET /v1/stats`
+/// `GET /v1/stats`: the samples between two times, which are in seconds since the Unix epoch. The
+/// history has a sample for each minute, or for every five minutes if `from` is too old for that.
 pub(crate) async fn list(
     ctx: LeaderContext,
     RawQuery(raw_query): RawQuery,
@@ -59,7 +60,7 @@ fn list_parts(items: Vec<Bytes>) -> impl Iterator<Item = Bytes> {
         .chain([Bytes::from(r#"],"next_cursor":null}"#)])
 }
 
-/// `GET /v1/stats/recent`
+/// `GET /v1/stats/recent`: the samples after `after_ms`, at the interval at which they are taken.
 pub(crate) async fn recent(
     ctx: LeaderContext,
     RawQuery(raw_query): RawQuery,
@@ -70,7 +71,8 @@ pub(crate) async fn recent(
     let times = after_ms.saturating_add(1)..=u64::MAX;
     let mut samples = ctx.member.history.lock().list(HistorySeries::Recent, times);
 
-    // The history lacks `last_minute`, which only the newest sample has.
+    // The newest sample must also have `last_minute`, the statistics of the whole last minute. The
+    // history does not store that field, so take this sample from the sampler.
     if let Some(newest) = sampler.newest()
         && let Some((at_ms, json)) = samples.last_mut()
         && *at_ms == newest.at_ms
@@ -88,7 +90,7 @@ pub(crate) async fn events(ctx: LeaderContext, page: PageRequest) -> Reply<Page<
     Ok(page.respond(events.map(|event| (event.at_ms.to_be_bytes(), event))))
 }
 
-/// `GET /v1/heatmap`
+/// `GET /v1/heatmap`: the load by time and by *bucket*, a span of keys.
 pub(crate) async fn heatmap(ctx: LeaderContext, RawQuery(raw_query): RawQuery) -> Reply<Heatmap> {
     let query = Query::parse(raw_query.as_deref(), &["metric", "from", "to"])?;
     let metric = parse_metric(&query)?;
@@ -108,6 +110,8 @@ pub(crate) async fn heatmap(ctx: LeaderContext, RawQuery(raw_query): RawQuery) -
         HeatmapMetric::Reads | HeatmapMetric::Writes => "operations_per_second",
         HeatmapMetric::ReadBytes | HeatmapMetric::WrittenBytes => "bytes_per_second",
     };
+
+    // Each bucket ends where the next one starts, and the last at the end of the key space.
     let ends = grid.buckets.iter().skip(1).cloned().chain([Bytes::new()]);
     let bounds = grid.buckets.iter().zip(ends);
     let (times, seconds) = grid.times.into_iter().unzip();

@@ -1,4 +1,7 @@
 //! Handlers for credentials (`/v1/tokens`) and the authentication switch (`/v1/auth`).
+//!
+//! A *credential* is a token or a client certificate that belongs to a user. To *grant* one is to
+//! commit it to the replicated access rules.
 
 use std::time::Duration;
 
@@ -195,6 +198,11 @@ async fn grant(
     }))
 }
 
+/// Converts a request into a change of the access rules. `token` is the new secret, or `None` for a
+/// certificate.
+///
+/// A request with `user` adds a credential to that existing user. One with `role` also creates a
+/// user, which is named after the certificate or else `token:NAME`.
 pub(crate) fn build_credential(
     request: CreateTokenRequest,
     token: Option<&str>,
@@ -239,6 +247,7 @@ pub(crate) fn build_credential(
         limits: rate_limits(request.limits),
     };
 
+    // An admin gets the role `root` instead of a list of permissions.
     let access = match request.role {
         None => return Ok(AccessChange::AddCredential(credential)),
         Some(TokenRole::Admin) if prefixes.is_empty() => None,
@@ -250,6 +259,7 @@ pub(crate) fn build_credential(
         Some(TokenRole::ReadOnly) => Some(Access::Read),
         Some(TokenRole::ReadWrite) => Some(Access::ReadWrite),
     };
+    // No prefix means all keys.
     if prefixes.is_empty() {
         prefixes.push(Vec::new());
     }
@@ -278,6 +288,7 @@ pub(super) fn rate_limits(limits: Limits) -> RateLimits {
 fn render_credential(credential: &Credential, rules: &AccessRules) -> Option<auth::Credential> {
     let saved = to_saved(credential);
     let user = rules.users.get(&credential.user)?;
+    // The prefixes are shown as text if all are UTF-8, and otherwise in base64.
     let bytes = render::prefixes(rules, &credential.user);
     let prefixes: Option<_> = bytes.clone().and_then(|all| {
         all.into_iter()

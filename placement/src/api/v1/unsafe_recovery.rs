@@ -1,5 +1,9 @@
 //! Handlers for unsafe recovery of ranges that have permanently lost their quorum. See
 //! `docs/operations/unsafe-recovery.md`.
+//!
+//! The request declares some stores *lost*. The handler asks the other stores for their replicas of
+//! the affected ranges, the *survivors*. For each range, it then starts an operator that rebuilds
+//! the range from the survivor with the newest log.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -36,7 +40,7 @@ use crate::schedule::{Proposal, StoreScore, decision};
 /// Timeout for a store's report of its surviving replicas.
 const STORE_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause between two attempts to recover the ranges of the survivors.
+/// Pause between two attempts of `recover_ranges_of_survivors`.
 const SURVIVOR_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Scheduler name under which recoveries appear in the decision log.
@@ -73,11 +77,13 @@ pub(crate) async fn recover_all(
     recover(&ctx, None, mode, request).await
 }
 
-/// Recovers the ranges that `holdfast server recover` has left without a quorum. It keeps looking,
-/// because the survivors' logs may hold splits that the range map lacks.
+/// Completes `holdfast server recover`, which continues a cluster on its surviving servers and
+/// gives up the stores of the others. This loop recovers the ranges that are left without a quorum.
+/// It keeps looking, because the survivors' logs may hold splits that the range map lacks.
 pub(crate) async fn recover_ranges_of_survivors(member: Arc<Member>) -> Infallible {
     loop {
         clock::sleep(SURVIVOR_INTERVAL).await;
+        // This ID is set only in a cluster that has been through that command.
         if !member.state().recovery.first_new_store.is_some() {
             continue;
         }
@@ -104,6 +110,8 @@ pub(crate) async fn recover_ranges_of_survivors(member: Arc<Member>) -> Infallib
     }
 }
 
+/// Plans the recovery of the range `only`, or else of all affected ranges, and starts its operators
+/// unless this is a dry run.
 async fn recover(
     ctx: &LeaderContext,
     only: Option<RangeId>,
@@ -122,7 +130,8 @@ async fn recover(
         return Ok(Json(plan).into_response());
     }
 
-    // A request for one range fails if that range cannot be recovered. Otherwise it is skipped.
+    // A request for one range fails if that range cannot be recovered. A request for all ranges
+    // skips such a range.
     if let (Some(_), [assessment, ..]) = (only, assessments.as_slice()) {
         match &assessment.decision {
             RecoveryDecision::Recover(_) => {}
@@ -166,7 +175,8 @@ async fn assess_ranges(
         check_lost_stores(lost, view)?;
         let mut ranges = affected_ranges(lost, view);
         if let Some(only) = only {
-            // The recovery of a user range needs a working sequencer.
+            // The recovery of a user range needs a working sequencer. So if the system range is
+            // affected too, assess it after the requested range.
             ranges.retain(|range| *range == SYSTEM_RANGE && *range != only);
             ranges.insert(0, only);
         }
@@ -241,6 +251,7 @@ async fn start_recovery(
     let lost = Vec::from_iter(recovery.lost_stores.iter().map(name)).join(", ");
     let store = name(&recovery.survivor.store);
     let last = recovery.log_end;
+    // A survivor without an ID means that no replica is left, and names only a store.
     let reason = if recovery.survivor.id.is_some() {
         format!(
             "stores {lost} were declared lost; the replica on store {store} has the newest log, \
@@ -272,6 +283,7 @@ async fn start_recovery(
         "unsafe recovery: {DATA_LOSS_WARNING}"
     );
 
+    // The decision log has a score for each candidate store. Use the survivor's rank.
     let ranked = assessment.survivors.iter().enumerate();
     let scores = ranked.map(|(rank, (store, _))| StoreScore {
         store: *store,

@@ -33,6 +33,8 @@ pub(crate) async fn list(ctx: LeaderContext, _: NoQuery) -> Json<Users> {
     rates.retain(|_, usage| *usage != Default::default());
     let other_clients = rates.into_iter().map(|(label, usage)| {
         let name = match label {
+            // No user has this ID. Unless one had it, it identifies a certificate that has all
+            // rights without being a user.
             UsageLabel::Id(id) if access.has_allocated(id) => format!("(deleted user {id})"),
             UsageLabel::Id(id) => format!("(certificate {id})"),
             UsageLabel::Anonymous => "(anonymous)".to_owned(),
@@ -120,6 +122,7 @@ fn changed_limits(name: &str, body: Value, rules: &AccessRules) -> Result<Limits
     let user = user.ok_or_else(|| AccessError::UserNotFound(name.to_owned()))?;
     let credentials = rules.credentials.iter().filter(|it| it.user == name);
     let mut in_force = Vec::from_iter(credentials.map(|it| user.limits.unwrap_or(it.limits)));
+    // A login with a password uses no credential, so only the user's own limits apply to it.
     if in_force.is_empty() || user.password.is_some() {
         in_force.push(user.limits.unwrap_or_default());
     }
@@ -172,7 +175,7 @@ pub(crate) async fn restore(
     let limits = saved.limits.map(tokens::rate_limits);
     let id = ctx.change_access(from_saved(saved)?).await?;
 
-    // The user may have been renamed.
+    // The restore renames a token's user if its name is taken, so look the user up by ID.
     let name = {
         let users = &ctx.state().access.rules.users;
         let restored = users.iter().find(|(_, user)| user.id == id);
@@ -242,7 +245,8 @@ pub(super) fn to_saved(rules: &AccessRules) -> Vec<SavedUser> {
     users
 }
 
-/// Parses a user from a backup. Its password gets a new generation, so no earlier login is valid.
+/// Parses a user from a backup. A login is valid for one *generation* of a password. The restored
+/// password gets a new one, so no login from before the backup is valid.
 pub(crate) fn from_saved(saved: SavedUser) -> Result<AccessChange, Problem> {
     let decode = |text: String| {
         let bytes = STANDARD.decode(text).ok()?;

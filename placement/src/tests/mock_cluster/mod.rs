@@ -72,6 +72,8 @@ impl MockCluster {
     pub(crate) fn new(zones: &[&str]) -> Self {
         let mut cluster = Self::registered(zones);
         let state = &mut cluster.state;
+        // The first registration has started the operators that create both initial ranges. Keep
+        // only that of the user range, and make the IDs of the other available again.
         if let Some(first) = std::mem::take(&mut state.operators).on_range(FIRST_RANGE) {
             state.operators.start(first.clone());
             state.next_ids.operator = first.id.0 + 1;

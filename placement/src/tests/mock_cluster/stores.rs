@@ -38,7 +38,8 @@ pub(crate) struct MockStores {
     pub(crate) split_errors: VecDeque<StepError>,
     /// Size of a record. At 0, ranges report no keys.
     pub(crate) record_bytes: u64,
-    /// Equally large records, if a test tracks them. A split without a key takes their median.
+    /// The keys of the records, if a test tracks them. All records have the same size, so a split
+    /// without a key is at the median of those in its range.
     pub(crate) records: BTreeSet<Key>,
     /// The simulated load.
     pub(crate) traffic: MockTraffic,
@@ -46,7 +47,7 @@ pub(crate) struct MockStores {
     pub(crate) usable_bytes: BTreeMap<StoreId, u64>,
     /// Followers that receive no entries, with the bytes that each had at that point.
     pub(crate) stalled: BTreeMap<ReplicaId, u64>,
-    /// The history of every range, in bytes.
+    /// Size of the MVCC history that every range reports, in bytes.
     pub(crate) history_bytes: u64,
 }
 
@@ -276,7 +277,8 @@ impl MockStores {
         error.map_or(Ok(()), Err)
     }
 
-    /// Destroys the survivor and makes its successor the range's only replica.
+    /// Executes an unsafe recovery: replaces the surviving replica `request.from`, if there is one,
+    /// with `request.to`, which becomes the range's only replica.
     fn recover(&mut self, store: StoreId, range: RangeId, request: &RecoverRequest) {
         let replicas_on_store = self.running.entry(store).or_default();
         let is_done =
@@ -360,6 +362,8 @@ impl MockStores {
         }
     }
 
+    /// Leaves a joint configuration, if the range is in one. Then applies `change`, unless it was
+    /// planned for other voters, promotes a non-member, or removes the leader or all voters.
     fn change_voters(&mut self, range: RangeId, change: &VoterChange) {
         let promote = &change.promote;
         let remove = &change.remove;
@@ -494,6 +498,7 @@ impl MockStores {
             .leader
             .and_then(|leader| left.descriptor.replica(leader))
             .map(|leader| leader.store);
+        // As on a real store, the new range's membership version starts at 5 (`INITIAL_LOG_INDEX`).
         let mut right_range = left.clone();
         (
             right_range.descriptor.id,

@@ -104,6 +104,7 @@ impl MockTraffic {
         let hottest = self
             .keys_in(mock_range)
             .max_by(|a, b| a.1.total_cmp(&b.1))?;
+        // Each key is a candidate for a split. Pair it with the reads of all keys before it.
         let mut left = 0.0;
         let mut splits = Vec::new();
         for (key, reads) in self.keys_in(mock_range) {
@@ -111,6 +112,8 @@ impl MockTraffic {
             left += reads;
         }
         let larger_side = |left: f64| left.max(total - left);
+        // Count how many stores' shares of the cluster's load this range has, and find the keys
+        // that divide it into that many equal parts. They are reported for three parts or more.
         let shares = total / self.reads.values().sum::<f64>() * self.capacity.len() as f64;
         let parts = shares.round() as u32;
         let quantiles = (1..parts).filter_map(|part| {
@@ -123,6 +126,7 @@ impl MockTraffic {
         if quantiles.len() < 2 {
             quantiles.clear();
         }
+        // The best split has the smallest larger side. It is reported if that side has at most 70%.
         let split = splits
             .into_iter()
             .min_by(|a, b| larger_side(a.0).total_cmp(&larger_side(b.0)))?;
