@@ -24,7 +24,8 @@ use super::{Call, status};
 use crate::auth::authorizer::AuthError;
 use crate::problem::{Problem, ProblemCode};
 
-/// Time that a response waits for the current revision. Logins must work without the sequencer.
+/// Maximum wait for the current revision, which each response has in its header. Logins must work
+/// without the sequencer, so the response is then sent without that revision.
 const HEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum encoded size of a change. No valid one is larger.
@@ -39,7 +40,8 @@ pub(super) async fn auth_status(
     let table = table(call)?;
     let rules = table.rules();
     let header = header(call).await;
-    // etcd starts at 1, and does not count `AuthEnable`.
+    // The version of the rules counts every change from 0. etcd's auth revision starts at 1, and
+    // does not count `AuthEnable`.
     let auth_revision = rules.version.saturating_sub(rules.times_enabled) + 1;
     Ok(pb::AuthStatusResponse {
         header,
@@ -83,6 +85,7 @@ pub(super) async fn user_get(
     call: &Call,
     request: pb::AuthUserGetRequest,
 ) -> CallResult<pb::AuthUserGetResponse> {
+    // As in etcd, a user may read its own record.
     if call.principal.name() != Some(&request.name) {
         call.authorize_admin()?;
     }
@@ -146,12 +149,15 @@ pub(super) async fn role_get(
         .principal
         .name()
         .and_then(|it| table.rules().users.get(it));
+
+    // As in etcd, a user may read the roles that it has.
     if !caller.is_some_and(|it| it.roles.contains(&name)) {
         call.authorize_admin()?;
     }
 
     let perm = match table.rules().roles.get(&name) {
         None => return Err(status::access_error(AccessError::RoleNotFound(name))),
+        // `root` may access all keys, whatever permissions it lists.
         Some(_) if name == ROOT => vec![authpb::Permission {
             perm_type: Type::Readwrite.into(),
             key: Bytes::new(),
@@ -197,6 +203,7 @@ pub(super) async fn role_revoke_permission(
     commit(call, Change::RevokePermission(request.role, keys)).await
 }
 
+/// Returns the router's copy of the access rules. Fails if it has none, or if they are stale.
 fn table(call: &Call) -> Result<Arc<AccessTable>, Status> {
     call.service
         .authorizer
@@ -217,7 +224,8 @@ async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Sta
         return Err(status::auth_not_enabled());
     }
 
-    // Most etcd clients can send a token only as a password.
+    // Most etcd clients can log in only with a name and a password. So a Holdfast token is accepted
+    // as the password, with any name, and is returned as the token of the login.
     let as_token = table.authenticate(Some(&format!("Bearer {password}")), None, clock::wall_ms());
     let service = &call.service;
     let limiter = &service.authorizer.limiter;
@@ -229,6 +237,8 @@ async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Sta
         return limited.await.map_err(exceeded)?;
     }
 
+    // Otherwise, check the password within the user's limits. If the deadline passes first, report
+    // that the router is busy.
     let client = (call.remote_addr.ip(), name);
     let checking = table.log_in(
         &service.authorizer.hasher,

@@ -1,8 +1,9 @@
 //! The context of one gRPC call: its principal, deadline, rate limits and budgets.
 //!
-//! The *principal* is the authenticated client. A call is *long-lived* if it streams or waits for
-//! as long as the client wants, like `Watch` or `Lock`. The memory pools are those of
-//! `api::memory`.
+//! The *principal* is the authenticated client. Its limit on concurrent requests gives each call a
+//! *concurrency slot*. A call is *long-lived* if it streams or waits for as long as the client
+//! wants, like `Watch` or `Lock`. The memory pools are those of `api::memory`, and each principal
+//! has a *share* of them.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -50,26 +51,32 @@ pub(super) type Call = Arc<CallState>;
 pub(super) struct CallState {
     requester: Requester,
     pub method: &'static Method,
+    /// Holds the concurrency slot, and charges the principal's rate limits.
     pub limit_guard: Option<LimitGuard>,
     /// The address under which the client reached this router.
     pub authority: Option<Authority>,
     /// The client's token, unless the call is long-lived.
     pub authorization: Option<HeaderValue>,
-    /// The client's certificate, for a call that is not authenticated.
+    /// The client's certificate, if the method needs no credential. A login uses it to decide
+    /// whether authentication is off for this client.
     pub certificate: Option<CertIdentity>,
     deadline: Instant,
-    /// The client's own deadline.
+    /// The client's own deadline, if it sent one. Unlike `deadline`, it has no default and no
+    /// maximum.
     pub expiry: Option<Instant>,
     pub protocol: Protocol,
-    /// True if the client sent `hasleader`.
+    /// True if the client sent etcd's `hasleader` header, which makes a call fail while the cluster
+    /// has no leader. Ranges have separate leaders, so the router's readiness probe decides that.
     requires_leader: bool,
-    /// See [`RequestContext::waits_for_clients`].
+    /// Set once the duration of a long-lived call depends on clients, so that it does not count as
+    /// latency. Shared with [`RequestContext::waits_for_clients`].
     waits_for_clients: Option<Arc<AtomicBool>>,
     /// See [`Self::keep_stream_memory`].
     memory: Mutex<Vec<Reservation>>,
     /// The bytes read from the stores, less those sent to the client.
     unsent_bytes: AtomicIsize,
-    /// See [`ConnState::seen_revision`].
+    /// The highest revision in the response headers on this connection. Shared with
+    /// [`ConnState::seen_revision`].
     seen_revision: Arc<AtomicU64>,
 }
 
@@ -229,8 +236,9 @@ impl CallState {
 
     /// Fails if the principal would no longer be admitted.
     pub(super) fn check_credential(&self) -> Result<(), Status> {
-        // A client with a password logs in again for a new stream, but Go clients resume their
-        // watches only after `Unavailable`.
+        // If the login of a client with a password is no longer valid, it can log in again for a
+        // new stream. But Go clients resume their watches only after `Unavailable`, so return that
+        // instead of `Unauthenticated`.
         let may_log_in = self.method.is_stream() && self.principal.credential().is_none();
         self.revalidate()
             .inspect_err(|problem| self.service.record_rejection(problem))
@@ -246,7 +254,7 @@ impl CallState {
         let charge = LimitGuard::charge_request;
         self.meter.add_requests(1);
         while let Some(Err(exceeded)) = self.limit_guard.as_ref().map(charge) {
-            // The limit may be raised during a long wait.
+            // Check at least once a second, because the limit may be raised during a long wait.
             let delay = exceeded.retry_after.min(Duration::from_secs(1));
             self.meter.add_throttled(delay);
             clock::sleep(delay.max(Duration::from_millis(1))).await;
@@ -349,7 +357,8 @@ impl CallState {
         }
     }
 
-    /// Waits for a scan slot, because etcd's clients do not retry a rejection.
+    /// Waits for one of the slots that limit concurrent scans. It does not reject the call at once,
+    /// because etcd's clients do not retry a rejection.
     pub(super) async fn scan_slot(&self) -> Result<Reservation, Status> {
         let slots = self.share(&self.service.etcd_scans);
         let slot = clock::timeout_at(self.read_deadline(), slots.reserve_when_available(1)).await;

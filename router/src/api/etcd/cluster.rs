@@ -80,6 +80,8 @@ fn client_address(address: &str, summary: &ClusterSummary, dialed: Option<&Autho
                 .iter()
                 .any(|router| router == dialed.as_str())
     });
+    // This router is reachable at the dialed address, and another router with the same registered
+    // host at the dialed host and its own port.
     match (
         dialed,
         address.rsplit_once(':'),
@@ -156,6 +158,7 @@ pub(super) async fn alarm(call: &Call, request: pb::AlarmRequest) -> CallResult<
         alarms: alarm.into_iter().collect(),
     })
 }
+/// Changes nothing, because a store joins by itself. Returns the instructions for starting one.
 pub(super) async fn join_cluster(
     _: &Call,
     request: v1::JoinClusterRequest,

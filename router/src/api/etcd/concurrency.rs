@@ -269,12 +269,15 @@ impl Drop for Contender {
 struct Observer {
     call: Call,
     span: Span,
+    /// The key of the current leader. While there is none, the next key that is put becomes it.
     leader: Option<Bytes>,
     changes: BoxStream<'static, Result<Change, Status>>,
     _permit: Reservation,
 }
 
 impl Observer {
+    /// Waits for a new leader or a new value of the current one. The first call returns the current
+    /// leader, if there is one.
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             while let Some(change) = self.changes.try_next().await? {
@@ -290,6 +293,8 @@ impl Observer {
                     kv: Some(kv::key_value(change.key, record)),
                 });
             }
+            // This is the first call, the leader's key was deleted, or the changes were compacted.
+            // Read the leader, and watch from that revision on.
             let response = read_leader(&self.call, &self.span).await?;
             self.changes = changes_after(&self.call, self.span.clone(), response.header);
             self.leader = response.kv.as_ref().map(|it| it.key.clone());

@@ -53,7 +53,8 @@ pub(super) fn decompress(message: &[u8], len: usize) -> Result<Bytes, Status> {
     }
 }
 
-/// Returns a frame of a request stream without compression. It is too small to be charged.
+/// Returns a frame of a request stream without compression. A streamed request has at most
+/// `wire::MAX_STREAMED_BYTES`, so it is not charged to the router's memory budget.
 pub(super) fn decompress_frame(frame: Bytes) -> Result<Bytes, Status> {
     if !wire::is_compressed(&frame) {
         return Ok(frame);
@@ -63,13 +64,17 @@ pub(super) fn decompress_frame(frame: Bytes) -> Result<Bytes, Status> {
     Ok(wire::frame(&decompress(&message, len)?))
 }
 
-/// Decompresses a unary request to at most `limit` bytes. The reservation also covers its decoding.
+/// Decompresses a unary request to at most `limit` bytes. Also returns its reservation in the
+/// memory budget's pool for decoding, which covers the message and its decoded form. A small
+/// request needs none.
 pub(super) async fn read_request(
     call: &Call,
     compressed: Bytes,
     limit: usize,
 ) -> Result<(Bytes, Option<Reservation>), Status> {
     let len = declared_len(&compressed, limit)?;
+
+    // The user's byte rate limit applies to the decompressed size, so charge the difference.
     call.begin_writing(len.saturating_sub(compressed.len()))?;
     let decompress_within = async |bytes: usize| {
         // A large input of empty DEFLATE blocks takes much CPU time without any output, and the
@@ -93,7 +98,8 @@ pub(super) async fn read_request(
         return Ok((message, None));
     }
 
-    // Waiting for more of a pool while holding part of it could deadlock, so start again.
+    // The memory that decoding needs is known only now. Waiting for more of a pool while holding
+    // part of it could deadlock. So release everything, reserve the total and decompress again.
     match wire::decoded_bytes(call.method, &message)? {
         ..=SMALL_BYTES => Ok((message, memory)),
         decoded => {

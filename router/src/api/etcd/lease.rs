@@ -43,8 +43,9 @@ pub(super) async fn revoke(
     let id = lease_id(request.id);
     let header = match call.revoke_lease(id, call.deadline()).await? {
         Some(revision) => call.header(revision),
-        // The header is read afterwards, so that its revision includes the deletes. If that fails,
-        // the lease is already revoked, so the error must not mean "not applied".
+        // The revision of the deletes is unknown, so read the current one, which includes them. If
+        // that fails, the lease is already revoked. The error must then be a timeout, which does
+        // not claim that nothing was applied.
         None => header(call).await.map_err(|_| status::timed_out())?,
     };
     Ok(LeaseRevokeResponse { header })
@@ -115,6 +116,8 @@ pub(super) async fn leases(call: &Call, _: LeaseLeasesRequest) -> CallResult<Lea
             .try_collect::<()>()
             .await?;
 
+        // That check passes for any lease without keys. So also hide the leases that a restricted
+        // user has not granted and has no key in.
         let page = call.readable_leases(page, call.read_deadline()).await?;
         let ids = page.iter().map(|lease| lease.id.0.cast_signed());
         leases.extend(ids.map(|id| LeaseStatus { id }));
@@ -139,7 +142,8 @@ pub(super) async fn grant(
     let (header, lease) = join(header(call), grant).await;
     Ok(LeaseGrantResponse {
         id: lease?.id.0.cast_signed(),
-        // The lease exists, so the call must succeed.
+        // The lease was granted, so the call must succeed even if the current revision could not be
+        // read. Use the last one that the router knows.
         header: header.unwrap_or_else(|_| call.header(call.sender().known_revision())),
         ttl,
         error: String::new(),
@@ -163,6 +167,7 @@ async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         .leases(call.deadline())
         .keep_alive_with_max_wait(lease_id(id), MAX_DELETION_WAIT);
     let (header, lease) = try_join(header(call), renewal.map(lease::found)).await?;
+    // etcd reports a lease that has ended as a TTL of 0, not as an error.
     let ttl = lease.map_or(0, |lease| lease.ttl_seconds.cast_signed());
     Ok(LeaseKeepAliveResponse { header, id, ttl })
 }

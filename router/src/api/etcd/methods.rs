@@ -1,4 +1,6 @@
 //! The table of gRPC methods: their paths, gateway routes and handlers.
+//!
+//! The *gateway* serves the same methods as JSON over HTTP, as etcd does under `/v3/`.
 
 use std::any::Any;
 use std::sync::LazyLock;
@@ -108,6 +110,8 @@ macro_rules! methods {
     };
 }
 
+// Each line has a method's gRPC path, its gateway routes, its `Kind`, its `RequestOp`, and its
+// handler, wrapped in the shape of the call: `unary`, `server_stream` or `bidirectional`.
 methods! {
     "/etcdserverpb.KV/Range" ["kv/range"] Read Get unary(kv::range);
     "/etcdserverpb.KV/RangeStream" [] Read Get server_stream(kv::stream::start);
@@ -244,8 +248,12 @@ impl Method {
         self.kind == Kind::LongLived
     }
 
-    /// Returns the class of a call for the rate limits. etcd's client libraries wait for a lock
-    /// with a watch. `Lock` and `Campaign` write, so they hold a slot until they begin to wait.
+    /// Returns the class of a call for the rate limits.
+    ///
+    /// A user has a limited number of slots for concurrent requests. If the waiters for a lock took
+    /// them all, its holder could never release it. etcd's client libraries wait for a lock with a
+    /// watch, so `Watch` and `Observe` take no slot. `Lock` and `Campaign` write first, so they
+    /// hold one until they begin to wait.
     pub(super) fn class(&self) -> RequestClass {
         match (self.kind, self.op) {
             (Kind::LongLived, RequestOp::Lease) => RequestClass::KeepAlive,

@@ -1,8 +1,13 @@
 //! The etcd v3 API, as gRPC and as JSON, and Holdfast's own gRPC services.
 //!
-//! A call is an HTTP request on the router's usual connections and passes the same admission.
-//! [`methods`] calls its handler without tonic's server, so that the router can reserve memory
-//! before it decodes or encodes a message. The [`gateway`] only translates the messages.
+//! A *call* is an HTTP request on the router's usual connections, and passes the same checks of
+//! credentials and limits. [`methods`] calls its handler without tonic's server, so that the router
+//! can reserve memory before it decodes or encodes a message. The [`gateway`] only translates the
+//! messages between JSON and protobuf.
+//!
+//! Memory is *charged* to the pools of the router's budget (`docs/internals/router-memory.md`). A
+//! *public* method needs no credential. A *long-lived* one, such as `Watch` or `Lock`, runs for as
+//! long as the client wants.
 
 mod auth;
 mod call;
@@ -136,6 +141,7 @@ pub(crate) async fn handle(
     let mut outcome = Outcome {
         method: method.as_ref().map_or(&methods::UNKNOWN, |method| *method),
         started: ctx.started,
+        // This code is recorded if the future is dropped before the call ends.
         code: Some(Code::Cancelled),
     };
     let result = match method {
@@ -148,6 +154,7 @@ pub(crate) async fn handle(
     result.unwrap_or_else(|status| protocol.error_response(status, outcome.method.is_stream()))
 }
 
+/// Admits a call, reads its request and runs its handler.
 async fn serve(
     ctx: &mut RequestContext<'_>,
     conn_state: &Arc<ConnState>,
@@ -162,6 +169,7 @@ async fn serve(
         recording.is_long_lived = method.is_long_lived();
     }
 
+    // Admit the call before reading its body.
     let timeout = ctx.head.headers.get("grpc-timeout");
     let timeout = timeout
         .map(|value| wire::timeout(value.as_bytes()))
@@ -174,6 +182,7 @@ async fn serve(
         .inspect_err(|problem| service.record_rejection(problem))
         .map_err(status::not_admitted)?;
     let _in_flight = ctx.reserve_in_flight(&service.operations, 1)?;
+    // Scans delay other requests, so they use smaller pages while such requests are arriving.
     if !matches!(
         method.op,
         RequestOp::Lease | RequestOp::Lock | RequestOp::Other
@@ -203,6 +212,8 @@ async fn serve(
                 (message, call.reserve_decoding(bytes).await?)
             };
             if method.is_long_lived() {
+                // The supervisor ends the call at shutdown, at its timeout or on a revoked
+                // credential.
                 let replying = handler(call.clone(), message);
                 let reply = Supervisor::new(&call, conn_state)?.run(replying).await?;
                 return unary_response(&call, reply).await;
@@ -233,7 +244,8 @@ async fn serve(
             let stream = ResponseStream::new(call, replies, supervisor, outcome);
             let mut response = stream.into_response().await?;
             if !method.is_long_lived() {
-                // A sorted stream holds its whole result, not one page.
+                // Tell the connection how much memory the response holds, so that it can end the
+                // stream of a slow client. That is one page, or the whole result if it is sorted.
                 let memory = &ctx.response_memory;
                 let held = memory.held_resource(memory.charged().max(MAX_SCAN_PAGE_BYTES));
                 response.extensions_mut().insert(held);
@@ -243,6 +255,8 @@ async fn serve(
     }
 }
 
+/// Checks a call's origin, credential, rate limits and host. A public method needs no credential,
+/// but the rules for client certificates apply to all except the health checks.
 fn admit(
     ctx: &mut RequestContext<'_>,
     conn_state: &ConnState,
@@ -269,8 +283,10 @@ fn admit(
     }
 }
 
-/// Turns the bare token that etcd clients send into an `Authorization: Bearer` header. Like etcd,
-/// ignores another server's token while the client needs none.
+/// Turns the bare token that etcd clients send into an `Authorization: Bearer` header.
+///
+/// A client may still send a token that Holdfast did not issue. If `is_open` returns true, the
+/// client needs no credential, and such a token is ignored as in etcd.
 fn normalize_token(headers: &mut HeaderMap, is_open: impl Fn() -> bool) {
     let values = [headers.remove("token"), headers.remove(AUTHORIZATION)];
     let Some(mut value) = values.into_iter().flatten().find(|value| !value.is_empty()) else {
@@ -291,6 +307,7 @@ fn max_request_bytes(call: &Call) -> usize {
     match (call.method.kind, call.protocol) {
         (Kind::Public, _) => MAX_PUBLIC_BYTES,
         (_, Protocol::Grpc) => limits.bytes + ENVELOPE_BYTES,
+        // JSON has keys and values in base64.
         (_, Protocol::Json) => (limits.bytes + ENVELOPE_BYTES) / 3 * 4,
     }
 }
@@ -307,7 +324,7 @@ async fn read_body(ctx: &mut RequestContext<'_>, call: &Call) -> Result<Received
         let charged = limit_guard.charge_body(received.bytes.len(), &call.meter);
         charged.map_err(|exceeded| call.reject(AuthError::from(exceeded).into()))?;
     }
-    // The headers are not charged, so a call must not keep them while it waits.
+    // The memory of the headers is not charged to the budget, so free it before the call waits.
     ctx.head.headers = HeaderMap::new();
     // The credential may have been revoked while the body was arriving.
     if method.kind != Kind::Public {
@@ -341,8 +358,8 @@ async fn request_frames(ctx: &mut RequestContext<'_>, call: &Call) -> Result<Fra
 
 async fn unary_response(call: &Call, mut reply: Box<dyn Reply>) -> Result<Response<Body>, Status> {
     // Only a read fails if its response does not fit in memory. After a write, the client would
-    // take that error to mean that nothing was applied. The excess is small: the rows are already
-    // charged, so only the headers of the operations are not.
+    // take that error to mean that nothing was applied. So a write may exceed the budget, but only
+    // by little: its rows are already charged, and only the headers of its operations are not.
     let method = call.method;
     let memory = &call.response_memory;
     let size = reply.size();

@@ -33,8 +33,8 @@ use crate::data::kv::point::ReadConsistency;
 use crate::data::kv::scan::{ScanOptions, Scanner};
 use crate::problem::Problem;
 
-/// Maximum bytes of the file in one message. A larger message would compete with watches for
-/// memory.
+/// Maximum bytes of the file in one message. With its other fields, the message stays within
+/// `SMALL_BYTES`. A larger one would need a reservation, and compete with watches for memory.
 const BLOB_BYTES: usize = SMALL_BYTES - 128;
 
 const LEASES_PER_PAGE: u32 = 1_000;
@@ -42,7 +42,8 @@ const LEASES_PER_PAGE: u32 = 1_000;
 /// Time for which a complete snapshot waits for the placement driver to record it.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Waits for a free slot, and starts a snapshot at the revision that is current then.
+/// Starts a snapshot at the current revision. Only a limited number run at once, so it may first
+/// wait for another to end.
 pub(super) async fn start(
     call: Call,
     _: SnapshotRequest,
@@ -71,7 +72,8 @@ pub(super) async fn start(
         };
         let message = SnapshotResponse {
             header,
-            // Some clients stop reading at 0.
+            // The size is not known in advance, but some clients stop reading at 0. So this is 1 in
+            // every message but the last.
             remaining_bytes: rest.is_some().into(),
             blob,
             version: ETCD_VERSION.to_owned(),
@@ -120,7 +122,8 @@ impl Snapshot {
         let bounds = marked.map_err(RequestError::from)?;
         let revision = bounds.current;
 
-        // A concurrent `Compact` can pass even this revision. Clients retry after `Unavailable`.
+        // Keep the revision readable. That fails if another client has just compacted past it. A
+        // retry gets a newer revision, so return `Unavailable`, which etcd clients retry.
         let hold =
             HistoryHold::acquire(sender, call.principal.id(), revision, call.deadline()).await;
         let hold = hold.map_err(|error| Status::unavailable(Problem::from(error).detail))?;
@@ -157,7 +160,9 @@ impl Snapshot {
         })
     }
 
-    /// Returns the next bytes before the trailer. Leases come first, because they have no history.
+    /// Returns the next bytes of the file, or `None` if only the trailer is left. Leases have no
+    /// history and cannot be read at the revision, so they are read first, as close to it as
+    /// possible.
     async fn next_blob(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             let blob = self.writer.read(BLOB_BYTES);

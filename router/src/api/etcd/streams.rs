@@ -113,6 +113,8 @@ pub(super) fn receive(call: Call, body: IncomingBody) -> Frames {
     frames.map(move |frame| decompress(frame?)).boxed()
 }
 
+/// Splits `body` into frames and passes them to the handler. Keeps reading while the handler is
+/// busy, and charges the backlog to the memory budget. Fails if the backlog grows too large.
 async fn forward_frames(
     call: &Call,
     mut body: IncomingBody,
@@ -126,6 +128,7 @@ async fn forward_frames(
         if next.is_none() {
             next = wire::split_frame(&mut backlog)?;
         }
+        // An empty buffer keeps its capacity, so replace it when its reservation is released.
         if backlog.is_empty() && memory.is_some() {
             (backlog, memory) = (BytesMut::new(), None);
         }
@@ -199,7 +202,8 @@ impl ResponseStream {
                 .and_then(move |reply| encode(owner.clone(), reply))
                 .boxed()
         } else {
-            // The handler of a read has charged its rows.
+            // The other streams are reads, whose handlers have already charged their rows to the
+            // memory budget.
             replies.map_ok(Reply::into_frame).boxed()
         };
         Self {
@@ -240,7 +244,8 @@ impl ResponseStream {
     }
 
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
-        // A lease must not expire because its client's watches use up the byte limit.
+        // Delay each message until the user's limit of bytes per second allows it. Keep-alives are
+        // exempt, or a lease could expire because its client's watches use up that limit.
         let limit_guard = self
             .call
             .limit_guard
@@ -259,8 +264,9 @@ impl ResponseStream {
             self.outcome.code = Some(result.as_ref().map_or_else(Status::code, |_| Code::Ok));
             return result;
         };
-        // Some JSON clients need exactly one message per chunk. A read must not start its next
-        // page here, because it would hold a scan slot while the client is not reading.
+        // Combine small messages, with two exceptions. Some JSON clients need exactly one message
+        // per chunk. And polling a read would start its next page, which would then count toward
+        // the limit of concurrent scans while the client is not reading.
         let may_batch = self.call.protocol == Protocol::Grpc && self.call.method.is_long_lived();
         if may_batch && chunk.len() < SMALL_BYTES {
             chunk = self.append_ready(chunk.into()).await.freeze();

@@ -25,7 +25,8 @@ pub fn grpc(input: &[u8]) -> usize {
     let mut transient = 0;
     while let Ok(Some(frame)) = wire::split_frame(&mut buffer) {
         if wire::is_compressed(&frame) {
-            // A filter of one byte decodes to four, in a vector that grows by doubling.
+            // The worst case is a watch request full of filters. Each takes one byte on the wire
+            // and four when decoded, in a vector that grows by doubling.
             transient = DECOMPRESSOR_BYTES + 8 * wire::MAX_STREAMED_BYTES;
         }
         let message = gzip::decompress_frame(frame).and_then(wire::only_message);

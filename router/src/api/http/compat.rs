@@ -1,6 +1,6 @@
-//! Compatibility routes of Holdfast's predecessors, so that their clients keep working: `/kv`,
-//! `/kv/{key}`, `/set`, `/get`, `/delete`, `/status`, `/join` and `/leave`. The data routes are
-//! thin wrappers around the `/v1` operations, with keys and values as JSON strings.
+//! Compatibility routes for clients written for Holdfast's predecessors (Axon, ConsensusKV and
+//! kvstore): `/kv`, `/kv/{key}`, `/set`, `/get`, `/delete`, `/status`, `/join` and `/leave`. The
+//! data routes are thin wrappers around the `/v1` operations, with keys and values as JSON strings.
 
 use std::time::Duration;
 
@@ -205,7 +205,8 @@ async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
         call.await.map_err(|error| error.to_string())
     });
 
-    // The reasons can name placement rules, which need the same rights as in the admin API.
+    // The reasons can name placement rules. As in the admin API, only a client that may read all
+    // keys may see those.
     let may_read_all = ctx.principal.rights().read.covers(&Span::everything());
     let result = call.await.map(|mut response| {
         if !may_read_all && !response.reasons.is_empty() {
@@ -220,6 +221,8 @@ async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
         health: "degraded".to_owned(),
         reasons: vec![error],
     });
+    // If this router's readiness probe fails, it cannot serve requests, whatever the placement
+    // driver reports.
     if membership.is_probe_failing() {
         health = "critical".to_owned();
         reasons.splice(..0, membership.not_ready_reason());
@@ -307,7 +310,8 @@ async fn read_json_body<T: DeserializeOwned>(
 ) -> Result<T, Problem> {
     let received = ctx.read_body().await?;
 
-    // The response to a put repeats the value, and cannot be refused after the write.
+    // The response to a put repeats the value. Once the write is applied, the request can no longer
+    // be rejected for lack of memory, so reserve the memory of the response now.
     let bytes = received.bytes.len();
     let deadline = clock::now() + DEFAULT_DEADLINE;
     ctx.response_memory.reserve(bytes, deadline).await?;

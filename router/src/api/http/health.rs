@@ -1,4 +1,9 @@
 //! Operational endpoints: liveness, readiness, `/version`, `/metrics` and `/openapi.json`.
+//!
+//! A router can be unready in two ways. It may reject requests itself (`rejection_reason`), because
+//! it is shutting down, or lacks the range map or current access rules. Or its own test requests to
+//! the sequencer and the ranges may fail. `not_ready_reason` covers both. etcd's check
+//! `serializable_read` stands for the first, and `linearizable_read` for both.
 
 use holdfast_common::security::acl::MetricsReader;
 use holdfast_common::telemetry::Audience;
@@ -17,8 +22,8 @@ type Check = (&'static str, fn(&Service) -> Option<String>);
 /// Restarting a router repairs no other process, so it is live while it runs.
 const LIVENESS_CHECKS: &[Check] = &[("serializable_read", |_| None)];
 
-/// etcd's checks. A router has no data that could be corrupt. A server that is catching up is the
-/// equivalent of a learner.
+/// The checks that etcd has, under their names there. A router has no data that could be corrupt. A
+/// server whose replicas are still catching up after its start is the equivalent of a learner.
 const READINESS_CHECKS: &[Check] = &[
     ("data_corruption", |_| None),
     ("serializable_read", |it| it.membership.rejection_reason()),
@@ -71,7 +76,8 @@ pub(super) fn run_checks(ctx: &RequestContext<'_>) -> Response<Body> {
     response
 }
 
-/// Readiness probe in etcd's format. Deployments of etcd check liveness with `serializable=true`.
+/// `/health`: a readiness probe in etcd's format. Deployments of etcd check liveness with
+/// `serializable=true`, so with that parameter it always succeeds.
 pub(super) fn health(ctx: &RequestContext<'_>) -> Response<Body> {
     let reason = ctx.service.membership.not_ready_reason();
     let Some(reason) = reason.filter(|_| !has_parameter(ctx, "serializable=true")) else {
@@ -118,6 +124,9 @@ pub(super) fn metrics(ctx: &RequestContext<'_>, conn_state: &ConnState) -> Respo
     let reader = ctx.metrics_reader(conn_state);
     let audience = reader.map_or(Audience::Public, |_| Audience::Trusted);
     let mut text = ctx.service.process.render_metrics(audience);
+
+    // The metrics identify users by ID. Adding their names copies the text, so the names are
+    // omitted if there is no memory for that.
     if reader == Some(MetricsReader::Authenticated)
         && let Ok(public) = str::from_utf8(&text)
         && ctx.response_memory.cover(text.len()).is_ok()

@@ -1,6 +1,7 @@
 //! The router's HTTP API.
 //!
-//! [`handle`] admits a request and calls the handler of its [`Resource`]. Each resource has its own
+//! [`handle`] *admits* a request, which means that it authenticates the client and applies its rate
+//! limits. It then calls the handler of the request's [`Resource`]. Each resource has its own
 //! module, such as [`v1::kv`], [`v1::scan`], [`v1::watch`] and [`health`]. [`compat`] serves the
 //! compatibility routes of Holdfast's predecessors.
 
@@ -33,6 +34,8 @@ pub(crate) async fn handle(
         return resource.options();
     }
 
+    // The checks of the origin and the host keep web pages from using a visitor's access to the
+    // router, by cross-site request forgery or DNS rebinding.
     ctx.metrics_guard.op = resource.op(&ctx.head.method);
     ctx.check_origin()?;
     if !resource.is_public() {
@@ -47,9 +50,13 @@ pub(crate) async fn handle(
         v1::kv::reject_headers(&ctx.head.headers, &[IF_MATCH, IF_NONE_MATCH])?;
     }
 
+    // Streamed scans use smaller pages while such requests arrive, so that they delay them less.
     if matches!(resource, Resource::Key(_) | Resource::Batch | Resource::Txn) {
         ctx.service.foreground_load.record_request(ctx.started);
     }
+
+    // A user without admin rights gets only a share of the router's in-flight operations. A batch
+    // runs several at once.
     let operations = match resource {
         Resource::Batch => v1::batch::CONCURRENCY,
         _ => 1,
@@ -60,7 +67,8 @@ pub(crate) async fn handle(
     }
     resource.check_method(&ctx.head.method)?;
 
-    // A read whose response does not fit in memory starts again once it does.
+    // A read whose response does not fit in memory waits for the memory and starts again. The
+    // client's credential may be revoked meanwhile, so it is checked again.
     loop {
         let problem = match call_handler(ctx, conn_state, resource).await {
             Err(it) if it.code == ProblemCode::Overloaded && ctx.head.method.is_safe() => it,

@@ -969,6 +969,7 @@ fn operations(item: &mut PathItem) -> impl Iterator<Item = (Method, &mut Operati
     .filter_map(|(method, operation)| Some((method, operation.as_mut()?)))
 }
 
+/// Adds the key in the path, `timeout_ms` and the error responses, where they apply to `operation`.
 fn add_common_fields(path: &str, method: &Method, operation: &mut Operation) {
     let parameters = operation.parameters.get_or_insert_default();
     let string_schema = || {
@@ -1004,6 +1005,9 @@ fn add_common_fields(path: &str, method: &Method, operation: &mut Operation) {
             .schema(Some(number));
         parameters.push(timeout.build());
     }
+
+    // OpenAPI allows one response for each status, so its description lists all codes with that
+    // status.
     let mut by_status: BTreeMap<u16, Vec<String>> = BTreeMap::new();
     for code in ProblemCode::ALL
         .iter()
@@ -1029,8 +1033,10 @@ fn add_common_fields(path: &str, method: &Method, operation: &mut Operation) {
     }
 }
 
-/// Returns true if an operation can fail with `code`.
+/// Returns true if the document lists `code` among the errors of an operation. The first arm that
+/// matches decides, so the exceptions for single paths precede the general rule for their code.
 fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
+    // These paths report on the router itself, and read or write no keys.
     let is_operational = matches!(
         path,
         "/livez" | "/health" | "/ready" | "/metrics" | "/openapi.json" | "/status"
@@ -1041,6 +1047,7 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
     let is_write = matches!(*method, Method::PUT | Method::POST | Method::DELETE);
     let is_batch = path == "/v1/batch";
     let is_grant = path == "/v1/leases" && is_write;
+    // These operations can attach a key to a lease.
     let can_attach = path == "/v1/txn" || (path == "/v1/kv/{key}" && has_body);
     match code {
         ProblemCode::MethodNotAllowed | ProblemCode::UnknownPath | ProblemCode::TxnTooLarge => {
@@ -1096,6 +1103,7 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
         ProblemCode::QuotaExceeded => {
             (has_key_in_path && *method == Method::PUT) || matches!(path, "/v1/txn" | "/set")
         }
+        // A batch reports these errors in the result of each operation, and not as its status.
         ProblemCode::OutcomeUnknown | ProblemCode::DiskFull => is_write && !is_batch,
         ProblemCode::IdempotencyKeyReused => is_write && path != "/v1/kv" && !is_batch,
         ProblemCode::ResponseTooLarge => path == "/v1/txn",

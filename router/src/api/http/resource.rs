@@ -16,15 +16,17 @@ use crate::problem::Problem;
 pub(crate) enum Resource {
     /// A single key. Holds the offset of the still encoded key in the path.
     Key(usize),
-    /// Explanation of a read. Holds the offset of the key in the path.
+    /// A read that also reports how it was routed and served. Holds the offset of the key in the
+    /// path.
     Explain(usize),
     /// Retained versions of a key. Holds the offset of the key in the path.
     History(usize),
     /// The current and compact revisions.
     Revision,
-    /// A history hold.
+    /// A *hold*, which keeps a revision from being compacted, for example during a backup.
     Hold,
-    /// Marks in the cluster's history.
+    /// *Marks*: positions in the sequencer's log, by which a backup detects that all disks were
+    /// rolled back.
     Marks,
     /// The key collection: scan, count and range delete.
     Keys,

@@ -1,9 +1,12 @@
 //! The router's memory budget (`docs/internals/router-memory.md`).
 //!
-//! The budget is divided into pools, so that one kind of load cannot take the memory of another. A
-//! request uses `uploads`, `upload_reserve`, `decoding` and the response pools in that order. It
-//! never depends on a wait for a pool while it holds part of that pool or of a later one, so waits
-//! cannot deadlock.
+//! The budget is divided into pools, so that one kind of load cannot take the memory of another.
+//! Two requests would deadlock if each held memory and waited for that of the other. So a request
+//! uses `uploads`, `upload_reserve`, `decoding` and the response pools in that order. It never
+//! depends on a wait for a pool while it holds part of that pool or of a later one.
+//!
+//! A *principal* is the user to which a request is charged. Each gets a *share* of a pool, which
+//! limits how much of it that user can hold.
 
 mod response;
 
@@ -31,7 +34,8 @@ const MAX_DEFAULT_BYTES: u64 = 4 << 30;
 pub(crate) struct MemoryPools {
     /// Request bodies, charged as they arrive.
     pub uploads: Budget,
-    /// The whole rest of a body, so that some uploads finish when partial ones fill `uploads`.
+    /// Partly received bodies can fill `uploads`, so that none can finish. An upload then reserves
+    /// the whole rest of its body here at once.
     pub upload_reserve: Budget,
     /// Decoded requests.
     pub decoding: Budget,
@@ -94,8 +98,9 @@ fn default_bytes(cgroup: Option<u64>, machine: Option<u64>) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Reserves `bytes` for a request, whose size has a fixed limit. One that is too large for a small
-/// pool takes most of it, so that such requests run one at a time instead of failing.
+/// Waits for `bytes` for a request. A valid request can be larger than the pool of a small router.
+/// So this reserves at most three quarters of the pool, and such requests run one at a time instead
+/// of failing.
 pub(crate) async fn reserve_capped(pool: &Budget, bytes: usize) -> Reservation {
     pool.reserve_when_available(bytes.min(pool.limit() / 4 * 3))
         .await
@@ -107,6 +112,8 @@ pub(crate) fn reserve_leaving(
     bytes: usize,
     quarters: usize,
 ) -> Result<Reservation, Problem> {
+    // `used` may be `4 - quarters` quarters of the share. Check that the other quarters would fit
+    // too.
     let used = pool.held() + bytes;
     let has_room = pool.has_capacity_for(bytes + used * quarters / (4 - quarters));
     let reservation = has_room.then(|| pool.reserve(bytes)).flatten();

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use super::{HeldResource, MemoryPools, SMALL_BYTES};
 use crate::problem::Problem;
 
-/// A response is small if its pool holds this many of its size.
+/// A response is *small* if the small pool has room for this many responses of its size.
 const MIN_SMALL_RESPONSES: usize = 16;
 
 /// Lets one request of a connection at a time wait for memory, so that connections take turns.
@@ -76,6 +76,7 @@ impl ResponseMemory {
     /// Raises the charge to `bytes` without waiting. After a failure, the caller drops what it has
     /// read and calls [`Self::wait_if_refused`].
     pub(crate) fn cover(&self, bytes: usize) -> Result<(), Problem> {
+        // A response of a few KiB is not charged to either pool. The connection limit bounds those.
         if bytes <= SMALL_BYTES {
             return Ok(());
         }
@@ -83,6 +84,7 @@ impl ResponseMemory {
         let small = self.small_pool(bytes);
         let is_possible = bytes <= self.limit();
 
+        // Grow the existing reservation, unless the response has outgrown the small pool.
         let mut state = self.state.lock();
         let has_grown = match &mut state.held {
             Some(Held::Small(_)) if small.is_none() => false,
@@ -95,6 +97,7 @@ impl ResponseMemory {
             return Ok(());
         }
 
+        // Otherwise replace it with one for the whole size, from either pool.
         let held = shared.reserve(bytes).map(Held::Shared);
         match held.or_else(|| small?.reserve(bytes).map(Held::Small)) {
             Some(held) if is_possible => {
@@ -147,6 +150,8 @@ impl ResponseMemory {
         Ok(())
     }
 
+    /// Waits for `bytes` in the shared pool and, for a small response, in the small pool too.
+    /// Returns the first reservation that is granted.
     async fn queue(&self, bytes: usize) -> Held {
         let shared = async {
             let _turn = self.conn_queue.lock().await;
@@ -205,7 +210,8 @@ impl SharedResource for ResponseMemory {
         self.share(pool).is_contended()
     }
 
-    /// Moves the charge to the small pool.
+    /// A slow client's response is aborted if it keeps other requests waiting for the shared pool.
+    /// Avoids that by moving the charge to the small pool, if it fits there.
     fn try_yield(&self) -> bool {
         let bytes = match &self.state.lock().held {
             Some(Held::Shared(held)) => held.amount(),
@@ -233,7 +239,8 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Returns requests on the given connections, which share 20 MiB.
+    /// Returns requests on the given connections. The shared pool has 20 MiB and the small one 2
+    /// MiB, so a response of up to 128 KiB is small.
     fn requests<const N: usize>(connections: [usize; N]) -> ([ResponseMemory; N], Instant) {
         let pools = Arc::new(MemoryPools::new(32 * MIB, Counter::noop()));
         let queues = connections.map(|_| ConnQueue::default());

@@ -13,15 +13,18 @@ use crate::cluster::dispatch::progress::SLOW_CALL;
 /// Returns the status under which a request is counted. For the argument and the result, `None`
 /// means that the client stopped waiting.
 ///
-/// `allowed` is the time from the end of the request body to the client's deadline or cancellation,
-/// less the time in which the request made progress. If that is short, the client is the cause.
-/// `is_outage` returns true if the readiness probe fails.
+/// A 503, a 504 or a cancellation can come from a failure of the cluster, but also from a client
+/// that sets a very short timeout. `allowed` tells them apart. It is the time from the end of the
+/// request body to the client's deadline or cancellation, less the time in which the request made
+/// progress. If a healthy cluster could need longer than that, the result is `None`, unless
+/// `is_outage` returns true because the readiness probe fails.
 pub(super) fn counted_status(
     status: Option<StatusCode>,
     allowed: Duration,
     is_outage: impl FnOnce() -> bool,
 ) -> Option<StatusCode> {
     match status {
+        // Any client can cause a 501 by requesting an unsupported feature.
         Some(StatusCode::NOT_IMPLEMENTED) => Some(StatusCode::BAD_REQUEST),
         None | Some(StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT) => {
             (allowed >= SLOW_CALL || is_outage())

@@ -47,6 +47,7 @@ pub(crate) struct RequestContext<'a> {
     pub metrics_guard: RequestMetricsGuard<'a>,
     /// `None` if the request can be neither traced nor logged as slow.
     pub recording: Option<Recording>,
+    /// Charges the request to its user's rate limits, if there are any.
     pub limit_guard: Option<LimitGuard>,
     /// Close the connection after the response.
     close_connection: bool,
@@ -73,7 +74,11 @@ impl Drop for RequestContext<'_> {
         // Also record a request whose client has disconnected, because these are often the slowest.
         self.end_recording();
 
-        // The server is not responsible for the time that it spent waiting for a client.
+        // A client with a very short timeout must not raise the server's error rate. So compute the
+        // time that it `allowed` the router after the end of the body: until its deadline or, if
+        // there is no status because it disconnected, until now. Time in which the call waited for
+        // other clients, as for a lock, does not count. `counted_status` blames the client if the
+        // allowed time is short.
         let waits = self.waits_for_clients.as_ref();
         let waits = waits.is_some_and(|waits| waits.load(Ordering::Relaxed));
         let status = self.metrics_guard.status;
@@ -157,12 +162,16 @@ impl<'a> RequestContext<'a> {
                 self.requester.has_byte_limit = limit_guard
                     .as_ref()
                     .is_some_and(|it| it.max_chunk_bytes() < usize::MAX);
+
+                // The connection now counts toward this user's limit on connections.
                 if let Err(exceeded) = conn_state.assign(principal.id()) {
                     self.close_connection = true;
                     return Err(AuthError::from(exceeded).into());
                 }
                 self.response_memory.assign(principal.id());
                 (self.requester.principal, self.limit_guard) = (principal, limit_guard);
+
+                // The request's writes carry its origin, by which stores share their capacity.
                 origin::set(self.origin());
                 Ok(())
             }
@@ -175,7 +184,8 @@ impl<'a> RequestContext<'a> {
         }
     }
 
-    /// Returns the client of a request for the metrics, unless it may see only the public ones.
+    /// Returns the client of a request for `/metrics`, or `None` if it may see only the public
+    /// metrics.
     pub(crate) fn metrics_reader(&self, conn_state: &ConnState) -> Option<MetricsReader> {
         let header = self.head.headers.get(AUTHORIZATION);
         let header = header.map(|value| value.to_str().unwrap_or_default());
@@ -194,6 +204,8 @@ impl<'a> RequestContext<'a> {
     }
 
     fn certificate_denial(&self, conn_state: &ConnState) -> Option<AccessDenied> {
+        // The console's proxy connects with its own certificate. It sets this header if its client
+        // has none, because that client could otherwise bypass the requirement.
         let is_missing = || {
             conn_state.identity.is_none() || self.head.headers.contains_key(NO_CERTIFICATE_HEADER)
         };
@@ -260,7 +272,8 @@ impl<'a> RequestContext<'a> {
         let received = upload.read(body, self.timeout).await;
         let received = received.inspect_err(|_| self.body = RequestBody::Failed)?;
 
-        // The client determines how long its body takes to arrive.
+        // The client determines how long its body takes to arrive, so the metrics measure the
+        // request from here on.
         let now = clock::now();
         (self.body, self.received) = (RequestBody::Read, Some(now));
         self.metrics_guard.started = now;
@@ -289,6 +302,8 @@ impl<'a> RequestContext<'a> {
                 self.body = RequestBody::Read;
             }
             self.received = received;
+
+            // The wait for the body is not part of the request's latency.
             self.metrics_guard.started += clock::now() - started;
         }
     }
@@ -306,7 +321,8 @@ impl<'a> RequestContext<'a> {
             problem.into_response(self.id.as_str()).map(Body::full)
         });
 
-        // In HTTP/2, a stream can end early without affecting the others on its connection.
+        // An unread body makes an HTTP/1 connection unusable for the next request, so close it. In
+        // HTTP/2, a stream can end early without affecting the others on its connection.
         let is_http1 = self.head.version < Version::HTTP_2;
         let has_unread_body = is_http1 && !matches!(self.body, RequestBody::Read);
         if has_unread_body {
@@ -323,6 +339,8 @@ impl<'a> RequestContext<'a> {
 
         self.metrics_guard.finish(Some(status));
         self.end_recording();
+
+        // The ID is not needed any more, so move it into the header and leave a placeholder.
         let id = std::mem::replace(&mut self.requester.id, RequestId::from_static("0"));
         headers.insert(X_REQUEST_ID, id.into_header());
         self.service.cors.add_headers(&self.head, headers);

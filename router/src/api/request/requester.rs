@@ -54,7 +54,8 @@ pub(crate) struct Requester {
 }
 
 impl Requester {
-    /// Returns the origin of the request's writes.
+    /// Returns the origin of the request's writes. An overloaded store shares its capacity equally
+    /// between users, and then between each user's connections.
     pub(crate) fn origin(&self) -> Origin {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         Origin::Client {
@@ -63,7 +64,7 @@ impl Requester {
         }
     }
 
-    /// Returns the source of the reads that the principal may make.
+    /// Returns a handle for reading keys with the principal's rights.
     pub(crate) fn reads(&self) -> Reads<'_, Self> {
         Reads::new(self)
     }
@@ -109,7 +110,8 @@ impl Requester {
         slot.ok_or_else(|| self.overloaded(RejectionReason::Scans, detail))
     }
 
-    /// Reserves one of the principal's slots for concurrent watches, and more for long bounds.
+    /// Reserves one of the principal's slots for concurrent watches. A watch keeps the bounds of
+    /// its span in memory, so each full KiB of them takes another slot.
     pub(crate) fn reserve_watch(&self, span: &Span) -> Result<Reservation, Problem> {
         let detail = "too many concurrent watches on this router (limits.max_watches); retry later";
         let slots = 1 + (span.start().len() + span.end().len()) / 1024;
@@ -142,7 +144,8 @@ impl Requester {
         Problem::new(ProblemCode::Overloaded, detail)
     }
 
-    /// Fails if the principal would no longer be admitted.
+    /// Authenticates the principal again, for a request that outlasts a change of the access rules.
+    /// Fails if it would no longer be admitted.
     pub(crate) fn revalidate(&self) -> Result<(), Problem> {
         Ok(self.service.authorizer.revalidate(&self.principal)?)
     }
@@ -173,8 +176,11 @@ impl Requester {
         }
     }
 
-    /// Like [`Self::authorize_span`], for a range of the etcd API that begins at `start`. etcd has
-    /// no limit on the length of keys, so a range without a valid key needs rights for `start`.
+    /// Like [`Self::authorize_span`], for a range of the etcd API that begins at `start`.
+    ///
+    /// `span` is `None` if the range contains no valid key, for example because `start` is too
+    /// long. etcd has no such limit and would check the permission anyway, so this requires rights
+    /// for `start`.
     pub(crate) fn authorize_range(
         &self,
         action: AccessAction,
@@ -219,8 +225,8 @@ impl Requester {
         })
     }
 
-    /// Writes the start of a range delete to the audit log. The rate limit does not apply, so that
-    /// a client cannot hide a delete behind denied requests.
+    /// Writes a range delete to the audit log before it starts. Unlike denials, these lines are not
+    /// rate limited, so a client cannot hide a delete behind a flood of denied requests.
     pub(crate) fn audit_range_delete(&self, span: &Span) {
         let tag = |bound: &[u8]| match bound {
             [] => "unbounded".to_owned(),
@@ -269,6 +275,9 @@ impl Requester {
         denied: AccessDenied,
     ) {
         let decision = count_decision(Err(denied));
+
+        // Clients can cause any number of denials, so their log lines are rate limited. Each kind
+        // has its own limit, so that a flood of one kind cannot hide the others.
         let limit = if action == "login" {
             &FAILED_LOGIN_LOG
         } else if denied.is_unauthenticated() {

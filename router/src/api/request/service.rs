@@ -1,4 +1,7 @@
 //! The state that the requests on one worker thread share.
+//!
+//! Each `Budget` limits the amount of one kind of work that is in flight on the whole router. A
+//! *tenant* is a user without the role `root`, and can take only a share of a budget.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,16 +32,15 @@ use crate::data::watch::Feeds;
 use crate::metrics::{RejectionReason, RouterMetrics};
 use crate::problem::{Problem, ProblemCode};
 
-/// Maximum number of in-flight operations of all tenants (users without the role `root`). It equals
-/// a store's request limit per connection, and each tenant gets only a share, so no tenant can
-/// exhaust that limit.
+/// Maximum number of in-flight operations of all tenants. It equals a store's request limit per
+/// connection, and each tenant gets only a share, so no tenant can exhaust that limit.
 const MAX_IN_FLIGHT_OPS: usize = 65_536;
 
 /// Maximum number of concurrent exports. Each one holds back the compact revision.
 pub(crate) const MAX_EXPORTS: usize = 16;
 
-/// Maximum number of concurrent `Snapshot` calls. Each needs about 50 MiB outside the memory
-/// budget.
+/// Maximum number of concurrent calls of etcd's `Snapshot`. Each needs about 50 MiB outside the
+/// memory budget.
 const MAX_SNAPSHOTS: usize = 2;
 
 /// Maximum time without data on a watch response.
@@ -54,23 +56,31 @@ pub(crate) struct Service {
     /// True if only probes and metrics work without a client certificate.
     pub requires_certificate: bool,
     pub cors: Cors,
+    /// Time without use after which a login expires.
     pub login_ttl: Duration,
     pub request_ids: Arc<RequestIdGenerator>,
     pub read_limits: BodyReadLimits,
     pub memory: Arc<MemoryPools>,
+    /// Slots for the tenants' in-flight operations.
     pub operations: Budget,
+    /// Slots for the tenants' in-flight transactions.
     pub txns: Budget,
+    /// Slots for the scans of the HTTP API.
     pub scans: Budget,
     /// Slots for the scans of etcd calls. Unlike `scans`, they are held only during store calls, so
     /// a wait for one never depends on a client or on memory.
     pub etcd_scans: Budget,
+    /// Caches the number of keys that remain after a page of an etcd Range request, because etcd
+    /// returns the total count with every page.
     pub remaining_counts: Arc<RemainingCountCache>,
     /// The call for the cluster's health that requests for `/status` share.
     pub health_check: Arc<SharedCall<Result<HealthResponse, String>>>,
+    /// Tracks whether single-key, batch or transaction requests have arrived recently.
     pub foreground_load: Arc<ForegroundLoad>,
     pub exports: Budget,
     pub snapshots: Arc<Semaphore>,
     pub watches: Budget,
+    /// The readers of changes that this worker's watches share.
     pub feeds: Arc<Feeds>,
     pub keepalive_interval: Duration,
     pub idempotency_window_ms: u64,
@@ -141,7 +151,9 @@ impl Service {
         }
     }
 
-    /// See [`attribution::counted_status`].
+    /// Returns the status under which the metrics count a request. A timeout is not a server error
+    /// if the client has `allowed` too little time, apart from the time in which the request made
+    /// progress. See [`attribution::counted_status`].
     pub(crate) fn counted_status(
         &self,
         status: Option<StatusCode>,

@@ -18,7 +18,9 @@ pub(crate) const JOIN_MESSAGE: &str =
 pub(crate) const JOIN_COMMAND: &str =
     "holdfast store --name NAME --data-dir DIR --http ADDR --rpc ADDR --placement RPC,RPC…";
 
-/// Asks the placement driver to decommission `store` with the client's `Authorization` header.
+/// Asks the placement driver to decommission `store`. The router forwards the client's
+/// `Authorization` header, and the placement driver checks it. A client certificate cannot be
+/// forwarded, so the client needs an admin token.
 pub(crate) async fn decommission(
     requester: &Requester,
     store: String,
@@ -32,7 +34,8 @@ pub(crate) async fn decommission(
         request_id: requester.id.as_str().to_owned(),
     };
 
-    // The placement driver logs its decision with the same request ID, but not with the client.
+    // The placement driver logs its decision, but does not know the client's address. So log that
+    // here, under the same request ID.
     tracing::info!(
         target: "audit",
         principal = requester.principal.to_string(),

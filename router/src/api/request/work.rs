@@ -3,6 +3,10 @@
 //!
 //! A request of a few bytes can copy a large value, compare many keys or delete them. If only the
 //! bodies of requests and responses counted, such requests would bypass the limits.
+//!
+//! `meter` only records the usage metrics. `account` enforces the rate limits, if the user has any.
+//! The `begin_` methods run before the work and can reject it. The `charge_` methods cannot fail,
+//! and only count against the user's later requests.
 
 use super::Requester;
 use crate::auth::authorizer::AuthError;
@@ -13,7 +17,8 @@ use crate::problem::Problem;
 const LEASES_PER_REQUEST: usize = 32;
 
 impl Requester {
-    /// Counts each of the request's `operations` as a request. Admission has counted the first.
+    /// Counts each of the request's `operations` as a request. The first was already counted when
+    /// the request arrived.
     ///
     /// # Errors
     /// The user is over its request rate, so the operations must not start.
@@ -38,7 +43,8 @@ impl Requester {
         Ok(())
     }
 
-    /// Charges `bytes` that the request has read but does not return. A counted key is one byte.
+    /// Charges `bytes` that the request has read but does not return. For a key that it only
+    /// counts, the caller charges one byte.
     pub(crate) fn charge_read(&self, bytes: usize) {
         self.meter.add_sent(bytes);
         self.charge(0, bytes);
@@ -52,8 +58,9 @@ impl Requester {
         self.charge(requests, 0);
     }
 
-    /// Reserves a transaction slot. Returns a function that releases it, and charges the deleted
-    /// keys, even after the request has ended.
+    /// Reserves one of the user's slots for concurrent transactions, for a delete of many keys.
+    /// Returns a function that releases the slot and charges the deleted keys. The delete can
+    /// outlast the request, so the function does not borrow from it.
     pub(crate) fn reserve_delete(&self) -> Result<impl FnOnce(usize) + Send + use<>, Problem> {
         let (slot, requester) = (self.reserve_txn()?, self.clone());
         Ok(move |keys| {
@@ -62,7 +69,8 @@ impl Requester {
         })
     }
 
-    /// Charges a listing for the `leases` whose spans it reads, whether or not it may show them.
+    /// A user with restricted rights sees only some leases, so a listing has to look up the keys of
+    /// each. Charges it for that number of `leases`, whether or not it may show them.
     pub(super) fn charge_lease_checks(&self, leases: usize) {
         self.charge(leases / LEASES_PER_REQUEST, 0);
     }

@@ -1,4 +1,7 @@
 //! Charges response bodies to the byte limit of their user.
+//!
+//! A user's rate limit includes bytes per second. A complete body is charged at once and sent
+//! without delay. A streamed body waits before each chunk until the limit allows more.
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -26,6 +29,7 @@ fn throttle(
     limit_guard: LimitGuard,
     meter: Meter,
 ) -> impl Stream<Item = Result<Bytes, BodyAborted>> {
+    // `rest` is the unsent part of a chunk that was divided.
     let state = (chunks, (limit_guard, meter), None::<Bytes>);
     futures::stream::try_unfold(state, |(mut chunks, user, mut rest)| async move {
         let (limit_guard, meter) = &user;
@@ -35,6 +39,8 @@ fn throttle(
         let Some(mut chunk) = rest else {
             return Ok(None);
         };
+
+        // A large chunk would cause a long pause before the next one, so send it in parts.
         let limit = limit_guard.max_chunk_bytes();
         let rest = (chunk.len() > limit).then(|| chunk.split_off(limit));
 

@@ -1,9 +1,13 @@
 //! Reads a request body within size, time and memory limits.
 //!
 //! Memory is reserved for the bytes received, not for the declared length. Otherwise a few clients
-//! that declare a lot and send little could exhaust it. Partial bodies can then fill the pool, so a
-//! body that has to wait also queues for its whole rest in a second pool. With that, it never waits
-//! again.
+//! that declare a lot and send little could exhaust it. These reservations come from the memory
+//! pool `uploads`. Partial bodies can fill that pool, and then none of them could finish. So a body
+//! that has to wait also queues in a second pool, `upload_reserve`, for all the bytes that it may
+//! still need. Once it has those, it never waits again.
+//!
+//! Each user (*principal*) may take only its *share* of a pool. While other requests wait for the
+//! memory that a body holds, its client must keep up a minimum transfer rate, the *pace*.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -83,6 +87,8 @@ impl<'a> Upload<'a> {
         let mut max_len = declared_len.unwrap_or(self.limits.bytes);
         self.check_len(max_len)?;
 
+        // `capacity` is the size up to which the body needs no further reservation. Small bodies
+        // need none at all, because the connection limit bounds their total.
         let mut received = Vec::new();
         let mut capacity = SMALL_BYTES;
         let mut pace = Pace::new(None);
@@ -98,8 +104,9 @@ impl<'a> Upload<'a> {
             }
 
             if len > capacity {
-                // gRPC clients send no `Content-Length`. Without the prefix, each of their bodies
-                // would need the memory and the pace of the largest possible one.
+                // gRPC clients send no `Content-Length`, so each of their bodies would need the
+                // memory and the pace of the largest possible one. Instead, take the length from
+                // the message's prefix, which is a flag byte and a 32-bit length.
                 if body.is_grpc_message
                     && let Some([_, prefix @ ..]) = received.first_chunk::<5>()
                 {
@@ -110,6 +117,7 @@ impl<'a> Upload<'a> {
                     }
                 }
 
+                // Double the buffer, and reserve the memory before allocating it.
                 capacity = (2 * capacity).min(max_len).max(len);
                 let started = clock::now();
                 let until = deadline.min(started + max_wait);
@@ -127,6 +135,8 @@ impl<'a> Upload<'a> {
                 "request body is truncated",
             ));
         }
+
+        // The second pool covered the largest possible body. Release what this one did not need.
         if let Some(mut rest) = self.rest.take() {
             rest.shrink_to(capacity - self.reserved());
             self.parts.push(rest);
@@ -179,11 +189,13 @@ impl<'a> Upload<'a> {
 
         // While this body waits, its unread HTTP/2 data stays in memory. Charge that to the pool
         // for streams, or else the one for watches. No holder of upload memory waits for these two,
-        // so this cannot deadlock. Paused bodies leave half of each for its other users.
+        // so this cannot deadlock. Paused bodies leave two quarters of each for its other users.
         let _paused = body.pause(|bytes| {
             memory::reserve_leaving(&pools.streams.share(principal), bytes, 2)
                 .or_else(|_| memory::reserve_leaving(&pools.watches.share(principal), bytes, 2))
         })?;
+
+        // Queue in both pools, and take the reservation that is granted first.
         let reserve = pools.upload_reserve.share(principal);
         let can_fit = capacity <= uploads.limit();
         let whole_rest = memory::reserve_capped(&reserve, max_len.saturating_sub(reserved));
@@ -201,9 +213,11 @@ impl<'a> Upload<'a> {
         self.parts.iter().map(Reservation::amount).sum()
     }
 
+    /// Describes the memory that this body holds, from which its pace follows.
     fn held_resource(&self, capacity: usize) -> HeldResource {
         HeldResource {
-            // Every waiting body is in this pool's queue.
+            // The pace applies while requests wait for this resource. Every waiting body queues for
+            // `upload_reserve`, so that pool shows contention for both.
             resource: Arc::new(self.pools.upload_reserve.share(self.principal)),
             bytes: capacity.max(self.rest.as_ref().map_or(0, Reservation::amount)),
         }

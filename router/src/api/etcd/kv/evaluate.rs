@@ -1,4 +1,4 @@
-//! Computes a transaction's branches, writes and responses.
+//! Computes the branches, writes and responses of an etcd `Txn`.
 //!
 //! Comparisons and writes depend only on the state before the transaction. Range reads also see its
 //! earlier writes, but no write depends on them, so the router serves them after the commit.
@@ -40,11 +40,14 @@ const LISTED_KEY_BYTES: usize = 128;
 
 /// The source of the state before a transaction.
 pub(super) enum InitialState {
+    /// A snapshot at this revision.
     At(Revision),
+    /// The spans that the transaction has locked, each read at the revision of its lock.
     Locked(LockedSpans),
 }
 
 impl InitialState {
+    /// Divides `span` into parts, each with the revision at which to read it. `None` has no keys.
     fn parts(&self, span: Option<&Span>) -> Parts {
         match (self, span) {
             (_, None) => Vec::new(),
@@ -98,6 +101,8 @@ impl Evaluation {
     /// Drops all rows of a transaction that took effect at `revision`, and keeps only its branches.
     /// [`Self::respond`] then reads the same results from the history.
     pub(super) fn without_rows(self, reader: Reader, revision: Revision) -> Self {
+        // The locks kept the state from changing until the commit. So it is the state just before
+        // `revision`, or at `revision` if the transaction changed nothing.
         let before = match self.initial {
             InitialState::At(before) => before,
             InitialState::Locked(_) if self.first_change.is_some() => revision.previous(),
@@ -149,6 +154,7 @@ impl Evaluation {
     async fn compare(&self, comparison: &Comparison) -> Result<bool, Status> {
         let parts = self.initial.parts(comparison.span.as_ref());
         let keys_only = !matches!(comparison.operand, Operand::Value(_));
+        // A span without records counts as one absent key. Otherwise every record must pass.
         let mut holds = comparison.holds(None);
         let mut reader = self.reader.clone();
         let read = reader.for_each(parts, keys_only, |reader, row| {
@@ -204,6 +210,8 @@ impl Evaluation {
     fn previous_read(&self, op: &Op, txn: &Transaction) -> Option<(Span, bool)> {
         match op {
             Op::Put(put) => {
+                // A put without a value or a lease (`ignore_value`, `ignore_lease`) keeps the
+                // current one.
                 let needs_value = put.prev_kv || put.value.is_none();
                 (needs_value || put.lease.is_none()).then(|| (Span::single(&put.key), needs_value))
             }
@@ -274,6 +282,7 @@ impl Evaluation {
                     self.delete_span(&part, delete.prev_kv, &mut response)
                         .await?
                 }
+                // The key was read, and does not exist.
                 (Some(_), Some(None)) => {}
                 (Some(key), read) => {
                     let kind = ActionKind::Delete;
@@ -302,6 +311,8 @@ impl Evaluation {
     ) -> Result<(), Status> {
         let parts = self.initial.parts(Some(span));
         let is_single = single_key(span).is_some();
+        // Add a delete for each key until `listed_bytes` reaches its limit. After that, keep
+        // reading only if the client wants the previous records.
         let mut first_unlisted = None;
         let read = self.reader.for_each(parts, !prev_kv, |reader, row| {
             let key = row.key.clone();
@@ -324,6 +335,8 @@ impl Evaluation {
         });
         read.await?;
 
+        // One action deletes the remaining keys. If they were not read, count them for the
+        // response.
         let Some(key) = first_unlisted else {
             return Ok(());
         };
@@ -349,8 +362,9 @@ impl Evaluation {
         txn: &Transaction,
         revision: Revision,
     ) -> Result<TxnResponse, Status> {
-        // The writes are committed. They are evaluated here only for `prev_kv` and `deleted`, which
-        // describe the state just before the commit.
+        // There are no responses yet if the writes were not evaluated before the commit, or if
+        // `without_rows` has dropped them. The writes are committed, so they are evaluated here
+        // only for `prev_kv` and `deleted`, which describe the state just before the commit.
         if self.responses.is_empty() {
             self.evaluate_writes(txn).await?;
         }

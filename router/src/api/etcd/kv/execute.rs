@@ -7,6 +7,10 @@
 //! * For any other, the router takes *span locks* on all keys that it may compare or write,
 //!   evaluates it, and commits the resulting writes. A lone delete of a small span needs no locks.
 //!
+//! A span lock covers all keys of a span, including absent ones. In all three cases, an
+//! `Evaluation` records which branches run and what they write, and builds the response after the
+//! commit.
+//!
 //! See `docs/internals/etcd-api.md`.
 
 use std::collections::BTreeSet;
@@ -74,13 +78,15 @@ pub(super) fn admit_put(call: &Call, put: &Put) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Runs an admitted transaction.
+/// Runs a transaction that has passed [`admit`].
 ///
 /// # Errors
 /// Nothing was applied, unless the error is that of an unknown outcome.
 pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, Status> {
     let txn = Arc::new(txn);
     let deadline = call.deadline();
+
+    // Check that the client may attach its keys to the leases that the puts name.
     let puts = txn.all_ops().filter_map(|op| match op {
         Op::Put(put) => put.lease.zip(Some(&put.key)),
         _ => None,
@@ -95,7 +101,9 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
         }
     };
 
-    // Range reads come last. The writes are committed, so only the reads may be repeated.
+    // Range reads come last. If their rows do not fit in memory, drop the rows, wait for memory and
+    // read again. The writes are committed and must not be repeated, so if the wait fails, the
+    // error reports that they were applied.
     let ops = evaluation.ops(&txn);
     let writes = ops.iter().filter_map(|op| op.written_span()).count();
     let response = loop {
@@ -113,7 +121,8 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
     };
     call.end_read();
 
-    // The transport counts a Put as one write.
+    // Count the operations for the metrics. A Put call also runs as a transaction, but the
+    // transport has already counted it as one write.
     if call.method.op != RequestOp::Put {
         let metrics = &call.sender().metrics;
         let reads = txn.comparisons.len() + ops.len() - writes;
@@ -165,7 +174,8 @@ async fn delete_in_one_entry(
         return Ok(None);
     };
 
-    // Previous records are read from the history.
+    // The store returns only the number of deleted keys. If the client wants their records too, the
+    // evaluation reads them at the revision before the delete.
     let mut evaluation = Evaluation::new(Reader::new(call), InitialState::At(revision.previous()));
     evaluation.succeeded.push(true);
     if !delete.prev_kv || keys == 0 {
@@ -209,7 +219,8 @@ async fn lock_if_needed(
     let _latches;
     // If only the success branch writes, a failed comparison needs no locks, so try a snapshot
     // first. Concurrent compare-and-swaps of one key would all pass that check, and all but one
-    // would then lock in vain. The latches make them take turns on this router.
+    // would then lock in vain. So they take turns on this router, through *latches*: in-memory
+    // mutexes for the keys that they both compare and write.
     if txn.compared_spans().next().is_some() && !has_writes(&txn.failure) {
         let written: SpanSet = txn.all_ops().filter_map(Op::written_span).collect();
         let swapped = txn
@@ -277,6 +288,7 @@ fn native_txn(txn: &Transaction) -> Option<Txn> {
     (proto::encoded_len(&native) <= MAX_TXN_BYTES).then_some(native)
 }
 
+/// Translates one branch for [`native_txn`]. Each key gets at most one action, the first.
 fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Action>> {
     let mut actions = Vec::new();
     let mut keys = BTreeSet::new();
@@ -391,6 +403,10 @@ async fn commit_locked(
             _ => None,
         })
         .collect();
+
+    // A transaction can lock at most 64 spans. If it has more, neighboring ones are merged, which
+    // also locks the keys between them. The client must not block keys to which it has no access,
+    // so only keys that it may read or write are `lockable`.
     let rights = call.principal.rights();
     let lockable = rights
         .read
@@ -410,9 +426,10 @@ async fn commit_locked(
         ));
     }
 
-    // The closure lives until all writes are applied. It keeps the tenant's transaction slot and
-    // the memory of the writes, but not the call, whose concurrency slot the client's next request
-    // needs.
+    // The client can get its response before all ranges have applied the writes, and the closure
+    // lives until they have. It keeps what that work is charged to: the client's slot for a running
+    // transaction, and the memory of the writes. It has only a weak reference to the call, because
+    // the client's next request needs the call's concurrency slot.
     let held = Arc::new((call.reserve_txn()?, Mutex::new(None)));
     let request = Arc::new((call.clone(), txn));
     let weak_request = Arc::downgrade(&request);
@@ -428,7 +445,9 @@ async fn commit_locked(
             };
 
             // Each attempt evaluates again, because the data can change while the locks are
-            // released.
+            // released. While `locked_until` is set, the reader does not wait for one of the
+            // limited scan slots, because the requests that have them may be waiting for these
+            // locks.
             let reader = Reader::new(call);
             let mut evaluation = Evaluation::new(reader, InitialState::Locked(locked.clone()));
             evaluation.reader.locked_until = Some(deadline);
@@ -438,6 +457,7 @@ async fn commit_locked(
             planned.map_err(|status| Failure::of_plan(status, &evaluation.writes))?;
             evaluation.reader.locked_until = None;
 
+            // Check the writes against the limits and quotas, now that they are known.
             let refused = |problem: Problem| Failure::of_plan(call.reject(problem), &[]);
             call.begin_writing(evaluation.copied_bytes)
                 .map_err(refused)?;
@@ -447,7 +467,8 @@ async fn commit_locked(
                 admission::admit_locked(call.requester(), &locked, writes, authorized, deadline);
             let admitted = admitted.await.map_err(refused)?;
 
-            // A lone delete was audited before it was tried in one entry.
+            // Write the range deletes to the audit log. `delete_in_one_entry` has already done so
+            // for a lone delete.
             let written = evaluation.ops(txn).into_iter().filter_map(Op::written_span);
             let is_audited = lone_delete(txn).is_some();
             for span in written.filter(|span| !is_audited && single_key(span).is_none()) {

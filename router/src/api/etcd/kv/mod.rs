@@ -1,9 +1,12 @@
 //! etcd's KV service (`docs/internals/etcd-api.md`).
 //!
+//! A `Range` is etcd's read of a key or a span, which may cover several of Holdfast's ranges.
+//!
 //! * `request` validates requests, and `selection` filters, sorts and limits the rows of a range.
 //!   They perform no I/O.
 //! * `reader` reads snapshots within the memory budget.
 //! * `stream` returns a range in several messages.
+//! * `serializable` serves reads from the nearest replica, also without a quorum.
 //! * `evaluate` computes a transaction's branches, writes and responses from those reads.
 //! * `execute` authorizes a transaction and commits it in the cheapest way.
 
@@ -50,6 +53,8 @@ pub(super) async fn compact(
     let deadline = call.deadline();
     let bounds = sender.revision_bounds(deadline).await?;
     check_revision(bounds, revision)?;
+
+    // As in etcd, the compact revision can still be read, but not compacted again.
     if revision == compact_revision(bounds) {
         return Err(status::compacted());
     }
@@ -130,7 +135,8 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
     let put = Put::new(request)?;
     execute::admit_put(call, &put)?;
 
-    // An option that depends on the previous record requires a transaction.
+    // An option that depends on the previous record requires a transaction: `prev_kv`, and
+    // `ignore_value` or `ignore_lease`, with which `value` or `lease` is `None`.
     let (Some(value), Some(lease), false) = (&put.value, put.lease, put.prev_kv) else {
         // Boxed to keep the future of a plain put small.
         return Box::pin(put_with_options(call, put)).await;
@@ -178,8 +184,8 @@ pub(super) async fn delete_range(
     execute::admit(call, &txn)?;
     let key = span.as_ref().and_then(single_key);
     if key.is_some_and(|key| call.may_read(key.as_bytes())) {
-        // The result of this comparison gives the number of deleted keys without a read. Like any
-        // comparison, it needs read access.
+        // The response must have the number of deleted keys. For a single key, a comparison that
+        // tests its existence gives that without a read. Like any comparison, it needs read access.
         txn.comparisons.push(Comparison {
             start,
             span,

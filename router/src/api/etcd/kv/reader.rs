@@ -1,4 +1,7 @@
-//! The snapshot reads of one request, with their memory and scan slots.
+//! The snapshot reads of one etcd request, with their memory and scan slots.
+//!
+//! `Range` here is etcd's read request, and not a Holdfast range. The reader offers the rows that
+//! it scans to a `Selection`, which applies the request's limit, filters and order.
 //!
 //! A *scan slot* is a permit for one store call of a large scan, and limits how many run at once.
 //! Rows are *charged* to the router's memory budget (`api::memory`).
@@ -67,12 +70,14 @@ pub(super) type Parts = Vec<(Span, Revision)>;
 #[derive(Clone)]
 pub(super) struct Reader {
     call: Call,
-    /// Records that the commit returned. The transaction has not changed them.
+    /// The records that a transaction's commit has already read and returned. The transaction has
+    /// not changed them, so `get` uses them instead of asking a store.
     pub known: BTreeMap<Key, Option<Record>>,
     /// The transaction's deadline, while it holds locks. It then waits for no scan slot, because
     /// the requests that have the slots may be waiting for those locks.
     pub locked_until: Option<Instant>,
-    /// True if the client depends on the revision of the running read.
+    /// True if the client depends on the revision of the running read, for example because it has
+    /// named it. A retry at a newer revision is then no remedy if that one is compacted.
     pub is_historical: bool,
     /// True if any replica that has reached the revision may serve the reads.
     is_local: bool,
@@ -222,7 +227,8 @@ impl Reader {
         span: &Span,
         consistency: Consistency,
     ) -> Result<(Revision, u64), Status> {
-        // The first page brings the revision, so even a count reads a row.
+        // The store chooses the revision when it serves the first page, so a request that only
+        // counts must still read a row.
         let limit = selection.rows_wanted().max(1);
         let mut scan = self.new_scan(selection, span.clone(), consistency, limit, None)?;
         self.select_page(&mut scan, selection).await?;
@@ -230,14 +236,16 @@ impl Reader {
             self.select_page(&mut scan, selection).await?;
         }
 
-        // If nothing was written since the client's previous page, that has counted the keys.
+        // If the store chose the same revision as for the client's previous page, the count that
+        // was cached then is still valid.
         let revision = scan.revision()?;
         let counts = &self.call.service.remaining_counts;
         if let Some((count, None)) = counts.take(self.call.principal.id(), span, revision) {
             scan.known_total = Some(count);
         }
 
-        // Only leaders count, which can take longer than a recent read.
+        // Only leaders can count keys, which may take longer than `RECENT_TIMEOUT`. So go back to
+        // the request's own deadline.
         self.is_recent = false;
         Ok((revision, self.finish_scan(&scan, selection).await?))
     }
@@ -267,7 +275,9 @@ impl Reader {
         let counts = &self.call.service.remaining_counts;
         let known_total = match counts.take(owner, &span, revision) {
             Some((count, None)) => Some(count),
-            // A transaction that holds locks must not wait for other keys.
+            // The cached count is from an earlier page, and other routers have served the `skipped`
+            // span since. Subtract its keys, unless this is a transaction that holds locks, which
+            // must not wait for other keys.
             Some((count, Some(skipped))) if self.is_historical && self.locked_until.is_none() => {
                 match clock::timeout(SKIPPED_COUNT_TIMEOUT, self.count(skipped, revision)).await {
                     Ok(Ok(skipped)) => count.checked_sub(skipped),
@@ -343,7 +353,8 @@ impl Reader {
         Ok(total)
     }
 
-    /// Like [`select`](Self::select), without a quorum. Only leaders count, so it scans all keys.
+    /// Like [`select`](Self::select), without a quorum. Only leaders serve count requests, so this
+    /// scans all keys to count them.
     async fn select_local(
         &mut self,
         selection: &mut Selection,
@@ -388,6 +399,7 @@ impl Reader {
 
     /// Returns the number of keys in `span` at `revision`.
     pub(super) async fn count(&self, span: Span, revision: Revision) -> Result<u64, Status> {
+        // A count over more than one range needs a scan slot.
         let _slot = match self
             .call
             .sender()
@@ -491,8 +503,9 @@ impl Reader {
         }
     }
 
-    /// A transaction also reads what it overwrites or deletes. `execute::admit` has checked the
-    /// rights to the records that it returns.
+    /// Returns the access check for reads, which also admits keys that the client may only write. A
+    /// transaction has to read what it overwrites or deletes. `execute::admit` has already checked
+    /// that the client may read the records that are returned to it.
     fn reads(&self) -> Reads<'_, Requester> {
         self.call.reads().including_writable()
     }

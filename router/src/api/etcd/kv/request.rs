@@ -209,6 +209,9 @@ impl Transaction {
         }
     }
 
+    /// Parses one transaction and those nested in it. `in_parents` is the part of `max_ops` that
+    /// the enclosing transactions have used. `total` counts the comparisons and operations of the
+    /// whole request.
     fn parse(
         request: TxnRequest,
         max_ops: usize,
@@ -223,7 +226,8 @@ impl Transaction {
         let used = in_parents + compare.len().max(success.len()).max(failure.len());
         *total += compare.len() + success.len() + failure.len();
 
-        // With nested transactions, `max_ops` alone would allow exponentially many operations.
+        // With nested transactions, `max_ops` alone would allow exponentially many operations, so
+        // limit the total too. A flat transaction, with its three lists, always fits.
         if used > max_ops || *total > MAX_TXN_OPS.max(3 * max_ops) {
             return Err(status::too_many_ops());
         }
@@ -245,7 +249,9 @@ impl Transaction {
         })
     }
 
-    /// Checks the operations of each branch against each other, and adds their writes to `all`.
+    /// Fails if a branch puts a key that it also writes in another operation. Only one branch runs,
+    /// so the two may write the same keys. Adds the writes of both to `all`, for the parent's
+    /// check.
     fn check_duplicates<'a>(&'a self, all: &mut WriteSet<'a>) -> Result<(), Status> {
         for branch in [&self.success, &self.failure] {
             let mut earlier = WriteSet::default();

@@ -1,4 +1,7 @@
 //! Filters, sorts and limits the rows of a Range request. Performs no I/O.
+//!
+//! The caller scans the span in key order, and *offers* the rows to a `Selection` for as long as it
+//! wants more. The selection keeps only the rows that can still be within the request's limit.
 
 use std::mem;
 
@@ -49,8 +52,11 @@ impl Selection {
     pub(super) fn rows_wanted(&self) -> usize {
         let wanted = match (self.request.sort_target(), self.request.sort_order()) {
             _ if self.request.count_only => 0,
+            // In key order, one match beyond the limit is enough to set `more`.
             (SortTarget::Key, _) if self.matched > self.limit => 0,
+            // The filters may reject any number of rows.
             _ if self.has_filters() => usize::MAX,
+            // Without filters, `more` follows from the count that `finish` gets.
             (SortTarget::Key, _) => self.limit,
             // With a target but no order, etcd sorts only the first `limit + 1` keys.
             (_, SortOrder::None) => self.limit.saturating_add(1),

@@ -31,13 +31,14 @@ use crate::cluster::routing::range_cache::CachedRoute;
 /// Time after which a read stops waiting for the sequencer or a leader.
 const QUORUM_WAIT: Duration = Duration::from_secs(1);
 
-/// Time without a new revision after which a router no longer relies on the revisions that it knows.
+/// Time without a new revision after which a router stops relying on the revisions that it knows.
 const MAX_REVISION_AGE: Duration = Duration::from_secs(3);
 
 /// Serves `range`, whose keys are `span` and lie in one range.
 pub(super) async fn read(call: &Call, range: &Range, span: &Span) -> Result<RangeResponse, Status> {
-    // The readiness probe can still be failing when the first writes after an outage succeed. Their
-    // clients must see them, so the probe alone does not justify a read without a quorum.
+    // During a known outage, skip the sources that need a quorum. But the router's readiness probe
+    // can still be failing when the first writes after an outage succeed, and their clients must
+    // see them. So it counts as an outage only if the router has also seen no recent revision.
     let is_in_outage = call.service.membership.data_path.borrow().is_failing()
         && !call.sender().has_revision_newer_than(MAX_REVISION_AGE);
     if !is_in_outage {
@@ -48,6 +49,8 @@ pub(super) async fn read(call: &Call, range: &Range, span: &Span) -> Result<Rang
         }
     }
 
+    // There is no quorum, so ask a replica for the last revision that it has in full, and read at
+    // it. If none responds, or the client wants a later revision, only the normal read remains.
     loop {
         let local = call
             .sender()
@@ -91,9 +94,11 @@ async fn read_with_quorum(
     super::read_range(call, range).await
 }
 
-/// Returns once the sequencer or the leader of `span` does not respond. A read that is merely long
-/// must stay linearizable, because the last revision of an idle range may have been compacted.
+/// Returns once the sequencer or the leader of `span` does not respond to a small probe. A timeout
+/// on the read itself would not do: a read that is merely long must stay linearizable, because the
+/// last revision of an idle range may have been compacted.
 async fn quorum_lost(call: &Call, span: &Span) {
+    // Leave time before the deadline for the read without a quorum.
     let wait = QUORUM_WAIT.min(call.read_deadline().saturating_duration_since(clock::now()) / 2);
     let sender = call.sender();
     let probe = async |deadline| {
@@ -134,7 +139,8 @@ impl Operation for LocalRevisionOp<'_> {
     }
 
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
-        // After a split, the read waits until the other part has reached the revision too.
+        // If the range has split meanwhile, ask only about the part in this range. The read then
+        // waits until the other part has reached the revision too.
         let span = self.0.intersection(&route.span);
         proto::encode(&(route.target(), span.as_ref().unwrap_or(self.0)))
     }

@@ -37,13 +37,16 @@ pub(in crate::api::etcd) async fn start(
     let range = Range::new(request)?;
     call.authorize_range(AccessAction::Read, &range.options.key, range.span.as_ref())?;
 
-    // A failure of the first page is the status of the request in the metrics, as for Range.
+    // Read the first page before the stream starts, so that the metrics count its failure as the
+    // status of the request, as for Range.
     let (first, rest) = match (&range.span, range.options.sort_target()) {
         (Some(span), SortTarget::Key) => {
             let (revision, header) = snapshot(&call, &range).await?;
             let mut reader = Reader::new(&call);
             let selection = Selection::new(&range.options);
-            // The client has received part of this snapshot, so it must learn of a compaction.
+            // If the revision is compacted during a read, the client normally gets `Unavailable`
+            // and retries at a newer one. Here it may already have part of the snapshot, so it must
+            // get the compaction error.
             reader.is_historical = true;
             let scan = reader
                 .start_scan(&selection, span.clone(), revision)
@@ -67,6 +70,8 @@ pub(in crate::api::etcd) async fn start(
             None => Ok(None),
         }
     });
+
+    // Count the failure of a later page separately, as a stream error.
     let rest = rest.inspect_err(move |error| {
         let service = &call.service;
         let status = status::for_metrics(error.code());
@@ -96,7 +101,8 @@ struct Pages {
 }
 
 impl Pages {
-    /// Returns the next page, and the rest unless it is the last. Releases the previous page.
+    /// Returns the next page, and the rest unless it is the last. Releases the memory that was
+    /// reserved for the previous page.
     async fn next(mut self) -> Result<(RangeResponse, Option<Self>), Status> {
         let Self {
             call,
@@ -107,6 +113,7 @@ impl Pages {
         } = &mut self;
         call.response_memory.shrink_to(0);
         while !scan.is_finished(selection) {
+            // `selection` collects the rows that pass the filters. Read until it has some.
             if selection.size().0 > 0 {
                 let kvs = selection.take_rows();
                 return Ok((

@@ -1,9 +1,10 @@
-//! Encodes a response with events in pieces, as the client reads them. A generated encoder would
-//! need a copy of all its events and values for each watcher.
+//! Encodes an etcd `WatchResponse` in pieces, as the client reads them. The generated protobuf and
+//! JSON encoders would need a copy of all its events and values for each watcher.
 //!
-//! A `Chunk` holds the events of one response, and a *piece* is a part of their encoding. An event
-//! may arrive with an *omitted* value, of which it has only the size. The router reads such a value
-//! separately when it encodes the event.
+//! A `Chunk` holds the events of one response, and a *piece* is a part of their encoding. To save
+//! memory, an event may arrive with an *omitted* value, of which it has only the size. The router
+//! reads such a value separately when it encodes the event. `Output` is the buffer for the next
+//! piece: `end` appends bytes to it, `value` queues a value, and `fill` encodes the queued values.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -32,10 +33,10 @@ const LEASE_FIELD: u32 = 6;
 /// Upper bound on the bytes of JSON for the header, or for an event without its keys and values.
 const JSON_OVERHEAD_BYTES: usize = 384;
 
-/// Size in bytes up to which a JSON message is one piece even without spare memory.
+/// Size in bytes up to which a JSON message is one piece even if no memory can be reserved for it.
 const WHOLE_JSON_BYTES: usize = 256 * 1024;
 
-/// The kinds of events that a watch omits.
+/// The kinds of events that the client does not want (etcd's `NOPUT` and `NODELETE` filters).
 #[derive(Clone, Copy, Default)]
 pub(super) struct EventFilter {
     pub omits_puts: bool,
@@ -85,6 +86,7 @@ pub(super) struct Encoder {
     remaining: usize,
     output: Output,
     piece_bytes: usize,
+    /// The memory of a JSON message that is one piece. It is released with that piece.
     memory: Option<Reservation>,
 }
 
@@ -100,7 +102,9 @@ impl Encoder {
         let mut piece_bytes = PIECE_BYTES;
         let mut memory = None;
         if protocol == Protocol::Json {
-            // Some JSON clients need exactly one message per HTTP chunk.
+            // Some JSON clients need exactly one message per HTTP chunk, and each piece becomes a
+            // chunk. So make the whole message one piece if it is small, or if the memory budget
+            // has room to spare. Base64 turns every three bytes into four.
             let bytes = totals.bytes.div_ceil(3) * 4 + (totals.count + 1) * JSON_OVERHEAD_BYTES;
             memory = chunk.reserve_spare(bytes);
             if memory.is_some() || bytes <= WHOLE_JSON_BYTES {
@@ -198,6 +202,7 @@ fn begin_field(out: &mut Vec<u8>, field: u32, len: usize) {
 /// Writes everything before the events, whose size as protobuf is `event_bytes`.
 fn write_head(out: &mut Vec<u8>, protocol: Protocol, head: &WatchResponse, event_bytes: usize) {
     if protocol == Protocol::Grpc {
+        // A gRPC frame starts with five bytes: a compression flag and the length.
         let len = head.encoded_len() + event_bytes;
         out.reserve(PIECE_BYTES.min(len + 5));
         out.push(0);
@@ -231,6 +236,8 @@ fn write_protobuf(out: &mut Output, event: &Event) {
             KV_FIELDS[side as usize],
             kv.encoded_len() + field_len(omitted),
         );
+        // The generated encoder writes the fields before the value. The value must go through
+        // `out`, and the lease follows it, so both are written separately.
         let value = std::mem::take(&mut kv.value);
         let lease = std::mem::take(&mut kv.lease);
         kv.encode_raw(out.end());

@@ -1,5 +1,8 @@
-//! etcd's Watch service (`docs/internals/watches.md`). The transport revalidates the credential,
-//! applies the rate limits and ends the streams at shutdown.
+//! etcd's Watch service (`docs/internals/watches.md`). One gRPC stream carries many watches.
+//! `multiplexer` runs them, and `encoder` encodes their events.
+//!
+//! The gRPC transport, not this module, revalidates the credential, applies the rate limits and
+//! ends the streams at shutdown.
 
 mod encoder;
 mod multiplexer;
@@ -18,7 +21,8 @@ use super::methods::Reply;
 pub(super) enum WatchReply {
     /// A response without events.
     Message(Box<WatchResponse>),
-    /// A piece of a response with events.
+    /// The next bytes of a response with events, already encoded. Such a response can be large, so
+    /// it is encoded in pieces as the client reads it.
     Piece(Bytes),
 }
 

@@ -6,6 +6,10 @@
 //! `progress_notify` also gets one periodically while it is idle, a *notification*. Watchers get
 //! their changes from *feeds*, which the router advances by polling the stores
 //! (`docs/internals/watches.md`).
+//!
+//! A response can be divided in two ways. *Fragments* are etcd's: separate responses with the
+//! events of one revision, which the client joins. *Pieces* are parts of the encoding of one
+//! response, which are produced as the client reads them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -69,6 +73,8 @@ pub(super) struct Multiplexer {
     consumer: Arc<Consumer>,
     watches: BTreeMap<i64, WatchState>,
     next_id: i64,
+    /// The watchers that wait for changes. Each watch has one `Watcher`, which is here, in
+    /// `fragmenting` or paused in the barrier.
     waiting: FuturesUnordered<Wait>,
     /// A watcher in the middle of a revision. No other response may come between its fragments.
     fragmenting: Option<(i64, Watcher)>,
@@ -90,8 +96,9 @@ pub(super) struct Multiplexer {
 struct WatchState {
     /// Every event up to this revision has been sent.
     position: Revision,
-    /// The highest of the start revision and those of the `created` response and the events. As in
-    /// etcd, the watch gets no progress below it.
+    /// As in etcd, the watch gets no progress below a revision that its client already knows. This
+    /// is the highest of its start revision, the revision in its `created` response and that of its
+    /// last event.
     min_progress: Revision,
     /// True if no event has been sent since the last round of notifications.
     is_idle: bool,
@@ -124,6 +131,7 @@ impl WatchState {
 /// ```
 struct Barrier {
     revision: Revision,
+    /// The IDs of the watches that have not reached the revision.
     behind: BTreeSet<i64>,
     /// Signals that idle watches may have advanced.
     polled: watch::Receiver<()>,
@@ -174,8 +182,10 @@ impl Multiplexer {
         }
     }
 
+    /// Does the most urgent piece of work, or waits for one. It may produce no response.
     async fn step(&mut self) -> Result<(), Status> {
-        // Inside a message, an error can only end the stream.
+        // Finish a response whose first pieces were sent. No other message can interrupt it, so an
+        // error cannot cancel just this watch, and ends the stream.
         if let Some(encoder) = self.encoder.take() {
             return self.encode(encoder).await.map_err(resumable);
         }
@@ -193,7 +203,8 @@ impl Multiplexer {
             return self.handle_batch().await;
         }
 
-        // Idle watches reach the barrier without becoming ready.
+        // The watcher of an idle watch never becomes ready, because it has no events. So check here
+        // whether its feed has reached the barrier.
         while let Some(barrier) = &mut self.barrier
             && let Some(state) = barrier
                 .behind
@@ -358,6 +369,7 @@ impl Multiplexer {
         let span = span.ok_or("mvcc: watcher range is empty")?;
         let permit = self.call.reserve_watch(&span).map_err(reason)?;
 
+        // As in etcd, the client can choose the ID, and 0 selects the next free one.
         let id = match request.watch_id {
             0 => {
                 while self.watches.contains_key(&self.next_id) {
@@ -526,6 +538,8 @@ impl Multiplexer {
         // The stream sends nothing while it waits for the sequencer, so it has sent no event above
         // this revision.
         let revision = bounds(&self.call).await?.current;
+        // Ignore the request if there is no watch, or if one must not get progress this low, for
+        // example because it starts at a future revision.
         if self.watches.is_empty() || self.watches.values().any(|it| it.min_progress > revision) {
             return Ok(());
         }
@@ -547,12 +561,15 @@ impl Multiplexer {
         }
     }
 
+    /// Starts a round of notifications, for the watches that have had no event since the last
+    /// round.
     fn notify_idle(&mut self) {
         self.notify_at = clock::now() + self.call.service.feeds.progress_interval;
 
         // The revisions of a stream's progress responses never decrease. So a notification must not
-        // exceed a pending barrier, whose response comes later. Nor may it exceed the revision that
-        // the polls bring all idle watches to, or the others could not report in the next round.
+        // exceed a pending barrier, whose response comes later. Nor may it exceed `poll_target`,
+        // the revision that all idle feeds reach. If one watch reported more, the others would be
+        // below it in the next round, and could not report.
         let limit = match &self.barrier {
             Some(barrier) => barrier.revision,
             None => self
@@ -582,6 +599,7 @@ fn response(call: &Call, watch_id: i64, revision: Revision) -> WatchResponse {
     }
 }
 
+/// Returns the current and the compact revision from the sequencer.
 async fn bounds(call: &Call) -> Result<RevisionBounds, Status> {
     call.sender()
         .verified_bounds(call.deadline())

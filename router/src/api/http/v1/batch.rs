@@ -211,6 +211,7 @@ impl BatchExecutor<'_> {
         Ok(BatchOpResult::Written(status.as_u16(), revision))
     }
 
+    /// Reads a key, and accounts for its value in the response.
     async fn read(&self, key: Key) -> Result<Record, Problem> {
         let sender = &self.ctx.service.sender;
         let response = &self.ctx.response_memory;
@@ -229,6 +230,8 @@ impl BatchExecutor<'_> {
                 ));
             }
 
+            // A small response needs no reservation. The first read that exceeds that size reserves
+            // memory for the whole batch.
             if total > SMALL_BYTES {
                 let max_bytes = MAX_RESPONSE_BYTES.min(response.limit());
                 if total > max_bytes {
@@ -237,7 +240,8 @@ impl BatchExecutor<'_> {
                 let reserve = || response.reserve(max_bytes, deadline);
                 let mut reserving = pin!(memory.reserved.get_or_init(reserve));
                 let Poll::Ready(reserved) = futures::poll!(&mut reserving) else {
-                    // The value is not charged, so it must not stay in memory during the wait.
+                    // The reservation has to wait. No budget covers this value yet, so drop it and
+                    // read the key again afterwards.
                     drop(record);
                     reserving.await.clone()?;
                     continue;
@@ -268,8 +272,9 @@ impl BatchExecutor<'_> {
     }
 }
 
-/// The memory for the values that a batch reads. A batch cannot start again, so it reserves the
-/// maximum as soon as its response is no longer small.
+/// The memory for the values that a batch reads. A batch may have applied writes, so it cannot
+/// start again if a later reservation fails. It therefore reserves the maximum once, as soon as its
+/// values exceed `SMALL_BYTES`.
 #[derive(Default)]
 struct ReadMemory {
     used_bytes: AtomicUsize,

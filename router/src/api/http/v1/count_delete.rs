@@ -64,7 +64,8 @@ pub(crate) struct BulkOp {
     requester: Requester,
     op_kind: BulkOpKind,
     scanner: Scanner,
-    /// The span of a delete that has no limit and has not started.
+    /// The span of a delete that has no limit and has not started. The first step tries to delete
+    /// it with a single request.
     whole_span: Option<Span>,
     processed: u64,
     /// Number of keys already reported to the client.
@@ -142,6 +143,8 @@ impl BulkOp {
             let (lines, is_last) = match first {
                 Some(first) => first,
                 None => {
+                    // The stream outlives the handler, so set its task-local values again: the
+                    // client to which the stores charge the writes, and the measure of progress.
                     let lines = origin::scope(op.requester.origin(), op.next_lines());
                     progress::scope(clock::now(), lines).await
                 }
@@ -206,6 +209,7 @@ impl BulkOp {
             }
         }
 
+        // If a delete fails, go back to the start of the page, so that the cursor skips no key.
         let scanner_before = self.scanner.clone();
         let rows = self
             .scanner

@@ -59,6 +59,8 @@ pub(crate) async fn handle(
     let sender = &ctx.service.sender;
     let deadline = ctx.started + query.timeout;
     let mut snapshot = sender.resolve_snapshot(query.point, deadline).await?;
+    // A page lists the versions from `through` down to the compact revision. The first page starts
+    // at the snapshot's revision, and a later one at its cursor.
     let through = query
         .cursor
         .map_or(snapshot.revision, |cursor| cursor.through);
@@ -68,7 +70,8 @@ pub(crate) async fn handle(
 
     let json = loop {
         if op.through < op.compact {
-            // The earlier pages contain all versions that are still retained.
+            // A compaction has passed the cursor. The earlier pages thus contain all versions that
+            // are still retained, and this last one is empty.
             break page_json(&[], None, snapshot);
         }
         match sender.send(&mut op, deadline).await {
@@ -78,7 +81,8 @@ pub(crate) async fn handle(
                 break page_json(&page.changes, cursor.as_deref(), snapshot);
             }
             Err(error) => match error.failure {
-                // The oldest versions were dropped while the request was waiting.
+                // A compaction has dropped the oldest versions since the snapshot was resolved. The
+                // snapshot itself is still readable, so retry with the new compact revision.
                 AttemptFailure::Compacted(compact)
                     if op.compact < compact && compact <= snapshot.revision =>
                 {

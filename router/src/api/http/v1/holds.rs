@@ -47,6 +47,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     } else {
         sequencer.release(id, deadline).await
     };
+    // The sequencer may have applied a request whose response did not arrive.
     result.map_err(|error| match error {
         Error::Unavailable(_) => Problem::new(ProblemCode::OutcomeUnknown, error.to_string()),
         _ => RequestError::from(error).into(),

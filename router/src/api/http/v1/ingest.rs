@@ -208,8 +208,9 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         return Err(no_restore());
     }
     let conflicts = result.map_err(|mut error| {
-        // Other writes of the request may have been applied. Codes that name a cause for the
-        // operator to fix, such as a full disk, are kept and documented as an exception.
+        // These two codes mean "not applied", but other writes of the request may have been
+        // applied. Codes that name a cause for an administrator to fix, such as a full disk, are
+        // kept and documented as an exception.
         if matches!(
             error.code,
             ProblemCode::Unavailable | ProblemCode::Overloaded

@@ -88,6 +88,8 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     etag::validate_read_headers(&head.headers)?;
     let explain_requested = query.flag("explain")?;
 
+    // If the client asks for a past `revision` or time (`at`), read the snapshot at that revision.
+    // With `explain`, also record the attempts of the read, which a response header describes.
     let point = query.read_point(None)?;
     if point != ReadPoint::Latest {
         let sender = &ctx.service.sender;
@@ -114,6 +116,7 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
 
     let not_modified = etag::is_not_modified(&head.headers, record.revision)?;
     let mut response = if not_modified {
+        // The value is not sent, but it was read, so it counts toward the user's rate limit.
         ctx.charge_read(record.value.len());
         empty_response(StatusCode::NOT_MODIFIED)
     } else {
@@ -193,8 +196,8 @@ async fn delete(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<
     handle_write(ctx, write, explain_requested, timeout).await
 }
 
-/// Executes a write and responds with its outcome. The timeout starts now, after the whole body has
-/// arrived.
+/// Checks the client's rights and the storage quotas (`admit`), executes a write, and responds with
+/// its outcome. The timeout starts now, after the whole body has arrived.
 async fn handle_write(
     ctx: &RequestContext<'_>,
     write: Write,
@@ -225,6 +228,8 @@ pub(crate) async fn read(
     let deadline = ctx.started + timeout;
     let mut read = ctx.reads().get(key, read_consistency.consistency)?;
     let mut response = sender.send(&mut read, deadline).await?;
+
+    // If a stale read lags by more than the client's `max_staleness`, repeat it on the leader.
     if read_consistency.is_exceeded_by(response.staleness_ms) {
         read.make_linearizable();
         response = sender.send(&mut read, deadline).await?;
@@ -251,7 +256,8 @@ pub(super) fn write_status(
         WriteOutcome::Created(revision) => Ok((StatusCode::CREATED, Some(revision))),
         WriteOutcome::Replaced(revision) => Ok((StatusCode::NO_CONTENT, Some(revision))),
         WriteOutcome::ConditionFailed(current) => Err(Problem::precondition_failed(current)),
-        // A delete. The sender rejects the outcomes of transactions for plain writes.
+        // The other outcomes are those of a delete. An outcome of a transaction cannot reach this
+        // point, because the request sender turns it into an error.
         _ => Ok((StatusCode::NO_CONTENT, None)),
     }
 }

@@ -127,7 +127,11 @@ async fn grant(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> 
 async fn get(ctx: &RequestContext<'_>, id: LeaseId) -> Result<Response<Body>, Problem> {
     let query = Query::parse(ctx.head.uri.query(), &["keys", "timeout_ms"])?;
     let leases = ctx.leases(ctx.started + query.timeout()?);
+
+    // A client with limited rights gets "not found" for a lease that it has not granted, and to
+    // whose keys it has no rights.
     ctx.hide_foreign_lease(id, leases.deadline).await?;
+    // The keys are listed unless the request has `keys=false`. Listing them counts as a scan.
     if query.bytes("keys").is_some() && !query.flag("keys")? {
         let lease = leases.get(id).await?;
         return json_response(ctx, encode(&lease, None));
@@ -162,6 +166,7 @@ fn encode(lease: &Lease, keys: Option<&[Key]>) -> Vec<u8> {
     let remaining_ms = lease.remaining_ms;
     let mut out =
         format!(r#"{{"id":"{id}","ttl":{ttl},"remaining_ms":{remaining_ms}"#).into_bytes();
+    // Only a *tenant*, a user without admin rights, is shown as an owner.
     if let PrincipalId::Tenant(owner) = lease.owner {
         out.extend_from_slice(format!(r#","owner":{owner}"#).as_bytes());
     }

@@ -3,6 +3,9 @@
 //! The response is either one JSON object, limited in rows and bytes, or an NDJSON stream produced
 //! no faster than the client reads it. The last line of a stream marks it as complete or gives the
 //! error.
+//!
+//! `GET /v1/export` uses the same stream, and is called an *export* here. It contains only rows, so
+//! it has no such last line and can report an error only by aborting the response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,7 +81,8 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let (mut options, point) = parse_options(&query, default_limit)?;
     let timeout = query.timeout()?;
 
-    // The leader that reads the first page can get the current revision itself.
+    // A snapshot normally needs a call to the sequencer first. A scan of the latest data saves that
+    // call, because the leader that reads the first page can get the current revision itself.
     let reads_page = head.method == Method::GET && !count && options.span.is_some();
     let is_current =
         point == ReadPoint::Latest && options.read_consistency.consistency != Consistency::Stale;
@@ -321,8 +325,8 @@ impl ScanResponder {
                 page => page?,
             };
             if rows.is_empty() {
-                // Finished, or a range after empty ones failed; the client then resumes from the
-                // cursor.
+                // Either the scan is finished, or it found only empty ranges and then failed on the
+                // next. In that case the client resumes from the cursor.
                 break;
             }
 
@@ -346,6 +350,8 @@ impl ScanResponder {
         let first = first.inspect_err(|_| self.release_hold())?;
         let mut response = self.response(Body::Empty, self.gzip.is_some());
         if !self.listing.is_export() {
+            // The stream holds one of a limited number of scan slots. While all are taken, this
+            // lets the connection end the response of a client that reads too slowly.
             response.extensions_mut().insert(HeldResource {
                 resource: Arc::new(self.requester.share(&self.requester.service.scans)),
                 bytes: LARGE_PAGE_BYTES,
@@ -371,7 +377,8 @@ impl ScanResponder {
         Ok(response.map(|_| Body::try_stream(chunks)))
     }
 
-    /// Compresses a chunk if the response is compressed, and charges the bytes that this saves.
+    /// Compresses a chunk if the response is compressed. Charges the client for the bytes that
+    /// compression saves, because they were read although they are not sent.
     async fn compress(&mut self, chunk: Bytes, is_last: bool) -> Bytes {
         let read = chunk.len();
         let (gzip, sent) = gzip::compress(self.gzip.take(), chunk, is_last).await;

@@ -11,8 +11,8 @@ use holdfast_common::types::revision::Revision;
 use crate::api::http::codec::json;
 use crate::data::watch::{Encoding, Event, Output, Side};
 
-/// Keepalive comment. Its HTTP/2 frame must be longer than a PING frame, which does not reset the
-/// connection's idle timeout.
+/// Keepalive comment. The server's idle timeout ignores HTTP/2 writes that are no longer than a
+/// PING frame. So the frame with this comment must be longer, or a quiet watch would be closed.
 pub(crate) const KEEPALIVE: &[u8] = b": keepalive\n\n";
 
 /// Media type of the response.
@@ -25,7 +25,8 @@ pub(crate) const EXAMPLE: &str = "event: progress\nid: 41\ndata: {\"revision\":\
     \"create_revision\":\"42\",\"version\":1}\n\n\
     event: delete\nid: 42\ndata: {\"key\":\"user/2\",\"revision\":\"42\"}\n\n";
 
-/// Appends a change event. Only the event that ends a revision has an ID.
+/// Appends a change event. A client resumes after the last ID that it has received, so only the
+/// event that ends a revision has one.
 pub(crate) fn write_change(
     out: &mut Output,
     event: &Event,

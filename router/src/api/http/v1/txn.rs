@@ -64,6 +64,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         )));
     }
     let txn = validate(request)?;
+    // The rate limit counts each entry of the longest list as one request.
     ctx.begin_operations(longest)?;
 
     let requester = &ctx.requester;
@@ -78,6 +79,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     }
 
     let deadline = clock::now() + timeout;
+    // Check that the client may attach its keys to the leases that the puts name.
     let puts = txn.actions().map(|it| (it.kind.lease(), &it.key));
     let leases = admission::authorize_attachments(requester, puts, deadline).await?;
     let admitted = admission::admit_txn(requester, &txn, leases, idempotency_key, deadline).await?;
@@ -89,6 +91,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let writes = txn_result.results.len() - gets;
     let revision = txn_result.revision;
     let body = match encode_within_memory(ctx, &txn, txn_result, deadline).await {
+        // The writes have committed, so the error must not be one that means "not applied".
         Err(problem) if writes > 0 => return Err(Problem::results_lost(revision, &problem.detail)),
         body => body?,
     };
@@ -101,8 +104,11 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     Ok(response)
 }
 
-/// Executes an admitted transaction, and charges it to the principal's shares of transaction
-/// slots and memory. `reservation` is the memory for the values that it writes.
+/// Executes a transaction that has passed the admission checks, and charges it to the client's
+/// share of concurrent transactions and memory. `reservation` is the memory for the values that it
+/// writes.
+///
+/// If the values that it reads do not fit in memory, this waits for memory and executes it again.
 async fn run(
     ctx: &RequestContext<'_>,
     txn: &AdmittedTxn<'_>,
@@ -118,7 +124,8 @@ async fn run(
             move |bytes| memory.cover(bytes).is_ok(),
         );
 
-        // With this error, nothing was applied and the locks are being released.
+        // After `Overloaded`, nothing was applied and the locks are being released, so a retry is
+        // safe. It helps only if the cause was a lack of memory for the reads.
         let problem = match result.await {
             Err(problem) if problem.code == ProblemCode::Overloaded => problem,
             result => return result,
@@ -126,12 +133,14 @@ async fn run(
         if !ctx.response_memory.wait_if_refused(deadline).await? {
             return Err(problem);
         }
+        // The credential may have been revoked during the wait.
         ctx.revalidate()?;
     }
 }
 
 /// Encodes the result of `txn`. If it does not fit in memory, drops the records, waits, and reads
-/// them again at the transaction's revision. A branch does not write the keys that it reads.
+/// them again at the transaction's revision. That returns the same records, because a branch does
+/// not write the keys that it reads.
 async fn encode_within_memory(
     ctx: &RequestContext<'_>,
     txn: &Txn,

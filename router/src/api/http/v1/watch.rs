@@ -3,6 +3,10 @@
 //! The start revision is fixed before the response begins, so a client that has received the
 //! headers misses no later write. The response ends when the client disconnects, the router shuts
 //! down, or the watch fails.
+//!
+//! Events are encoded in *pieces* of about `PIECE_BYTES`, so that a stalled client holds no copy of
+//! a large value. A piece is *partial* if it ends inside an event. A watch without changes sends
+//! *progress* events, which give the client a later revision to resume from, and keepalives.
 
 use std::time::Duration;
 
@@ -49,7 +53,8 @@ const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering
 /// Minimum time between any event and a following progress event.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 
-/// Minimum interval between progress events, per watcher on this worker.
+/// Each watcher on this worker adds this much to the interval between an idle watch's checks for
+/// progress. That bounds the total rate of progress events.
 const PROGRESS_INTERVAL_PER_WATCHER: Duration = Duration::from_millis(1);
 
 /// Handles a watch request.
@@ -199,6 +204,8 @@ impl WatchResponder {
     /// or until a progress event or a keepalive is due.
     async fn fill(&mut self) -> Result<(), Problem> {
         while !self.output.fill(PIECE_BYTES).await? {
+            // Wait only while there is nothing to send. Otherwise add just the events that are
+            // ready.
             let event = if self.output.end().is_empty() {
                 self.wait_for_event().await
             } else {
@@ -217,6 +224,7 @@ impl WatchResponder {
                 None => return Ok(()),
             }
         }
+        // The piece is full. Yield, so that a watch with a backlog does not starve other requests.
         tokio::task::yield_now().await;
         Ok(())
     }
@@ -229,6 +237,8 @@ impl WatchResponder {
         interval.min(feeds.progress_interval)
     }
 
+    /// Returns the next event, or `None` if a progress event or a keepalive is due or the router is
+    /// shutting down.
     async fn wait_for_event(&mut self) -> Option<Result<WatchEvent, RequestError>> {
         loop {
             let now = clock::now();
