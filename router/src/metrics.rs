@@ -239,7 +239,8 @@ impl LabelValue for StatusLabel {
 }
 
 impl RouterMetrics {
-    /// Registers the metrics, and mirrors those that the console charts.
+    /// Registers the metrics. Those that the console charts are *mirrored*: they also add to the
+    /// totals in `telemetry::stats`.
     pub(crate) fn new() -> Self {
         let mut metrics = Self::register();
         for (kind, count) in [
@@ -338,6 +339,8 @@ impl RouterMetrics {
     /// operations are not counted.
     pub(crate) fn record_operations(&self, kind: OperationKind, status: u16, count: usize) {
         let result = match status {
+            // An absent key (404) or a failed precondition (412) is the result of an operation that
+            // was executed.
             ..400 | 404 | 412 => OperationResult::Ok,
             429 | 500.. => OperationResult::Failed,
             _ => return,
@@ -397,7 +400,7 @@ pub(crate) struct RequestMetricsGuard<'a> {
     pub op: RequestOp,
     /// Status to record. A gRPC call sets the HTTP equivalent of its code.
     pub status: Option<StatusCode>,
-    /// False if the duration says nothing about the server.
+    /// False if the duration says nothing about the server, as for a stream or a wait for a lock.
     pub records_latency: bool,
     is_finished: bool,
 }

@@ -49,18 +49,21 @@ pub(crate) enum AuthError {
 
 /// Authenticates requests and enforces rate limits.
 pub(crate) struct Authorizer {
-    /// True if requests need no credential. On an open cluster, most requests read only this flag.
+    /// True if requests need no credential. Most requests then read only this flag.
     allows_anonymous: AtomicBool,
     table: RwLock<Option<Arc<AccessTable>>>,
     /// Version of the rules in `table`, once there are any.
     version: watch::Sender<Option<u64>>,
     pub limiter: UserLimiter,
+    /// The prefixes whose puts are rejected or slowed because of a storage quota.
     pub storage: StorageQuotas,
+    /// The requests and bytes of each user, for the metrics.
     pub usage: Usage,
     pub hasher: PasswordHasher,
     /// The last rules received, if they are older than the cached ones. See
     /// [`Authorizer::screen`].
     unconfirmed: Mutex<Option<AccessRules>>,
+    /// The access that this router has seen withdrawn. Older rules do not restore it.
     revocations: Mutex<Revocations>,
     /// Time of the last accepted update, in milliseconds since `started_at`.
     last_update_ms: AtomicU64,
@@ -155,9 +158,15 @@ impl Authorizer {
         }
     }
 
-    /// Returns the update to apply, if any. Rules with a lower version may come from a placement
-    /// driver that has lost its state, and would then admit every client or lack past revocations.
-    /// It counts as unreachable until the stores confirm that the whole cluster has these rules.
+    /// Returns the update to apply, if any.
+    ///
+    /// Rules with a lower version may come from a placement driver that has lost its state, and
+    /// would then admit every client or lack past revocations. So they are set aside. Their
+    /// keepalives are ignored too, so the cached rules become stale as if the placement driver were
+    /// unreachable.
+    ///
+    /// But if all disks were rolled back, no newer rules exist any more. The placement driver sends
+    /// `Confirmed` once most stores agree with it, and the older rules then apply.
     fn screen(&self, received: AccessUpdate) -> Option<AccessUpdate> {
         let mut unconfirmed = self.unconfirmed.lock();
         let current_version = self.version();
@@ -178,7 +187,8 @@ impl Authorizer {
                 Some(received)
             }
             AccessUpdate::Unchanged => unconfirmed.is_none().then_some(received),
-            // The placement client unpacks the first, and the caller handles the others.
+            // These never arrive here. The placement client turns `RulesWithLimits` into `Rules`,
+            // and `apply_update` handles the other two.
             AccessUpdate::RulesWithLimits(..)
             | AccessUpdate::ExceededQuotas(_)
             | AccessUpdate::HistoryLimits(_) => None,

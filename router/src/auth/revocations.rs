@@ -13,9 +13,9 @@ use holdfast_common::proto::access::{AccessRules, Generation};
 /// Maximum number of revocations that are recorded individually.
 const MAX_REVOKED: usize = 65_536;
 
-/// Identifies something that grants access. For a user, role or password, this is its generation,
-/// which changes whenever access is withdrawn. For a credential, it is the creation time and the
-/// ID.
+/// Identifies something that grants access. For a user, role or password, this is its *generation*:
+/// a time and a random number, which are replaced whenever access is withdrawn. For a credential,
+/// it is the creation time and the ID. Identities therefore sort by age.
 type Identity = Generation;
 
 /// The restrictions that earlier access rules impose on later ones.
@@ -24,10 +24,14 @@ pub(super) struct Revocations {
     /// The version of the rules in force. The next three fields describe those rules too.
     version: u64,
     auth_required: bool,
+    /// Number of times that authentication was turned on.
     times_enabled: u64,
+    /// The identities that grant access.
     active: BTreeSet<Identity>,
+    /// The identities that were active, and were missing from newer rules.
     revoked: BTreeSet<Identity>,
-    /// All inactive identities up to this one count as revoked.
+    /// If `revoked` is full, its oldest identities are evicted, and this is the newest of those.
+    /// Every identity up to it then counts as revoked, unless it is in `active`.
     evicted_through: Option<Identity>,
     /// True from a rollback that disabled authentication until the cluster enables it again.
     overrides_auth: bool,
@@ -59,6 +63,9 @@ impl Revocations {
         // have seen it enabled at least as often as the rules in force.
         let is_newer = rules.version > self.version
             && (rules.auth_required || rules.times_enabled >= self.times_enabled);
+
+        // Keep authentication on if rules that are not newer turn it off. That lasts until the
+        // cluster turns it on again.
         self.overrides_auth =
             !rules.auth_required && (self.overrides_auth || (self.auth_required && !is_newer));
         rules.auth_required |= self.overrides_auth;

@@ -31,8 +31,8 @@ use crate::cluster::dispatch::sender::RequestSender;
 use crate::cluster::probe::DataPath;
 use crate::cluster::routing::directory::RoutingTable;
 
-/// The etcd version that the router reports for its API, its cluster and its storage. Patroni
-/// cannot parse a suffix.
+/// The etcd version that the router reports for its API, its cluster and its storage. It has no
+/// suffix to identify Holdfast, because Patroni, an etcd client, cannot parse one.
 pub(crate) const ETCD_VERSION: &str = "3.7.0";
 
 /// Heartbeat interval while the router is not ready. It is short, so that the placement driver
@@ -53,9 +53,11 @@ pub(crate) struct Membership {
     pub(crate) shutdown: CancellationToken,
     /// URL scheme of the routers: `http` or `https`.
     pub(crate) scheme: &'static str,
-    /// Traces and slow requests. Heartbeats carry the latter.
+    /// Traces and the log of slow requests. Heartbeats send the slow requests to the placement
+    /// driver.
     pub(crate) diagnostics: Diagnostics,
-    /// The result of the readiness probe.
+    /// The result of the readiness probe, which keeps sending requests to the sequencer and to a
+    /// range as a client would.
     pub(crate) data_path: watch::Sender<DataPath>,
     /// The address under which the router registers.
     address: String,
@@ -97,7 +99,8 @@ impl Membership {
         }
     }
 
-    /// Keeps reporting the statistics of a separate router. A server's store reports for it.
+    /// Keeps reporting the process's statistics if the router runs on its own. In a server, the
+    /// store reports them for the whole process.
     pub(crate) async fn report_stats(self: Arc<Self>, process: Process) {
         if !process.is_server() {
             let address = Some(self.address.as_str());
@@ -183,7 +186,8 @@ impl Membership {
         }
     }
 
-    /// Reports this router's view of the cluster, for alerts that work without a placement leader.
+    /// Keeps exporting the router's readiness and the number of ranges in which it reaches no
+    /// quorum. Alerts on these metrics work even while the placement driver has no leader.
     async fn update_gauges(&self, sender: &RequestSender) -> Infallible {
         let metrics = &sender.metrics;
         loop {
@@ -198,6 +202,7 @@ impl Membership {
         }
     }
 
+    /// Sends heartbeats forever, and sets `is_registered` once one has succeeded.
     async fn send_heartbeats(&self, incarnation: u64, is_registered: &mut bool) -> Infallible {
         loop {
             let heartbeat = RouterHeartbeat {
@@ -229,7 +234,8 @@ impl Membership {
             *is_registered |= result.is_ok();
 
             let delay = match result {
-                // Finalizing an upgrade waits for the report of the new version.
+                // The response has raised the cluster version. Finalizing an upgrade waits until
+                // the routers report the new version, so report it at once.
                 Ok(()) if heartbeat.versions.synced != self.placement.versions().state() => {
                     Duration::ZERO
                 }
@@ -240,7 +246,8 @@ impl Membership {
                     HEARTBEAT_INTERVAL
                 }
             };
-            // The client that has changed the access rules waits for the next heartbeat.
+            // After a change of the access rules, the placement driver delays its response until
+            // the routers report the new rules. So end the wait as soon as they arrive.
             let changed = self
                 .authorizer
                 .wait_for_version(heartbeat.access_version + 1);
@@ -256,11 +263,13 @@ impl Membership {
         unreachable.map(|(store, _)| *store).collect()
     }
 
-    /// Probes the stores periodically. Failed requests cannot serve this purpose, because a store
-    /// that leads no range receives none. The probes also show which stores are near.
+    /// Probes the stores periodically, to find the unreachable ones. Failed client requests are not
+    /// enough for that, because a store that leads no range receives none. The probes also measure
+    /// the round-trip times, by which reads choose the nearest replica.
     ///
-    /// A store's response also lists the locks on expired keys. The router resolves them here,
-    /// because there may never be a client request that conflicts with them.
+    /// A store cannot delete an expired key while a transaction has it locked, so its response
+    /// lists such locks. The router resolves them here, because there may never be a client request
+    /// that conflicts with them.
     async fn probe_stores(&self, client: &Client, sender: &RequestSender) -> Infallible {
         loop {
             clock::sleep(HEARTBEAT_INTERVAL).await;
@@ -302,8 +311,11 @@ pub(crate) fn member_id(address: &str) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|index| digest[index]))
 }
 
-/// Returns the address under which a router registers. On loopback, `advertise` names a proxy that
-/// several routers may share.
+/// Returns the address under which a router registers: `advertise` if it is set, and otherwise
+/// `listen`.
+///
+/// If the router listens on loopback, `advertise` can only name a proxy, which several routers may
+/// share. It does not identify this router then, and is ignored.
 pub(crate) fn registered_address(listen: SocketAddr, advertise: Option<&str>) -> String {
     let has_port = |address: &str| {
         let parts = address.rsplit_once(':');

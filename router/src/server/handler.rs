@@ -32,6 +32,8 @@ impl HttpService for Service {
         conn_state: &'a Arc<ConnState>,
         started: Instant,
     ) -> impl Future<Output = Response<Body>> + Send + 'a {
+        // Small bodies are outside the memory budget. So until a connection is authenticated, the
+        // memory of its requests is charged to the limits for unauthenticated connections.
         let body_bytes = if body.is_some() { SMALL_BYTES } else { 0 };
         let charge = conn_state.slot.begin_request(&head, body_bytes);
         let response_guard = (conn_state.begin_request(), charge);
@@ -45,6 +47,9 @@ impl HttpService for Service {
             ctx.finish(result, conn_state)
                 .map(|body| body.with_guard(response_guard))
         };
+        // These scopes, like that of the timeline, hold task-local state for the request's store
+        // calls: the time in which it makes progress, and the origin by which the stores share
+        // their capacity.
         progress::scope(started, origin::scope(Default::default(), request))
     }
 

@@ -77,7 +77,7 @@ pub struct Router {
     workers: Workers,
     revocations: RevocationSync,
     client: Client,
-    /// The service from which those of the workers are derived.
+    /// The shared request state. Each worker thread gets its own copy.
     service: Service,
     events: BoxStream<'static, MapEvent>,
     access: BoxStream<'static, AccessUpdate>,
@@ -129,8 +129,9 @@ impl Router {
         .await
     }
 
-    /// Like [`Self::bind`], but derives the workers' RPC clients from `client` and reads map
-    /// updates from `events`.
+    /// Like [`Self::bind`], but the caller supplies the connections. The workers' RPC clients are
+    /// derived from `client`. `events` has the updates of the range map, and `access` those of the
+    /// access rules.
     pub(crate) async fn bind_with(
         config: Config,
         threads: usize,
@@ -181,7 +182,9 @@ impl Router {
             ..Service::new(TxnSender::new(sender), process, limits, membership.into())
         };
 
-        // No request is admitted before the first rules, and so before their revocations apply.
+        // The access rules also list the revoked certificates. Pass those to the TLS layer before
+        // the authorizer sees the rules. It admits no request until it has rules, so none is
+        // admitted before the revocations apply.
         let verifier = tls.clone();
         let access = access.inspect(move |update| {
             if let (AccessUpdate::Rules(rules), Some(tls)) = (update, &verifier) {
@@ -229,10 +232,14 @@ impl Router {
         let sender = &service.sender;
         let membership = &service.membership;
         let authorizer = service.authorizer.clone();
+
+        // Apply the access rules that have already arrived, before the first request.
         while let Some(Some(update)) = self.access.next().now_or_never() {
             authorizer.apply_update(update);
         }
 
+        // `tasks` keep running while in-flight requests finish. `until_shutdown` are stopped as
+        // soon as the shutdown begins.
         let mut tasks = Tasks::<Infallible>::default();
         let mut until_shutdown = Tasks::<Infallible>::default();
         tasks.spawn(authorizer.follow_updates(self.access));
@@ -242,7 +249,7 @@ impl Router {
         let placement = membership.placement.clone();
         let authorizer = service.authorizer.clone();
         tasks.spawn(async move {
-            // The cluster ID is known by then.
+            // Wait for the first access rules, of any version. The cluster ID is known by then.
             authorizer.wait_for_version(0).await;
             self.revocations.run(&placement).await
         });
@@ -256,6 +263,7 @@ impl Router {
             tasks.spawn(async move { probe::run(&prober, &result).await });
         }
 
+        // Serve until the shutdown, which starts the grace period.
         let grace_deadline = async move {
             shutdown.cancelled().await;
             membership.shutdown.cancel();

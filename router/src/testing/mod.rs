@@ -1,5 +1,7 @@
 //! Entry points for the fuzzers in `fuzz/`. They parse requests with the production code, without a
 //! cluster behind it. [`cluster`] and [`http_client`] serve the tests against real stores.
+//!
+//! Where a parser needs a revision from the cluster, it gets the arbitrary revision 7.
 
 pub mod cluster;
 pub mod http_client;

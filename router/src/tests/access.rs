@@ -1,5 +1,9 @@
 //! Authorization tests. Every combination of permission, operation and key prefix is checked
 //! against an explicit oracle. A denied request must be rejected before it reaches a store.
+//!
+//! A *principal* is an authenticated identity, and a *tenant* is one without admin rights. One
+//! tenant may hold at most half of a resource, such as the connections, and a part of each is
+//! reserved for admins.
 
 use holdfast_common::proto::access::{
     Access, Authenticator, Credential, KeyRange, Permission, ROOT, RateLimits,
@@ -16,6 +20,8 @@ use crate::api::transport::body::Body;
 use crate::api::transport::throttle::with_limits;
 use crate::auth::rate_limit::{RequestClass, UserLimiter};
 
+/// The name, the access and the key prefixes of each user. The name is also its bearer token, and
+/// `admin` has the role `root`.
 const TOKENS: [(&str, Access, &[&str]); 7] = [
     ("admin", Access::ReadWrite, &[""]),
     ("writer", Access::ReadWrite, &[""]),
@@ -250,6 +256,8 @@ async fn du_needs_the_right_to_read_the_whole_prefix() {
     }
 }
 
+/// A key that is too long, or a range that ends before its start, selects nothing. The request
+/// still needs the rights for its start key.
 #[tokio::test]
 async fn etcd_range_without_a_valid_key_needs_rights() {
     let (_cluster, _router, mut client) = start_with_auth().await;
@@ -290,6 +298,8 @@ async fn router_with_stale_rules_is_not_ready() {
 #[tokio::test]
 async fn leave_is_for_admins() {
     let (_cluster, _router, mut client) = start_with_auth().await;
+
+    // The body names no store, so a request that is authorized gets 400.
     for (token, status) in [("writer", 403), ("admin", 400)] {
         let response = send_as(&mut client, token, "POST", "/leave", b"{}").await;
         assert_eq!(response.status, status, "{token}");
@@ -457,7 +467,8 @@ async fn rate_limited_principal_gets_retry_after() {
     router.stop().await;
 }
 
-/// Sets the limits of `admin` and waits until the router has applied them.
+/// Sets the limits of `admin` and waits until the router has applied them. The same update revokes
+/// the token `writer`, whose rejection shows that it has arrived.
 async fn limit_admin(router: &TestRouter, client: &mut TestClient, limits: RateLimits) {
     let mut limited = rules(2);
     limited.credentials[0].limits = limits;
@@ -483,6 +494,7 @@ const STREAMED: [&str; 2] = [
     "accept: application/x-ndjson",
 ];
 
+/// The first batch is admitted, but uses up the rate for 1,000 requests, so the second is rejected.
 #[tokio::test]
 async fn batch_counts_as_its_operations() {
     let (_cluster, router, mut client) = start_with_auth().await;
@@ -546,6 +558,8 @@ async fn stream_is_slowed_down_to_the_byte_limit() {
     let body = Body::stream(futures::stream::iter([Bytes::from(vec![0; 10_000])]));
     let body = with_limits(body, limit_guard, &Default::default());
     let sent = body.collect().await.unwrap().to_bytes();
+
+    // The first second's worth of bytes passes at once, and the other 9,000 take 9 s.
     assert_eq!((sent.len(), started.elapsed().as_secs()), (10_000, 9));
 }
 
@@ -594,6 +608,8 @@ async fn stream_counts_as_in_flight_until_it_ends() {
         rejected.status
     };
     let (stream, rejected) = tokio::join!(stream, concurrent);
+
+    // The stream has ten rows and a final line.
     assert_eq!((stream.text().lines().count(), rejected), (11, 429));
     assert_eq!(
         second.send("HEAD", "/v1/kv", &STREAMED, b"").await.status,
@@ -700,6 +716,9 @@ async fn excess_http2_connection_is_closed() {
 #[tokio::test]
 async fn idempotency_keys_are_scoped_to_their_principal() {
     let (_cluster, _router, mut client) = start_with_auth().await;
+
+    // The put of `writer-a` is applied although it uses the same idempotency key. The second put of
+    // `writer` is a retry, and gets the recorded 201.
     for (token, status) in [("writer", 201), ("writer-a", 204), ("writer", 201)] {
         let headers = [
             &format!("authorization: Bearer {token}"),
@@ -727,6 +746,9 @@ async fn tenants_leave_watches_and_connections_for_others() {
         for _ in 0..4 {
             open.push(router.client().await);
         }
+
+        // Of the four slots, one tenant gets two, all tenants together three, and an admin the
+        // last.
         for (token, status) in [
             ("reader", 200),
             ("reader", 200),

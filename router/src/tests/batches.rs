@@ -129,12 +129,15 @@ async fn batch_with_idempotency_key_is_applied_once() {
     let retry = post(&mut client, "/v1/batch", &key_header, &body("1")).await;
     assert_eq!(first.json(), retry.json());
     assert_eq!(cluster.state.lock().applied, 2);
+    // Each operation is deduplicated separately, so only the changed one is rejected.
     assert_eq!(
         statuses(&post(&mut client, "/v1/batch", &key_header, &body("x")).await),
         [422, 204]
     );
 }
 
+/// The store rejects the first put until the router gives up (429). The second put must then not be
+/// sent (503). Otherwise a retry of the batch would apply the first after it.
 #[tokio::test]
 async fn retried_batch_preserves_per_key_order() {
     let (cluster, _router, mut client) = start().await;
@@ -156,6 +159,7 @@ async fn retried_batch_preserves_per_key_order() {
 #[tokio::test]
 async fn batch_starts_no_write_near_its_deadline() {
     let (cluster, _router, mut client) = start().await;
+    // No store responds, so the first deletes use up the time, and the last is never sent.
     cluster.fail_next(std::iter::repeat_n(Fault::Ignore, 100));
     let delete = |key: u32| json!({"delete": {"key": key.to_string()}});
     let body = json!({"ops": Vec::from_iter((0..100).map(delete))});

@@ -1,4 +1,5 @@
-//! Tests of the compatibility routes, used as the predecessor systems document them.
+//! Tests of the compatibility routes, which serve clients written for Axon, ConsensusKV and
+//! kvstore. The requests follow the documentation of those systems.
 
 use serde_json::json;
 

@@ -1,4 +1,8 @@
 //! Tests of how rejected requests are counted.
+//!
+//! Status 499 is never sent. The metrics count it instead of a server error if the client caused
+//! the failure, for example by allowing less than 500 ms. `counters.get` takes the name of a
+//! counter, followed by its label values.
 
 use std::time::Duration;
 
@@ -68,7 +72,9 @@ async fn batch_that_progresses_until_its_deadline_is_no_server_error() {
     let _recorder = ::metrics::set_default_local_recorder(&counters);
     let (cluster, _router, mut client) = start().await;
 
-    // Waits for the range map. The deadline then passes during the second call of the batch.
+    // This first request waits for the range map, so that the batch does not. The store then serves
+    // the first call of the batch and ignores the second. The time up to the first response counts
+    // as progress, which leaves less than 500 ms to blame on the server.
     client.send("PUT", "/v1/kv/a", &[], b"1").await;
     cluster.state.lock().serve_first = 1;
     cluster.fail_next([mock_cluster::Fault::Ignore]);
@@ -92,6 +98,8 @@ async fn latency_excludes_the_wait_for_the_body() {
     let sent = holdfast_common::env::clock::now();
     client.write(b"1").await;
     assert_eq!(client.read_response(false).await.status, 201);
+
+    // This is the last recorded request duration. It must not include the 100 ms before `sent`.
     let recorded = counters.1.0.lock().pop().unwrap();
     assert!(recorded <= sent.elapsed().as_secs_f64());
 }

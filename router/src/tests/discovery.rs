@@ -66,6 +66,8 @@ async fn router_discovers_cluster_and_map_from_the_leader() {
     let follower = start_member(CLUSTER, redirect(Some(leader)), &stop).await;
     let other_bootstrap = start_member(CLUSTER.with_bootstrap_id(0), redirect(None), &stop).await;
 
+    // The router must skip an unreachable address and a member of another cluster, and then follow
+    // the redirect to the leader, whose address it does not have.
     let unreachable = "127.0.0.1:1".to_owned();
     let config = Config {
         placement: vec![unreachable, other_bootstrap, follower],

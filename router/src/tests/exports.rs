@@ -1,4 +1,8 @@
 //! Tests of `GET /v1/export`: it returns a complete consistent snapshot or fails visibly.
+//!
+//! An export registers a *hold* with the sequencer, which keeps the history at its revision from
+//! being compacted. The router renews the hold every 15 s. If the export is interrupted, the hold
+//! lasts for at least another minute, so that the client can resume.
 
 use std::io::Read;
 
@@ -90,6 +94,8 @@ async fn export_waits_for_a_range_without_a_leader() {
 #[tokio::test]
 async fn interrupted_export_keeps_its_hold_and_resumes_on_another_router() {
     let (cluster, router, mut client) = start_with_rows().await;
+
+    // The export fails after its first page. Its revision is 6, that of the last initial row.
     cluster.state.lock().serve_first = 1;
     cluster.fail_next([Fault::BadRequest]);
     client.request("GET", "/v1/export", &[], b"").await;
@@ -119,6 +125,9 @@ async fn interrupted_export_keeps_its_hold_and_resumes_on_another_router() {
 #[tokio::test]
 async fn running_export_renews_its_hold() {
     let (cluster, _router, mut client) = start_with_rows().await;
+
+    // The stores delay their responses, so the export keeps running. The test removes its hold, and
+    // the next renewal must restore it.
     cluster.state.lock().gate = Some(CancellationToken::new());
     client
         .request("GET", "/v1/export?timeout_ms=60000", &[], b"")
@@ -158,6 +167,8 @@ async fn failed_export_aborts_the_response() {
         cluster.state.lock().serve_first = pages;
         cluster.fail_next([Fault::Reject(kv::Error::Compacted(Revision(9)))]);
     };
+
+    // Before the first page, the router can still respond with an error status.
     fail_after(0);
     let response = client.get("/v1/export").await;
     assert_eq!(
@@ -166,6 +177,7 @@ async fn failed_export_aborts_the_response() {
     );
     wait_for_release(&cluster).await;
 
+    // Later, the status has been sent. Over HTTP/1.1, the body must then lack its final chunk.
     fail_after(2);
     let request = b"GET /v1/export HTTP/1.1\r\nhost: router\r\nconnection: close\r\n\r\n";
     client.write(request).await;
@@ -176,6 +188,7 @@ async fn failed_export_aborts_the_response() {
         String::from_utf8_lossy(&received)
     );
 
+    // Over HTTP/2, the stream must fail, and the connection must remain usable.
     fail_after(2);
     let client = connect_with_window(&router, 1 << 16).await;
     let read = async {
@@ -191,6 +204,8 @@ async fn failed_export_aborts_the_response() {
     assert_eq!(health.await.expect("receive a response").status(), 200);
 }
 
+/// HTTP/1.0 has no chunked encoding, so a client could not tell a failed export from a complete
+/// one.
 #[tokio::test]
 async fn export_over_http_1_0_is_rejected() {
     let (_cluster, router, _client) = start_with_rows().await;

@@ -1,5 +1,9 @@
 //! Tests of stores that move, reject, hang or crash. Clients should notice as little as possible
 //! and never receive a wrong outcome.
+//!
+//! The mock cluster starts with one range (index 0) on stores 1 to 3, led by store 1. `fail_next`
+//! queues one fault for each of the next requests. A write is *ambiguous* once one of its attempts
+//! may have been applied.
 
 use holdfast_common::proto::kv;
 use holdfast_common::proto::kv::WriteOutcome;
@@ -40,6 +44,7 @@ async fn new_leader_is_found_through_hint() {
     assert_eq!(cluster.state.lock().requests, 3, "the new leader is cached");
 }
 
+/// The writes of one client connection have the same `origin`, which stores use for admission.
 #[tokio::test]
 async fn writes_name_their_connection() {
     let (cluster, router, mut first) = start().await;
@@ -52,6 +57,8 @@ async fn writes_name_their_connection() {
     assert_ne!(origins[0], origins[2]);
 }
 
+/// The `gate` delays the store's response. Meanwhile the router asks whether the store still leads,
+/// and keeps waiting as long as it does.
 #[tokio::test]
 async fn write_is_not_resent_to_a_slow_leader() {
     let (cluster, _router, mut client) = start().await;
@@ -412,6 +419,8 @@ async fn not_ready_range_is_retried() {
     );
 }
 
+/// Every write carries a revision that precedes it. The router gets the first from the sequencer,
+/// and later ones from the responses to its writes.
 #[tokio::test]
 async fn only_the_first_write_asks_for_the_current_revision() {
     let (cluster, _router, mut client) = start().await;
@@ -425,6 +434,8 @@ async fn only_the_first_write_asks_for_the_current_revision() {
     assert_eq!(last_known(), Some(Revision(1_001)));
 }
 
+/// A range that has evicted sessions cannot tell a retry from a new write, and rejects it. The
+/// router can send it again with a later revision, unless an earlier attempt may have been applied.
 #[tokio::test]
 async fn session_eviction_fails_only_an_ambiguous_write() {
     let (cluster, _router, mut client) = start().await;
@@ -440,6 +451,8 @@ async fn session_eviction_fails_only_an_ambiguous_write() {
     assert_eq!(cluster.state.lock().applied, 2);
 }
 
+/// A write that gets a revision which the router has already seen reveals a rollback of the
+/// cluster's disks. Its outcome is reported as unknown.
 #[tokio::test]
 async fn reused_revision_is_not_acknowledged() {
     let (cluster, _router, mut client) = start().await;
@@ -449,6 +462,8 @@ async fn reused_revision_is_not_acknowledged() {
     assert_eq!(client.put("/v1/kv/c", b"v").await.status, 201);
 }
 
+/// A range rejects a sequence number that its session has declared finished. A retry needs a new
+/// number, which would apply an ambiguous write twice.
 #[tokio::test]
 async fn retired_sequence_is_replaced_only_if_unambiguous() {
     let (cluster, _router, mut client) = start().await;

@@ -31,6 +31,7 @@ const LIST_SERVICES: &[u8] = b"\x3a\0";
 pub(super) type Client = SendRequest<Bytes>;
 type Headers<'a> = &'a [(&'a str, &'a str)];
 
+/// Adds gRPC's prefix to a message: one byte that is 1 if it is compressed, and four of length.
 pub(super) fn frame(message: &[u8]) -> Vec<u8> {
     [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat()
 }
@@ -54,7 +55,7 @@ fn nested_txn(levels: usize) -> Vec<u8> {
     frame(&txn.encode_to_vec())
 }
 
-/// Starts a call to a host name that the HTTP API would reject.
+/// Starts a call. The HTTP API would reject its host name, but gRPC clients send such placeholders.
 pub(super) async fn open(
     client: &Client,
     path: &str,
@@ -141,6 +142,8 @@ async fn invalid_calls_get_a_status_and_change_nothing() {
     };
     let (_cluster, router, mut http) = start_with(limits).await;
     let client = connect_with_window(&router, 1 << 16).await;
+    // A transaction with `count` empty operations. 70,000 exceed the limit on nested messages, and
+    // 30,000 exceed only the memory budget once they are decoded.
     let operations = |count| frame(&b"\x12\0".repeat(count));
     for (path, body, code, text) in [
         (PUT, Vec::new(), InvalidArgument, "one complete message"),
@@ -161,6 +164,7 @@ async fn invalid_calls_get_a_status_and_change_nothing() {
         (PUT, vec![1, 0, 0, 0, 0], Unimplemented, "compress"),
         (PUT, put(1_001), InvalidArgument, "request is too large"),
         (PUT, put(2 << 20), InvalidArgument, "request is too large"),
+        // A method that needs no credential accepts only 8 KiB.
         (CHECK, put(9_000), InvalidArgument, "request is too large"),
         (
             TXN,
@@ -276,6 +280,7 @@ async fn timeout_ends_streams_and_leaves_a_write_unknown() {
     let (cluster, router, _) = start().await;
     let client = connect_with_window(&router, 1 << 16).await;
     assert_eq!(call(&client, PUT, &[], put(1)).await, Code::Ok);
+    // From here on, the stores hold back their responses.
     cluster.state.lock().gate = Some(CancellationToken::new());
     let timeout = [("grpc-timeout", "1S")];
     let stream = send(&client, HEALTH_WATCH, &timeout, frame(b"")).await;
@@ -293,7 +298,8 @@ async fn quiet_streams_outlive_the_idle_timeout_and_end_at_shutdown() {
         ..Limits::default()
     };
     let (_cluster, router, _) = start_with(limits).await;
-    // The timeouts apply until the first stream starts, so a stall requires a new connection.
+    // The timeouts apply until the first stream starts. If a slow machine takes longer than that,
+    // the router may have closed the connection, so try again with a new one.
     let (client, mut streams) = loop {
         let started = clock::now();
         let client = connect_with_window(&router, 1 << 16).await;
@@ -343,6 +349,7 @@ async fn stream_holds_its_concurrency_slot_until_its_token_is_revoked() {
     };
     let (_cluster, router, mut http) = start_with(limits).await;
     let mut rules = access::rules(1);
+    // This credential is the token `writer`.
     rules.credentials[1].limits.concurrent_requests = 1;
     let publish = |rules| {
         router
@@ -350,6 +357,7 @@ async fn stream_holds_its_concurrency_slot_until_its_token_is_revoked() {
             .send(AccessUpdate::Rules(rules))
             .expect("router is running")
     };
+    // Publish the rules, and wait until the router enforces them.
     publish(rules.clone());
     while http.get("/v1/kv/k").await.status != 401 {}
     let client = connect_with_window(&router, 1 << 16).await;
@@ -364,6 +372,8 @@ async fn stream_holds_its_concurrency_slot_until_its_token_is_revoked() {
     assert_eq!(status_of(stream).await.code(), Code::Unauthenticated);
 }
 
+/// The open stream ends with `Unavailable`, which clients retry, and not with the error that a new
+/// call without a credential gets.
 #[tokio::test]
 async fn stream_can_resume_after_authentication_is_turned_on() {
     let (_cluster, router, _http) = start_with(Limits::default()).await;

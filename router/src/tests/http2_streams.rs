@@ -49,6 +49,8 @@ async fn start_with_stalled_stores() -> (
 #[tokio::test]
 async fn blocked_and_reset_streams_do_not_block_others() {
     let (_cluster, _router, client, _release) = start_with_stalled_stores().await;
+
+    // Each round blocks 50 requests on the stores. Dropping `waiting` then resets their streams.
     for _ in 0..10 {
         let mut waiting = Vec::new();
         for _ in 0..50 {
@@ -83,6 +85,8 @@ async fn shutdown_completes_in_flight_streams() {
         response.await
     };
     let (_, response) = tokio::join!(router.stop(), late_response);
+
+    // The key does not exist, so 404 is the normal response.
     assert_eq!(response.expect("receive a response").status(), 404);
 }
 

@@ -1,4 +1,6 @@
 //! Tests of connection, time and memory limits, and of graceful shutdown.
+//!
+//! The stores are fakes. If their `gate` is set, they hold their responses until it is cancelled.
 
 use super::*;
 
@@ -126,7 +128,8 @@ async fn declared_length_alone_reserves_no_memory() {
         ..Limits::default()
     };
     let (_cluster, router, first) = start_with(limits).await;
-    // The two declared lengths together exceed the pool for uploads.
+    // The pool for uploads is 1/32 of the budget, or 150,000 bytes. The two declared lengths
+    // together exceed it, but the bytes that have arrived leave room for a third upload.
     let mut slow_clients = [first, router.client().await];
     for client in &mut slow_clients {
         let head = b"PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\nexpect: 100-continue\r\n\

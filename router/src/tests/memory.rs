@@ -1,4 +1,8 @@
-//! Tests of requests that have to wait for the memory budget.
+//! Tests of requests that have to wait for the memory budget (`docs/internals/router-memory.md`).
+//!
+//! The budget is divided into *pools*. Responses get 20/32 of it, open streams 3/32, and each of
+//! the two pools for request bodies (*uploads*) 1/32. While requests wait for a pool, the router
+//! ends the transfers of clients that hold part of it and make too little progress.
 
 use futures::future::join_all;
 use holdfast_grpc::etcdserverpb::request_op::Request as Op;
@@ -15,8 +19,10 @@ use super::*;
 use crate::metrics::tests::CounterRecorder;
 
 const MIB: usize = 1 << 20;
+/// A timeout that outlasts any wait for memory.
 const PATIENT: [(&str, &str); 1] = [("grpc-timeout", "60S")];
 
+/// Starts a router with a memory budget of `mib` MiB.
 pub(super) async fn start_with_mib(mib: usize) -> (MockCluster, TestRouter, TestClient) {
     start_with(Limits {
         max_body_bytes_in_flight: mib * MIB,
@@ -25,12 +31,14 @@ pub(super) async fn start_with_mib(mib: usize) -> (MockCluster, TestRouter, Test
     .await
 }
 
-/// Runs `request` while an unread response holds the memory, which is released once it waits.
+/// Runs `request` while an unread response for the key `full` holds the memory. Drops that response
+/// as soon as `request` waits for memory.
 async fn after_waiting<T>(
     router: &TestRouter,
     counters: &CounterRecorder,
     request: impl Future<Output = T>,
 ) -> T {
+    // With a flow-control window of 0, the router can send nothing of the body.
     let client = connect_with_window(router, 0).await;
     let unread = send_http2(&client, Request::get("http://router/v1/kv/full")).await;
     let unread = unread.await.expect("receive a response");
@@ -59,6 +67,7 @@ async fn every_kind_of_response_waits_and_writes_apply_once() {
     let (cluster, router, mut http) = start_with_mib(1).await;
     cluster.split("m", 1);
     router.send_map(cluster.map());
+    // This value almost fills the response pool, so the one in `row/000` does not fit beside it.
     cluster.put(b"full", &vec![b'x'; 650_000]);
     load(&cluster, 1, 100_000);
 
@@ -103,12 +112,15 @@ async fn every_kind_of_response_waits_and_writes_apply_once() {
     };
     assert_eq!(put.prev_kv.as_ref().map(|it| it.value.len()), Some(100_000));
 
+    // Each write was applied once, although its response had to wait.
     for (key, version) in [("b", "1"), ("z", "1"), ("row/000", "2")] {
         let response = http.get(&format!("/v1/kv/{key}")).await;
         assert_eq!(response.header("holdfast-version"), Some(version), "{key}");
     }
 }
 
+/// Each etcd `Range` returns 4 MB, and the response pool has 5 MiB. They would deadlock if each
+/// kept its rows while it waited for more memory.
 #[tokio::test]
 async fn concurrent_ranges_that_each_need_most_of_the_memory_succeed() {
     let (cluster, router, _) = start_with_mib(8).await;
@@ -124,6 +136,8 @@ async fn concurrent_ranges_that_each_need_most_of_the_memory_succeed() {
     }
 }
 
+/// The data of the waiting uploads must not use up the HTTP/2 connection's flow-control window,
+/// which the running ones need too.
 #[tokio::test]
 async fn waiting_uploads_do_not_block_their_connection() {
     let (_cluster, router, _) = start_with_mib(64).await;
@@ -145,6 +159,8 @@ async fn grpc_upload_reserves_only_its_length() {
     assert_eq!(counters.get("memory_waits_total"), 0);
 }
 
+/// One client stops 1,000 bytes before the end of its body. The timeouts are too long to end that
+/// upload, so only the other client's wait for memory can.
 #[tokio::test]
 async fn stalled_upload_yields_to_a_waiting_one() {
     let limits = Limits {
@@ -173,6 +189,7 @@ async fn stalled_upload_yields_to_a_waiting_one() {
     }
 }
 
+/// The response pool has room for only one copy of the value, and the first client never reads it.
 #[tokio::test]
 async fn stalled_http1_reader_yields_to_a_waiting_request() {
     let (cluster, router, mut stalled) = start_with_mib(20).await;
@@ -183,6 +200,7 @@ async fn stalled_http1_reader_yields_to_a_waiting_request() {
     assert_eq!(other.get("/v1/kv/k?timeout_ms=60000").await.status, 200);
 }
 
+/// Part of the pool for streams is reserved for lease keep-alives.
 #[tokio::test]
 async fn other_streams_leave_room_for_keep_alives() {
     let (_cluster, router, _) = start_with_mib(1).await;

@@ -283,7 +283,9 @@ impl Service for MockStoreService {
             return reply.send(proto::encode(&state.serve_sequencer(request)));
         }
         if request.method == method::STORE_READ_INDEX {
-            // A store behind the gate is slow. One with a fault hangs.
+            // While a call is slow, the router asks whether the store still leads, and keeps
+            // waiting only if it gets an index. A store whose responses are delayed by `gate` is
+            // just slow, so it returns one. Otherwise an injected fault has made it hang.
             state.leader_checks += 1;
             return reply.send(proto::encode(&state.gate.as_ref().map(|_| 1_u64)));
         }
@@ -298,7 +300,8 @@ impl Service for MockStoreService {
             return reply.send(proto::encode(&result));
         }
         if request.method == method::LEASE {
-            // The mock has no leases.
+            // The mock has no leases. A router's request for ended leases waits forever, and all
+            // other requests fail.
             let request: lease::Request = proto::decode(&request.body).expect("valid request");
             return match request.op {
                 lease::Op::ClaimEnded(_) => drop(tokio::spawn(async move {
@@ -315,6 +318,8 @@ impl Service for MockStoreService {
             // Tests of access control open watches, but read no changes.
             return reply.fail(ErrorCode::UnknownMethod, "the mock has no change feeds");
         }
+
+        // The remaining requests read or write keys. Only these are counted and get faults.
         state.requests += 1;
         state.connections.insert((self.id, request.conn));
         let skip_fault = state.serve_first > 0;
@@ -358,6 +363,7 @@ impl Service for MockStoreService {
     }
 }
 
+/// A store appends its timing to each response for a single key. These values are arbitrary.
 const READ_TIMING: StoreTiming = StoreTiming::Read {
     us: [1, 2],
     replica: ReplicaId(11),
@@ -537,6 +543,8 @@ impl MockStoreService {
         } else {
             rows.map(row).collect()
         };
+
+        // End the page at the row limit, or with the row that reaches `max_bytes`.
         let fits = rows
             .iter()
             .scan(0, |bytes, row| {
@@ -555,6 +563,8 @@ impl MockStoreService {
                 [&last[..], &[0]].concat().into()
             }
         });
+
+        // On request, a scan that reaches its limit also counts the keys after the page.
         let rest = match (resume.clone(), request.consistency) {
             (Some(start), Consistency::Snapshot(revision))
                 if request.count_rest && rows.len() == request.limit as usize =>

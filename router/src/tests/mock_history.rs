@@ -16,10 +16,12 @@ use super::mock_cluster::{MockState, MockStoreService};
 /// The sequencer's state other than the current revision. Every store serves it.
 #[derive(Default)]
 pub(super) struct MockSequencer {
+    /// The oldest readable revision.
     pub compact: Revision,
     pub is_down: bool,
     /// Number of requests received.
     pub requests: usize,
+    /// The holds by ID. A hold keeps a revision readable, for example during an export.
     pub holds: BTreeMap<u64, Hold>,
     /// If true, new holds are rejected.
     pub is_full: bool,
@@ -111,6 +113,8 @@ impl MockState {
             .take_while(|(key, _)| span.contains(key))
             .map(|(key, record)| (key.clone(), record.clone()))
             .collect();
+
+        // Undo the changes after `revision`, newest first.
         for change in self.history.iter().rev() {
             let key = change.key.as_bytes();
             if change.revision > revision && span.contains(key) {
@@ -125,6 +129,8 @@ impl MockState {
 }
 
 impl MockStoreService {
+    /// Serves one page of a key's changes, newest first. They go back to the version that was
+    /// current at the compact revision.
     pub(super) fn history(
         &self,
         state: &MockState,

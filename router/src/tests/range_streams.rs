@@ -1,4 +1,5 @@
-//! Tests of etcd's `RangeStream`, and of the store calls that a Range needs.
+//! Tests of etcd's `RangeStream`, which returns the result of a Range request in several messages,
+//! and of the store calls that a Range needs.
 
 use std::collections::HashSet;
 
@@ -20,6 +21,8 @@ use super::*;
 pub(super) const RANGE: &str = "etcdserverpb.KV/Range";
 pub(super) const RANGE_STREAM: &str = "etcdserverpb.KV/RangeStream";
 
+/// Writes the keys `row/000` and up, last first, so that the orders by key, by revision and by
+/// value all differ.
 pub(super) fn load(cluster: &MockCluster, rows: u8, value_bytes: usize) {
     for row in (0..rows).rev() {
         let value = vec![b'a' + row % 3; value_bytes];
@@ -79,6 +82,8 @@ async fn merged_stream_equals_range() {
     load(&cluster, 12, 1);
     let client = connect_with_window(&router, 1 << 16).await;
     let latest = cluster.put(b"row/005", b"new").cast_signed();
+    // In etcd's enums, the targets are key (0), mod revision (3) and value (4). The orders are none
+    // (0), ascending (1) and descending (2).
     for (sort_target, sort_order) in [(0, 0), (0, 2), (3, 0), (3, 2), (4, 1)] {
         for limit in [0, 1, 3, 8, 11, 12] {
             for option in 0..6 {
@@ -107,6 +112,7 @@ async fn merged_stream_equals_range() {
 
 #[tokio::test]
 async fn stream_is_one_snapshot_of_any_size_at_the_pace_of_its_client() {
+    // The rows take 5 MB, which is more than the router's memory budget.
     let (cluster, router, _) = start_with_mib(4).await;
     load(&cluster, 50, 100_000);
     let client = connect_with_window(&router, 1 << 16).await;
@@ -114,6 +120,7 @@ async fn stream_is_one_snapshot_of_any_size_at_the_pace_of_its_client() {
     assert!(status.message().contains("can never fit"), "{status}");
 
     cluster.state.lock().scanned.clear();
+    // Each stream reads one page, and then waits for its client.
     let first = open(&client, RANGE_STREAM, &all_rows()).await;
     let second = open(&client, RANGE_STREAM, &all_rows()).await;
     assert_eq!(cluster.state.lock().scanned.len(), 2);
@@ -126,6 +133,7 @@ async fn stream_is_one_snapshot_of_any_size_at_the_pace_of_its_client() {
     let merged = merge(first).await.expect("the stream succeeds");
     assert_eq!((merged.count, merged.kvs[49].value.len()), (50, 100_000));
 
+    // The second stream fails, because its revision is compacted before it is read to the end.
     cluster.state.lock().sequencer.compact = Revision(revision);
     assert_eq!(merge(second).await.err(), Some(Code::OutOfRange));
 }
@@ -151,6 +159,8 @@ async fn later_pages_do_not_count_again() {
         load(&cluster, 100, 1);
         cluster.state.lock().requests = 0;
         let client = connect_with_window(&router, 1 << 16).await;
+        // `store_calls` is a running total. The first page needs both ranges for its count. Each
+        // later page needs only one call, because the router remembers how many keys remain.
         for (key, count, store_calls) in
             [("row/", 100, 2), ("row/009\0", 90, 3), ("row/019\0", 80, 4)]
         {

@@ -1,4 +1,6 @@
 //! Tests of reads at a revision or time, of key history, and of the dependence on the sequencer.
+//!
+//! The mock sequencer maps the time N seconds after the Unix epoch to revision N.
 
 use holdfast_common::proto::kv;
 use holdfast_common::types::key::Span;
@@ -29,7 +31,8 @@ async fn start_with_history() -> (MockCluster, TestRouter, TestClient) {
     let deleted = client.send("DELETE", "/v1/kv/a", &[], b"").await;
     assert_eq!(snapshot_of(&deleted), (204, Some("4")));
     client.put("/v1/kv/a", b"5").await;
-    // The router's first write has asked for the current revision.
+    // Before its first write, the router asks the sequencer for the current revision. Do not count
+    // that request.
     cluster.state.lock().sequencer.requests = 0;
     (cluster, router, client)
 }
@@ -107,6 +110,7 @@ async fn cursor_carries_a_snapshot_that_is_validated() {
         let response = client.get(&format!("{next}&{conflict}")).await;
         assert_eq!(response.problem_code(), "invalid_parameter");
     }
+    // This cursor has revision 7, which has not been allocated.
     let forged = format!("/v1/kv?cursor={}", encode_cursor(Span::everything(), false));
     assert_eq!(client.get(&forged).await.problem_code(), "future_revision");
     cluster.state.lock().sequencer.compact = Revision(later);
@@ -117,6 +121,7 @@ async fn cursor_carries_a_snapshot_that_is_validated() {
 async fn compaction_during_a_scan_returns_no_partial_page() {
     let (cluster, _router, mut client) = start_with_history().await;
     for query in ["", "start=b", "count=true"] {
+        // The first range responds, and the second reports that the snapshot is compacted.
         cluster.state.lock().serve_first = 1;
         cluster.fail_next([Fault::Reject(kv::Error::Compacted(Revision(9)))]);
         let response = client.get(&format!("/v1/kv?{query}")).await;
@@ -147,6 +152,7 @@ async fn conflicting_and_misplaced_parameters_are_rejected() {
         "revision=1&at=2026-01-31T12:00:00Z",
         "revision=1&consistency=stale",
         "at=2026-01-31T12:00:00Z&max_staleness=5",
+        // A history cursor that would continue at revision 9 in a snapshot at revision 4.
         "cursor=h4-9-ca978112ca1bbdca",
     ];
     let reads = READS
@@ -213,6 +219,8 @@ async fn history_follows_a_compaction_during_the_request() {
     assert_eq!(response.problem_code(), "compacted");
 }
 
+/// A read at a revision that the router has already seen (5) needs no check by the sequencer. A
+/// read at the current revision or at an unknown one (6) does.
 #[tokio::test]
 async fn plain_stale_and_known_reads_work_without_the_sequencer() {
     let (cluster, _router, mut client) = start_with_history().await;
@@ -235,6 +243,9 @@ async fn plain_stale_and_known_reads_work_without_the_sequencer() {
 async fn bounded_stale_scan_needs_the_sequencer_only_if_the_leader_lags() {
     let (cluster, _router, mut client) = start_with_history().await;
     for leader_lag in [0, 9] {
+        // The followers exceed the bound of 5 ms, so the router falls back to the leader. If that
+        // exceeds it too, the router needs a linearizable read. Stale reads rotate over the stores,
+        // so send one request per store.
         cluster.state.lock().scan_staleness_ms = [leader_lag, 9, 9];
         for _ in &cluster.stores {
             let page = client.get("/v1/kv?prefix=a&max_staleness=5").await;

@@ -11,7 +11,8 @@ use super::*;
 
 const NDJSON: &[&str] = &["accept: application/x-ndjson"];
 
-/// Writes the keys a0 to a9, …, z0 to z9, each with itself as the value.
+/// Writes the keys a0 to a9, …, z0 to z9, each with itself as the value. They get the revisions 1
+/// to 260.
 fn fill(cluster: &MockCluster) -> Vec<String> {
     let keys: Vec<String> = ('a'..='z')
         .flat_map(|letter| (0..10).map(move |digit| format!("{letter}{digit}")))
@@ -271,7 +272,8 @@ async fn failed_stream_reports_error_in_last_line() {
     fill(&cluster);
     cluster.state.lock().page_rows = 20;
     let busy = || Fault::Reject(kv::Error::Busy { retry_after_ms: 1 });
-    // Each page is one request. The first is served, and every attempt at the second is rejected.
+    // Each page is one request, and the first is served. The router gives up on the second after
+    // three rejections, which leaves two of the five.
     cluster.state.lock().serve_first = 1;
     cluster.fail_next((0..5).map(|_| busy()));
     let (items, last) = lines_of(&client.send("GET", "/v1/kv", NDJSON, b"").await);
@@ -279,7 +281,8 @@ async fn failed_stream_reports_error_in_last_line() {
     assert_eq!(last["error"]["code"], "overloaded");
     assert!(last["error"]["request_id"].is_string());
 
-    // A scan that fails on its first page returns an error status.
+    // The next scan outlasts the two remaining rejections. With three, a scan fails on its first
+    // page, and so returns an error status instead of a last line.
     let response = client.send("GET", "/v1/kv", &[NDJSON[0]], b"").await;
     assert_eq!(response.status, 200, "only two rejections remained");
     cluster.fail_next((0..3).map(|_| busy()));

@@ -1,4 +1,7 @@
 //! Tests of HTTP/2 clients that leave responses unread but keep sending requests.
+//!
+//! An unread response holds memory or a scan permit. The router must release those even though the
+//! connection is not idle. A client stops reading by never opening its flow-control window.
 
 use std::time::Duration;
 
@@ -75,6 +78,8 @@ async fn unread_scan_releases_its_permit() {
 #[tokio::test]
 async fn unread_values_release_their_memory() {
     let limits = Limits {
+        // Responses get 20/32 of this, or 350,000 bytes. The value of `all` thus fits only after
+        // all three unread responses have released their memory.
         max_body_bytes_in_flight: 560_000,
         ..Limits::default()
     };
@@ -105,6 +110,8 @@ async fn shutdown_does_not_wait_forever_for_responses() {
     let unread = send_http2(&client, Request::get("http://router/v1/kv/value")).await;
     let unread = unread.await.expect("receive a response");
     assert_eq!(unread.status(), 200);
+
+    // Add a request that is still waiting for its store. The gate holds back the store's response.
     let requests_before = cluster.state.lock().requests;
     cluster.state.lock().gate = Some(CancellationToken::new());
     let pending = send_http2(&client, Request::get("http://router/v1/kv/value")).await;

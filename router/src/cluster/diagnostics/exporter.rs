@@ -73,11 +73,13 @@ impl Exporter {
         })
     }
 
-    /// Queues the trace of a request, if it is sampled and fits in its principal's share.
+    /// Queues the trace of a request, if it is sampled and fits in its user's share of the queue.
     pub(super) fn enqueue(&self, request: &Arc<FinishedRequest>) {
         let Some(trace) = &request.trace else { return };
         let share = self.budget.share(request.principal.id());
-        // Keep most of the queue for the traces that clients have asked for.
+        // A trace has a parent if the client asked for it. Keep most of the queue for those: a
+        // trace that the router started itself is dropped once its user holds a quarter of the
+        // queue.
         if (trace.parent_id != 0 || share.held() < QUEUE_CAPACITY / 4)
             && let Some(reservation) = share.reserve(1 + request.calls.longest.len())
         {

@@ -1,6 +1,10 @@
 //! Converts finished requests to OTLP spans. Performs no I/O.
 //!
 //! Spans contain no keys, values or credentials.
+//!
+//! A request has one root span, with a child for each of its longest RPCs. If the store reported
+//! its timing, the RPC has a child for the store, with one span for each stage. The router exports
+//! the stores' spans on their behalf.
 
 use std::collections::BTreeMap;
 
@@ -33,6 +37,9 @@ impl SpanBatch {
     /// Adds the spans of a request, if it is sampled.
     pub(super) fn add(&mut self, request: &FinishedRequest) {
         let Some(trace) = &request.trace else { return };
+
+        // This stands for the client's span, and is not exported. It only gives the root its trace,
+        // its parent and its times.
         let client = Span {
             trace_id: trace.trace_id.to_be_bytes().into(),
             span_id: match trace.parent_id {

@@ -1,4 +1,8 @@
 //! Tests of request recording, on a paused clock.
+//!
+//! The router records a *timeline* of the calls that each request makes to stores. The timeline
+//! feeds the *slow log*, which by default takes requests of 500 ms or more, as well as traces and
+//! the *explanation* that a client can ask for.
 
 use std::time::Duration;
 
@@ -19,7 +23,7 @@ fn start(mut settings: Value) -> Result<Diagnostics, ConfigError> {
     Diagnostics::start(&serde_json::from_value(settings).unwrap(), "router")
 }
 
-/// Makes a call that spends half of its time on the store.
+/// Makes a call that takes `ms` and spends half of that on the store. Its key has 999 bytes.
 async fn call(ms: u32) {
     let target = Some((RangeId(1), StoreId(2)));
     let mut timer = CallTimer::start(method::KV_GET, target, &[b'k'; 999], clock::now());
@@ -52,6 +56,8 @@ async fn request(diagnostics: &Diagnostics, handler: impl Future) {
 #[tokio::test(start_paused = true)]
 async fn explanation_lists_the_first_attempts_of_the_last_operation() {
     let ((), attempts) = timeline::explain(async {
+        // The first call completes an earlier operation. The last operation fails 40 times and then
+        // succeeds, and only its first 32 attempts are kept.
         call(1).await;
         (0..40).for_each(timeline::record_routing_failure);
         call(2).await;
@@ -72,6 +78,8 @@ async fn explained_request_is_also_in_the_slow_log() {
 #[tokio::test(start_paused = true)]
 async fn overlapping_calls_count_once_and_the_longest_are_listed() {
     let diagnostics = start(json!({})).unwrap();
+    // The first request is just too fast for the log. The second spends 200 ms in 200 concurrent
+    // calls, 100 ms in the router, and 400 ms in one more call.
     request(&diagnostics, call(499)).await;
     request(&diagnostics, async {
         join_all((1..=200).map(call)).await;
@@ -92,6 +100,7 @@ async fn overlapping_calls_count_once_and_the_longest_are_listed() {
         (entry.us, entry.calls, entry.key.len()),
         (expected, 201, 128)
     );
+    // The eight longest calls are listed: those of 194 to 200 ms, and the last one.
     assert!(entry.attempts.iter().all(|call| call.us >= 194_000));
     assert_eq!(entry.attempts[7].start_us, 300_000);
 }
@@ -99,6 +108,8 @@ async fn overlapping_calls_count_once_and_the_longest_are_listed() {
 #[tokio::test(start_paused = true)]
 async fn full_log_keeps_the_slowest_including_canceled_requests() {
     let diagnostics = start(json!({})).unwrap();
+    // The client of the first request disconnects. The log has room for that one and for the 15
+    // slowest of the others, which take 585 to 599 ms.
     for ms in [60_000].into_iter().chain(500..600) {
         request(&diagnostics, call(ms)).await;
     }
@@ -112,6 +123,8 @@ async fn full_log_keeps_the_slowest_including_canceled_requests() {
 
 #[tokio::test]
 async fn sampling_needs_a_collector_and_follows_the_client() {
+    // The slow log is off, so only sampling records a request. The lowest bit of the `traceparent`
+    // flags means "sampled". The ratio applies only without a valid header.
     let is_recorded = |endpoint: Option<&str>, ratio: f64, flags: &str| {
         let settings = json!({
             "slow_request_ms": 0, "otlp_endpoint": endpoint, "trace_sample_ratio": ratio,

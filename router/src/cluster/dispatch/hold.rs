@@ -1,4 +1,8 @@
-//! History holds, which keep the compact revision from passing the revision of a running export.
+//! History holds, which keep the revision of a running export readable.
+//!
+//! An export reads at one revision, and can take longer than the cluster retains its MVCC history.
+//! A *hold* asks the sequencer not to compact the history past that revision. It expires unless the
+//! router renews it.
 //!
 //! Correctness does not depend on a hold. If it lapses, the export fails with `compacted`.
 

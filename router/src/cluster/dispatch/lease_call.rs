@@ -1,4 +1,5 @@
-//! Requests about a client lease, which the system range serves.
+//! Sends requests about a client's lease to the sequencer, which stores the leases
+//! (`docs/internals/leases.md`).
 
 use std::collections::BTreeMap;
 
@@ -67,8 +68,10 @@ impl<'a> LeaseCall<'a> {
     }
 }
 
-/// Registers the range of each key with its lease. A lease accepts keys only in its registered
-/// spans, which is where routers look for them when it ends. Errors are ignored, because the
+/// Registers the range of each key with its lease, so that a refused write can be retried.
+///
+/// A lease does not list its keys, only the spans in which routers must look for them when it ends.
+/// The sequencer therefore refuses a put outside those spans. Errors are ignored here, because the
 /// sequencer checks the leases again at the write's next attempt.
 pub(super) async fn register(sender: &RequestSender, keys: Vec<(LeaseId, Key)>, deadline: Instant) {
     let mut spans = BTreeMap::new();
@@ -86,6 +89,7 @@ pub(super) async fn register(sender: &RequestSender, keys: Vec<(LeaseId, Key)>, 
         .await;
 }
 
+/// Returns the lease in a response about a single lease.
 pub(crate) fn only_lease(response: &Response) -> Result<Lease, RequestError> {
     Ok(*response
         .leases

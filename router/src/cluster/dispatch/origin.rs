@@ -1,6 +1,9 @@
-//! The [`Origin`] that a task's writes carry, by which stores share their capacity.
+//! The [`Origin`] of a task's writes: the user and the connection that requested them, or the
+//! system itself. An overloaded store shares its capacity equally between users, and then between
+//! each user's connections, so every write carries its origin.
 //!
-//! It is a task-local value, so the layers between the handler and the sender do not pass it on.
+//! The origin is a task-local value, so that the layers between the handler and the sender need no
+//! parameter for it.
 
 use std::cell::Cell;
 

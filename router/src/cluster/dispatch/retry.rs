@@ -12,6 +12,9 @@
 //! 3. Once an attempt may have been applied, no later failure proves that it was not. Such a write
 //!    ends with a response from its range or with [`ProblemCode::OutcomeUnknown`], never with a
 //!    code that means "not applied".
+//!
+//! A write is *ambiguous* once an attempt may have been applied. A *principal* is the user to which
+//! a request is charged.
 
 use std::time::Duration;
 
@@ -154,7 +157,8 @@ pub(crate) enum AttemptFailure {
     /// The sequencer has no leader or is unreachable.
     #[error("the sequencer is unavailable: check `holdfast status`")]
     SequencerUnavailable,
-    /// The sequencer has no room for another hold of this principal.
+    /// The sequencer has no room for another hold of this principal. A hold keeps the revision of
+    /// an export from being compacted.
     #[error("too many running or recently interrupted exports; retry in a minute")]
     TooManyHolds,
     /// The lease does not exist.
@@ -166,13 +170,15 @@ pub(crate) enum AttemptFailure {
     /// Another lease has the requested ID.
     #[error("lease {0} already exists: choose another ID")]
     LeaseExists(LeaseId),
-    /// An earlier copy of a grant may have been applied. Carries the current version of the leases.
+    /// A lease grant may be a late retry of one whose lease has ended since. Carries the current
+    /// version of the sequencer's lease table.
     #[error("the lease may have been granted and may have ended since: grant it again")]
     StaleGrant(u64),
     /// The principal has used its share of the leases.
     #[error("too many leases: revoke some, or attach more keys to each")]
     TooManyLeases,
-    /// The lease is used in the key's range for the first time. Not applied.
+    /// The lease is used in the key's range for the first time. The router must first register the
+    /// range with the lease, so that the key is found when the lease ends. Not applied.
     #[error("lease {0} could not be registered for the key's range in time")]
     LeaseUnregistered(LeaseId),
     /// The transaction's writes exceed a limit. Not applied.
@@ -314,7 +320,8 @@ pub(crate) struct RetryContext {
     /// Number of attempts rejected because of overload. Waiting for a leader or a lock does not
     /// count.
     pub busy_attempts: u32,
-    /// True for a write on the bulk lane. The router's memory budget bounds their number.
+    /// True for a write that is sent on the connection for large transfers. The router's memory
+    /// budget bounds their number.
     pub is_large_write: bool,
     /// Time left until the client's deadline.
     pub time_left: Duration,
@@ -386,7 +393,8 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
     let remaining_delay = delay.saturating_sub(attempt_time);
 
     // A write attempt that runs into the deadline has an unknown outcome. It is better to fail as
-    // "not applied" while that is certain. The delay counts twice because of its jitter.
+    // "not applied" while that is certain. So estimate when the next rejection would arrive. The
+    // delay counts twice because of its jitter, and the slowest rejection so far gets 25% extra.
     let would_become_ambiguous = write_rejection_time.is_some_and(|time| {
         !may_be_applied && time_left <= 2 * remaining_delay + time * 5 / 4 + REJECTION_MARGIN
     });

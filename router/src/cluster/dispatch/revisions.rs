@@ -8,6 +8,10 @@
 //! revision*, and the last *mark*, which is a position in the sequencer's log. If the sequencer no
 //! longer has one of them, all disks were *rolled back* to snapshots
 //! (`docs/internals/disk-rollback.md`).
+//!
+//! The sequencer reports three *bounds*. The *current* revision is the highest allocated one. The
+//! *compact* revision is the oldest at which a read or a watch can start. The *retained* revision
+//! is the oldest that stores keep for running watches, and may briefly be lower than that.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -38,7 +42,7 @@ const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Interval and timeout of the checks for a rollback of the whole cluster. A watch makes its own
 /// check if the last one is a second old. The checks also keep the known revision of an idle router
-/// recent, so that ranges do not take its writes for old duplicates.
+/// recent, which its writes need (see `ensure_known_revision`).
 const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const ROLLBACK_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -124,7 +128,7 @@ impl RangeRevisions {
 }
 
 impl KnownRevisions {
-    /// Records that recent reads of `range` must be at `revision` or later.
+    /// Records that reads of `range` on the nearest replica must be at `revision` or later.
     pub(super) fn observe_in_range(&self, range: RangeId, revision: Revision) {
         let slot = &self.by_range.slot(range).revision;
         if revision.0 > slot.load(Relaxed) {
@@ -181,8 +185,6 @@ impl RequestSender {
     ///
     /// The client may start a watch at the revision of the read. The last write of an idle range
     /// may already be compacted, so the revision must also lie in the newer half of the history.
-    /// The client may watch from the revision of the read, so that must lie in the newer half of
-    /// the history.
     pub(crate) fn recent(&self, key: &[u8], seen: Revision) -> Consistency {
         let RevisionBounds {
             current, compact, ..
@@ -201,12 +203,14 @@ impl RequestSender {
         }
     }
 
-    /// Records that a transaction with locks on `spans` has committed at `revision`.
+    /// Records that a transaction with locks on `spans` has committed at `revision`, so that later
+    /// reads of those ranges on the nearest replica include it.
     pub(crate) fn observe_commit(&self, spans: &[Span], revision: Revision) {
         let mut route: Option<Arc<CachedRoute>> = None;
         for span in spans {
             let mut remaining = Some(span.clone());
             while let Some(part) = remaining {
+                // Reuse the previous route if it covers this key too.
                 route.take_if(|route| !route.span.contains(part.start()));
                 route = route.or_else(|| self.routing.route_at(part.start()));
                 let Some(route) = &route else { break };
@@ -224,10 +228,13 @@ impl RequestSender {
 
     /// Asks for the current revision before a write in `lane`, if the known one may be too old.
     ///
-    /// A write carries the [known revision](Self::known_revision). If a session that the range has
-    /// evicted wrote after that, the range replicates the write and then rejects it (ADR 36). That
-    /// is likely for a router that has just started. For an idle one it is rare, so the round trip
-    /// pays only for a large write.
+    /// A range detects duplicate writes by their session, but evicts old sessions. So a write
+    /// carries the [known revision](Self::known_revision). If an evicted session wrote after that
+    /// revision, the write may be a duplicate. The range then replicates it and rejects it (ADR
+    /// 36), and the router must send it again.
+    ///
+    /// That is likely for a router that has just started. For an idle one it is rare, so the round
+    /// trip pays only for a large write.
     pub(super) async fn ensure_known_revision(&self, lane: Lane, deadline: Instant) {
         let refreshed_ms = self.known_revisions.refreshed_ms.load(Acquire);
         let is_idle = || clock::wall_ms().abs_diff(refreshed_ms) >= LARGE_WRITE_MAX_AGE_MS;
@@ -250,7 +257,9 @@ impl RequestSender {
         Ok(())
     }
 
-    /// Returns the version of the leases that this router's last rejected grant received.
+    /// Returns this router's cached version of the sequencer's leases. A grant carries that
+    /// version, so that a delayed copy cannot bring back a removed lease. The sequencer rejects a
+    /// grant with a stale version, and returns the current one.
     pub(crate) fn known_lease_version(&self) -> &AtomicU64 {
         &self.known_revisions.lease_version
     }
@@ -308,6 +317,9 @@ impl RequestSender {
         // one was replaced, not rolled back.
         let mut is_lost =
             bounds.current < known && generation_of(bounds.current) == generation_of(known);
+        // New writes can hide a rollback by reaching the known revision again, so also check the
+        // mark. Each sequencer leader has its own timeline of marks. Within one, a higher index
+        // includes the lower ones. Otherwise only the sequencer can tell.
         let follows = |new: Mark, old: Mark| new.timeline == old.timeline && new.index >= old.index;
         if !is_lost && !follows(bounds.mark, seen) {
             match Box::pin(self.sequencer.call(Request::CheckMark(seen), deadline)).await {
@@ -354,6 +366,8 @@ impl RequestSender {
         Ok(())
     }
 
+    /// Makes the sequencer skip past `known` and compact all earlier history. Watches then fail as
+    /// compacted, and their clients read the keys again.
     async fn discard_history(
         &self,
         known: Revision,

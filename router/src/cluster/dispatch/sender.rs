@@ -4,6 +4,11 @@
 //! An [`Operation`] supplies the request and its routing key. The sender selects a store, makes an
 //! attempt, updates the [`RoutingTable`] from any rejection and follows the retry decision. No task
 //! is spawned per request: the whole loop is one future, polled by the client's connection.
+//!
+//! A *worker* is one of the router's threads. Each has its own sender and connections. The router's
+//! *known revision* is the highest one that it has seen allocated. If a new write gets a revision
+//! that is not above it, the cluster was *rolled back*: its disks were restored from older copies
+//! (`docs/internals/disk-rollback.md`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -51,7 +56,8 @@ pub(crate) trait Operation {
     /// True if the operation modifies state.
     const IS_WRITE: bool = Self::METHOD == method::KV_WRITE;
 
-    /// True if the request belongs to a session, and so carries the router's known revision.
+    /// True if the request is applied at most once under a session. It then carries the router's
+    /// known revision, so the sender obtains one before the first attempt.
     const HAS_SESSION: bool = false;
 
     /// True if the request may be resent after an attempt with an unknown outcome.
@@ -70,7 +76,8 @@ pub(crate) trait Operation {
         ReplicaSelector::Leader
     }
 
-    /// Returns the connection lane to use.
+    /// Returns the *lane*, which selects one of the connections to a store. Large messages use
+    /// their own, so that they do not delay small ones.
     fn lane(&self) -> Lane {
         Lane::Fast
     }
@@ -285,6 +292,7 @@ impl RequestSender {
                     return Err(INVALID_RESPONSE);
                 }
                 Ok(response) => {
+                    // Remember the leader, and the revisions that the response reveals.
                     if let (Ok(destination), ReplicaSelector::Leader) = (&destination, selector) {
                         self.routing.confirm_leader(destination);
                     }
@@ -300,6 +308,8 @@ impl RequestSender {
                         let range = destination.route.descriptor.id;
                         self.known_revisions.observe_in_range(range, revision);
                     }
+                    // A request that makes progress is not counted as a server error if it later
+                    // times out.
                     progress::record();
                     return Ok(response);
                 }
@@ -329,6 +339,7 @@ impl RequestSender {
         let request = operation.encode_request(&destination.route);
         let now = clock::now();
         retry_state.sent_at = Some(now);
+        // The timeout doubles with each attempt that has timed out, at most eight times.
         let timeout = self.attempt_timeout * (1 << retry_state.timeouts.min(8));
 
         let (RouteKey::At(key) | RouteKey::Before(key)) = operation.route_key();
@@ -336,6 +347,8 @@ impl RequestSender {
         let mut timer = CallTimer::start(operation.method(), Some(target), key, now);
         timer.route = Some(&destination.route);
         let peer = self.peer(&destination.connections, operation.lane());
+
+        // Wait for half of the timeout. After that, wait only while the store proves that it leads.
         let mut call = peer.call_at(now, operation.method(), request, deadline);
         let result = match clock::timeout_at(now + timeout / 2, &mut call).await {
             Ok(result) => result,
@@ -363,6 +376,9 @@ impl RequestSender {
         interval: Duration,
     ) -> Result<Bytes, rpc::Error> {
         let peer = self.peer(&destination.connections, Lane::Control);
+
+        // Only a confirmed leader returns a read index. A follower would send its applied index
+        // here, and `u64::MAX` marks the caller as a router.
         let request = proto::encode(&(destination.route.descriptor.id, u64::MAX));
         loop {
             let end = clock::now() + interval;

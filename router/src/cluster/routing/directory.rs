@@ -2,6 +2,11 @@
 //!
 //! Requests read it. The placement driver's map stream and the stores' responses update it. A
 //! request that finds no route can wait for the next change.
+//!
+//! A *route* is a range's descriptor and its leader's store, if known. Each of the router's
+//! *worker* threads has its own connections to a store, one for each *lane*: `Fast` for small
+//! requests, `Bulk` for large ones and `Control` for liveness. The lanes thus cannot delay each
+//! other.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter;
@@ -27,7 +32,8 @@ use tokio::sync::watch;
 use super::range_cache::{CachedRoute, RangeCache};
 use crate::metrics::RouterMetrics;
 
-/// The round-trip time of a store that has not been probed yet, in microseconds.
+/// The round-trip time of a store that has not been probed yet, in microseconds. It is so high that
+/// measured stores are preferred.
 const UNKNOWN_ROUND_TRIP_US: u32 = 10_000_000;
 
 /// Round-trip times within one zone differ by up to a factor of two and this many microseconds.
@@ -150,7 +156,8 @@ pub(crate) struct RoutingTable {
 #[derive(Default)]
 struct RoutingState {
     ranges: RangeCache,
-    /// The last map stream whose initial map has arrived completely.
+    /// The last map stream whose initial map has arrived completely. Each placement leader starts a
+    /// stream with a new random ID.
     map_stream: u64,
     /// Route of the system range, which owns no key.
     sequencer: Option<RangeRoute>,
@@ -362,6 +369,8 @@ impl RoutingTable {
     /// as after a split. Also, a large map arrives in chunks, and the last chunk may never arrive.
     pub(crate) fn apply_map_event(&self, event: MapEvent) {
         let mut state = self.state.write();
+        // Update the addresses, and collect the stores that are gone: those that a full list omits,
+        // and those without a name, which are lost or removed.
         let mut gone: BTreeSet<StoreId> = BTreeSet::new();
         if event.full && !event.stores.is_empty() {
             gone.extend(state.stores.keys().copied());
@@ -381,6 +390,7 @@ impl RoutingTable {
         // After a rollback of all disks, no descriptor would exceed the cached epochs, so the old
         // routes would stay forever. If the map only lags, the stores' rejections correct it.
         let is_initial_map = event.version.stream != state.map_stream;
+        // A large map arrives in chunks, and all but the last have the number 0.
         if event.version.number > 0 {
             state.map_stream = event.version.stream;
         }
@@ -394,7 +404,8 @@ impl RoutingTable {
             }
         }
 
-        // A store that a route still needs may only be unknown to the placement driver.
+        // Drop the stores that are gone, unless a route still names them. The placement driver may
+        // just not know of such a store.
         for store in gone {
             if !state.has_replica_on(store)
                 && let Some(old) = state.stores.remove(&store)

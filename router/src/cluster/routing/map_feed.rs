@@ -94,6 +94,8 @@ async fn discover_cluster_id(
                 leader: Some(leader),
             }) = result
             {
+                // If the link to the leader is broken, the router needs a relay to reach it. It
+                // knows no store yet, so only the other members can be relays.
                 placement.discover_members().await;
                 result = fetch_cluster_id(client, &leader).await;
             }
@@ -114,8 +116,9 @@ async fn discover_cluster_id(
     }
 }
 
-/// Returns the cluster ID from the handshake with `member`, provided that it serves the range map.
-/// A member that does not lead may remain from an earlier bootstrap of the cluster.
+/// Returns the cluster ID from the handshake with `member`, provided that it is the leader. Any
+/// other member may remain from an earlier bootstrap and have that cluster's ID. Only a leader
+/// serves the range map, so this first waits for one map event.
 async fn fetch_cluster_id(client: &Client, member: &str) -> Result<ClusterId, Error> {
     let peer = client.peer(member, Lane::Fast);
     let deadline = clock::now() + MEMBER_TIMEOUT;

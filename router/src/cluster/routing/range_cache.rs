@@ -166,7 +166,9 @@ impl RangeCache {
         changed
     }
 
-    /// Like [`insert`](Self::insert), but also replaces descriptors that seem to be newer.
+    /// Like [`insert`](Self::insert), but also replaces descriptors that seem to be newer. After a
+    /// rollback of all disks, the cached epochs may exceed the real ones, so `insert` would keep
+    /// the old routes forever.
     pub fn overwrite(&mut self, descriptor: Descriptor, leader: Option<StoreId>) {
         for old in self.overlapping(&descriptor.span) {
             if old.span.overlaps(&descriptor.span) && *old.descriptor != descriptor {

@@ -1,4 +1,5 @@
-//! Charges the stored values that the conditions of a write compare.
+//! Counts the stored values that the conditions of a write compare against the client's limit on
+//! bytes per second.
 //!
 //! A condition of a few bytes can make every replica read a large value, and the store's response
 //! does not include its size. The router therefore reads the value first. That costs a request, so
@@ -17,7 +18,8 @@ use crate::data::kv::point::GetOp;
 /// Maximum number of values that one request reads at once.
 const CONCURRENCY: usize = 8;
 
-/// Charges the client for each value that `conditions` compare. The caller checks its rights.
+/// Charges the client for each value that `conditions` compare. The caller must check that the
+/// client may read these keys.
 pub(super) fn charge<'a, 'k, C, I>(
     client: &'a C,
     conditions: I,
@@ -48,6 +50,7 @@ async fn read_values(
 ) -> Result<(), RequestError> {
     let sender = client.txn_sender();
     let read = |key| async move {
+        // The size is needed only for the rate limit, so a stale read from any replica is enough.
         let mut get = GetOp::new(sender, key, Consistency::Stale);
         let record = sender.send(&mut get, deadline).await?.record;
         client.charge_check(record.map_or(0, |it| it.value.len()));

@@ -5,8 +5,11 @@
 //! gets a read only from [`Reads`], and can send a write only as one of the `Admitted` values,
 //! which only the checks in this module return.
 //!
-//! Handlers may check rights earlier too, for example before they read a body. `storage` checks
-//! the quotas, and `comparisons` charges the values that conditions read.
+//! Handlers may check rights earlier too, for example before they read a body. `storage` checks the
+//! quotas, and `comparisons` charges the values that conditions read.
+//!
+//! Puts also count toward *history limits*. A write that exceeds one gets a `delay` from
+//! `storage::pace`, for which its response is held back. If that would be too long, it is rejected.
 
 mod comparisons;
 mod reads;
@@ -98,6 +101,7 @@ impl Write {
         deadline: Instant,
     ) -> Result<AdmittedWrite<'_>, Problem> {
         let key = AccessTarget::Key(self.key.as_bytes());
+        // The result of a condition reveals something about the record, so it counts as a read.
         if self.condition != Condition::None {
             client.check_rights(AccessAction::Read, key)?;
         }
@@ -117,6 +121,7 @@ impl Write {
                 delay = storage::pace(client, change, deadline)?;
             }
             Mutation::Delete => {}
+            // Any other mutation, such as a restore's ingest, is only for administrators.
             _ => client.check_rights(AccessAction::Administer, AccessTarget::Cluster)?,
         }
         Ok(AdmittedWrite {
@@ -275,6 +280,8 @@ pub(crate) async fn admit_txn<'a>(
 }
 
 impl AdmittedTxn<'_> {
+    /// Sets `guards` and `exceeded` for a transaction that puts a key under a quota that has been
+    /// reached. Fails if it is already certain that the transaction must be rejected.
     async fn check_quotas(
         &mut self,
         client: &impl Client,
@@ -304,6 +311,9 @@ impl AdmittedTxn<'_> {
         let Some(exceeded) = self.exceeded.iter().flatten().next().cloned() else {
             return Ok(());
         };
+        // A branch exceeds a quota. With an idempotency key, this may be the retry of a transaction
+        // that was applied, so admit it only to get the recorded outcome. Without one, the
+        // transaction can still succeed if its conditions select the other branch.
         match self.idempotency_key.as_mut().zip(txn.keys().min()) {
             Some((key, anchor)) => {
                 storage::admit_retry(self.sender, anchor, key, exceeded, deadline).await?;
@@ -393,7 +403,8 @@ pub(crate) async fn admit_locked(
         Some((_, revision)) => Consistency::Snapshot(*revision),
         None => Consistency::Linearizable,
     };
-    // The locked records cannot change before the commit, so no guards are needed.
+    // A verdict with guards means that the other writes free enough space. The locked records
+    // cannot change before the commit, so the guards themselves are not needed.
     let verdict = storage::check(client, &changes, at_lock, deadline).await?;
     if let Verdict::Exceeds(problem, None) = verdict {
         return Err(problem);

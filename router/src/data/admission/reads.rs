@@ -1,4 +1,7 @@
 //! Creates the reads that a client's rights allow. Each function fails with `Forbidden` otherwise.
+//!
+//! The data layer keeps the constructors of reads private, and a handler gets a read only from
+//! `Reads`. So it cannot forget the access check.
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::feed::Projection;
@@ -32,8 +35,9 @@ impl<'a, C: Client> Reads<'a, C> {
         }
     }
 
-    /// Also allows keys that the client may only write, as a range delete must list them. The
-    /// caller must not return those records.
+    /// Also allows reads of keys that the client may write but not read. A range delete needs only
+    /// the right to write, but must list the keys that it deletes. The caller must not return those
+    /// records to the client.
     pub(crate) fn including_writable(self) -> Self {
         Self {
             includes_writable: true,
@@ -55,7 +59,8 @@ impl<'a, C: Client> Reads<'a, C> {
         Ok(Scanner::new(options))
     }
 
-    /// Returns a call of [`count::count_next`].
+    /// Returns a future that counts the keys in the first part of `span`. See
+    /// [`count::count_next`].
     pub(crate) fn count_next<'s>(
         &self,
         span: &'s Span,
@@ -71,7 +76,8 @@ impl<'a, C: Client> Reads<'a, C> {
         ))
     }
 
-    /// Returns a request for a page of a key's history.
+    /// Returns a request for at most `limit` changes to `key`. `through` is the newest revision to
+    /// include, and `compact` is the compact revision, below which history is no longer readable.
     pub(crate) fn history(
         &self,
         key: Key,
@@ -88,7 +94,7 @@ impl<'a, C: Client> Reads<'a, C> {
         })
     }
 
-    /// Returns a request for the usage under `prefix`.
+    /// Returns a request for the keys and bytes under the prefix of `parent`, by child prefix.
     pub(crate) fn du(
         &self,
         parent: Parent,
@@ -121,4 +127,5 @@ impl<'a, C: Client> Reads<'a, C> {
     }
 }
 
+/// The number of keys that were counted, and the part of the span that remains, if any.
 type Counted = Result<(u64, Option<Span>), RequestError>;

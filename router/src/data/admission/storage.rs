@@ -106,7 +106,8 @@ pub(super) async fn check(
     });
     let mut reads = reads.buffered(CONCURRENCY).boxed();
 
-    // A key counts toward every quota that matches it.
+    // Add up the growth under each quota that has been reached. A key counts toward every quota
+    // that matches it. Stop once all puts are read and the deletes so far have made up for them.
     let mut growth = BTreeMap::<_, isize>::new();
     let mut first_grown = None;
     let mut guards = Vec::new();
@@ -120,13 +121,16 @@ pub(super) async fn check(
         if bytes > 0 {
             first_grown = first_grown.or(exceeded.last().cloned());
         }
+
+        // This change frees space, which counts only if its record is unchanged at the commit.
         if let Some((revision, _)) = old.filter(|_| bytes < 0) {
             client.charge_check(bytes.unsigned_abs());
             guards.push((key, Condition::Revision(revision)));
         }
         for quota in exceeded {
             let total = growth.entry(quota.prefix.clone()).or_default();
-            // See `StorageQuotas::is_limited`.
+            // A concurrent put can recreate a freed record, so the usage can still grow. Under a
+            // history limit, freed space therefore does not count, which ends that growth.
             if bytes > 0 || !quotas.is_limited(&quota.prefix) {
                 *total += bytes;
             }
@@ -185,8 +189,8 @@ pub(super) fn pace<'a>(
 ///
 /// The range's record of the idempotency key may expire before the write arrives, and a client can
 /// arrange that. The write would then be applied as new, beyond the quota. So this sets the key's
-/// window to 0, with which a write can only get a recorded outcome. The caller passes the write's
-/// error through [`explain_rejection`].
+/// *window*, the time for which its outcome is remembered, to 0. Such a write can only get a
+/// recorded outcome. The caller passes the write's error through [`explain_rejection`].
 pub(super) async fn admit_retry(
     sender: &RequestSender,
     key: &Key,
@@ -209,6 +213,7 @@ pub(super) async fn admit_retry(
 }
 
 /// Reports the quota as the cause if a write from [`admit_retry`] has found no recorded outcome.
+/// The store rejects such a write with `IdempotencyTableFull`, which would mislead the client.
 pub(super) fn explain_rejection(error: RequestError, key: Option<&IdempotencyKey>) -> RequestError {
     let is_retry_only = key.is_some_and(|key| key.window_ms == 0);
     match error.failure {

@@ -53,8 +53,8 @@ pub(in crate::data) async fn count_next(
         (op.run(sender, deadline).await, op)
     });
 
-    // Counts after the first failed part are discarded. The caller resumes there and would count
-    // those keys twice.
+    // If a part has failed, the caller resumes at its first uncounted key. So discard the counts of
+    // the later parts, or their keys would be counted twice.
     let mut count = 0;
     let mut rest = None;
     for (result, op) in join_all(counts).await {
@@ -154,6 +154,7 @@ impl RemainingCountCache {
     ) -> Option<(u64, Option<Span>)> {
         let mut entries = self.0.lock();
         let candidates = entries.iter().enumerate().filter(|(_, entry)| {
+            // The pages of a list all have the same end, or the same start if it is descending.
             let shares_bound = entry.span.end() == span.end() || entry.span.start() == span.start();
             entry.revision == revision
                 && entry.owner == owner

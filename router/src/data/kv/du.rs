@@ -1,5 +1,7 @@
-//! Keys and bytes by [child prefix](holdfast_common::types::du). Every range is measured, because
-//! any of them can hold a large child.
+//! Counts keys and bytes by [child prefix](holdfast_common::types::du), for `holdfast kv du`. A
+//! *child* of a prefix is a longer prefix that ends at the next separator, such as `/`, or a key
+//! without one. Every range under the prefix is measured, because any of them can hold a large
+//! child.
 //!
 //! To bound the work, the ranges share a *budget*: the number of SST blocks that the stores may
 //! read. A range that is larger than its share reads a sample and returns an estimate. A range is
@@ -43,7 +45,8 @@ impl Du<'_> {
         let mut ranges = Vec::new();
         let mut rest = Some(Span::prefix(self.parent.prefix.clone()));
         while let Some(span) = rest {
-            // The budget depends on the number of ranges. After a timeout, the sender fails.
+            // List all ranges first, because each one's share depends on their number. A timeout is
+            // ignored here: the request that follows fails with it.
             let routed = routing.wait_for_route(RouteKey::At(span.start()));
             let _ = clock::timeout_at(self.deadline, routed).await;
             let range = routing.split_by_range(&span, false, 1).pop();
@@ -52,7 +55,9 @@ impl Du<'_> {
             ranges.push(range);
         }
 
-        // If most mixed ranges turn out to be small, the others can have their part of the budget.
+        // Divide the budget among the mixed ranges. Small ones do not use up their share. If
+        // dividing it among only those that sent an estimate at least doubles the share, measure
+        // again for a more accurate result.
         let blocks = share(ranges.iter().filter(|range| self.is_mixed(range)).count());
         let (breakdown, estimated) = self.measure_all(&ranges, blocks).await?;
         if estimated > 0 && share(estimated) >= 2 * blocks {
@@ -61,7 +66,8 @@ impl Du<'_> {
         Ok(breakdown)
     }
 
-    /// Returns true if `range` can have several children, so that its statistics are not enough.
+    /// Returns true if `range` can have several children, so that its total size and key count are
+    /// not enough.
     fn is_mixed(&self, range: &Span) -> bool {
         self.parent.enclosing_child(range).is_none()
     }

@@ -23,7 +23,11 @@ pub(crate) struct KeyLister {
 }
 
 impl KeyLister {
-    /// Starts at the first of the sorted `spans`. See [`KeysRequest`] for the other arguments.
+    /// Starts at the first of `spans`, which must be sorted.
+    ///
+    /// Unless `lease` is `LeaseId::NONE`, only the keys of that lease are listed. If `wait_for` is
+    /// set, each range first waits for the writes up to that revision that may attach a key to the
+    /// lease or change a listed key. Otherwise it ignores all locks.
     pub(crate) fn new(spans: &[Span], lease: LeaseId, wait_for: Option<Revision>) -> Self {
         let remaining = spans.iter().rev().cloned().collect();
         Self {
@@ -49,6 +53,8 @@ impl KeyLister {
         };
         let page = sender.send(&mut op, deadline).await?;
 
+        // The page ends at its resume key if a limit truncated it, and otherwise where the span or
+        // its first range ends. The rest of the span remains to be listed.
         let truncated = page.resume_key.as_ref().and_then(|key| span.before(key));
         let covered = truncated.unwrap_or(op.requested);
         self.remaining.pop();
@@ -87,6 +93,8 @@ impl Operation for KeysOp<'_> {
         })
     }
 
+    /// Checks that the keys and the resume key ascend within the span, and that the page makes
+    /// progress.
     fn is_valid_response(&self, page: &KeysResponse) -> bool {
         let keys = || {
             page.keys

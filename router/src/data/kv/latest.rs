@@ -1,4 +1,9 @@
 //! Reads whose revision the store chooses (`docs/internals/mvcc.md`).
+//!
+//! A read of the latest data at one revision must first learn that revision. The router could ask
+//! the sequencer and then read. Instead, the store chooses the revision and returns it with the
+//! result, which saves the router a round trip. With `Current`, the range's leader asks the
+//! sequencer. With `Recent`, any replica uses a revision that it has reached.
 
 use bytes::Bytes;
 use holdfast_common::env::clock::Instant;
@@ -27,7 +32,9 @@ pub(crate) async fn read<O: LatestRead>(
     read: &mut O,
     deadline: Instant,
 ) -> Result<(Revision, O::Response), RequestError> {
-    // A leader in another zone would have to cross back into this one for its revision.
+    // In two cases, the router gets the revision itself. Stores support `Current` only from version
+    // 0.5. And if the sequencer is much nearer than the range's leader, the leader's request to it
+    // would be a second slow round trip.
     let routing = &sender.routing;
     if *read.consistency() == Consistency::Current
         && (routing.cluster_version() < ClusterVersion::V0_5
@@ -40,6 +47,7 @@ pub(crate) async fn read<O: LatestRead>(
     sender.send(&mut WithRevision(read), deadline).await
 }
 
+/// Sends a read with its `LATEST_METHOD`.
 struct WithRevision<'a, O>(&'a mut O);
 
 impl<O: LatestRead> Operation for WithRevision<'_, O> {

@@ -19,8 +19,8 @@ use crate::cluster::dispatch::sessions::SequenceGuard;
 use crate::cluster::routing::directory::{ReplicaSelector, RouteKey};
 use crate::cluster::routing::range_cache::CachedRoute;
 
-/// Values of at least this many bytes use the bulk lane, so that small requests do not queue behind
-/// them.
+/// Values of at least this many bytes use the bulk *lane*, a separate connection to the store, so
+/// that small requests do not queue behind them.
 const BULK_LANE_MIN_BYTES: usize = 64 * 1024;
 
 /// Consistency requirements of a read.
@@ -136,8 +136,9 @@ impl LatestRead for GetOp {
 /// A write or deletion of one key.
 pub(crate) struct WriteOp<'a> {
     sender: &'a RequestSender,
-    /// Sequence number and known revision, assigned together at the first attempt. Dropping the
-    /// write marks it finished.
+    /// The sequence number, and the highest revision that the router knew to be allocated. Both are
+    /// assigned at the first attempt. From the revision, a range that has evicted sessions can tell
+    /// whether it may have forgotten an earlier attempt. Dropping the write marks it finished.
     sequence_guard: Option<(SequenceGuard<'a>, Revision)>,
     key: Key,
     condition: Condition,
@@ -255,7 +256,8 @@ impl Operation for WriteOp<'_> {
                 !matches!(self.condition, Condition::None | Condition::Prepared(_))
             }
             WriteOutcome::Committed(committed) => match &self.mutation {
-                // Reads of keys in other ranges were returned by the lock requests.
+                // The commit must return one result for each get in the anchor's range. Reads of
+                // keys in other ranges were returned by the lock requests.
                 Mutation::Txn(txn) => {
                     let anchor_actions =
                         txn.local_actions(&self.condition, committed.conditions_met);
@@ -270,6 +272,10 @@ impl Operation for WriteOp<'_> {
     }
 
     fn reuses_revision(&self, outcome: &WriteOutcome) -> bool {
+        // A new write must get a revision above all that were known before it was sent. Otherwise
+        // the cluster was rolled back to older copies of its disks. There are two exceptions: an
+        // idempotency key can return an earlier write's outcome, and a restored record keeps its
+        // original revision.
         let may_be_older =
             self.idempotency_key.is_some() || matches!(self.mutation, Mutation::Ingest(_));
         let revisions = Self::allocated_revision(outcome).zip(self.sequence_guard.as_ref());
@@ -315,5 +321,7 @@ fn txn_len(txn: &Txn) -> usize {
         .iter()
         .map(|(key, condition)| key.as_bytes().len() + condition_len(condition));
     let items = conditions.chain(txn.actions().map(|action| action.size()));
+
+    // 24 bytes are an estimate of the encoding overhead of each item.
     items.map(|bytes| bytes + 24).sum()
 }

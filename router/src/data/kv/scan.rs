@@ -87,7 +87,9 @@ impl Scanner {
         }
     }
 
-    /// Lets the store that returns the last row count the keys after it. The cursor skips them.
+    /// For a caller that also needs the number of keys beyond the limit. The store that returns the
+    /// last row may then count the keys that follow it in its range, which saves a request. The
+    /// cursor moves past the counted keys.
     pub(crate) fn with_count(mut self) -> Self {
         self.counted = Some(0);
         self
@@ -169,6 +171,7 @@ impl Scanner {
         let read_consistency = self.options.read_consistency;
         let mut page = self.page_op(sender, remaining, max_bytes);
         let mut response = match read_consistency.consistency {
+            // The store chooses the revision of the first page. Read all later pages at it.
             consistency if consistency.is_chosen_by_store() => {
                 let (revision, response) = latest::read(sender, &mut page, deadline).await?;
                 self.options.read_consistency.consistency = consistency.at(revision);
@@ -186,6 +189,7 @@ impl Scanner {
             }
         }
 
+        // The store has counted keys after the last row, so continue after those.
         if let Some(rest) = response.rest.take() {
             (self.counted, response.resume_key) = (Some(rest.count), rest.resume_key);
         }
@@ -311,6 +315,7 @@ struct ScanPageOp {
     selector: ReplicaSelector,
     limit: u32,
     max_bytes: u32,
+    /// Asks the store to count the keys after a full page. See `Scanner::with_count`.
     count_rest: bool,
 }
 
@@ -327,7 +332,8 @@ impl ScanPageOp {
         loop {
             self.consistency = Consistency::Current;
             match latest::read(sender, self, deadline).await {
-                // The page waited for longer than the history is retained.
+                // The page waited for so long that its revision was compacted. Any current revision
+                // will do, so try again with a new one.
                 Err(error) if error.code == ProblemCode::Compacted => {}
                 result => return Ok(result?.1),
             }
@@ -404,6 +410,7 @@ impl Operation for ScanPageOp {
         })
     }
 
+    /// Rejects a response that would make the scan repeat keys, skip keys or never end.
     fn is_valid_response(&self, response: &ScanResponse) -> bool {
         let rows = &response.rows;
         let ordered = rows.is_sorted_by(|a, b| {

@@ -1,7 +1,8 @@
 //! Deletes that a range's leader serves in one log entry (`docs/internals/transactions.md`).
 //!
 //! If one range holds the span, its leader lists the keys and deletes them without locks. It gives
-//! up if there are too many, or if another write interferes. The caller then uses span locks.
+//! up if there are too many, or if another write interferes. The caller then runs a transaction
+//! that locks the span (`txn::span_locks`).
 
 use bytes::Bytes;
 use holdfast_common::env::clock::Instant;
@@ -63,6 +64,7 @@ pub(in crate::data) async fn delete_span(
     };
     let CommittedTxn { revision, .. } = *committed;
     match (committed.conditions_met, committed.reads) {
+        // Nothing was deleted.
         (false, _) => Ok(None),
         (true, Some(_)) => Ok(Some((revision, response.keys.into()))),
         // This is the recorded outcome of an earlier attempt, which lacks the number of keys. Count
@@ -120,7 +122,8 @@ struct DeleteSpanOp<'a> {
 }
 
 impl<'a> DeleteSpanOp<'a> {
-    /// Returns `None` unless one range seems to hold `span`, and its store knows the request.
+    /// Returns `None` unless the range cache shows `span` within one range, and the cluster version
+    /// is 0.5 or later, which added this request.
     fn new(sender: &'a RequestSender, span: &Span, lease: Option<Lease>) -> Option<Self> {
         let first = span.first_key()?;
         let span = span.starting_at(first.as_bytes())?;
@@ -155,7 +158,8 @@ impl Operation for DeleteSpanOp<'_> {
     }
 
     fn reset_sequence(&mut self) {
-        // Only the old sequence number can find the outcome of an earlier attempt.
+        // A request without a span asks for the outcome of an earlier attempt, which is recorded
+        // under the old sequence number. So it must keep that number.
         if self.span.is_some() {
             self.write.reset_sequence();
         }

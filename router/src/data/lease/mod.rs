@@ -59,11 +59,15 @@ impl<'a> Leases<'a> {
     /// # Errors
     /// The ID is in use, or the caller has too many leases.
     pub(crate) async fn grant(self, id: LeaseId, ttl_seconds: u64) -> Result<Lease, RequestError> {
-        // A late copy of a grant could bring back a lease that has ended. So a grant carries the
-        // version of the leases that the router knows, and is rejected as stale if it may be such a
-        // copy. If the client chose the ID, the first request only obtains the current version. A
-        // rejection of the second then means that a duplicate is possible, not that the cached
-        // version was old.
+        // A late copy of a grant could bring back a lease that has ended. So a grant carries a
+        // *version*, a count of the batches that the lease service had committed before the grant
+        // was first sent. If the service cannot rule out that it has removed this lease since, it
+        // rejects the grant as stale, and returns the current version.
+        //
+        // A grant with a random ID uses the cached version, and after a rejection starts over with
+        // another ID. That is impossible if the client chose the ID. The first request then has no
+        // version and only obtains the current one, so that an old cached version cannot cause a
+        // rejection. If the second is rejected too, the grant fails.
         let cached_version = self.sender.known_lease_version();
         let mut known_version = (!id.is_some()).then(|| cached_version.load(Relaxed));
         loop {
@@ -79,6 +83,10 @@ impl<'a> Leases<'a> {
                 ttl_seconds,
                 known_version,
             };
+
+            // The response is the lease that has the ID now. Another nonce means that it is from
+            // another grant. If that lease has ended, delete its keys to free the ID, and try
+            // again.
             match self.call(new_id).lease(op).await {
                 Ok(lease) if lease.nonce == nonce => return Ok(lease),
                 Ok(lease) if lease.state == LeaseState::Open => {
@@ -146,7 +154,8 @@ impl<'a> Leases<'a> {
         id: LeaseId,
         reserve: impl Fn(usize) -> bool,
     ) -> Result<(Lease, Vec<Key>), RequestError> {
-        // Get the revision first, so that the spans contain every key that was attached at it.
+        // A lease records only the *spans* in which it may have keys, and those are searched. Get
+        // the revision first, so that the spans contain every key that was attached at it.
         let revision = self.sender.revision_bounds(self.deadline).await?.current;
         let response = self.call(id).send(Op::Spans).await?;
         let nonce = self.require_open(only_lease(&response)?).await?.nonce;
@@ -173,9 +182,10 @@ impl<'a> Leases<'a> {
 
     /// Ends a lease and deletes its keys at one revision.
     pub(crate) async fn revoke(self, id: LeaseId) -> Result<Deleted, RequestError> {
-        // A revocation must name the lease's nonce. That of a generated ID is known, so the
-        // revocation need not wait for the read. The leader serves the read first, and it shows
-        // whether the lease had already ended.
+        // A revocation must name the lease's nonce, which normally takes a read first. But if a
+        // router generated the ID, the nonce follows from it. So send the read and a revocation
+        // with that nonce together, and revoke again if the guess was wrong. The leader serves the
+        // read first, and it shows whether the lease had already ended.
         let call = self.call(id);
         let (lease, revoked) = tokio::join!(
             biased;
@@ -195,8 +205,8 @@ impl<'a> Leases<'a> {
         Ok(self.finish_revoke(id, revoked).await?.unwrap_or_default())
     }
 
-    /// Like [`Self::revoke`], but returns `None`, and changes nothing, if `lease` has lost the put
-    /// `pause`.
+    /// Like [`Self::revoke`], but returns `None`, and changes nothing, if `lease` no longer has the
+    /// put pause with the ID `pause`.
     ///
     /// The caller has paused the puts with the lease while it checked the client's rights to its
     /// keys. If the pause has ended, a key may have been attached since that check.
@@ -217,6 +227,8 @@ impl<'a> Leases<'a> {
         id: LeaseId,
         revoked: Result<Response, RequestError>,
     ) -> Result<Option<Deleted>, RequestError> {
+        // Try the shorter path for a lease whose spans are all in one range, and else the general
+        // one.
         if let Some(response) = found(revoked).map_err(outcome_unknown_if_unavailable)? {
             let lease = only_lease(&response)?;
             if lease.state == LeaseState::Open {
@@ -287,6 +299,8 @@ fn generated_nonce(id: LeaseId) -> u64 {
     id.0 << 1
 }
 
+/// Changes "not applied" to "unknown", for an operation of which an earlier request may have taken
+/// effect.
 fn outcome_unknown_if_unavailable(mut error: RequestError) -> RequestError {
     if error.code == ProblemCode::Unavailable {
         error.code = ProblemCode::OutcomeUnknown;

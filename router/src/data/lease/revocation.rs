@@ -4,6 +4,10 @@
 //! The system range does not know a lease's keys, only the *spans* in which it may have any. A
 //! router lists the keys in those spans, deletes them at one revision, and then removes the lease
 //! (`docs/internals/leases.md`).
+//!
+//! If the keys are in one range and fit in one page, one conditional log entry deletes them.
+//! Otherwise, or if that fails, a transaction locks them first. A lease ID can be granted again
+//! after its removal, so each grant has a *nonce* that identifies it.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -70,6 +74,7 @@ pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
             clock::sleep_until(call.deadline).await;
             continue;
         };
+        // The leader offers a lease again until it is removed. Skip those that still have a task.
         while let Some(Ok(id)) = tasks.try_join_next() {
             running.remove(&id);
         }
@@ -124,13 +129,13 @@ pub(super) async fn clean_up_in_one_range(
     // return no spans.
     let (first, last) = spans.first().zip(spans.last())?;
 
-    // Leave time for the deletion under locks.
+    // If this fails, the caller must delete the keys under locks. Leave half of the time for that.
     let now = clock::now();
     let deadline = now + BACKGROUND_RANGE_WAIT.min(deadline.saturating_duration_since(now) / 2);
     let deleted = delete_leased_keys(sender, &first.covering(last), lease, deadline).await?;
 
-    // A request that finds the ended lease removes it. So does a router to which the leader offers
-    // it after a while, so this removal may be omitted or fail.
+    // This removal may be omitted or fail. The next request that finds the ended lease then removes
+    // it, or a router to which the leader offers it after a while.
     let tasks = &sender.manager.detached_tasks;
     if tasks.len() < MAX_IN_FLIGHT_TXNS as usize {
         let sender = sender.clone();
@@ -142,6 +147,8 @@ pub(super) async fn clean_up_in_one_range(
     Some(deleted)
 }
 
+/// Deletes the keys of the lease and removes it, unless it is open. Returns the number of keys.
+/// `range_wait` limits the wait for the first page of each range.
 async fn try_clean_up(
     sender: &TxnSender,
     id: LeaseId,
@@ -202,7 +209,8 @@ async fn paced<T>(
 ) -> T {
     let mut deletion = pin!(deletion);
 
-    // Small leases, such as those of locks, do not wait behind large ones.
+    // A deletion takes one permit per key. Small leases, such as those of locks, need none, so that
+    // they do not wait behind large ones.
     if keys > MAX_REVOKING_KEYS / MAX_CONCURRENT_LEASES {
         let permits = &sender.manager.revocation_permits;
         let turn = permits.acquire_many(keys.min(MAX_REVOKING_KEYS) as u32);
@@ -257,6 +265,7 @@ impl LeaseKeys {
         let mut wait = range_wait;
         let within = |wait| call.deadline.min(clock::now() + wait);
         while let Some((page, _)) = lister.next_page(call.sender, within(wait)).await? {
+            // If the range has more pages, it has just responded, so allow it the normal timeout.
             wait = match page.resume_key {
                 Some(_) => DEFAULT_DEADLINE,
                 None => range_wait,
@@ -266,6 +275,8 @@ impl LeaseKeys {
         Ok(keys)
     }
 
+    /// Adds the next page of the listing. Each range starts a new part, until there are
+    /// [`MAX_PARTS`]. The last part then takes all remaining keys.
     fn add(&mut self, page: KeysResponse) {
         let continues = page.resume_key.is_some();
         let (Some((first, _)), Some(span)) = (page.keys.first().cloned(), page.span()) else {
@@ -295,8 +306,8 @@ impl LeaseKeys {
         self.only_page = is_first.then_some(page);
     }
 
-    /// Returns the number of keys to lock. A whole span counts as the maximum, because leases with
-    /// interleaved keys conflict.
+    /// Returns the number of keys to lock, for `paced`. A lock on a whole span also blocks other
+    /// leases whose keys lie between these. So it counts as the maximum, and takes all permits.
     fn locked_keys(&self) -> usize {
         let count = |part: &Part| part.key_locks.as_ref().map_or(MAX_REVOKING_KEYS, Vec::len);
         self.parts.iter().map(count).sum()

@@ -44,10 +44,11 @@ pub(super) struct TxnAttempt<'a> {
     fail_fast: bool,
     /// Locking strategy for the remaining ranges.
     order: LockStrategy,
-    /// Number of keys that are not locked. These are always the smallest keys.
+    /// Number of keys that are not locked. Locking proceeds from the largest key down, so these are
+    /// `ctx.keys[..unlocked_len]`.
     unlocked_len: usize,
-    /// Keys that are or may be locked although larger keys are not. The attempt cannot commit if
-    /// there are any.
+    /// Keys that a parallel request has or may have locked, although the request for larger keys
+    /// failed. Waiting for those larger keys could deadlock, so the attempt must end.
     stray_locks: Vec<Key>,
     /// True if the conditions on the locked keys hold.
     conditions_met: bool,
@@ -58,8 +59,12 @@ pub(super) struct TxnAttempt<'a> {
 }
 
 impl<'a> TxnAttempt<'a> {
-    /// Creates an attempt with a new ID. With `fail_fast`, the attempt ends if a lock is not
-    /// granted quickly, which leaves time for the caller to try something else.
+    /// Creates an attempt with a new ID.
+    ///
+    /// A transaction with an idempotency key may be the retry of one that has committed. It then
+    /// needs only the anchor range, and should not spend its deadline on another range's locks.
+    /// With `fail_fast`, the attempt ends if a lock is not granted quickly, which leaves time to
+    /// ask the anchor range.
     pub(super) fn new(
         sender: &'a TxnSender,
         ctx: &'a TxnContext,
@@ -119,6 +124,7 @@ impl<'a> TxnAttempt<'a> {
     /// waits for a lock holds only larger keys.
     async fn prepare(&mut self) -> Result<(), RequestError> {
         let ctx = self.ctx;
+        // Each round locks a limited number of ranges.
         while self.order == LockStrategy::Parallel {
             self.order = self.lock_parallel().await?;
         }
@@ -143,6 +149,8 @@ impl<'a> TxnAttempt<'a> {
                 .in_same_range(first.as_bytes(), last.as_bytes())
         };
         let parts = lock_order::group_by_range(&ctx.keys[..self.unlocked_len], in_same_range);
+        // After a recent conflict on this router, some transactions lock sequentially from the
+        // start.
         if parts.len() < 2 || !sender.manager.contention.allow_parallel() {
             return Ok(LockStrategy::Sequential);
         }

@@ -3,6 +3,10 @@
 //!
 //! The *anchor range* holds the transaction's smallest key. It decides the outcome and stores the
 //! idempotency key (`docs/internals/transactions.md`).
+//!
+//! An *attempt* locks the keys in the other ranges, and then commits in the anchor range. A commit
+//! is *ambiguous* if the router cannot tell whether it was applied. `driver` runs the attempts
+//! until one has a result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -61,7 +65,9 @@ pub(super) async fn execute(
         return commit_with_locks(sender, ctx, reservation, reserve_reads).await;
     }
 
-    // The check saves a failing transaction its locks, but costs any other two round trips.
+    // The check saves a failing transaction its locks, but costs any other two round trips. So run
+    // it only if a failure is likely: if many recent transactions have failed, or if another one on
+    // this router held a *latch*, an in-memory mutex for a key that both test and write.
     let manager = &sender.manager;
     let latches = manager
         .latches
@@ -89,7 +95,8 @@ async fn fail_on_snapshot(
     ctx: &TxnContext,
     reserve_reads: &mut ReserveReadBytes,
 ) -> Result<Option<TxnOutcome>, RequestError> {
-    // A transaction that may write must first commit the expiry of an overdue record.
+    // An *overdue* record is past its expiry time, but not deleted yet. A transaction that may
+    // write must first commit that expiry, which a snapshot cannot do. It then takes the locks.
     let (outcome, has_overdue) = snapshot::evaluate_conditions(sender, ctx).await?;
     if outcome.succeeded || has_overdue {
         return Ok(None);
@@ -131,9 +138,10 @@ fn swapped_keys(txn: &Txn) -> BTreeSet<Key> {
 struct KeyLocks {
     ctx: Arc<TxnContext>,
     order: LockStrategy,
-    /// See [`extend_grace`].
+    /// Time for which waiting requests must not abort this transaction. See [`extend_grace`].
     grace: Duration,
     reserve_reads: ReserveReadBytes,
+    /// The request's resources, which are held until the locks have been cleaned up.
     reservation: Box<dyn Send>,
 }
 
@@ -149,8 +157,9 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
         let ctx = &*self.ctx;
         let has_idempotency_key = ctx.idempotency_key.is_some();
 
-        // This may be a client's retry, which need not wait for every range: only the anchor range
-        // knows the outcome of the original.
+        // With an idempotency key, this may be a client's retry of a transaction that has
+        // committed. The anchor range alone can return that outcome. So the first attempt fails
+        // fast, instead of waiting until the deadline for another range that is unavailable.
         let fail_fast = has_idempotency_key && driver.failures == 0;
         let reserve = &mut self.reserve_reads;
         let attempt = TxnAttempt::new(sender, ctx, self.grace, fail_fast, self.order, reserve);
@@ -184,8 +193,8 @@ impl Protocol<TxnOutcome, RequestError> for KeyLocks {
             NextStep::Resolve => resolve_ambiguous_commit(sender, ctx, id, &error).await?,
             _ if may_have_committed_before(next, &error, fail_fast) => {
                 match try_one_phase(sender, ctx).await {
-                    // The range checks the idempotency key before it returns this error, regardless
-                    // of any earlier lost response.
+                    // The range checks the idempotency key before it returns this error. So it has
+                    // no outcome for the key, even if an earlier response was lost.
                     Err(error) if error.failure == AttemptFailure::CrossRange => None,
                     lookup => lookup?,
                 }
@@ -243,8 +252,9 @@ async fn resolve_ambiguous_commit(
         return Err(error.clone());
     }
 
-    // The range checks the commit's sequence number before it returns these errors. The idempotency
-    // key alone is not proof, because its window may be shorter than the request's timeout.
+    // A lookup of the idempotency key that finds nothing does not prove that the commit failed,
+    // because the key's window may be shorter than the request's timeout. These two errors do: the
+    // range returns them only after it has found no outcome for the commit's sequence number.
     let is_known_uncommitted = matches!(
         error.failure,
         AttemptFailure::TxnAborted { .. } | AttemptFailure::CrossRange

@@ -6,6 +6,9 @@
 //! An attempt commits in the *anchor range*, which holds the transaction's smallest key. Its
 //! *cleanup* then writes and releases the locked keys, or only releases them after a failure
 //! (`docs/internals/transactions.md`).
+//!
+//! An attempt can lock ranges in parallel as long as it waits for no lock. To wait without a
+//! deadlock, it must lock *sequentially*, from the largest key down.
 
 use std::ops::ControlFlow;
 
@@ -34,10 +37,10 @@ pub(super) enum NextStep {
     LockMore,
     /// The attempt has not committed and never will. A new attempt may succeed.
     Restart,
-    /// As above, but the attempt holds keys smaller than the one that it would have to wait for.
-    /// The next attempt locks sequentially.
+    /// Like `Restart`, but the attempt holds keys smaller than the one that it would have to wait
+    /// for. The next attempt locks sequentially.
     RestartSequential,
-    /// As above, but a new attempt would fail too.
+    /// The attempt has not committed and never will, and a new attempt would fail too.
     Fail,
     /// The attempt may have committed, or still may. The anchor range must decide.
     Resolve,
@@ -189,8 +192,8 @@ impl Driver {
         }
     }
 
-    /// Starts applying the writes of a committed attempt, which holds locks at `locked`. The commit
-    /// itself has `finished` some of them.
+    /// Starts applying the `pending` writes of a committed attempt, which holds locks at `locked`.
+    /// `finished` is the part of those that the commit itself has already written and released.
     pub(super) fn finish(
         &mut self,
         id: TxnId,
@@ -205,6 +208,8 @@ impl Driver {
         let sender = self.sender.clone();
         let anchor = self.anchor.clone();
         self.cleanup_tasks.spawn(async move {
+            // If a range is unavailable, retry in the background. Otherwise the anchor range no
+            // longer needs its record of the commit (the *decision*).
             if !work.finish(&sender, &anchor).await {
                 schedule_cleanup(&sender, id, anchor, locked);
             } else if work.has_decision() {

@@ -1,12 +1,13 @@
-//! Finishes a transaction that has committed or never will: writes and releases its locked keys,
-//! with one request per range and chunk. Any number of routers may do so at once.
+//! Finishes a transaction that has committed or never will: writes and releases its locked keys.
+//! Any number of routers may do so at once.
 //!
-//! Each request names a span and carries all writes in it. The router tracks keys, not ranges, so a
-//! split or a merge only changes where the next span ends.
+//! A transaction commits in the range of its *anchor*, which is its smallest key. The commit leaves
+//! the locked keys unwritten, except some in that range. The range stores the remaining writes as a
+//! *decision*, so that any router can apply them (`docs/internals/transactions.md`).
 //!
-//! A commit leaves the keys that the transaction has locked unwritten, except some in the range of
-//! its *anchor*, which is its smallest key. That range stores the remaining writes as a *decision*,
-//! so that any router can apply them (`docs/internals/transactions.md`).
+//! The router sends one request per range and *chunk*, which is as many writes as fit in a log
+//! entry. Each request names a span and carries all writes in it. The router tracks keys, not
+//! ranges, so a split or a merge only changes where the next span ends.
 
 use std::time::Duration;
 
@@ -135,7 +136,8 @@ impl Unfinished {
         self.locked.within(span).find_map(|it| it.first_key())
     }
 
-    /// Finishes the keys of `part` in order.
+    /// Finishes the keys of `part` in order. For each span delete, it first finishes the keys
+    /// before that span. It then lists the keys in the span, and sends each page as single deletes.
     async fn finish_part(&self, sender: &RequestSender, part: Span) -> Result<(), RequestError> {
         let mut rest = Some(part.clone());
         for (position, action) in &self.span_deletes {

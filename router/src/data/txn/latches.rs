@@ -1,9 +1,12 @@
-//! Latches for compare-and-swap transactions that need locks, like those of TiKV's scheduler.
+//! Latches for compare-and-swap transactions that use two-phase commit, like those of TiKV's
+//! scheduler. A *latch* is a mutex in this router's memory, for a key that a transaction both tests
+//! and writes. A *lock* is the replicated lock of two-phase commit.
 //!
-//! A transaction that is likely to fail first evaluates its conditions on a snapshot, and takes no
-//! lock if they fail. Without latches, all contenders would pass that check together, and all but
-//! one would then lock in vain. Latches affect only the order of a router's transactions, never
-//! their results.
+//! A transaction is likely to fail if one of its latches was contended, or if the router's
+//! [`FailureRate`] is high. It then first evaluates its conditions on a snapshot, and takes no lock
+//! if they fail. Without latches, all contenders would pass that check together, and all but one
+//! would then lock in vain. Latches affect only the order of a router's transactions, never their
+//! results.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -18,7 +21,8 @@ use tokio::sync::{Mutex as Latch, OwnedMutexGuard};
 /// Maximum number of latches per transaction.
 const MAX_KEYS: usize = 8;
 
-/// Maximum wait. The holder may be waiting for a range that the other transaction does not need.
+/// Maximum wait for latches, after which a transaction proceeds without them. Their holder may be
+/// stuck on a range that the waiting transaction does not need.
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
 /// The value of a [`FailureRate`] at which all conditions fail.
@@ -58,7 +62,8 @@ impl FailureRate {
 pub(crate) struct Latches(Mutex<HashMap<Key, Weak<Latch<()>>>>);
 
 impl Latches {
-    /// Acquires the latches of the first `keys`, or those that are granted in time.
+    /// Acquires the latches of the first [`MAX_KEYS`] of `keys`, in key order. Waits for at most
+    /// [`MAX_WAIT`] or a quarter of the time until `deadline`, and skips those not granted by then.
     pub(crate) async fn acquire(&self, keys: BTreeSet<Key>, deadline: Instant) -> HeldLatches {
         let now = clock::now();
         let wait_until = now + MAX_WAIT.min(deadline.saturating_duration_since(now) / 4);

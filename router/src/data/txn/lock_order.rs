@@ -1,5 +1,10 @@
 //! Lock ordering for cross-range transactions: ranges are locked in parallel if there are no
 //! conflicts, otherwise sequentially from the largest key down. Performs no I/O.
+//!
+//! There is no deadlock detector. Instead, a transaction may wait for a key only while all keys
+//! that it holds are larger, so waits cannot form a cycle. Parallel requests do not wait, and may
+//! therefore fail in any combination. If a smaller key is then locked but a larger one is not, that
+//! lock is *stray*, and the transaction must release its locks and start again.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -26,8 +31,9 @@ pub(super) enum LockStrategy {
     Sequential,
 }
 
-/// Groups the sorted `keys` by range, from the largest down, and omits the range of the first key.
-/// Returns at most [`MAX_PARALLEL_RANGES`] index ranges.
+/// Groups the sorted `keys` by range, from the largest down. Omits the range of the first key, the
+/// anchor, because the commit handles that range without locks. Returns at most
+/// [`MAX_PARALLEL_RANGES`] index ranges.
 pub(super) fn group_by_range(
     keys: &[Key],
     in_same_range: impl Fn(&Key, &Key) -> bool,
@@ -45,8 +51,9 @@ pub(super) fn group_by_range(
     parts
 }
 
-/// Returns the number of leading groups that were locked, provided that no later group was. A
-/// transaction that then waits for the next group holds only larger keys.
+/// Given the results of the lock requests for the groups of `group_by_range`, returns the number
+/// of leading groups that were locked, provided that no later group was. A transaction that then
+/// waits for the next group holds only larger keys.
 ///
 /// # Errors
 /// A group after the locked prefix is or may be locked.

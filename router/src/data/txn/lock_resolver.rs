@@ -3,7 +3,8 @@
 //! A request that hits a lock waits at the range's leader. If the lock is held for long, the leader
 //! rejects the request and names the holder, and the router resends it. Watch streams report lock
 //! holders too. Once the same transaction has been blocking this router for a while, the router
-//! asks its anchor range for the outcome, and then commits its secondaries or releases its locks.
+//! asks its anchor range for the outcome. If the transaction has committed, the router writes the
+//! keys that are still locked. Otherwise it releases the locks.
 //!
 //! The *anchor range* holds the transaction's smallest key, and aborts the transaction unless it
 //! has committed. A slow transaction could thus be aborted on every attempt, so each lock carries a
@@ -59,8 +60,10 @@ pub(super) fn extend_grace(grace: &mut Duration, started: Instant) {
 pub(crate) fn conflict_handler(lock_timeout: Duration) -> LockConflictHandler {
     let conflicts = Arc::new(Mutex::new(ConflictTracker::default()));
     Arc::new(move |sender, holder| {
-        // The leader waits for half of the default lock timeout before each report of a lock. The
-        // delay is shorter than that, so that the second report starts the resolution.
+        // A blocked request waits at the leader for half of the default lock timeout before it is
+        // rejected, so conflicts arrive at that interval. `delay` counts from the first one. It is
+        // shorter than the interval, so that the second conflict starts the resolution, after about
+        // one lock timeout in all.
         let delay = lock_timeout / 3 + Duration::from_millis(holder.grace_ms.into());
         let Some(keys) = conflicts
             .lock()
@@ -116,6 +119,8 @@ pub(super) async fn resolve_txn(
         }
     };
 
+    // Apply the remaining writes, if any, and release the locks. The anchor range stores those
+    // writes as the transaction's *decision*, which can be deleted afterwards.
     let work = Unfinished::new(id, pending, locked, None);
     let is_resolved = work.finish(sender, anchor).await;
     if is_resolved {
@@ -152,7 +157,9 @@ struct ConflictEntry {
 }
 
 impl ConflictTracker {
-    /// Records a conflict. If the holder should be resolved now, returns its conflicting keys.
+    /// Records a conflict. If the holder should be resolved now, returns its conflicting keys. It
+    /// is due `lock_timeout` after its first conflict, or at once if its router seems to have
+    /// crashed.
     fn record_conflict(
         &mut self,
         holder: &LockInfo,
@@ -195,8 +202,9 @@ impl ConflictTracker {
         should_resolve.then(|| std::mem::take(&mut entry.keys).into_iter().collect())
     }
 
-    /// Returns true if the same router abandoned a transaction that started no earlier than `txn`,
-    /// which suggests that the router has crashed. If it is alive, it restarts the aborted
+    /// Returns true if a transaction of the same router that started no earlier than `txn` already
+    /// had to be resolved. That router has then probably crashed, so there is no point in waiting
+    /// for its older transactions. A wrong guess is safe: a live router restarts the aborted
     /// transaction.
     fn is_likely_abandoned(&self, txn: TxnId) -> bool {
         let mut later = self.entries.range(txn..);

@@ -144,6 +144,7 @@ impl Operation for LockOp<'_> {
     }
 
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
+        // The request goes to the range of the largest key. Include the keys from its start on.
         let start = route.span.start();
         self.first_requested = if self.wait_on_conflict {
             self.keys.partition_point(|key| key.as_bytes() < start)
@@ -156,7 +157,8 @@ impl Operation for LockOp<'_> {
         lock.grace_ms = self.grace.as_millis() as u32;
         self.reads = lock.reads.clone();
 
-        // A store with a full disk rejects an ordinary lock, although deletes would free space.
+        // A store with a full disk rejects `Lock`, but clients must still be able to delete keys.
+        // So use `LockToDelete` if none of these keys gets a put. It needs cluster version 0.5.
         let is_put = |it: &&Action| matches!(it.kind, ActionKind::Put { .. });
         let mut puts = self.ctx.txn.actions().filter(is_put);
         let has_puts = puts.any(|put| keys.binary_search(&put.key).is_ok());
@@ -172,7 +174,9 @@ impl Operation for LockOp<'_> {
     }
 
     fn is_awaited(&self) -> bool {
-        // A transaction that already holds locks releases them soonest by continuing.
+        // Returning false ends the request at its next failure. A request that must not wait always
+        // ends there. So does one whose client has disconnected, unless the transaction already
+        // holds locks, which it releases soonest by continuing.
         let holds_others = self.keys.len() < self.ctx.keys.len();
         self.wait_on_conflict && (holds_others || !self.ctx.client_disconnected.is_cancelled())
     }
@@ -207,7 +211,8 @@ fn lock_keys(ctx: &TxnContext, id: TxnId, keys: &[Key], wait: bool) -> LockKeys 
 }
 
 /// A request to the range of an anchor key. [`TxnStep::Decide`] returns a transaction's outcome,
-/// and aborts it if it has not committed. [`TxnStep::Forget`] deletes its record.
+/// and aborts it if it has not committed. [`TxnStep::Forget`] deletes the record of its commit,
+/// once its locked keys are written.
 pub(super) struct AnchorOp(pub Key, pub TxnStep);
 
 impl Operation for AnchorOp {

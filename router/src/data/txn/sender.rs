@@ -1,4 +1,8 @@
 //! The state that a router's transactions share: their IDs, their limits and deferred cleanups.
+//!
+//! A cross-range transaction locks its *secondaries*, the keys outside its anchor's range, and then
+//! commits in the anchor's range. That range keeps a *decision*, the commit record, until all
+//! secondaries are written (`docs/internals/transactions.md`).
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -80,11 +84,13 @@ pub(crate) struct TxnManager {
     clock: TxnClock,
     in_flight_permits: Arc<Semaphore>,
     cleanup_permits: Arc<Semaphore>,
+    /// Recent lock conflicts. While there are many, transactions do not lock ranges in parallel.
     pub(super) contention: ContentionTracker,
+    /// In-memory mutexes that order this router's transactions that both test and write a key.
     pub latches: Latches,
     /// The failures of the transactions that take latches.
     pub(super) failures: FailureRate,
-    /// One permit for each of [`MAX_REVOKING_KEYS`].
+    /// Limits the deletion of the keys of large leases to [`MAX_REVOKING_KEYS`] at a time.
     pub revocation_permits: Semaphore,
 }
 
@@ -121,7 +127,9 @@ impl TxnManager {
 /// interval. No request waits for that, and the deletions that reach a range together share a Raft
 /// entry.
 pub(super) async fn forget_in_batch(sender: TxnSender, id: TxnId, anchor: Key) {
-    // At the limit and during a shutdown, the transaction's own permit covers the request.
+    // If there are too many background tasks, or the router is shutting down, delete it at once.
+    // The caller still holds its in-flight permit, which limits these requests and makes the
+    // shutdown wait for them.
     let tasks = sender.manager.detached_tasks.clone();
     if tasks.is_closed() || tasks.len() >= MAX_IN_FLIGHT_TXNS as usize {
         return forget(&sender, id, anchor).await;

@@ -1,4 +1,7 @@
 //! Transaction reads at a revision, which take no locks and write no log entries.
+//!
+//! A transaction tests its conditions and then runs one of two *branches*, `then` or `otherwise`.
+//! If that branch has no writes, reading all keys at one revision makes the transaction atomic.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +20,9 @@ use crate::problem::ProblemCode;
 /// Maximum number of concurrent reads per transaction. Each can return a value of the maximum size.
 const MAX_CONCURRENT_READS: usize = 16;
 
-/// Selects the branch at the current revision. Also returns true if a tested record is past its
-/// expiry time.
+/// Selects the branch at the current revision. Also returns true if a tested record is *overdue*:
+/// its TTL has passed, but it has not been deleted yet. A transaction that may write must first
+/// commit that deletion, so it cannot use this result.
 pub(super) async fn evaluate_conditions(
     sender: &RequestSender,
     ctx: &TxnContext,
@@ -110,7 +114,8 @@ fn read_at(
             .with_keys_only(keys_only);
         match sender.send(&mut get, deadline).await {
             Ok(response) => Ok((key, response.record)),
-            // The client did not choose the revision, so its retry can succeed.
+            // The history at this revision is gone. The router chose the revision, not the client,
+            // so a retry gets a newer one and can succeed. Return a retryable error.
             Err(error) if error.code == ProblemCode::Compacted => Err(RequestError {
                 code: ProblemCode::Unavailable,
                 ..error
@@ -139,6 +144,7 @@ fn holds(condition: &Condition, record: Option<&Record>) -> bool {
         Condition::Revision(revision) => record.is_some_and(|record| record.revision == *revision),
         Condition::Value(value) => record.is_some_and(|record| record.value == *value),
         Condition::Compare(relation, operand) => relation.holds(operand, record),
+        // Only the router creates this condition, for the commit of a 2PC transaction.
         Condition::Prepared(_) => false,
     }
 }

@@ -4,6 +4,11 @@
 //! lock* covers all keys of a span, including absent ones. The commit goes to the range of the
 //! smallest locked key, the *anchor*. Unlike in other transactions, the keys of that range are
 //! locked too, and the commit writes and releases them (`docs/internals/transactions.md`).
+//!
+//! The *plan* is the caller's function that reads the locked spans and returns the writes. A
+//! request that waits too long for a lock aborts its holder, whose router may have failed. The
+//! holder then restarts with a new *attempt*. Its *grace period* is the additional time for which
+//! others wait before they abort it.
 
 use std::mem;
 use std::ops::ControlFlow;
@@ -62,7 +67,9 @@ impl LockedSpans {
 pub(crate) struct SpanTxn {
     /// The keys that it may compare or write.
     pub spans: Vec<Span>,
-    /// The keys that it may also lock, if it has too many spans to lock them separately.
+    /// A request can lock at most `MAX_LOCK_SPANS` spans in one range. More are merged (*lock
+    /// escalation*), which also locks the keys between them. These are the keys that a merged lock
+    /// may cover, such as those within the client's rights.
     pub lockable: SpanSet,
     /// The leases that the puts may add keys to.
     pub leases: AttachedLeases,
@@ -71,7 +78,8 @@ pub(crate) struct SpanTxn {
 }
 
 impl SpanTxn {
-    /// Returns true if the locks will not extend beyond [`Self::lockable`].
+    /// Returns true if merging within [`Self::lockable`] leaves few enough spans. Otherwise the
+    /// transaction could lock keys outside that set.
     pub(crate) fn stays_within_lockable(&self) -> bool {
         escalate(normalize(self.spans.clone()), &self.lockable).len() <= MAX_LOCK_SPANS
     }
@@ -97,6 +105,8 @@ where
     F: Future<Output = Result<(Vec<Action>, T), E>> + Send + 'static,
 {
     txn.spans = normalize(txn.spans);
+
+    // Without any key, there is nothing to lock or write. Report the current revision.
     let Some(anchor) = txn.spans.first().and_then(Span::first_key) else {
         let (_, output) = plan(LockedSpans::default()).await?;
         return Ok((sender.revision_bounds(deadline).await?.current, output));
@@ -156,6 +166,9 @@ where
         };
         attempt.abandon(next);
 
+        // The anchor range commits no transaction that started at or before `floor`. So give the
+        // next attempt a later start time, and a longer grace period in case this one was aborted
+        // for being slow.
         if let AttemptFailure::TxnAborted { floor } = error.failure {
             driver.sender.manager.advance_clock(floor);
             extend_grace(&mut self.grace, started);
@@ -196,6 +209,7 @@ impl SpanAttempt<'_> {
                 return Err(INVALID_RESPONSE);
             };
 
+            // Continue with the keys below those that are now locked.
             truncate_at(&mut remaining, first.start());
             locked.extend(
                 requested
@@ -229,8 +243,9 @@ impl SpanAttempt<'_> {
         self.driver
             .finish(self.id, pending, locked, committed.finished.as_ref());
 
-        // A large delete keeps its keys locked for seconds. The client's next request would have to
-        // wait for them, so this one does, as long as it can still report its success in time.
+        // A write that deletes a whole span is applied page by page, and keeps its keys locked for
+        // seconds. The client's next request would have to wait for them. So delay this response
+        // until they are released, but leave a quarter of the remaining time to report the success.
         if is_large {
             let time_left = self.driver.deadline.saturating_duration_since(clock::now());
             let _ = clock::timeout(time_left * 3 / 4, self.driver.wait_for_cleanup()).await;
@@ -340,7 +355,9 @@ fn spans_in_range(spans: &[Span], range: &Span, lockable: &SpanSet) -> Vec<Span>
         .collect();
     let parts = escalate(parts, lockable);
 
-    // Only the keys of an ended lease can still be too many, and their deletion must not fail.
+    // There may still be too many spans. A client's request is rejected before it gets here
+    // (`stays_within_lockable`), so this is the deletion of an ended lease's keys. That must not
+    // fail, so take one lock that covers all spans.
     match &parts[..] {
         [first, .., last] if parts.len() > MAX_LOCK_SPANS => vec![first.covering(last)],
         _ => parts,

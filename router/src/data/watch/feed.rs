@@ -1,9 +1,12 @@
-//! Feeds: one for each watched span, which reads new changes and passes them to its watchers.
+//! Feeds: one for each watched span, which reads new changes and passes them to its watchers. Each
+//! of the router's *worker* threads has its own feeds. A feed pushes each *batch* of changes into
+//! the *inbox*, a bounded queue, of every watcher.
 //!
 //! A feed has passed on all changes before its *resolved* cursor, and must read through its
 //! *target* revision. A store's *notice* of a change raises the target. So does a *poll*, in which
 //! the router periodically asks the stores which feeds may have changes. A key's *frontier* is the
-//! revision through which it has been polled (`docs/internals/watches.md`).
+//! revision through which it has been polled (`docs/internals/watches.md`). A feed's *position* is
+//! the revision through which it is known to have passed on every change.
 //!
 //! A feed has a task only while it has something to read. An idle feed advances without any work,
 //! by this invariant: **a key has no changes between the target of a feed that contains it and the
@@ -46,7 +49,8 @@ use crate::cluster::dispatch::sender::RequestSender;
 /// lease, so this bounds the CPU time of a feed over thousands of mostly idle ranges.
 const READ_INTERVAL_PER_RANGE: Duration = Duration::from_micros(15);
 
-/// Number of reads that start at once when many feeds or watchers need one.
+/// Number of reads that start at once when many feeds or watchers need one. The others wait for a
+/// *slot*.
 pub(super) const READ_SLOTS: usize = 64;
 
 /// Time after which a read gives up its slot, so that a lock or an unavailable range does not block
@@ -110,7 +114,8 @@ pub(crate) struct FeedHandle {
 }
 
 impl Feeds {
-    /// Creates the feeds of a router's first worker. Large values take half of `budget`'s limit.
+    /// Creates the feeds of a router's first worker. Large values may take half of `budget`'s
+    /// limit.
     pub(crate) fn new(
         sender: &RequestSender,
         budget: &Budget,
@@ -136,7 +141,8 @@ impl Feeds {
     }
 
     /// Adds the inbox of a watcher at `position` to the feed for `filter`. If there is no such
-    /// feed, starts one that charges its batches to `budget`.
+    /// feed, starts one that charges its batches to `budget`. `current` is the cluster's current
+    /// revision.
     pub(super) fn join(
         self: &Arc<Self>,
         mut filter: WatchFilter,
@@ -146,6 +152,7 @@ impl Feeds {
         budget: &Budget,
     ) -> FeedHandle {
         let table = &mut *self.table.lock();
+        // The first watcher starts the polls.
         if !table.is_polling {
             table.is_polling = true;
             table.poll_target = table.poll_target.max(current);
@@ -153,6 +160,7 @@ impl Feeds {
             tokio::spawn(poll::run(self.clone()));
         }
 
+        // Find or create the feed. Copy the span, so that it does not pin the request's buffer.
         filter.span = filter.span.copied();
         let filter = Arc::new(filter);
         let inbox_id = table.next_id;
@@ -175,7 +183,8 @@ impl Feeds {
             })
         });
 
-        // The watcher reads up to `resolved` itself, and is sent every later batch.
+        // The watcher is sent every batch after `resolved`. If it is further behind, a *gap* in its
+        // inbox makes it read the changes up to there itself.
         if FeedCursor::after(position) < feed.resolved {
             inbox.push(Arc::new(Batch::gap(feed.resolved.clone())));
         }

@@ -1,10 +1,10 @@
 //! A bounded queue of changes from a feed to one watcher.
 //!
-//! A feed reads each page of changes once, and pushes it as a [`Batch`] to all its watchers. If it
-//! waited for a slow watcher, one stalled client would stop the others. If it queued without a
-//! limit, that client would use up the router's memory. So a full inbox drops its batches. No
-//! change is lost: the watcher finds a *gap* between its cursor and the next batch, and reads those
-//! changes from the stores itself.
+//! A *feed* reads each page of changes from the stores once, and pushes it as a [`Batch`] to all
+//! the watchers that share it. If it waited for a slow watcher, one stalled client would stop the
+//! others. If it queued without a limit, that client would use up the router's memory. So a full
+//! inbox drops its batches. No change is lost: the watcher finds a *gap* between its cursor and the
+//! next batch, and reads those changes from the stores itself.
 //!
 //! ```text
 //! watcher's cursor: 10      inbox: (40, 50] (50, 60]      the watcher reads (10, 40] itself
@@ -177,7 +177,8 @@ impl Inbox {
             return;
         }
 
-        // Make room, if the inbox is at its size limit or cannot grow.
+        // Make room, if the inbox is at its size limit or cannot grow. The lower limit is for
+        // simulations.
         if queue.bytes + batch.bytes > table_limit(MAX_INBOX_BYTES, 1_024)
             || !queue.make_room(&self.budget)
         {

@@ -1,16 +1,20 @@
 //! Watches: the changes to a span of keys in revision order, independent of the client's protocol
 //! (`docs/internals/watches.md`).
 //!
-//! * `reader` reads one page of changes from all ranges of a span, and `rollback` checks it.
-//! * `feed` reads new changes once for all watchers of the same span.
+//! A *watcher* serves one client. A *feed* reads new changes once for all watchers of the same
+//! span. A store sends a *notice* when a watched span has new changes.
+//!
+//! * `reader` reads one page of changes from all ranges of a span, and `rollback` checks that the
+//!   stores' disks were not restored from older copies in the meantime.
+//! * `feed` reads the pages that its watchers share.
 //! * `subscriber` receives the stores' notices, which wake feeds.
 //! * `poll` advances all idle feeds at once.
 //! * `inbox` queues a feed's pages for one watcher, and drops them if the watcher is slow.
 //! * `watcher` divides the pages into chunks for one client.
 //! * `values` keeps one copy of each value, and `output` encodes it in pieces.
 //!
-//! A watcher's only position is a cursor. If the next page in its inbox starts later than that,
-//! the watcher reads the missing changes itself.
+//! A watcher's only position is a cursor. If the next page in its inbox starts later than that, the
+//! watcher reads the missing changes itself.
 
 mod feed;
 mod inbox;
@@ -99,6 +103,7 @@ impl Stream for Watch {
         loop {
             let item = ready!(self.events.poll_next_unpin(context));
             match &item {
+                // `Self::progress` or a change has already reported this revision.
                 Some(Ok(WatchEvent::Progress(at))) if Some(*at) <= self.reported => continue,
                 Some(Ok(WatchEvent::Progress(at))) => self.reported = Some(*at),
                 Some(Ok(WatchEvent::Change {
@@ -170,7 +175,8 @@ async fn next_event(
             return Ok(WatchEvent::Progress(watcher.position()));
         }
 
-        // The simulation makes watchers slow here, because its events never fill a socket buffer.
+        // The simulation's events never fill a socket buffer, so no watcher would fall behind. Some
+        // runs therefore delay watchers here. `table_limit(0, 1)` is 1 only in those runs.
         if table_limit(0, 1) > 0 && clock::random_below(50) == 0 {
             clock::sleep(Duration::from_millis(500)).await;
         }

@@ -1,7 +1,12 @@
 //! Encodes events in small pieces, so that a stalled client holds no copy of a large value.
 //!
-//! Stores *omit* large values from their pages of changes. Such a value is taken from the router's
-//! shared cache, one piece at a time.
+//! A watch response is sent in *pieces* of about `PIECE_BYTES`, and the next piece is encoded
+//! only when it is needed. A large value is therefore *deferred*: it waits in a queue, together
+//! with the output that follows it, until `Output::fill` reaches it.
+//!
+//! A value is either *inline*, in the change itself, or so large that the store has *omitted* it
+//! from its response. An omitted value is taken from the router's shared cache again for each
+//! piece.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -49,6 +54,7 @@ pub(crate) struct Output {
     deferred: VecDeque<Deferred>,
 }
 
+/// A value that is not completely encoded yet. It is `omitted` if that is set, and else `inline`.
 struct Deferred {
     inline: Bytes,
     omitted: Option<Arc<OmittedValue>>,
@@ -132,7 +138,8 @@ fn encode_step(out: &mut Vec<u8>, rest: &[u8], encoding: &mut Encoding) -> usize
         Encoding::Raw => out.extend_from_slice(step),
         Encoding::Base64 => out.extend_from_slice(STANDARD.encode(step).as_bytes()),
         Encoding::Escaped => {
-            // A divided character is left for the next step.
+            // The step may end inside a UTF-8 character, which is then left for the next step. The
+            // pattern strips the quotes that `serde_json` adds.
             let text = step.utf8_chunks().next().map_or("", |it| it.valid());
             if let Ok([_, escaped @ .., _]) = serde_json::to_vec(text).as_deref() {
                 out.extend_from_slice(escaped);
@@ -142,6 +149,8 @@ fn encode_step(out: &mut Vec<u8>, rest: &[u8], encoding: &mut Encoding) -> usize
             }
         }
         Encoding::JsonMember => {
+            // This is the first step, so `rest` is the whole value. Write the name of the member,
+            // and choose the encoding for all steps.
             let name;
             (name, *encoding) = match str::from_utf8(rest) {
                 Ok(_) => (r#""value":""#, Encoding::Escaped),

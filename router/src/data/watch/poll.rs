@@ -1,10 +1,11 @@
 //! Polls: one request per store shows which feeds may have changes, and advances all others.
 //!
-//! A *feed* reads the changes to one watched span. An idle feed gets no notices from the stores,
-//! and a notice can be lost. So the router periodically polls the watched ranges through the
-//! current revision, the *poll target*. It wakes the feeds that a store reports, and then raises
-//! the range's *frontier*, the revision through which it has been polled. An idle feed's position
-//! is the lowest frontier of its keys (`docs/internals/watches.md`).
+//! A *feed* reads the changes to one watched span. It *subscribes* on the stores of that span,
+//! which send it a *notice* when there are new changes. An idle feed gets no notices, and a notice
+//! can be lost. So the router periodically polls the watched ranges through the current revision,
+//! the *poll target*. It wakes the feeds that a store reports, and then raises the range's
+//! *frontier*, the revision through which it has been polled. An idle feed's position is the lowest
+//! frontier of its keys (`docs/internals/watches.md`).
 //!
 //! Each range advances by itself. A range that has failed is polled in a separate request, so that
 //! it does not delay the other ranges of its store.
@@ -43,11 +44,13 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum interval between two rounds, per cached range. It bounds their CPU time.
 const ROUND_INTERVAL_PER_RANGE: Duration = Duration::from_micros(50);
 
-/// Time in milliseconds that a range has to resolve the revision: at first, and after a failure.
+/// Time in milliseconds that a range may wait for its pending writes up to the poll target: at
+/// first, and after a failure.
 const FIRST_WAIT_MS: u16 = 100;
 const RETRY_WAIT_MS: u16 = 1_000;
 
-/// A store, and whether the request is for ranges that have failed.
+/// A store, and whether the request is for ranges that have failed. A round skips a channel
+/// that has a request in flight.
 type Channel = (StoreId, bool);
 
 /// Polls the watched ranges until no feed is left.
@@ -90,6 +93,7 @@ struct Poller {
 impl Poller {
     async fn run(mut self, feeds: &Arc<Feeds>, due: &Notify) {
         loop {
+            // Wait for a new target or a response, and record the results of all ended requests.
             let mut ended = tokio::select! {
                 biased;
                 () = due.notified() => None,
@@ -127,13 +131,17 @@ impl Poller {
         let mut stores = BTreeSet::new();
         let mut first = Vec::new();
         let mut retries = Vec::new();
+
+        // Sort the ranges that are behind into first attempts and retries. A range without feeds
+        // needs no poll.
         for span in &spans {
             if table.index.overlapping(span).next().is_none() {
                 table.frontier.raise(span, table.poll_target);
                 continue;
             }
 
-            // The subscriptions follow the range's replicas.
+            // Subscribe on each store that has a replica of the range, because any may become its
+            // leader. The subscriptions on all other stores are dropped below.
             for store in sender.routing.stores_in(span).values() {
                 table.subscribers.on(feeds, store).cover(span, &table.index);
                 stores.insert(store.address().to_owned());
@@ -151,6 +159,7 @@ impl Poller {
         }
         table.subscribers.retain(&stores);
 
+        // Group the ranges by store, and send each group as one request.
         let busy = self.busy.clone();
         for (parts, is_retry) in [(first, false), (retries, true)] {
             // A range that has failed on all its stores starts again with the first.
@@ -193,7 +202,8 @@ async fn poll(feeds: &Arc<Feeds>, group: Group) -> Vec<(Part, bool)> {
                 Ok(Err(error)) => sender.on_rejection(&destination, error),
                 Err(failure) => *failure,
             };
-            // No error ends the polls. The watchers get theirs from reads.
+            // Keep polling whatever the error is. If it is permanent, the watchers get it from
+            // their own reads.
             let _ = prepare_retry(sender, &mut part, &destination, failure);
             (part, true)
         });
@@ -205,7 +215,9 @@ async fn call(feeds: &Arc<Feeds>, group: &Group) -> Result<PollResponse, Attempt
     let sender = &feeds.source.sender;
     let (part, destination) = &group[0];
 
-    // The store must know all feeds that start before `through`. Later feeds start at or after it.
+    // The store reports only the feeds that it knows. So read the target first, and then wait until
+    // the store has the subscriptions. A feed that is added later starts at or after `through`, and
+    // needs nothing from this poll.
     let through = feeds.poll_target();
     let spans = Vec::from_iter(group.iter().map(|(part, _)| &part.span));
     let subscribing = subscribed(feeds, &destination.connections, &spans);

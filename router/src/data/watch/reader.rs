@@ -1,5 +1,10 @@
 //! Reads a page of changes from all ranges of a span, with one request per store.
 //!
+//! A *watcher* serves one client's watch. A *feed* reads new changes once for all watchers of a
+//! span, and a watcher that is behind its feed reads for itself. Both use a [`Reader`]. A *cursor*
+//! is a point in the order of all changes, and may lie inside a revision. See
+//! `docs/internals/watches.md`.
+//!
 //! The reader tracks the keys that it still has to read, not ranges. A split, a merge or a new
 //! leader only changes where it sends the next attempt.
 //!
@@ -59,10 +64,11 @@ const BACKOFF_PER_READER: Duration = Duration::from_micros(25);
 /// Maximum age of the last check of the compact revision when a page is returned.
 const COMPACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The state that the readers of one worker share.
+/// The state that the readers on one of the router's worker threads share.
 pub(super) struct Source {
     pub sender: Arc<RequestSender>,
-    /// The latest subscriber on each store, by address.
+    /// The latest *subscriber* on each store, by address: the stream on which that store notifies
+    /// the feeds of new changes.
     pub subscribers: Mutex<BTreeMap<String, SubscriberId>>,
     pub values: Arc<Values>,
     pub rollbacks: Arc<RollbackDetector>,
@@ -173,7 +179,8 @@ impl Reader {
             None if start.last_started() > after => PAGE_BYTES,
             None => UNRESERVED_BYTES,
         };
-        // The simulation divides some revisions. Tiny pages for all of them would make it slow.
+        // Some simulation runs use tiny pages, to test pages that end inside a revision. They do so
+        // only for about one read in eight, because they would otherwise be slow.
         let max_bytes = match after.0 % 8 {
             0 => table_limit(max_bytes, 1),
             _ => max_bytes,
@@ -221,6 +228,8 @@ impl Reader {
             };
         }
 
+        // If the page ended early, there is a backlog. Then ask for twice as many revisions as this
+        // page has covered.
         let revisions = page.end.last_started().0 - after.0;
         self.window = (page.end < *end).then_some(revisions.saturating_mul(2));
         let changes = page.changes.into_iter();
@@ -340,7 +349,8 @@ pub(super) fn route(sender: &RequestSender, mut parts: Vec<Part>) -> (Vec<Group>
     (groups, unrouted)
 }
 
-/// Sends a request, and checks the response for a rollback.
+/// Sends a request, and checks that the response does not come from disks that were restored to an
+/// older state. The watch would otherwise mix two histories.
 async fn checked_call(
     source: &Source,
     group: &Group,
@@ -369,6 +379,7 @@ pub(super) async fn call(
     request: FeedRequest,
     deadline: Instant,
 ) -> Result<FeedResponse, AttemptFailure> {
+    // A feed without a backlog reads small pages, which must not wait behind large transfers.
     let is_live = request.subscription.is_some() && request.max_bytes as usize <= PAGE_BYTES;
     let lane = if is_live { Lane::Fast } else { Lane::Bulk };
     let body = sender

@@ -32,16 +32,18 @@ pub(super) struct RollbackDetector(Mutex<Seen>);
 
 #[derive(Default)]
 struct Seen {
-    /// The last checked process of each store, and whether the response that prompted that check
-    /// had any changes.
+    /// The ID of the last checked process of each store, and whether the response that prompted
+    /// that check had any changes. A store has a new process ID after each restart.
     processes: BTreeMap<StoreId, (u64, bool)>,
-    /// The last change read from each range, and the process that is known to have it.
+    /// The last change read from each range, by its key: its revision, and the ID of the process
+    /// that is known to have it.
     changes: BTreeMap<Key, (Revision, u64)>,
 }
 
 impl RollbackDetector {
     /// Checks a response in which one store's `process` served `ranges` and returned `changes`.
-    /// After a rollback, it discards the history, which raises [`RequestSender::known_retained`].
+    /// After a rollback, it discards the cluster's MVCC history. That raises the oldest revision
+    /// from which a watch can continue ([`RequestSender::known_retained`]).
     ///
     /// # Errors
     /// The store or the sequencer is unavailable. The response must then not be used.
@@ -65,16 +67,20 @@ impl RollbackDetector {
             (process, !changes.is_empty()),
         );
         if checked != Some(now) && checked != Some((process, true)) {
+            // This checks the mark, and discards the history if it is lost.
             let bounds = Box::pin(sender.verified_bounds(clock::now() + REQUEST_TIMEOUT)).await;
             bounds.map_err(|error| error.failure)?;
 
-            // A concurrent check may have followed a change, and must not be repeated.
+            // A concurrent call may have recorded the check for a response with changes. Keep that
+            // entry, or the check would be repeated.
             let processes = &mut self.0.lock().processes;
             if processes.get(&store) != Some(&(process, true)) {
                 processes.insert(store, now);
             }
         }
 
+        // If the last change of a range came from another process, confirm that this one has it
+        // too. A change that is no longer retained cannot be read, and is skipped.
         for range in &ranges {
             let unconfirmed = self
                 .0
@@ -117,6 +123,8 @@ impl Seen {
 
     /// Keeps the last of `changes` in each range, unless a later one is known.
     fn record(&mut self, process: u64, mut ranges: Vec<&Destination>, changes: &[FeedChange]) {
+        // Visit the changes newest first. A range is removed from `ranges` at its first match, so
+        // its older changes are skipped.
         ranges.sort_by_key(|it| it.route.span.start());
         for FeedChange { change, .. } in changes.iter().rev() {
             let key = change.key.as_bytes();
@@ -159,6 +167,7 @@ async fn confirm(
     };
     let deadline = clock::now() + REQUEST_TIMEOUT;
     let response = reader::call(sender, range, request, deadline).await?;
+    // The change is lost only if the read succeeds and finds nothing. A compaction proves nothing.
     match response.failures.first() {
         None if response.page.changes.is_empty() => {
             let discarded = sender.report_lost_change(revision, deadline).await;

@@ -24,6 +24,8 @@ impl<T: Copy + Ord + Default> SpanMap<T> {
 
     /// Raises the values in `span` to at least `value`.
     pub(super) fn raise(&mut self, span: &Span, value: T) {
+        // List the new value at the start of the span and at each entry inside it. The keys from
+        // `end` on keep their value, so `end` needs an entry too, unless the span is unbounded.
         let (start, end) = (span.start(), span.end());
         let mut entries = vec![(start.clone(), self.last(Bound::Included(start)).max(value))];
         entries.extend(
@@ -34,6 +36,7 @@ impl<T: Copy + Ord + Default> SpanMap<T> {
             entries.push((end.clone(), self.last(Bound::Included(end))));
         }
 
+        // Store only the entries at which the value changes.
         let mut previous = self.last(Bound::Excluded(start));
         for (key, value) in entries {
             if value == previous {

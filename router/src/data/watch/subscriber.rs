@@ -25,8 +25,8 @@ use super::reader::REQUEST_TIMEOUT;
 use super::span_map::SpanMap;
 use crate::cluster::routing::directory::StoreConnections;
 
-/// Maximum number of subscriptions that one update adds, and that it removes. The store applies no
-/// watched write meanwhile.
+/// Maximum number of subscriptions that one update adds, and that it removes. The store cannot
+/// apply writes to watched keys while it processes an update, so an update must be short.
 const MAX_UPDATE_LEN: usize = 128;
 
 /// Delay before a failed stream is opened again, before jitter.
@@ -38,14 +38,17 @@ pub(super) struct Subscribers(BTreeMap<String, Subscriber>);
 
 /// A worker's subscriptions on one store.
 pub(super) struct Subscriber {
-    /// Every feed that overlaps these keys is in `unsent` or in `added`.
+    /// The keys for which this store gets all subscriptions. Every feed that overlaps them is in
+    /// `unsent` or in `added`. For a span, `max` is true if any of its keys is in scope, and `min`
+    /// if all are.
     scope: SpanMap<bool>,
     /// The feeds that the store has not acknowledged, and those that it has.
     unsent: BTreeSet<SubscriptionId>,
     added: BTreeSet<SubscriptionId>,
     /// Stopped feeds that the store still has.
     removed: Vec<SubscriptionId>,
-    /// Also signaled after each update.
+    /// The state of the stream. It is sent again after each acknowledged update, which wakes
+    /// `subscribed`.
     state: watch::Sender<StreamState>,
     has_updates: Arc<Notify>,
     _task: AbortOnDropHandle<()>,
@@ -59,7 +62,8 @@ enum StreamState {
 }
 
 impl Subscribers {
-    /// Subscribes a new feed.
+    /// Subscribes a new feed on the stores that have replicas of its span, and on those whose scope
+    /// it overlaps.
     pub(super) fn add(&mut self, feeds: &Arc<Feeds>, id: SubscriptionId, span: &Span) {
         for store in feeds.source.sender.routing.stores_in(span).values() {
             self.on(feeds, store).add(id);
@@ -130,6 +134,7 @@ pub(super) async fn subscribed(
     store: &StoreConnections,
     spans: &[&Span],
 ) -> Option<SubscriberId> {
+    // IDs increase, so the feeds that exist now have lower ones. Later feeds need not be awaited.
     let next_id = SubscriptionId(feeds.table.lock().next_id);
     loop {
         let mut updates = {
@@ -163,6 +168,7 @@ impl Driver {
         loop {
             // Each stream has a new ID, so that a delayed request cannot affect a later stream.
             self.serve(SubscriberId(clock::random_id())).await;
+            // The stream has failed. The next one starts without subscriptions, so send all again.
             if let Some(subscriber) = self.own(&mut self.feeds.table.lock().subscribers) {
                 subscriber.unsent.append(&mut subscriber.added);
                 subscriber.removed.clear();
@@ -186,6 +192,7 @@ impl Driver {
             .peer
             .stream(method::KV_SUBSCRIBE, proto::encode(&id), deadline);
         let mut notices = opening.await.ok()?;
+        // The store sends a first notice once it knows the subscriber, and so accepts updates.
         clock::timeout(REQUEST_TIMEOUT, notices.next())
             .await
             .ok()??
@@ -228,6 +235,7 @@ impl Driver {
                 .peer
                 .call(method::KV_SUBSCRIPTION_UPDATE, body, deadline)
                 .await;
+            // False if the store does not know this subscriber, which then needs a new stream.
             let is_known: bool = proto::decode(&response.ok()?).ok()?;
 
             let table = &mut *self.feeds.table.lock();
@@ -236,12 +244,14 @@ impl Driver {
                 if subscriber.unsent.remove(id) {
                     subscriber.added.insert(*id);
                 } else {
+                    // The feed stopped while the update was in flight.
                     subscriber.removed.push(*id);
                 }
             }
             subscriber.state.send_replace(StreamState::Open(id));
 
-            // The changes between the start of a feed and its subscription had no notice.
+            // The store sent no notice for the changes between the start of a feed and its
+            // subscription, so poll for them.
             if !update.added.is_empty() {
                 self.feeds.refresh.notify_one();
             }

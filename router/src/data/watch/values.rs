@@ -4,6 +4,10 @@
 //! value is read when a watcher needs it, into a cache of bounded size. Watchers only copy small
 //! pieces out of it. The cache can therefore evict a value that a stalled client has half received,
 //! and read it again when that client continues.
+//!
+//! A key and a revision normally identify a value. The exception is a *rollback*: after the stores'
+//! disks are restored from snapshots, the cluster allocates the lost revisions again. A router that
+//! detects this discards the cluster's history (`docs/internals/disk-rollback.md`).
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -28,11 +32,13 @@ use crate::cluster::dispatch::sender::{RequestError, RequestSender};
 use crate::data::kv::point::GetOp;
 use crate::problem::ProblemCode;
 
-/// Size in bytes from which the pages of different feeds share a value.
+/// Size in bytes from which an inline value is shared. Each watched span has its own *feed* of
+/// changes, so several feeds can receive the same value.
 const MIN_SHARED_BYTES: usize = 1024;
 
-/// Time after which a cached value is evicted: if a read waits for memory, and in any case.
+/// Time for which a value stays cached even if another read waits for memory.
 const MIN_CACHED_TIME: Duration = Duration::from_millis(200);
+/// Further time for which it stays cached if no read waits for memory.
 const MAX_CACHED_TIME: Duration = Duration::from_secs(10);
 
 /// The error for a second read that contradicts the first. Only a loss of data causes that.
@@ -48,6 +54,7 @@ pub(super) struct Values {
     omitted: Table<OmittedValue>,
     /// The free bytes of the cache.
     memory: Semaphore,
+    /// Asks the tasks that hold cached values to drop them.
     evict: Notify,
 }
 
@@ -68,6 +75,7 @@ struct CacheEntry {
     _task: AbortOnDropHandle<()>,
 }
 
+/// The parameters for reading an omitted value from its store.
 #[derive(Clone)]
 struct ValueRead {
     values: Arc<Values>,
@@ -79,6 +87,7 @@ struct ValueRead {
     len: usize,
 }
 
+/// Lets a `Bytes` own a shared value, which keeps the weak reference in `Values::inline` alive.
 struct InlineValue(Arc<Bytes>);
 
 impl AsRef<[u8]> for InlineValue {
@@ -166,6 +175,7 @@ impl Values {
     }
 }
 
+/// Returns the entry for `id` if it is still in use and `reuse` accepts it, or else a new one.
 fn find_or_insert<T>(
     table: &Table<T>,
     id: (Key, Revision),
@@ -228,6 +238,7 @@ impl OmittedValue {
 
     fn subscribe(&self) -> watch::Receiver<Option<Result<Bytes, RequestError>>> {
         let (read, entry) = &mut *self.0.lock();
+        // A closed channel means that the value was evicted, so it must be read again.
         entry.take_if(|it| it.value.has_changed().is_err());
         let entry = entry.get_or_insert_with(|| {
             // A task does the read, because this watcher's client may stop polling it.
@@ -275,7 +286,8 @@ impl ValueRead {
         );
         let found = sender.send(&mut get, deadline).await?.record;
 
-        // After a rollback, another value may have this revision.
+        // After a rollback, another value may have this revision. So check for a rollback now. If
+        // there was one, the history is discarded and the snapshot is no longer retained.
         sender.verified_bounds(deadline).await?;
         sender.check_retained(self.snapshot)?;
         found

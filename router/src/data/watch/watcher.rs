@@ -37,9 +37,10 @@ const READ_AHEAD_BYTES: usize = 2 * 1024 * 1024;
 pub(crate) struct Consumer {
     feeds: Arc<Feeds>,
     budget: Budget,
-    /// Memory for the inboxes while `budget` has none to spare.
+    /// A small budget of the stream's own, for its inboxes while `budget` has no memory to spare.
     allowance: Budget,
-    /// Limits the watchers that start to read a gap.
+    /// Limits the number of watchers that start to read a gap at once. A read holds its *slot* only
+    /// for a short time, so that a blocked read does not delay the others.
     read_slots: Semaphore,
     /// The last values read, which the stream's next watcher may need as well.
     values: Mutex<Vec<Arc<OmittedValue>>>,
@@ -66,7 +67,8 @@ impl Consumer {
         source.values.event(&source.sender, item)
     }
 
-    /// Reads the omitted values of the first of `items` into the cache. Returns how many it covers.
+    /// Reads the omitted values of the leading `items`, up to `READ_AHEAD_BYTES`, into the
+    /// router's cache. Returns the number of items that this covers.
     async fn read_ahead(&self, items: &[FeedChange]) -> Result<usize, RequestError> {
         let mut values = Vec::new();
         let mut count = 0;
@@ -102,7 +104,7 @@ pub(crate) struct Chunk {
     pub ends_revision: bool,
     /// Number of changes that remain.
     pub len: usize,
-    /// The first of them.
+    /// The first of them, which are in memory, as batches and the indexes within each.
     held: VecDeque<(Arc<Batch>, Range<usize>)>,
     /// The others, which must be read again because there was no memory to keep them.
     dropped: Option<(Box<Reader>, Range<FeedCursor>)>,
@@ -117,6 +119,8 @@ impl Chunk {
     /// # Errors
     /// The change is no longer retained, or its range is unavailable for a minute.
     pub(crate) async fn next(&mut self) -> Result<Event, RequestError> {
+        // Take the next change from memory, or else read the dropped changes again. If that read
+        // has fewer changes than the first one, the cluster has lost data: `HISTORY_CHANGED`.
         self.len = self.len.checked_sub(1).ok_or(HISTORY_CHANGED)?;
         let (batch, range) = loop {
             if let Some(part) = self.held.pop_front() {
@@ -131,6 +135,7 @@ impl Chunk {
             }
         };
 
+        // If the change has an omitted value, read it together with those of the next changes.
         let items = &batch.page.changes[range.clone()];
         if self.read_ahead == 0 && items[0].omitted_bytes != [0; 2] {
             self.read_ahead = Box::pin(self.consumer.read_ahead(items)).await?;
@@ -207,6 +212,7 @@ impl Watcher {
         }
     }
 
+    /// Advances to the next batch from the inbox, or reads one from the stores if there is a gap.
     async fn next_batch(&mut self, needs_slot: bool) -> Result<(), RequestError> {
         let batch = match self.inbox.next(&self.cursor).await {
             Ok(batch) => batch,
@@ -220,6 +226,7 @@ impl Watcher {
         Ok(())
     }
 
+    /// Reads one page of the gap from the cursor to `end`. Drops the reader once the gap is closed.
     async fn read_gap(&mut self, end: FeedCursor, needs_slot: bool) -> Result<Batch, RequestError> {
         let slot = if needs_slot {
             self.consumer.read_slots.acquire().await.ok()
@@ -250,6 +257,8 @@ impl Watcher {
         let mut count = 0;
         let mut bytes = 0;
         while let Some((batch, index)) = self.batch.clone() {
+            // Choose the changes to take from this batch. Lowering `through` to the last of them
+            // limits later iterations to the rest of that revision.
             let rest = &batch.page.changes[index..];
             let room = max_bytes.saturating_sub(bytes);
             let due = rest.iter().take_while(|it| it.change.revision <= through);
@@ -264,7 +273,7 @@ impl Watcher {
 
             // A large revision can span many pages. If there is no memory to hold them, show the
             // later ones to `visit` and drop them. The chunk reads them again when it delivers
-            // them.
+            // them. `table_limit` has an effect only in the simulation, to exercise this path.
             let fits = batch.is_retainable && held.len() < table_limit(usize::MAX, 2);
             if dropped_from.is_none() && (fits || held.is_empty()) {
                 held.push_back((batch.clone(), index..index + len));
@@ -295,6 +304,7 @@ impl Watcher {
         })
     }
 
+    /// Moves the cursor to the change at `index`, or to the end of the batch if there is none.
     fn seek(&mut self, batch: Arc<Batch>, index: usize) {
         (self.cursor, self.batch) = match batch.page.changes.get(index) {
             Some(next) => (next.change.cursor(), Some((batch, index))),
