@@ -5,9 +5,14 @@
 //! owns it. When a leader applies an entry that it proposed, it *publishes* the changes: each
 //! matching subscription buffers them, and its subscriber gets a *notice*.
 //!
-//! A buffer is a cache of the history on disk. It holds every published change to its span above
-//! some revision. Each replica separately tracks the highest revision that it applied without
-//! publishing, for example as a follower. A read that starts below either goes to disk.
+//! A buffer is a cache of the history on disk, and can serve a read only if it lacks none of the
+//! changes. It is *complete after* some revision: it holds every published change to its span above
+//! that one. But a replica also applies changes without publishing them, for example as a follower,
+//! and separately tracks the highest such revision. A read that starts below either of these two
+//! revisions goes to disk.
+//!
+//! A notice is only a hint. A router also *polls*: it asks which of its subscriptions may have
+//! changes above a revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +37,9 @@ const MAX_BUFFER_AGE: u32 = 30;
 
 /// All subscriptions of a store.
 ///
-/// For example, for one subscription that is added when revision 10 has been published:
+/// For example, take one subscription that is added when revision 10 has been published. `a@14` is
+/// a change to key `a` at revision 14. A *secondary* is a transaction's write outside its anchor's
+/// range. It is applied after the commit, and so can follow a higher revision.
 ///
 /// ```text
 /// event                          buffer     complete after  result
@@ -52,7 +59,7 @@ pub(crate) struct Subscriptions {
     published: Revision,
     bytes: usize,
     max_bytes: usize,
-    /// A random ID of this process.
+    /// The incarnation of this process, by which a router notices a restart of the store.
     pub process: u64,
 }
 
@@ -64,10 +71,12 @@ pub(crate) struct Subscriber {
     pub index: SpanIndex<SubscriptionId>,
     /// The subscriptions that have received a change, by [`Subscription::latest`].
     changed: BTreeSet<(Revision, SubscriptionId)>,
-    /// The other subscriptions, in the same order.
+    /// The subscriptions that have received no change since they were added, in the same order.
     added: BTreeSet<(Revision, SubscriptionId)>,
     /// The changes for which no notice has been sent yet.
     unsent: BTreeMap<SubscriptionId, Revision>,
+    /// True if keys may have changed without a notice, because the subscriber is new or a leader
+    /// has changed. The next notice is then a [`FeedNotice::Refresh`].
     needs_refresh: bool,
     signal: Arc<Notify>,
 }
@@ -288,6 +297,8 @@ impl Subscriptions {
                     self.bytes -= buffer.discard(&FeedCursor::after(change.revision));
                 }
 
+                // After the discard above, the buffer starts beyond this change and skips it. All
+                // buffers share one copy of the change.
                 if change.cursor() >= buffer.start {
                     let change = shared.get_or_insert_with(|| Arc::new(change.clone().detached()));
                     if buffer
@@ -311,6 +322,8 @@ impl Subscriptions {
         if !spans.iter().all(|span| subscription.span.covers(span)) {
             return None;
         }
+
+        // Without a buffer, only a read that starts after the last change can be served.
         let Some(buffer) = self.buffers.get_mut(&(owner, id)) else {
             let is_unchanged = subscription.latest < request.start.revision;
             return is_unchanged.then(|| FeedPage::empty(request.end.clone()));
@@ -338,7 +351,8 @@ impl Subscriptions {
             }
         }
 
-        // The router requests the last page again only if it could not use all of it.
+        // If this page has the newest change, the router reads it again only if it could not use
+        // all of it. So keep the buffer only briefly.
         let is_last = subscription.latest < page.end.revision;
         buffer.trims_left = if is_last { 1 } else { MAX_BUFFER_AGE };
         Some(page)

@@ -22,8 +22,10 @@ use crate::storage::keys::{RECORD, UNDO};
 /// Number of logged changes, in all spans, above which each span drops its older half.
 const MAX_CHANGES: usize = 2_048;
 
-/// Maximum memory of the spans without their changes, and the size of one beyond its bounds.
+/// Maximum memory of all spans, not counting their changes.
 const MAX_SPANS_BYTES: usize = 256 << 10;
+
+/// Memory of one span, in addition to its start and end keys.
 const SPAN_BYTES: usize = 192;
 
 /// The counted spans of a replica.
@@ -54,9 +56,11 @@ struct CountedSpan {
 pub(crate) enum CountStep {
     /// The part has this many keys.
     Known(Span, u64),
-    /// The part must be scanned. Its bounds are tracked, so the scan should not end early.
+    /// The part is a counted span, but its count at this revision is unknown, so it must be
+    /// scanned. Only a scan with the same bounds completes the count, so the scan should not end
+    /// early.
     Tracked(Span),
-    /// The part must be scanned.
+    /// The part must be scanned, and no counted span has its bounds.
     Untracked(Span),
 }
 
@@ -88,8 +92,9 @@ impl KeyCounts {
             keys.filter(move |key| key.first() == Some(&tag))
         };
 
-        // For an ordinary change, `rows` has one record and one undo row, which is its history. A
-        // restore writes records without undo rows, which changes the counts of past revisions too.
+        // An ordinary change writes one record and one *undo row*, the MVCC history row from which
+        // the previous state is read. A restore writes records without undo rows. That changes the
+        // counts of past revisions too, so drop them all.
         if keys(RECORD).count() != keys(UNDO).count() {
             return self.reset(last_revision);
         }
@@ -111,6 +116,7 @@ impl KeyCounts {
         }
     }
 
+    /// Adds a creation (1) or a delete (-1) to the span that contains `key`, if there is one.
     fn log(&mut self, key: &[u8], revision: Revision, added: i64) {
         let mut before = self.spans.range_mut::<[u8], _>((Unbounded, Included(key)));
         let Some((_, counted)) = before.next_back().filter(|it| it.1.span.contains(key)) else {

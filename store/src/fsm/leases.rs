@@ -3,6 +3,9 @@
 //!
 //! The leader evaluates requests and replicates the resulting rows, like CockroachDB's
 //! proposer-evaluated KV. Apply therefore reads nothing, and followers keep no lease in memory.
+//!
+//! Deadlines are on the *lease clock*, which advances only while a leader serves. So an election or
+//! a loss of quorum does not use up the TTL of a lease that its client could not renew.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +30,8 @@ pub(crate) const PAUSED: u64 = u64::MAX;
 pub(crate) struct LeaseCounters {
     /// The lease clock: the total time for which leaders have served, in milliseconds.
     pub clock_ms: u64,
-    /// Increases with every entry.
+    /// Increases with every entry. A grant carries the version that its sender knew, so that the
+    /// leader can reject a late retry of a grant whose lease has been removed since.
     pub version: u64,
 }
 
@@ -39,11 +43,15 @@ pub(crate) struct LeaseRow {
     pub owner: PrincipalId,
     pub ttl_seconds: u64,
     pub state: LeaseState,
-    /// The logged deadline on the lease clock, which later leaders keep. Without one, a new leader
-    /// restarts the TTL, because keep-alives normally change only the leader's memory. While it is
-    /// set, a keep-alive must therefore be logged, unless it is [`PAUSED`].
+    /// The deadline on the lease clock, if one was logged.
+    ///
+    /// Keep-alives normally change only the leader's memory, so a new leader restarts the TTL of a
+    /// lease without this field. If it is set, a new leader keeps that deadline instead. A
+    /// keep-alive must then be logged, or an election could end the lease early. [`PAUSED`] is no
+    /// real deadline, and needs no such entry.
     pub checkpoint_ms: Option<u64>,
-    /// The spans in which the lease accepts keys. They never shrink.
+    /// The spans in which the lease may have keys. The row does not list the keys, so a router
+    /// searches these spans for them when the lease ends. They never shrink.
     pub spans: SpanSet,
 }
 

@@ -39,8 +39,8 @@ pub struct RangeState {
     pub descriptor: Arc<Descriptor>,
     /// The highest revision of any applied entry.
     pub last_revision: Revision,
-    /// Size of keys and records, in bytes. It is an estimate from a split until the next recount
-    /// (`worker::recount`).
+    /// Size of keys and records, in bytes. A split only estimates the size of each half, until a
+    /// *recount* has scanned the range (`worker::recount`).
     pub size_bytes: u64,
     /// Number of keys. A split estimates it too.
     pub keys: u64,
@@ -59,7 +59,7 @@ pub struct RangeState {
 }
 
 /// The part of a range's state that version 0.5 has added. It keeps its default value while the
-/// range is at an earlier version, whose range row has no place for it.
+/// range is at an earlier version, whose stored form of the state has no place for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extension {
     /// True if a recount has confirmed the size and both key counts. A split resets it.

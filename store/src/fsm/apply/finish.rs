@@ -1,5 +1,6 @@
-//! Finishes the locked keys of a transaction: writes them at the revision of its commit, and
-//! releases them in the same batch (`docs/internals/transactions.md`).
+//! A transaction over several ranges locks keys here, and then commits in its anchor's range. This
+//! module *finishes* the locked keys: it writes them at the revision of the commit, and releases
+//! them in the same batch (`docs/internals/transactions.md`).
 //!
 //! The locks record the progress. A key that the transaction no longer holds is finished, so a
 //! duplicate changes nothing, and a step that is too large for one entry continues in the next.
@@ -22,13 +23,15 @@ pub(super) struct Chunk<'a> {
     span: Span,
     /// The number of actions in `span`.
     pub(super) len: usize,
-    /// The writes to keys that are still locked, with the records that they replace.
+    /// The writes to keys that are still locked, with the records that they replace. The number is
+    /// the action's index in the transaction, which orders the changes that share its revision.
     writes: Vec<(&'a (u32, Action), Option<StoredRecord>)>,
 }
 
 impl ApplyContext<'_> {
-    /// Applies a finish step, and reports success as `WasAbsent`. Returns `Deferred` if only its
-    /// first keys fit in this entry.
+    /// Applies a finish step. The step has no result of its own, so success is reported as
+    /// `WasAbsent`. Returns `Deferred` if not all of its keys fit in this entry, and the leader
+    /// then proposes it again.
     pub(super) fn finish(
         &mut self,
         state: &mut RangeState,
@@ -70,8 +73,9 @@ impl ApplyContext<'_> {
         {
             len += 1;
 
-            // Unlike an ordinary write, this one is not deferred if the record is past its expiry
-            // time. The transaction saw the record before it expired, and has committed.
+            // An ordinary write to a record that is past its expiry time is deferred until that
+            // record has been deleted. This one is not, because the transaction saw the record
+            // before it expired, and has committed.
             if action.kind.is_write() && state.transactions.is_locked_by(txn, &action.key) {
                 let previous = self.rows.current(&action.key)?;
                 bytes += action.size() + previous.as_ref().map_or(0, StoredRecord::value_len);

@@ -5,6 +5,9 @@
 //! [`unfreeze`] (roll back) and [`yield_range`] (point of no return) comes first wins. The left
 //! neighbor then completes it with [`commit_merge`]. Compare TiKV's `PrepareMerge`,
 //! `RollbackMerge` and `CommitMerge`.
+//!
+//! The left neighbor is the *target*. A range's *range row* stores its replicated state, and its
+//! *outcome rows* store the results of recent writes, with which it answers a retry.
 
 use std::sync::Arc;
 
@@ -93,6 +96,8 @@ pub(crate) fn commit_merge(
     descriptor.span = span;
     descriptor.epoch.bounds = left.epoch.bounds.max(right.epoch.bounds) + 1;
     state.descriptor = Arc::new(descriptor);
+    // During an upgrade, the source may already be at a newer cluster version. The merged range
+    // takes the higher one, so that the version never decreases for any key.
     if source.version > state.version {
         state.version = source.version;
         state.record_version_change(index);

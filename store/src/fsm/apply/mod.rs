@@ -7,6 +7,9 @@
 //! it. A problem with a write is returned as that write's result. An [`ApplyError`] is a local
 //! failure (a disk error or undecodable bytes) and terminates the process.
 //!
+//! The *range row* is the stored form of [`RangeState`]. The caller writes it together with the
+//! rows of each entry.
+//!
 //! # Changing a rule
 //! Replicas of two releases apply the same log. A change to any row, state or result, even a bug
 //! fix, must therefore depend on [`RangeState::version`] (`docs/internals/upgrades.md`). That
@@ -126,6 +129,8 @@ pub(crate) fn apply_with_changes(
     if state.merge == MergeState::Normal {
         state.version = previous.max(stamp);
     }
+    // Note the last entry at which versions were mixed. Once the log is truncated up to it, no
+    // entry of an earlier version remains.
     if stamp != previous {
         state.record_version_change(index);
     }
@@ -152,6 +157,8 @@ pub(crate) fn apply_with_changes(
             Ok(CommandResult::Sequencer(result).into())
         }
         Command::Leases(command) => {
+            // The leader computed these rows from the lease table in its memory. They are valid
+            // only in the term in which it did so.
             if !state.descriptor.span.is_system() || command.term != log_id.leader_id.term {
                 return Ok(CommandResult::Leases(false).into());
             }
@@ -174,6 +181,8 @@ pub(crate) fn apply_with_changes(
             correction,
             indexed_keys,
         } => {
+            // The leader has scanned the range, and sends the differences from the recorded size
+            // and counts. These are known to be exact only once a recount finds no difference.
             let is_applied =
                 state.version >= ClusterVersion::V0_5 && correct_size(state, correction);
             if is_applied {

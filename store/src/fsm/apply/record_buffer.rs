@@ -1,7 +1,9 @@
 //! Write buffer for the records of one log entry.
 //!
-//! A large value is *separate*: it has its own row, to which the record refers. Each change also
-//! writes the history rows that `docs/internals/history.md` describes.
+//! A *record* is the row with a key's current state. A large value is *separate*: it has its own
+//! row, to which the record refers. Each change also writes an *undo row* with the record that it
+//! replaces, and updates the indexes of records by expiry time and by lease. See
+//! `docs/internals/history.md`.
 
 use std::collections::HashMap;
 
@@ -22,12 +24,14 @@ use crate::storage::record_index;
 /// it, because it cannot be divided between entries.
 const MAX_PUBLISHED_BYTES: usize = 32 << 20;
 
-/// Bytes that a row counts for in addition to its key and value. The total decides which writes of
-/// an entry are deferred, so it must be the same in every release. It must therefore not use the
-/// engine's estimate of its memory use.
+/// Bytes that a row counts for in addition to its key and value. Once an entry's rows are too
+/// large, its remaining writes are deferred to a later entry. All replicas must defer the same
+/// writes, so this must be the same in every release, and cannot be the engine's estimate of its
+/// memory use.
 const BYTES_PER_ROW: usize = 160;
 
-/// The revision of a change and its [position](Change::position) within that revision.
+/// The revision of a change and its [position](Change::position), which orders the changes of one
+/// transaction.
 pub(super) type ChangeOrder = (Revision, u32);
 
 /// Collects an entry's records, so that each of its writes sees the writes before it.
@@ -143,6 +147,8 @@ impl<'a> RecordBuffer<'a> {
     }
 
     pub(super) fn into_batch(mut self) -> WriteBatch {
+        // A span delete writes many undo rows with one revision. Mark them as a *run*, in which a
+        // watch can resume with one seek.
         history::mark_runs(&mut self.batch);
         self.batch
     }

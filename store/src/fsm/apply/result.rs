@@ -37,7 +37,9 @@ pub enum SplitRejection {
     Merging,
 }
 
-/// The result of a merge command (freeze, unfreeze, yield or commit).
+/// The result of a merge command. The right range of a merge *freezes* to stop serving. It then
+/// either *unfreezes* to give up, or *yields* to make the merge irrevocable. Its left neighbor then
+/// *commits* the merge (`docs/internals/split-merge.md`).
 pub type MergeResult = Result<(), MergeRejection>;
 
 /// The reason a merge command was rejected. The range is unchanged.
@@ -88,7 +90,7 @@ pub enum CommandResult {
     Leases(bool),
     /// The result of a consistency check command, which changes nothing. Encoded as `()`.
     ConsistencyCheck,
-    /// The result of a size correction: true if it was applied.
+    /// The result of a command that corrects the range's estimated size: true if it was applied.
     CorrectSize(bool),
     /// The result of a command that only carries a stamp, which is its leader's cluster version.
     /// Encoded as `()`.

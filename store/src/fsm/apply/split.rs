@@ -91,15 +91,18 @@ fn try_split(
     let right_size = split.right_size.min(state.size_bytes);
     let right_keys = split.right_keys.min(state.keys);
 
-    // The sizes of the halves are estimates, unless there is nothing to divide.
+    // The sizes of the halves are estimates, unless there is nothing to divide. The number of keys
+    // with a TTL or a lease in each half is unknown. It starts at zero, and a later recount
+    // corrects all of these.
     let extension = Extension {
         is_size_exact: state.extension.is_size_exact && state.keys == 0,
         indexed_keys: 0,
         ..state.extension
     };
 
-    // Idempotency keys, locks and decisions follow their user keys. Sessions do not record keys, so
-    // both halves keep all outcomes: a retry may arrive at either.
+    // Idempotency keys, transaction locks and commit decisions move to the half that has their user
+    // key. The session table does not record which key a write had, so both halves keep all of its
+    // outcomes: a retry may arrive at either.
     let idempotency = state
         .idempotency
         .split_off(left.start(), split.at.as_bytes(), rows);
@@ -119,7 +122,7 @@ fn try_split(
             last_revision: state.last_revision,
             size_bytes: right_size,
             keys: right_keys,
-            // The child has a new log.
+            // `version_index` is a position in the parent's log, and the child has a new log.
             extension: Extension {
                 version_index: 0,
                 ..extension
@@ -133,6 +136,7 @@ fn try_split(
         descriptor: child,
     };
 
+    // Shrink the parent to the left half.
     let mut parent = Descriptor::clone(parent);
     parent.span = left;
     parent.epoch.bounds = bounds;

@@ -42,6 +42,8 @@ impl ApplyContext<'_> {
         if let Err(rejection) = self.check_txn(state, write, txn, prepared) {
             return Ok(Err(rejection));
         }
+        // Reject the write if a local key is past its TTL and must be deleted first, or if the
+        // conditions compare too many bytes.
         let local = txn.keys().filter(|key| is_local(write, key)).collect();
         if let Err(rejection) = self.check_records(state, &local, &txn.conditions)? {
             return Ok(Err(rejection));
@@ -67,6 +69,8 @@ impl ApplyContext<'_> {
             return Ok(Err(refusal));
         }
 
+        // Divide the actions on the locked keys. Those that this entry can finish form the `chunk`,
+        // and the `remaining` ones go into the decision.
         let locked = prepared.map_or_else(Vec::new, |prepared| {
             txn.secondary_actions(&prepared.first_locked_key, conditions_met)
         });
@@ -200,7 +204,8 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Checks that the sequencer has accepted the leases of the selected branch, in all ranges.
+/// Checks the leases of the selected branch's puts, including the puts in other ranges. The entry
+/// lists the leases that the sequencer has refused.
 fn check_leases(state: &RangeState, write: &Write, branch: &[Action]) -> Result<(), kv::Error> {
     let mut leases = branch.iter().map(|action| action.kind.lease());
     match leases.find_map(|lease| write.refused_leases.get_key_value(&lease)) {

@@ -21,8 +21,13 @@ use crate::fsm::transactions::{Lock, format};
 use crate::storage::keys;
 
 impl ApplyContext<'_> {
-    /// Takes all requested locks or none, and evaluates the request's conditions and reads. If the
-    /// lock table is full, the error reports the first lock at or after `near`.
+    /// Takes all requested locks or none, and evaluates the request's conditions and reads.
+    ///
+    /// `near` is the key to which the request was routed. A full lock table is reported as a
+    /// conflict with the first lock at or after that key, so that the router waits for that lock or
+    /// resolves it.
+    ///
+    /// The outer error is a failure to apply the entry. The inner one rejects only this request.
     pub(super) fn lock(
         &mut self,
         state: &mut RangeState,
@@ -34,13 +39,15 @@ impl ApplyContext<'_> {
         if let Err(rejection) = self.check_lock(state, near, request, &locks) {
             return Ok(Err(rejection));
         }
+
+        // Reject the request if a key's expiry is due, or if the conditions compare too many bytes.
         if let Err(rejection) = self.check_records(state, &keys, &request.conditions)? {
             return Ok(Err(rejection));
         }
 
         // Evaluate in the entry that takes the locks, so that the results stay valid until the
-        // commit. The keys are locked even if a condition fails, because the other branch depends
-        // on that.
+        // commit. The keys are locked even if a condition fails, because the transaction then
+        // commits its `else` branch, which relies on the same results.
         let mut conditions_met = true;
         for (key, condition) in &request.conditions {
             conditions_met &=
@@ -87,8 +94,9 @@ impl ApplyContext<'_> {
     }
 }
 
-/// Returns the locks on a request's distinct `keys` and on its spans, each with its first key. The
-/// locks share no memory with the log entry.
+/// Returns the locks on a request's distinct `keys` and on its spans, each with its first key. A
+/// lock blocks reads only if the transaction may write the key. The bounds of spans are copied, so
+/// that a lock does not keep the whole log entry in memory.
 fn requested_locks(
     request: &LockKeys,
     keys: &BTreeSet<&Key>,

@@ -1,4 +1,17 @@
 //! Applies a batch of writes: deduplication, conditions, revisions and TTL expiry.
+//!
+//! Two tables detect duplicates. The *session table* recognizes a write that a router has resent,
+//! by its session and sequence number. The outcomes that it caches are stored in one *outcome row*
+//! per log entry. The *idempotency table* recognizes a client's retry, by the idempotency key that
+//! the client chose.
+//!
+//! A write can be *deferred*: it is not applied, and the leader proposes it again in a later entry.
+//!
+//! Many functions return a nested `Result`. The outer error means that the entry cannot be applied.
+//! The inner one rejects a single write, and is the response to it.
+//!
+//! All replicas must apply an entry in the same way during an upgrade. So a newer rule applies only
+//! once the range's cluster version, `state.version`, has reached the version that introduced it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -75,6 +88,7 @@ pub(super) fn apply(
         let result = ctx.apply_write(state, write)?;
         read_bytes += match &result {
             Ok(outcome) => returned_bytes(outcome),
+            // This write may have read a lot before it failed, so defer all that follow.
             Err(kv::Error::ResponseTooLarge) => MAX_APPLY_BYTES,
             Err(_) => 0,
         };
@@ -93,6 +107,7 @@ pub(super) fn apply(
     // or recognized as a duplicate.
     let mut rows = ctx.rows.into_batch();
     if state.version >= ClusterVersion::V0_5 {
+        // Count the keys with a TTL or a lease. A range with too many of them must split.
         let indexed = &mut state.extension.indexed_keys;
         *indexed = indexed.saturating_add_signed(record_index::net_added(&rows));
     }
@@ -251,6 +266,8 @@ impl ApplyContext<'_> {
             IdempotencyAdmission::Full => {
                 return Ok(Err(kv::Error::IdempotencyTableFull));
             }
+            // A router sets the window to 0 for a write that exceeds a quota. It may then only get
+            // the outcome of an earlier attempt, and must not be applied as new.
             IdempotencyAdmission::New
                 if idempotency_key.window_ms == 0 && state.version >= ClusterVersion::V0_4 =>
             {
@@ -326,10 +343,14 @@ impl ApplyContext<'_> {
         if !self.condition_holds(key, &write.condition, current)? {
             return Ok(Ok(failed));
         }
+        // The sequencer checked the write's lease when it allocated the revision, and the leader
+        // put any refusal into the entry.
         if let Some((lease, refusal)) = write.refused_leases.first_key_value() {
             return Ok(Err(kv::Error::LeaseRefused(*lease, *refusal)));
         }
 
+        // A single write is at position 0 within its revision. An ingest loads a record from a
+        // backup, and never replaces an existing one.
         let order @ (revision, _) = (self.revision, 0);
         Ok(Ok(match (&write.mutation, current) {
             (

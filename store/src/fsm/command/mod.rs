@@ -4,6 +4,9 @@
 //! copied unchanged into every log. The order of all variants and fields in a [`Command`] is
 //! therefore part of the on-disk format. A *stamp* precedes the command: the cluster version that
 //! was active on the leader.
+//!
+//! A merge takes three commands (`docs/internals/split-merge.md`): `Freeze` and `Yield` in the log
+//! of the right range, the *source*, and then `CommitMerge` in that of the left one, the *target*.
 
 pub(crate) mod validation;
 
@@ -75,8 +78,9 @@ pub enum Command {
     },
     /// Corrects the range's size and key count. Since 0.4.
     CorrectSize(SizeCorrection),
-    /// Like `CorrectSize`, and also corrects the number of indexed keys. If there is nothing to
-    /// correct, records that the size is exact. Since 0.5.
+    /// Like `CorrectSize`, and also corrects the number of *indexed keys*: the range's rows in the
+    /// indexes of keys with a TTL or a lease. If there is nothing to correct, records that the size
+    /// is exact. Since 0.5.
     Recount {
         /// The differences in the size and the key count.
         correction: SizeCorrection,
@@ -221,7 +225,8 @@ impl Write {
         }
     }
 
-    /// Returns every key in the write, with duplicates, except a transaction's secondaries.
+    /// Returns every key in the write, with duplicates. Omits a transaction's *secondaries*, the
+    /// keys that it has locked in other ranges.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let (txn, lock, finished) = match &self.mutation {
             Mutation::Txn(txn) => (Some(txn.keys()), None, &[][..]),
@@ -246,6 +251,7 @@ impl Write {
     /// same fingerprint regardless of its sender and of how many ranges a transaction spans by
     /// then. Part of the on-disk format.
     pub fn fingerprint(&self) -> u128 {
+        // `Prepared` only shows that this attempt uses two-phase commit, so it is not hashed.
         let condition = match &self.condition {
             Condition::Prepared(_) => &Condition::None,
             other => other,
@@ -292,6 +298,7 @@ impl From<IdempotentWriteRequest> for Write {
 
 /// Returns true if the header of an encoded command marks it as [`Command::Writes`].
 pub(crate) fn is_writes(encoded: &[u8]) -> bool {
+    // The two bytes before the tag are the stamp.
     matches!(proto::LOG.body(encoded), Ok([_, _, WRITES, ..]))
 }
 

@@ -1,3 +1,6 @@
+//! Tests of the encoding of a range's Raft commands, and of a write's *fingerprint*: the hash that
+//! shows whether a write with a known idempotency key is the same request.
+
 use holdfast_common::proto::kv::{Action, ActionKind, Operand, Record, Relation, Txn};
 use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnTimestamp};
 use holdfast_common::types::key::Span;
@@ -278,6 +281,8 @@ proptest! {
 
     #[test]
     fn decoding_random_bytes_never_panics(bytes in any_bytes(300), kind in 0..9u8) {
+        // A valid prefix gets the bytes past the first checks: the format version, the cluster
+        // version 0.3 and the command's variant.
         let garbage = [&[proto::LOG.0, 0, 3, kind], &bytes[..]].concat();
         let _ = Command::decode(&Bytes::from(garbage));
     }

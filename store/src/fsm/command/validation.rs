@@ -3,6 +3,9 @@
 //!
 //! A transaction's commit is addressed to its smallest key, the *anchor*. Its *steps* are the other
 //! writes of two-phase commit: lock, finish, decide and forget (`docs/internals/transactions.md`).
+//!
+//! A lock step locks either keys or whole spans. A transaction that must cover a span, such as a
+//! range delete, takes *span locks*. An *ingest* stores a record from a backup.
 
 use std::collections::HashSet;
 
@@ -96,6 +99,10 @@ fn check_values(put_bytes: usize, condition: &Condition) -> Result<(), String> {
 
 /// Returns true if the transaction has the form of a commit under span locks.
 ///
+/// `is_secondary` is true for a key that was locked before the commit. An ordinary transaction
+/// locks only keys outside the anchor's range. One under span locks has locked all of its keys,
+/// even the anchor. The router has already done its reads, so the commit only writes.
+///
 /// An ordinary transaction locks only keys outside the anchor's range. One under span locks has
 /// locked all of its keys, even the anchor, so `is_secondary`, which means "locked before the
 /// commit", holds for each. The router has already done its reads, so the commit only writes.
@@ -139,6 +146,8 @@ fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
         txn.actions().map(Action::size).sum(),
     )?;
 
+    // `Action::span` accepts an end that is not after the key, but then returns a span with another
+    // end. So the last comparison rejects such bounds.
     let is_valid = |action: &Action| match &action.kind {
         ActionKind::DeleteSpan { end, .. } => {
             has_span_locks && end.len() <= MAX_BOUND_BYTES && action.span().end() == end

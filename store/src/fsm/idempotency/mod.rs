@@ -14,14 +14,16 @@
 //!
 //! # Limits
 //!
-//! The router prefixes each key with its principal ([`PrincipalId::scope`]), so one principal's
-//! keys never affect another's. A principal holds at most [`MAX_IDEMPOTENCY_KEYS`] keys and
-//! [`MAX_BYTES`] bytes per range, and all of them share twice that ([`fair_share::available`]).
+//! The router prefixes each key with its *principal*, the user that sent it
+//! ([`PrincipalId::scope`]), so one principal's keys never affect another's. A principal holds at
+//! most [`MAX_IDEMPOTENCY_KEYS`] keys and [`MAX_BYTES`] bytes per range, and all of them share
+//! twice that ([`fair_share::available`]).
 //!
-//! No key is evicted to make room before its window ends, because its retry would be applied again.
-//! The new write is rejected instead. A client with a high write rate numbers its keys and reports
-//! which are finished ([`numbered`]), so that only those in flight are kept. The number below which
-//! all of a client's keys are finished is its *floor*.
+//! A key's *window* is the time for which its outcome is kept. No key is evicted to make room
+//! before its window ends, because its retry would be applied again. The new write is rejected
+//! instead. A client with a high write rate numbers its keys and reports which are finished
+//! ([`numbered`]), so that only those in flight are kept. The number below which all of a client's
+//! keys are finished is its *floor*.
 //!
 //! All times are on the sequencer clock, which never runs fast. If it is set back, the windows of
 //! the existing keys start again, so that these keys do not stay until the clock has caught up.
@@ -270,8 +272,11 @@ impl IdempotencyTable {
     }
 
     /// Removes and returns the records of user keys at or after `at`, for the right half of a
-    /// split. Writes marker rows so that both halves keep every client's floor. `start` is the left
-    /// half's start key.
+    /// split. `start` is the left half's start key.
+    ///
+    /// A client's floor is stored only in its records. A half that gets none with the latest floor
+    /// would accept a late duplicate. So it gets a *marker*: a record at its start key that only
+    /// carries the floor.
     #[must_use]
     pub fn split_off(&mut self, start: &[u8], at: &[u8], rows: &mut WriteBatch) -> Self {
         let original = std::mem::take(self);

@@ -1,3 +1,11 @@
+//! Tests of the idempotency table.
+//!
+//! An idempotency key is scoped to a user key, and is remembered for a *window*. A *fingerprint*
+//! identifies the contents of a request, so a retry has the same one. A client may number its keys
+//! (`client/7`), and reports with each write its *floor*: the number below which all its writes are
+//! finished. The floor is stored in the rows of those writes. If a split would leave one half
+//! without it, that half gets a *floor marker* row.
+
 use holdfast_common::proto::kv::CommittedTxn;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
@@ -15,6 +23,8 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Sends a write to the user key `key` with the idempotency key `id`. If it is new, its outcome
+    /// has the revision `now_ms`.
     fn write(
         &mut self,
         now_ms: u64,
@@ -31,7 +41,7 @@ impl Fixture {
         self.write_with_key(now_ms, key, &idempotency_key, fingerprint)
     }
 
-    /// Sends write `number` of a client that has finished all its writes below `done`.
+    /// Sends the write with the number `write_numbered`, of a client whose floor is `done`.
     fn write_numbered(
         &mut self,
         now_ms: u64,
@@ -78,6 +88,7 @@ impl Fixture {
         admission
     }
 
+    /// Applies `rows`, and checks that a restart would rebuild the same table from them.
     fn persist(&mut self, rows: &WriteBatch) {
         for row in rows.rows() {
             match &row.value {
@@ -96,6 +107,7 @@ impl Fixture {
     }
 }
 
+/// Returns the admission of a retry of the write that was applied at `ms`.
 fn duplicate(ms: u64) -> IdempotencyAdmission {
     IdempotencyAdmission::Duplicate(WriteOutcome::Created(Revision(ms)))
 }
@@ -256,6 +268,9 @@ fn tenants_cannot_block_or_evict_other_principals() {
 
     let table = &mut IdempotencyTable::default();
     let fill = |table: &mut _, id| (1..).find(|n| write_as(table, Tenant(id), (*n, 1), 2) == Full);
+
+    // After one write of tenant 99, 50 tenants each write until they are rejected. The first 31 at
+    // least must get some room. Then a new tenant is rejected, but not an admin.
     assert_eq!(write_as(table, Tenant(99), (1, 1), 1), New);
     for id in 0..50 {
         let first_rejected = fill(table, id);
@@ -265,6 +280,8 @@ fn tenants_cannot_block_or_evict_other_principals() {
     assert_eq!(write_as(table, Admin(1), (1, 1), 2), New);
     // A tenant at its limit can release its own keys.
     assert_eq!(write_as(table, Tenant(0), (9_000, 2), 2), New);
+
+    // Just before the first window ends, no key has been evicted to make room.
     let later = WINDOW_MS;
     assert_eq!(write_as(table, Tenant(0), (9_001, 2), later), Full);
     assert_eq!(write_as(table, Tenant(99), (1, 1), later), duplicate(1));
@@ -374,6 +391,7 @@ fn numbered_keys_never_fill_the_table() {
         );
         rows = WriteBatch::default();
     }
+    // Only the last write and the 50 unfinished ones before it remain.
     assert_eq!(table.records.len(), 51);
 }
 

@@ -10,6 +10,11 @@
 //! * The *retained revision* is the oldest that stores keep. It can be lower, for running watches.
 //! * A *hold* keeps both from passing the revision of an export or a backup, until it expires.
 //! * A *generation* is a block of revisions. Each unsafe recovery starts a new one.
+//! * The *time index* has samples of the current revision. It shows which revisions are older than
+//!   the *retention time*, for which history is kept.
+//! * A *timeline* is the part of the log that one leader wrote, under a random ID. Backups and
+//!   routers use it to detect a disk rollback (`docs/internals/disk-rollback.md`).
+//! * A *tenant* is a user without the role `root`. Its holds are limited in number and in age.
 
 mod time_index;
 mod timelines;
@@ -76,11 +81,14 @@ pub enum SequencerOp {
     InvalidateHistory,
     /// Advances the compact revision to this one as soon as the holds allow.
     CompactNow(Revision),
-    /// Like `InvalidateHistory`, and also moves above this revision. A duplicate has no effect.
+    /// Like `InvalidateHistory`, and also moves above this revision. It skips at least
+    /// `DISCARD_GAP` revisions, so that watches notice it. A duplicate has no effect.
     DiscardHistory(Revision),
     /// Starts or continues the timeline with this ID.
     Mark(u64),
-    /// Allows ingest writes, unless this revision is no longer retained.
+    /// Allows *ingest writes*, which load the records of a backup with their original revisions.
+    /// The argument is a recent revision, and the command fails once that is no longer retained. A
+    /// delayed duplicate therefore cannot undo `EndRestore`.
     BeginRestore(Revision),
     /// If ingest writes are allowed, disallows them and discards all history.
     EndRestore,
@@ -151,6 +159,7 @@ impl SequencerState {
     pub(crate) fn apply(&mut self, command: &SequencerCommand) -> Result<(), Error> {
         let now_ms = self.clock_ms.max(command.clock_ms);
         self.clock_ms = now_ms;
+        // Drop the holds that have expired, and those of tenants that have become too old.
         let tenant_limit = self.tenant_limit();
         self.holds.retain(|_, hold| {
             hold.expires_ms > now_ms && (!hold.owner.is_tenant() || hold.revision >= tenant_limit)
@@ -159,8 +168,9 @@ impl SequencerState {
         let result = self.apply_op(command.op);
         self.timelines.advance();
 
-        // Stores keep history for lagging watches after reads have lost access to it, so `retained`
-        // can trail `compact`. Neither advances past a hold.
+        // Continue the compaction that `CompactNow` has requested. `compact` moves to its target at
+        // once. `retained` follows only after a grace period, so that lagging watches can still
+        // read that history. Neither advances past a hold.
         let requested = self
             .index
             .revision_before(now_ms, WATCH_GRACE_MS.min(self.retention_ms))
@@ -175,8 +185,11 @@ impl SequencerState {
         result
     }
 
-    /// Returns the revision below which history is older than the retention time. It moves in
-    /// steps, so that a client can resume at the compact revision that an error has named.
+    /// Returns the revision below which history is older than the retention time.
+    ///
+    /// A client whose revision is compacted retries at the compact revision that the error names.
+    /// If history expired continuously, that one would be compacted too by then. So it expires in
+    /// steps.
     pub(crate) fn expired(&self, now_ms: u64) -> Revision {
         let step_ms = (self.retention_ms / EXPIRY_STEPS).max(1);
         self.index
@@ -251,6 +264,7 @@ impl SequencerState {
         Ok(())
     }
 
+    /// Raises the ceiling. Fails if it would leave the current generation.
     fn reserve(&mut self, ceiling: Revision) -> Result<(), Error> {
         if generation_of(ceiling) > generation_of(self.ceiling) {
             return Err(Error::Unavailable("all revisions are used".to_owned()));

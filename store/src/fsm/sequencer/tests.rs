@@ -1,3 +1,11 @@
+//! Tests of the sequencer's replicated state: history retention, holds and the time index. The
+//! parent module defines these terms.
+//!
+//! The expected revisions follow from these constants. History is retained for 600 s, and expires
+//! in steps of 60 s. `Compact` keeps the last 10 s. After `CompactNow`, stores retain the last 60 s
+//! for watches. A hold lasts for at most an hour unless it is renewed. The compact revision starts
+//! at 1.
+
 use holdfast_common::proto::sequencer::MAX_GENERATION;
 
 use super::*;
@@ -16,6 +24,7 @@ fn sample(second: u64, offset_ms: u64) -> Sample {
     }
 }
 
+/// Applies `op` at `second` on the sequencer clock, and returns the compact revision.
 fn apply(state: &mut SequencerState, second: u64, op: SequencerOp) -> Result<u64, Error> {
     state.apply(&SequencerCommand {
         clock_ms: second * 1_000,
@@ -24,11 +33,14 @@ fn apply(state: &mut SequencerState, second: u64, op: SequencerOp) -> Result<u64
     Ok(state.compact.0)
 }
 
+/// Compacts the history that has expired by `second`, and returns the compact revision.
 fn compact_at(state: &mut SequencerState, second: u64) -> u64 {
     let expired = state.expired(second * 1_000);
     apply(state, second, SequencerOp::Compact(expired)).unwrap()
 }
 
+/// Returns the state after one write per second. `offset_ms` gives the wall clock's lead over the
+/// sequencer clock at each second.
 fn written_for(seconds: u64, offset_ms: impl Fn(u64) -> u64) -> SequencerState {
     let mut state = SequencerState::new(0);
     state.reserve(Revision(seconds)).unwrap();
@@ -54,6 +66,7 @@ fn hold(id: u64, owner: PrincipalId, revision: u64) -> SequencerOp {
 
 #[test]
 fn wrong_wall_clock_affects_neither_retention_nor_later_lookups() {
+    // The wall clock is eight hours off from second 10 to second 19.
     for wrong in [WALL_MS + 8 * HOUR_MS, WALL_MS - 8 * HOUR_MS] {
         let mut state = written_for(30, |second| if second / 10 == 1 { wrong } else { WALL_MS });
         for second in 0..=30 {
@@ -76,6 +89,7 @@ fn history_expires_on_request_and_in_steps() {
 
 #[test]
 fn lookups_account_for_downtime() {
+    // The sequencer is down for an hour between revisions 9 and 10.
     let state = written_for(19, |second| WALL_MS + second / 10 * HOUR_MS);
     let at = |ms| {
         state
@@ -95,6 +109,7 @@ fn full_index_thins_old_samples() {
     (1..=end).for_each(|second| index.push(sample(second, WALL_MS)));
     assert!(holdfast_common::proto::encoded_len(&index) < 16 * time_index::MAX_SAMPLES);
     for age in 0..end {
+        // The error is at most 2% of the age.
         let found = index.revision_before(end * 1_000, age * 1_000);
         assert!(end - age - found.0 <= age / 50, "{found} at age {age}");
     }
@@ -112,6 +127,8 @@ fn compaction_respects_holds_and_minimum_retention() {
         Err(Error::Compacted(Revision(5)))
     );
     assert_eq!(apply(&mut state, 30, SequencerOp::Release(1)), Ok(5));
+
+    // The minimum retention now limits the compaction, and then hold 2 until it expires.
     assert_eq!(apply(&mut state, 30, compact), Ok(20));
     assert_eq!(
         [3_629, 3_630].map(|second| compact_at(&mut state, second)),
@@ -180,6 +197,8 @@ fn tenants_leave_holds_for_admins() {
     assert!(take(9_999, ADMIN).is_ok());
 }
 
+/// Invalidation moves two above the ceiling, so that a watch that has reached the ceiling cannot
+/// resume either.
 #[test]
 fn invalidation_overrides_holds() {
     let mut state = written_for(30, |_| WALL_MS);
@@ -202,6 +221,8 @@ fn revisions_stay_within_their_generation() {
 fn discard_history_applies_once_and_may_change_the_generation() {
     let mut state = written_for(30, |_| WALL_MS);
     apply(&mut state, 30, hold(1, ADMIN, 5)).unwrap();
+
+    // A discard moves two above the higher of its target and the ceiling plus `DISCARD_GAP`.
     let later = initial_revision(3).0;
     for (target, compact) in [(30, 32 + DISCARD_GAP), (later, later + 2)] {
         let discard = SequencerOp::DiscardHistory(Revision(target));

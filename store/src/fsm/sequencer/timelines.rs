@@ -31,8 +31,13 @@ impl Timelines {
         self.0.last().copied().unwrap_or_default()
     }
 
-    /// Makes `timeline` the current one. Indexes start where the revisions of the system range's
-    /// `generation` do, so that an unsafe recovery does not look like a rollback.
+    /// Makes `timeline` the current one. A mark's `index` is its count of commands, and continues
+    /// from the previous timeline.
+    ///
+    /// An unsafe recovery, which rebuilds the system range after the loss of its quorum, also loses
+    /// marks, but must not look like a rollback. It starts a new `generation` with much higher
+    /// revisions. The first index is the first revision of that generation, so `check` can derive a
+    /// mark's generation from its index.
     pub(super) fn enter(&mut self, timeline: u64, generation: u64) {
         let index = match self.0.last() {
             Some(last) if last.timeline == timeline => return,

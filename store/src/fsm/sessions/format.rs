@@ -1,5 +1,11 @@
 //! On-disk format of outcome rows. Each holds the results of one log entry's writes, so that a
 //! retry gets the original result.
+//!
+//! A row is a version byte, followed by 25 bytes for each write. Integers are little-endian.
+//!
+//! ```text
+//! session(8) sequence(8) kind(1) revision(8)
+//! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::{CommittedTxn, WriteOutcome};
@@ -40,7 +46,8 @@ pub(super) fn decode_row(row: Bytes) -> Result<Vec<(SessionId, u64, WriteOutcome
         let kind = reader.u8()?;
         let revision = Revision(reader.u64()?);
         if sequence == u64::MAX {
-            // This sequence number is never admitted, since no floor could exceed it.
+            // An outcome is evicted once its session's floor, the lowest unfinished sequence
+            // number, exceeds its own. No floor can exceed this one, so it is never admitted.
             return Err(reader.corruption("invalid sequence number u64::MAX"));
         }
         let outcome = decode_outcome(kind, revision)
@@ -102,7 +109,8 @@ pub(crate) fn without_reads(outcome: &WriteOutcome) -> WriteOutcome {
         WriteOutcome::Committed(committed) => {
             cached_commit(committed.conditions_met, committed.revision)
         }
-        // These steps carry no session or idempotency key, so they are never cached.
+        // These are outcomes of 2PC steps, which carry no session or idempotency key and so are
+        // never cached.
         WriteOutcome::Locked(_) | WriteOutcome::Decided(_) => WriteOutcome::WasAbsent,
         other => other.clone(),
     }

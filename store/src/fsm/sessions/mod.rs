@@ -7,9 +7,11 @@
 //! the floor are evicted, and a late duplicate of such a write is rejected
 //! ([`SessionAdmission::Retired`]), never applied.
 //!
-//! On disk, each log entry has one outcome row, which is deleted once all its outcomes are evicted.
-//! Floors are stored in the range row. Every decision depends only on log entries, so all replicas
-//! hold the same table, and the table rebuilt from disk equals the one in memory.
+//! On disk, each log entry has one *outcome row* with the outcomes of its writes. An outcome is
+//! *live* until it is evicted. An entry without live outcomes is *released*, and the caller then
+//! deletes its row. Floors are stored in the *range row*, with the range's descriptor and applied
+//! index. Every decision depends only on log entries, so all replicas hold the same table, and the
+//! table rebuilt from disk equals the one in memory.
 //!
 //! # Limits
 //!
@@ -128,7 +130,7 @@ pub struct SessionMeta {
 }
 
 impl PartialEq for SessionTable {
-    /// Ignores the index, which is derived from the sessions.
+    /// Ignores `entries`, which is derived from the sessions.
     fn eq(&self, other: &Self) -> bool {
         self.sessions == other.sessions && self.evicted_revision == other.evicted_revision
     }
@@ -159,8 +161,9 @@ impl SessionTable {
             return SessionAdmission::Retired; // No floor could ever exceed it.
         }
 
-        // The presence of the session proves nothing: a later write or a merge may have added it
-        // again after its eviction.
+        // A session that wrote after the known revision has been evicted, so this may be a retry
+        // whose outcome is gone. Only a cached outcome rules that out. The presence of the session
+        // does not: a later write or a merge may have added it again after its eviction.
         let session = self.sessions.get(&write.session);
         let is_cached = |session: &Session| session.outcomes.contains_key(&write.sequence);
         let is_old = |known| known < self.evicted_revision;
@@ -199,6 +202,8 @@ impl SessionTable {
         let Some(session) = self.sessions.get_mut(&write.session) else {
             return;
         };
+
+        // Only a write that must not be evaluated twice has to be remembered after an eviction.
         if write.known_revision.is_some() {
             session.last_revision = session.last_revision.max(write.revision);
         }
@@ -323,6 +328,8 @@ impl SessionTable {
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
+
+            // A row stays until all its outcomes are evicted, so skip those that already are.
             if sequence < session.floor || index < session.first_index {
                 continue;
             }

@@ -99,6 +99,7 @@ impl SnapshotSource for RangeSnapshot {
         self.sender
             .record_snapshot_accepted(applied.map_or(0, |id| id.index));
 
+        // The recorded outcomes of writes are stored by range ID, and the other rows by user key.
         let mut intervals = vec![keys::all_outcomes(self.header.range)];
         intervals.extend(keys::SPAN_INTERVALS.map(|rows| rows(&self.header.row.span)));
         intervals.sort_by(|a, b| a.start.cmp(&b.start));
@@ -143,6 +144,7 @@ impl SnapshotRows {
                 return Ok(Some((key, value)));
             }
 
+            // All queued intervals are read. Queue those of the next bucket of the revision index.
             if self.intervals.is_empty() {
                 let through = header.row.last_revision;
                 let Some(last) = history::next_bucket(view, self.indexed_after, through)? else {

@@ -10,6 +10,9 @@
 //!   kind 3, end (last, once):      rows u64 | bytes of keys and values u64
 //! ```
 //!
+//! The rows are copied from the data engine, and `storage::keys` describes each kind. The *range
+//! row* has the range's descriptor and apply state.
+//!
 //! The checksum is the 64-bit XXH3 of the payload, seeded with the block's number and kind, so it
 //! detects missing, duplicated and reordered blocks as well as bit flips. A file without an end
 //! block is truncated. A block holds about [`BLOCK_BYTES`], or more if it ends with a large row. A
@@ -44,8 +47,9 @@ const END: u8 = 3;
 
 /// Target size of a row block, in bytes.
 const BLOCK_BYTES: usize = 16 << 10;
-/// Maximum block size: a full block plus the largest possible row. That is a commit decision, which
-/// needs up to 30 bytes per action in addition to its keys and values.
+/// Maximum block size: a full block, the largest possible row and a margin of 1 MiB. That row is
+/// the decision of a committed 2PC transaction, which has its remaining writes. It needs up to 30
+/// bytes per action in addition to their keys and values.
 pub(crate) const MAX_BLOCK_BYTES: usize =
     BLOCK_BYTES + MAX_TXN_BYTES + 30 * MAX_SPAN_TXN_WRITES + (1 << 20);
 
@@ -94,7 +98,8 @@ pub struct SnapshotTotals {
     pub bytes: u64,
 }
 
-/// Encodes a snapshot. `rows` must be in ascending key order, and are read as the parts are.
+/// Encodes a snapshot as an iterator over the parts of its file. `rows` must be in ascending key
+/// order. They are read lazily, one block at a time.
 pub fn encode(
     header: &SnapshotHeader,
     rows: impl Iterator<Item = io::Result<SnapshotRow>> + Send + 'static,
@@ -107,6 +112,8 @@ pub fn encode(
     );
     let start = [&MAGIC[..], &VERSION.to_le_bytes(), &header].concat();
 
+    // Each step fills one block. When no rows are left, it writes the end block and sets `rows` to
+    // `None`, which ends the iteration.
     let mut rows = Some(rows.fuse());
     let mut totals = SnapshotTotals::default();
     let mut payload = BytesMut::new();
@@ -217,6 +224,9 @@ impl SnapshotReader {
             )));
         }
         self.blocks += 1;
+
+        // Decompression allocates the declared size, so check it first. LZ4 cannot expand its input
+        // by a factor of more than 256.
         let content = lz4_flex::block::uncompressed_size(&payload)
             .ok()
             .filter(|(length, compressed)| *length <= MAX_BLOCK_BYTES.min(256 * compressed.len()))

@@ -11,6 +11,9 @@
 //! be deleted earlier: this replica may still have to apply those merges, if the next leader has
 //! log entries that the previous one lacked. [Merge cleanup](crate::lifecycle::subsume) then
 //! tombstones their replicas.
+//!
+//! The *range row* holds a replica's descriptor and applied index. The *outcome rows* hold the
+//! results of recent writes, from which retries are answered.
 
 use std::path::Path;
 use std::{io, iter};
@@ -66,7 +69,8 @@ pub(crate) async fn install(
         return Err(io::Error::new(io::ErrorKind::ResourceBusy, reason));
     }
 
-    // Reads below this revision must fail before the rows that lack that history become visible.
+    // The snapshot has no history below its sender's GC revision. Raise this store's GC revision
+    // first, so that older reads fail instead of returning wrong results from the new rows.
     engine.advance_gc_revision(header.gc_revision).await?;
     let replacement = build_replacement(identity, header, rows, old_span, &merged_sources);
     engine.ingest(replacement).await?;
@@ -107,6 +111,8 @@ fn check_header(
     Ok(())
 }
 
+/// Returns the request that clears all rows of this replica and of the ranges that were merged into
+/// it (`merged_sources`), and writes the snapshot's rows instead.
 fn build_replacement(
     identity: ReplicaIdentity,
     header: SnapshotHeader,
@@ -129,6 +135,7 @@ fn build_replacement(
         .flat_map(|span| keys::SPAN_INTERVALS.map(|rows| rows(span)));
     let intervals = union(by_range.chain(by_span));
 
+    // The snapshot has the sender's range row. Store it under this replica's ID.
     let row = RangeRow {
         replica: identity.replica,
         ..header.row

@@ -26,7 +26,8 @@ pub(super) fn check_transition(before: &AppliedState, after: &RangeState, log_id
     debug_assert!(before.last_revision <= after.last_revision);
     debug_assert!(before.version <= Some(after.version));
 
-    // The range map and the routers' caches order descriptors by their epochs.
+    // The range map and the routers' caches order descriptors by their epochs, so each change must
+    // raise the epoch. Splits and merges move only the end of a range.
     debug_assert_eq!(old.span.start(), new.span.start());
     debug_assert!(old.epoch.bounds <= new.epoch.bounds);
     debug_assert!(old.epoch.membership <= new.epoch.membership);
@@ -42,6 +43,8 @@ pub(super) fn check_transition(before: &AppliedState, after: &RangeState, log_id
         debug_assert_eq!(before.size_bytes, after.size_bytes);
         debug_assert_eq!(&before.locks, after.transactions.locks());
     }
+
+    // A frozen range *yields* when it gives up the option to roll the merge back.
     if matches!(before.merge, MergeState::Yielded { .. }) {
         debug_assert_eq!(before.merge, after.merge, "a yield is irrevocable");
     }
@@ -54,6 +57,9 @@ pub(super) fn check_transition(before: &AppliedState, after: &RangeState, log_id
     }
 }
 
+/// Checks that `retained <= compact <= ceiling`, and that none of them decreases. Stores keep the
+/// history from `retained` on, clients can read it from `compact` on, and no allocated revision
+/// exceeds `ceiling`. A *hold*, such as that of a backup, keeps `compact` from passing a revision.
 fn check_sequencer(before: &SequencerState, after: &SequencerState) {
     debug_assert!(
         after.retained <= after.compact,

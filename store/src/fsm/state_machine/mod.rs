@@ -7,6 +7,11 @@
 //!
 //! Any error here is a local failure, never a rejected write. It stops the Raft group and the
 //! process.
+//!
+//! The *range row* holds a replica's descriptor and applied index, a *record* holds a key's value,
+//! and *outcome rows* hold the results of recent writes for their retries. A *stamp* is the cluster
+//! version under which an entry or a range row was written. The *host* is the store, as far as a
+//! range needs it ([`RangeHost`]).
 
 mod host;
 mod invariants;
@@ -389,8 +394,9 @@ impl RangeStateMachine {
             .key_counts()
             .apply(&applied.rows, state.last_revision);
 
-        // Do this before updating the applied state. Otherwise a watch could resolve these
-        // revisions and read a buffer that lacks their changes.
+        // Pass the changes to the watches, or else record that they must read them from disk. Do
+        // this before updating the applied state. Otherwise a watch could see these revisions as
+        // complete and read a buffer that lacks their changes.
         match changes {
             Some(changes) => self.host.publish_changes(&changes),
             None => self.shared.record_unpublished(state.last_revision),
@@ -441,8 +447,9 @@ impl RangeStateMachine {
         Ok(())
     }
 
-    /// Completes a split. Both ranges' rows are written in one batch, so a crash cannot leave a gap
-    /// or an overlap between them.
+    /// Completes a split. This range keeps the left half, and the right half becomes the *child*.
+    /// Both ranges' rows are written in one batch, so a crash cannot leave a gap or an overlap
+    /// between them.
     async fn split(
         &mut self,
         log_id: LogId,
@@ -492,6 +499,8 @@ impl RangeStateMachine {
             keys::range_row(child.descriptor.id),
             range_row::encode(state, Some(created), &membership),
         );
+        // The child inherits the recorded outcomes, so that it recognizes retries of earlier
+        // writes.
         if let Some(outcomes) = state.sessions.combined_row() {
             rows.put(keys::outcomes(child.descriptor.id, created.index), outcomes);
         }
@@ -508,12 +517,15 @@ impl RangeStateMachine {
     /// created and destroyed, was superseded by a newer one, or was never assigned here. Deletes
     /// the right half's rows atomically with the change of bounds.
     async fn split_without_child(&mut self, log_id: LogId, child: &SplitChild) -> io::Result<()> {
+        // An ingestion atomically replaces the contents of key intervals. Replace the range row
+        // with its new version, and all rows of the right half with nothing.
         let key = Bytes::copy_from_slice(&keys::range_row(self.identity.range));
         let row = self.encode_range_row(log_id)?;
         let mut intervals = vec![keys::range_row_interval(self.identity.range)];
         intervals.extend(keys::SPAN_INTERVALS.map(|rows| rows(&child.descriptor.span)));
         let rows = Box::new(std::iter::once(Ok((key, row))));
 
+        // The tombstones for those rows need disk space.
         let (engine, span) = (self.engine.clone(), child.descriptor.span.clone());
         let bytes = blocking::run(move || engine.tombstone_bytes(&span)).await??;
         let _reservation = loop {
@@ -533,8 +545,8 @@ impl RangeStateMachine {
     /// Completes a merge. One batch removes the source range and extends this range's bounds. The
     /// records stay in place.
     async fn commit_merge(&mut self, log_id: LogId, commit: &CommitMerge) -> io::Result<()> {
-        // The source's local replica may lag. It must reach the freeze first, so that every store
-        // merges the same state.
+        // The source's local replica may lag. It must first apply the entry that froze the source
+        // for this merge, so that every store merges the same state.
         let source = self.host.before_merge(commit).await?;
         let state = initialized(self.state.as_mut(), self.identity)?;
         let applied =

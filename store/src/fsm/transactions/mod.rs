@@ -7,7 +7,13 @@
 //! needs no record of aborted transactions. All changes depend only on log entries, and the state
 //! rebuilt from the rows equals the one in memory.
 //!
-//! A span lock is stored under its first key and lies within one range. A split cuts it in two.
+//! A transaction commits in its anchor's range. If it still has to write locked keys afterwards,
+//! that range stores a *decision*: the commit record with those *remaining* actions. Any router can
+//! then *finish* the keys, which writes and unlocks them.
+//!
+//! A *span lock* locks all keys of a span. It is stored under its first key and lies within one
+//! range. A split cuts it in two. The *range row* is the row with a replica's descriptor and
+//! applied index.
 //!
 //! # Limits
 //!
@@ -175,6 +181,7 @@ impl TxnTable {
                 && self.sizes.decision_memory + decision_memory_size(anchor)
                     <= table_limit(MAX_DECISION_MEMORY_BYTES, 4 * OVERHEAD_BYTES)
         };
+        // Without remaining writes, no decision is stored.
         if !has_writes(remaining) || fits() {
             return Ok(());
         }
@@ -214,6 +221,8 @@ impl TxnTable {
 
     /// Releases the keys in `span` that `txn` has locked. A span lock keeps its other keys.
     pub fn release(&mut self, txn: TxnId, span: &Span, rows: &mut WriteBatch) {
+        // Cut the span locks that cross either end of `span`, so that each lock is wholly inside or
+        // outside it.
         let following = Span::everything().after(span).and_then(|it| it.first_key());
         for bound in [span.first_key(), following].iter().flatten() {
             if self.is_locked_by(txn, bound) {

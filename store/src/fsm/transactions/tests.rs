@@ -1,3 +1,10 @@
+//! Tests of a range's 2PC state: its locks and decisions, their limits, and their rows.
+//!
+//! A *decision* is the commit record that the anchor's range keeps until the transaction's writes
+//! in other ranges are finished. If a table is full, a request gets a `Locked` error that names an
+//! existing entry. The router then resolves that transaction, which frees space if it was
+//! abandoned.
+
 use holdfast_common::proto::kv::{ActionKind, Condition, Mutation, Txn};
 use holdfast_common::proto::txn::{PreparedTxn, TxnStep};
 use holdfast_common::types::ids::{LeaseId, SessionId};
@@ -65,12 +72,16 @@ fn full_lock_table_reports_a_lock_to_resolve() {
         Ok(()),
         "the first always fits"
     );
+
+    // Lock even numbers until the table is full. Its 4 MiB hold just under 1,024 keys of 4 KiB.
     let mut count = 0;
     while check_capacity(&transactions, &near, &[long_key(2 * count)]).is_ok() {
         transactions.lock(&long_key(2 * count), lock(9, &anchor), &mut rows);
         count += 1;
     }
     assert!((900..1_024).contains(&count), "{count}");
+
+    // The error names the first lock at or after the given key, and wraps around at the end.
     let one = [near.clone()];
     assert_eq!(
         reported_key(check_capacity(&transactions, &near, &one)),
@@ -89,6 +100,7 @@ fn decisions_are_bounded_by_size_and_count() {
     let mut transactions = TxnTable::default();
     let mut rows = WriteBatch::default();
     let other = Key::new("z").unwrap();
+    // Nine values of 8 MiB exceed the limit of 64 MiB on disk.
     let value = Bytes::from(vec![7; 8 << 20]);
     let large: Vec<_> = (0..9).map(|at| (at, put(&other, value.clone()))).collect();
     let small = [(0, put(&other, Bytes::new()))];
@@ -105,6 +117,8 @@ fn decisions_are_bounded_by_size_and_count() {
         reported_key(transactions.check_decision_capacity(&long_key(0), &large)),
         long_key(1)
     );
+
+    // Small decisions with anchors of 4 KiB reach the limit of 4 MiB in memory.
     let mut count = 2;
     while transactions
         .check_decision_capacity(&long_key(count), &small)
@@ -118,6 +132,8 @@ fn decisions_are_bounded_by_size_and_count() {
         reported_key(transactions.check_decision_capacity(&long_key(count), &small)),
         long_key(1)
     );
+
+    // A `Get` only releases a lock.
     let unlock = Action {
         key: other,
         kind: ActionKind::Get,
@@ -163,6 +179,8 @@ fn scan_finds_the_first_lock_that_blocks_reads() {
     assert_eq!(first("d", "e", false), None);
 }
 
+/// The `Finish` step releases the lock. A commit with `Condition::Prepared` does not write the
+/// locked key, but leaves it for that step. `Decide` and `Forget` write no key.
 #[test]
 fn write_is_not_blocked_by_a_lock_it_releases_or_defers() {
     let mut transactions = TxnTable::default();
@@ -258,6 +276,8 @@ fn truncated_or_unknown_rows_are_corruption() {
             "truncated to {len} bytes"
         );
     }
+
+    // The first byte is the format version.
     for row in [row, decision_row] {
         let mut newer = row.to_vec();
         newer[0] += 1;

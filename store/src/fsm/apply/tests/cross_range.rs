@@ -4,6 +4,13 @@
 //! duplicated, other clients read and write, and blocked requests resolve locks. Every response
 //! must be consistent with a single map to which each transaction is applied atomically at its
 //! commit point. Some transactions lock and read a whole span instead of their keys.
+//!
+//! The ranges run the real state machine, and the test acts as routers. A router locks its keys
+//! one range at a time, from the last range to the first. It commits in the range of the anchor,
+//! which records the *decision*. It then *finishes* the transaction: it writes and unlocks the keys
+//! in the other ranges, and finally removes the decision. To *resolve* a lock, a request asks the
+//! anchor's range for the decision, which aborts a transaction that has not committed. See
+//! `docs/internals/transactions.md`.
 
 use holdfast_common::proto::kv::{Action, ActionKind, CommittedTxn, Txn};
 use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnStep, TxnTimestamp};
@@ -23,7 +30,8 @@ const ROUTERS: usize = 4;
 /// TTL of the records that have one, in milliseconds.
 const TTL_MS: u64 = 4;
 
-/// A transaction's operation on each of its keys, by index into [`KEY_NAMES`].
+/// A transaction's operation on each of its keys, by index into [`KEY_NAMES`]. `transaction`
+/// defines the operation codes.
 type Plan = BTreeMap<usize, u8>;
 
 #[derive(Clone, Debug)]
@@ -147,6 +155,8 @@ fn write(key: &Key, condition: Condition, mutation: Mutation) -> Write {
     }
 }
 
+/// Builds the transaction of `plan`, whose puts write `value`. Codes 0 and 1 are conditions, 2 is a
+/// read, 3 to 5 are writes, and 6 is a condition with a write in each branch.
 fn transaction(plan: &Plan, value: &str) -> Txn {
     let mut txn = Txn {
         conditions: Vec::new(),
@@ -300,6 +310,8 @@ impl Simulation {
         }
     }
 
+    /// Fills the session table of the range of `name` with new sessions. Their writes have a
+    /// condition that always fails, so no record changes.
     fn evict_sessions(&mut self, name: &str) {
         let first = self.last_session + 1;
         self.last_session += MAX_SESSIONS as u64;
@@ -352,6 +364,8 @@ impl Simulation {
         }
     }
 
+    /// Starts a transaction that locks the span from its first key to its last. It only writes, so
+    /// the codes of `plan` are mapped to 3 to 5.
     fn begin_span(&mut self, plan: &Plan) -> Attempt {
         let value = format!("{}", self.last_started_at + 1);
         let writes = plan.iter().map(|(index, op)| (*index, 3 + op % 3));
@@ -371,7 +385,8 @@ impl Simulation {
         let anchor = attempt.unlocked[0].clone();
         let part = Span::new(anchor.clone(), last.end().clone()).unwrap();
         let part = part.intersection(range).unwrap();
-        // Span locks keep overdue records, which the model has already removed.
+        // A span lock would keep records that are past their expiry time, but the model has already
+        // removed them. So read each key first, which deletes such a record.
         for name in names_in(&part) {
             self.read(name);
         }
@@ -426,14 +441,19 @@ impl Simulation {
             }
             Err(kv::Error::Locked(_)) => {
                 if attempt.locked_from.is_none() {
-                    // After a split, the attempt would send a different commit under this number.
+                    // Nothing is locked, so all keys are in this range. After a split, the attempt
+                    // would lock some and send a different commit with the same sequence number. So
+                    // this one must not be delivered again.
                     self.sent.pop();
                 }
                 Some(attempt)
             }
-            // A copy may have committed, so the router leaves its locks to lock resolution.
+            // The range no longer knows whether a duplicate of this commit was applied. So the
+            // router gives up, and leaves its locks to lock resolution.
             Err(kv::Error::SessionEvicted(_)) => None,
             Err(kv::Error::TxnAborted { .. }) => {
+                // Lock resolution has aborted the transaction. Finish it with reads in place of its
+                // writes, which only releases the locks, and start it again.
                 let mut rollback = attempt.pending_finish(true, Revision::ZERO);
                 for (_, action) in rollback
                     .iter_mut()
@@ -448,6 +468,8 @@ impl Simulation {
         }
     }
 
+    /// Locks the remaining keys in `span`. If another transaction has one of them, the next step
+    /// tries again.
     fn lock(&mut self, attempt: &mut Attempt, span: &Span) {
         // A merge may have brought keys that are already locked into this range.
         let is_unlocked = |key: &Key| attempt.locked_from.as_ref().is_none_or(|from| key < from);
@@ -513,6 +535,7 @@ impl Simulation {
         range.batch(header, writes).pop().unwrap()
     }
 
+    /// Applies `write` in its range, and updates the model with the result.
     fn deliver(&mut self, write: &Write) -> Result<WriteOutcome, kv::Error> {
         let mut unfinished = Vec::new();
         if let Mutation::Step(TxnStep::Finish(finish)) = &write.mutation {
@@ -522,6 +545,7 @@ impl Simulation {
         }
 
         let mut result = self.propose(vec![write.clone()]);
+        // The write has found expired records. Like a leader, delete them and propose it again.
         if let Err(kv::Error::Deferred(keys)) = result {
             let expiries = keys.into_iter().map(Write::expire);
             result = self.propose(expiries.chain([write.clone()]).collect());
@@ -544,7 +568,8 @@ impl Simulation {
         result
     }
 
-    /// A put in another range is logically visible from the commit, but its TTL starts only now.
+    /// Records that a put outside the anchor's range has been written. It is logically visible from
+    /// the commit, but its TTL starts only now.
     fn record_finish(&mut self, key: &Key, value: &Bytes, ttl_ms: u64) {
         let expires_ms = self.expiry(ttl_ms);
         let record = self.records.get_mut(key).expect("the put was committed");
@@ -618,7 +643,8 @@ impl Simulation {
         let last = finish_span(id, span.clone(), pending.revision, actions);
         self.sent.push(last.clone());
 
-        // The router halves a span until it is within one range, so its bounds can cut locks.
+        // A span that crosses ranges is rejected, and the router halves it until it is within one.
+        // The bounds of the halves can then fall inside a span lock.
         if let Err(error) = self.deliver(&last) {
             assert!(matches!(error, kv::Error::StaleEpoch { .. }), "{error}");
             let names = Vec::from_iter(names_in(&span));
@@ -666,7 +692,8 @@ impl Simulation {
 
     fn read(&mut self, name: &str) {
         let key = key(name);
-        // A locked record does not expire, in the model either.
+        // Delete the record if it has expired. That does nothing while it is locked, and the model
+        // keeps it then too.
         let _ = self.deliver(&expire(name));
         let range = self.range_of(&key);
         let lock = range.state.transactions.lock_on(name.as_bytes());

@@ -1,3 +1,9 @@
+//! Tests of applying entries to a range with in-memory rows, and the helpers of the submodules.
+//!
+//! A range starts with bounds version 3, and its first entry has index 10. `write(5, …)` applies an
+//! entry at 5 ms, whose writes get the revisions `at(5, 0)`, `at(5, 1)` and so on. A value of 2,000
+//! bytes is *separate*: it is stored in a *value row* outside its record.
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -271,6 +277,8 @@ fn ingest_keeps_metadata_and_never_replaces_a_record() {
         Mutation::Ingest(Box::new(record.clone())),
     );
     let mut range = TestRange::new(Span::everything());
+    // An ingest stores a record from a backup. It fails unless the record's revision is in the
+    // past.
     assert_eq!(range.write(2, ingest.clone()), Ok(ConditionFailed(None)));
     assert_eq!(
         range.writes(5, vec![ingest.clone(); 2]),
@@ -309,6 +317,7 @@ fn separate_value_is_read_only_for_a_comparison_of_values() {
     let outcome = range.write(2, delete_if(Operand::Value(value.clone().into())));
     assert_eq!(outcome, Ok(WriteOutcome::Deleted(at(2, 0))));
 
+    // Remove the value row, so that the comparison of versions would fail if it read the value.
     range.write(3, put("k", &value)).unwrap();
     range
         .rows
@@ -330,7 +339,7 @@ fn record_that_is_ingested_again_gets_another_value_row() {
     let mut range = TestRange::new(Span::everything());
     range.writes(5, vec![ingest.clone(), delete, ingest]);
 
-    // The first one is deleted with the history.
+    // The value row of the deleted record remains until the history is collected.
     let rows = range.rows.0.borrow();
     assert_eq!(rows.keys().filter(|key| key[0] == keys::VALUE).count(), 2);
 }
@@ -512,6 +521,8 @@ fn duplicate_write_is_applied_once() {
     assert_eq!(range.record("k"), None);
 }
 
+/// The outcomes of an entry's writes are kept for retries, in a row under the entry's index, until
+/// their session declares them finished.
 #[test]
 fn outcome_rows_are_written_and_deleted() {
     let mut range = TestRange::new(Span::everything());
@@ -560,6 +571,7 @@ mod splits;
 mod txn_steps;
 mod txns;
 
+/// The window of 100 ms runs on the sequencer's clock (`clock_ms`), not the wall clock (`time_ms`).
 #[test]
 fn wall_clock_does_not_end_an_idempotency_window() {
     let mut range = TestRange::new(Span::everything());
@@ -581,6 +593,7 @@ fn wall_clock_does_not_end_an_idempotency_window() {
     assert_ne!(send(6, 1_100), first);
 }
 
+/// A write with a window of 0 only asks for the recorded outcome, and is never applied.
 #[test]
 fn write_without_a_window_only_repeats_an_outcome() {
     let mut range = TestRange::new(Span::everything());
@@ -634,6 +647,8 @@ fn size_is_exact_once_a_recount_finds_no_difference() {
     assert_eq!(recount(3, 0, 0), (true, 2));
 }
 
+/// An entry's *stamp* is the cluster version of its leader. A range records this index only from
+/// version 0.5 on.
 #[test]
 fn range_remembers_its_last_entry_with_another_stamp() {
     let mut range = TestRange::new(Span::everything());

@@ -1,3 +1,9 @@
+//! Property tests: applies random entries of single-key writes, and compares the results with a
+//! reference model and between two replicas.
+//!
+//! Keys, sessions and times come from small sets, so that conflicts, retries and expiries are
+//! frequent. `at(ms, n)` is the revision of write `n` in the first entry at time `ms`.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -19,6 +25,7 @@ impl Model {
 
     fn write(&mut self, ms: u64, write: &Write) -> Result<WriteOutcome, kv::Error> {
         self.last = self.last.next().max(at(ms, 0));
+        // A retry gets its recorded outcome. Session 0 means that the write has no session.
         let write_id = (write.session.0, write.sequence);
         if let Some(outcome) = self
             .outcomes
@@ -27,6 +34,9 @@ impl Model {
         {
             return Ok(outcome.clone());
         }
+
+        // A write to a key that is past its expiry time is deferred, so that the leader can expire
+        // the key first. An expiry time of 0 means none.
         let key = write.key.as_bytes();
         let revision = self.last;
         let current = self.records.get(key).cloned();
@@ -35,6 +45,8 @@ impl Model {
         if is_overdue && write.mutation != Mutation::Expire {
             return Err(kv::Error::Deferred(vec![write.key.clone()]));
         }
+
+        // Evaluate the condition, and then apply the mutation.
         let holds = match &write.condition {
             Condition::None => true,
             Condition::Absent => current.is_none(),
@@ -127,6 +139,7 @@ proptest! {
             let expected = model.entry(ms, &writes);
             let results = range.writes(ms, writes);
             prop_assert_eq!(results, expected);
+            // Each change writes one undo row, which is its entry in the MVCC history.
             let undo_rows = range.rows.0.borrow().keys().filter(|key| key[0] == keys::UNDO).count();
             prop_assert_eq!(undo_rows, model.changes);
             prop_assert_eq!(range.state.last_revision, model.last);

@@ -1,3 +1,13 @@
+//! Tests of applying transactions that lock whole spans of keys, including the absent keys.
+//!
+//! Such a transaction locks its spans, and commits in the range of its anchor. That range stores a
+//! *decision* with the remaining writes, which a `Decide` step returns. A *finish* step applies
+//! those writes in a span and releases its locks. Each write has a *position*: its index in the
+//! transaction.
+//!
+//! `range.write(ms, write)` applies an entry whose time is `ms`, and `at(ms, n)` is the revision of
+//! that entry's write at index `n`.
+
 use holdfast_common::proto::history::ChangeKind;
 use holdfast_common::proto::kv::{Action, ActionKind, Txn};
 use holdfast_common::proto::lease::LeaseRefusal;
@@ -32,6 +42,7 @@ pub(super) fn lock_spans(txn: TxnId, anchor: Key, spans: Vec<Span>) -> Write {
     }
 }
 
+/// Locks the spans `[start, end)` for transaction `number`. An empty end is unbounded.
 fn lock_bounds(number: u64, bounds: &[(&'static str, &'static str)]) -> Write {
     let spans = bounds
         .iter()
@@ -39,6 +50,7 @@ fn lock_bounds(number: u64, bounds: &[(&'static str, &'static str)]) -> Write {
     lock_spans(id(number), key("a"), spans.collect())
 }
 
+/// Commits transaction 1, whose anchor is `a` and whose keys are all locked.
 fn commit(then: Vec<Action>) -> Write {
     let txn = Box::new(Txn {
         conditions: Vec::new(),
@@ -61,6 +73,7 @@ fn span_locks_exclude_overlapping_requests_until_one_unlock() {
     let locked = range.write(5, lock_bounds(1, &[("c", "f"), ("m", "p")]));
     assert!(matches!(locked, Ok(WriteOutcome::Locked(it)) if it.revision == at(5, 0)));
     range.write(6, lock_bounds(2, &[("f", "m")])).unwrap();
+    // Finishing one key releases only that key. The rest of transaction 1's spans stay locked.
     range.write(6, finish(id(1), set("cc", "1"))).unwrap();
     range.write(8, put("cc", "2")).unwrap();
     let requests = vec![
@@ -82,6 +95,7 @@ fn span_locks_exclude_overlapping_requests_until_one_unlock() {
             finish_span(id(1), Span::new("", "x").unwrap(), Revision::ZERO, vec![]),
         )
         .unwrap();
+    // Transaction 1 has released all its spans. Transaction 2 still holds `[f, m)`.
     assert!(range.writes(9, requests).iter().all(Result::is_ok));
     assert!(range.write(10, put("g", "1")).is_err());
     assert!(
@@ -90,6 +104,7 @@ fn span_locks_exclude_overlapping_requests_until_one_unlock() {
     );
 }
 
+/// The spans of a request must start with a valid key, and be sorted, disjoint and few enough.
 #[test]
 fn malformed_spans_are_rejected() {
     let many = (0..=MAX_LOCK_SPANS as u8).map(|byte| Span::prefix(vec![byte]));
@@ -118,6 +133,7 @@ fn range_delete_is_valid_on_a_full_disk() {
 
 #[test]
 fn largest_commit_and_its_decision_fit_in_messages_and_snapshots() {
+    // The keys are as long as the size limit allows for the maximum number of actions.
     let width = MAX_TXN_BYTES / MAX_SPAN_TXN_WRITES - 1;
     let action = |number| set(&format!("k{number:0width$}"), "");
     let mut then: Vec<_> = (0..=MAX_SPAN_TXN_WRITES).map(action).collect();
@@ -145,6 +161,8 @@ fn largest_commit_and_its_decision_fit_in_messages_and_snapshots() {
     assert!(decision.actions.into_iter().eq((0..).zip(then)));
 }
 
+/// The commit applies its writes in key order, and stops before the span delete at `d`. That delete
+/// and the put of `g` remain in the decision, and their keys stay locked.
 #[test]
 fn commit_finishes_its_own_range_up_to_a_span_delete() {
     let mut range = TestRange::new(Span::everything());
@@ -177,6 +195,8 @@ fn commit_finishes_its_own_range_up_to_a_span_delete() {
     assert_eq!(pending.actions, [(2, rest), (0, set("g", "1"))]);
 }
 
+/// Each deleted value has the size `MAX_APPLY_BYTES`, so an entry has room to delete only
+/// one. A finish step that is incomplete returns `Deferred`, and is proposed again.
 #[test]
 fn large_values_are_finished_over_several_entries() {
     let mut range = TestRange::new(Span::everything());
@@ -204,6 +224,7 @@ fn large_values_are_finished_over_several_entries() {
     assert!(range.records().is_empty() && range.state.transactions.locks().is_empty());
 }
 
+/// `refused_leases` lists the leases that the sequencer refused when it allocated the revision.
 #[test]
 fn refused_lease_rejects_only_a_new_write_whose_branch_uses_it() {
     let mut range = TestRange::new(Span::everything());
@@ -231,9 +252,13 @@ fn refused_lease_rejects_only_a_new_write_whose_branch_uses_it() {
         rejected,
         Err(kv::Error::LeaseRefused(lease, LeaseRefusal::Ended))
     );
+    // A transaction that holds locks is aborted, because they may block the deletion of the lease's
+    // keys.
     let with_locks = range.write(5, prepared(id(1), "x", true, refused.clone()));
     assert!(matches!(with_locks, Err(kv::Error::TxnAborted { .. })));
 
+    // Once `a` exists, the other branch runs, which uses no lease. A retry of the successful write
+    // gets the recorded outcome.
     committed(range.write(6, with_session(1, 1, create)));
     assert!(!committed(range.write(7, refused.clone())).conditions_met);
     range.write(8, delete("a")).unwrap();
@@ -258,6 +283,7 @@ fn changes_have_the_positions_of_their_actions() {
         key: key("n"),
         ..expiry.clone()
     };
+    // This finishes a transaction that committed at time 6. Its second copy changes nothing.
     let secondary = finish_span(id(1), Span::prefix("n"), at(6, 0), vec![(9, locked_expiry)]);
     let writes = vec![
         txn(&[], vec![get("a"), set("c", "1"), expiry], vec![]),

@@ -1,9 +1,16 @@
+//! Tests of applying a split. The *parent* keeps the left part, and the *child* is the new range.
+//!
+//! A `TestRange` is range 5 at bounds version 3. It has voters on stores 1 and 2 and a learner on
+//! store 3, and applies as the replica on store 1. The first argument of `write` and `writes` is
+//! the entry's time. An entry's *stamp* is the cluster version under which it was proposed.
+
 use std::sync::Arc;
 
 use super::*;
 use crate::fsm::command::Split;
 use crate::fsm::state::ReplicaIdentity;
 
+/// Returns a valid split of a `TestRange`. The child is range 6, with one key and 12 bytes.
 pub(super) fn split_at(at: &str) -> Split {
     let replicas = [(1, 21), (2, 19), (3, 23)]
         .map(|(store, id)| (StoreId(store), ReplicaId(id)))
@@ -89,7 +96,8 @@ fn split_produces_two_ranges() {
         (before.last_revision, 1, 12)
     );
 
-    // The child inherits the parent's sessions.
+    // The child inherits the parent's sessions. The parent rejects a retry of the write to "p", and
+    // the child returns its original outcome.
     let right = with_session(7, 2, put("p", "again"));
     assert!(matches!(
         range.write(6, right.clone()),

@@ -1,3 +1,16 @@
+//! Tests of applying the steps of two-phase commit (`docs/internals/transactions.md`).
+//!
+//! * `Lock` locks a transaction's keys outside the range of its anchor.
+//! * The commit is a `prepared` write in the anchor's range. It stores a *decision*, which has the
+//!   actions on the locked keys.
+//! * `Finish` applies those actions and releases the locks, and `Forget` deletes the decision.
+//! * `Decide` returns the decision. If there is none, it raises the range's *abort floor*, so that
+//!   no transaction that started at or before this one can commit.
+//!
+//! `range.write(ms, write)` applies an entry whose time is `ms`, and `at(ms, n)` is the revision of
+//! that entry's write at index `n`. `with_session(session, sequence, write)` gives a write the
+//! identity under which a router retries it.
+
 use holdfast_common::proto::kv::Action;
 use holdfast_common::proto::txn::{
     LockInfo, LockKeys, PreparedTxn, SecondaryActions, TxnId, TxnStep, TxnTimestamp,
@@ -111,6 +124,7 @@ fn lock_excludes_other_writers_until_released() {
             range.write(7, lock(id(101), &[], &[name], &["z"])),
             conflict
         );
+        // A transaction that does not hold the lock cannot finish the key.
         range.write(7, finish(id(101), set(name, "2"))).unwrap();
         assert!(range.record(name).is_none_or(|record| record.value == "1"));
     }
@@ -146,6 +160,7 @@ fn lock_excludes_other_writers_until_released() {
     );
 }
 
+/// Returns a range in which `m` and `n` expire at time 55.
 fn range_with_ttls() -> TestRange {
     let mut range = TestRange::new(Span::everything());
     let put = |name| sessionless(name, Condition::None, put_ttl("1", 50));
@@ -153,6 +168,8 @@ fn range_with_ttls() -> TestRange {
     range
 }
 
+/// A key is *overdue* if its TTL has passed but it still exists. The write is deferred, so that the
+/// leader can first delete all such keys.
 #[test]
 fn txn_and_lock_report_all_overdue_keys() {
     let mut range = range_with_ttls();
@@ -267,6 +284,7 @@ fn late_commit_is_not_reapplied_after_session_eviction() {
     committed(range.write(5, commit(1, 100)));
     range.write(6, step("a", TxnStep::Forget(id(100)))).unwrap();
     range.write(7, put("a", "2")).unwrap();
+    // Other sessions evict session 1, and with it the recorded outcome of the commit.
     let others =
         (0..MAX_SESSIONS as u64).map(|other| with_session(1_000 + other, 1, put("b", "1")));
     range.writes(8, others.collect());
@@ -275,6 +293,7 @@ fn late_commit_is_not_reapplied_after_session_eviction() {
         Err(kv::Error::SessionEvicted(at(9, 0)))
     );
     assert_eq!(range.record("a").expect("record exists").value, "2");
+    // A write that was first sent after the eviction cannot be a forgotten duplicate.
     committed(range.write(10, commit(9, 101)));
 }
 
@@ -294,6 +313,7 @@ fn rejected_commit_writes_nothing() {
         range.write(5, commit(id(100), "x")),
         Err(kv::Error::CrossRange)
     );
+    // `Decide` aborts transaction 100, and with it every transaction that started earlier.
     let aborted = kv::Error::TxnAborted {
         floor: TxnTimestamp(100),
     };
@@ -307,6 +327,7 @@ fn rejected_commit_writes_nothing() {
             Err(aborted.clone())
         );
     }
+    // A later transaction can commit, but only once no other holds a lock on its anchor.
     range.write(8, lock(id(200), &[], &["a"], &[])).unwrap();
     let conflict = range.write(9, commit(id(101), "n"));
     assert!(
@@ -321,6 +342,7 @@ fn rejected_commit_writes_nothing() {
 #[test]
 fn split_partitions_txn_state_and_copies_the_abort_floor() {
     let mut range = TestRange::new(Span::new("b", "y").unwrap());
+    // Each future half gets a lock (on `c` or `p`) and a decision (at `cc` or `pp`).
     for name in ["c", "p"] {
         range.write(5, lock(id(100), &[], &[], &[name])).unwrap();
         let write = txn(
@@ -352,6 +374,7 @@ fn split_partitions_txn_state_and_copies_the_abort_floor() {
         );
         assert!(transactions.check_not_aborted(id(99)).is_err());
     }
+    // Merging the halves restores the original state.
     let source = right.clone();
     merge::commit_merge(&mut range.state, 20, &source).expect("ranges are adjacent");
     assert_eq!(range.state.transactions, before);

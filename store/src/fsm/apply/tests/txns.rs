@@ -1,3 +1,9 @@
+//! Tests of applying transactions within one range, and of deduplicating retried writes.
+//!
+//! `range.write(ms, write)` applies an entry whose time is `ms`, and `at(ms, n)` is the revision of
+//! that entry's write at index `n`. `with_session(session, sequence, write)` gives a write the
+//! identity under which a router retries it.
+
 use holdfast_common::proto::kv::{Action, ActionKind, CommittedTxn, IdempotencyKey, Txn};
 
 use super::*;
@@ -135,6 +141,8 @@ fn branch_is_applied_atomically_with_one_revision() {
     assert_eq!(range.state.keys, 2);
 }
 
+/// Rows stay in memory after they are applied. If a small row shared its buffer with a large one,
+/// it would keep the whole allocation alive.
 #[test]
 fn small_row_does_not_pin_a_large_row_of_the_same_entry() {
     for (names, length) in [
@@ -330,6 +338,7 @@ fn deletes_of_large_values_are_bounded_per_entry() {
     for name in names {
         range.write(1, put(name, &value)).unwrap();
     }
+    // The nine values of 8 MiB exceed the 64 MiB that one transaction may compare.
     let comparing = txn(
         &names.map(|name| (name, Condition::Value("v".into()))),
         vec![delete_key("a")],
@@ -337,7 +346,8 @@ fn deletes_of_large_values_are_bounded_per_entry() {
     );
     assert_eq!(range.write(2, comparing), Err(kv::Error::ResponseTooLarge));
 
-    // A transaction is applied as a whole, but is not published to watches.
+    // A transaction cannot be divided between entries, so it deletes all nine. Its changes are too
+    // large to collect in memory for watches, which read them from disk instead.
     let atomic = Command::Writes {
         header: range.header(2),
         writes: vec![txn(&[], names.map(delete_key).into(), Vec::new())],
@@ -356,6 +366,7 @@ fn deletes_of_large_values_are_bounded_per_entry() {
     .unwrap();
     assert!(state.keys == 0 && changes.is_none());
 
+    // Of nine separate deletes, the first fills the entry. The others are deferred to a later one.
     let results = range.writes(3, names.map(delete).into());
     assert_eq!(results[1..], vec![Err(kv::Error::Deferred(Vec::new())); 8]);
     assert_eq!(range.records().len(), 8);

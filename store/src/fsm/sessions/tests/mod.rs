@@ -1,3 +1,10 @@
+//! Tests of the session table, which applies each write at most once.
+//!
+//! A write has a session, a sequence number, and the session's *floor*: the number below which all
+//! its writes are finished. `write_id` takes them in this order. A write below the floor is
+//! *retired*: its outcome is evicted, and it is never applied. The outcomes of one log entry are
+//! stored in one *outcome row*, which is *released* for deletion once all of them are evicted.
+
 use super::*;
 
 fn write_id(session: u64, sequence: u64, finished_below: u64) -> WriteId {
@@ -60,6 +67,8 @@ impl Fixture {
     }
 }
 
+/// Returns an outcome that identifies the log entry and the write, so that a test can tell which
+/// attempt was applied.
 fn created(index: u64, sequence: u64) -> WriteOutcome {
     WriteOutcome::Created(Revision(index << 32 | sequence))
 }
@@ -462,6 +471,8 @@ fn two_outcomes_for_one_write_are_corruption() {
         )
         .is_err()
     );
+
+    // The sequence number follows the version byte and the session ID. `u64::MAX` is invalid.
     let mut bad_sequence = row.to_vec();
     bad_sequence[9..17].fill(0xff);
     assert!(SessionTable::rebuild(floors, Revision::ZERO, [(1, bad_sequence.into())]).is_err());
@@ -491,6 +502,9 @@ fn attempt(session: u64, sequence: u64, known: u64, revision: u64) -> WriteId {
     }
 }
 
+/// Session 1 writes at revision 10, and is then evicted. Its retry would look like a new write. The
+/// table must reject it, because the retry was first sent after revision 9, and an evicted session
+/// has written since.
 #[test]
 fn retry_is_rejected_wherever_its_session_was_evicted() {
     use SessionAdmission::{Duplicate, Evicted, New};
@@ -521,6 +535,8 @@ fn retry_is_rejected_wherever_its_session_was_evicted() {
         rows: [(5, parent.combined_row().unwrap())].into(),
     };
 
+    // The session is evicted by a full table, for being idle, or by a merge. The last two tables
+    // inherit the eviction through a merge and a split.
     for mut fixture in [
         overflowed(1),
         overflowed(SESSION_IDLE_MS),

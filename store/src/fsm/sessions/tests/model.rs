@@ -1,5 +1,9 @@
 //! Checks [`SessionTable`] against a reference model. The table is replicated state, so the
 //! outcomes it keeps and the order in which it evicts them must be deterministic.
+//!
+//! A session's *floor* is the sequence number below which its outcomes are evicted. An outcome is
+//! *live* until then. A log entry is *released*, so that its row can be deleted, once it has no
+//! live outcome.
 
 use std::sync::LazyLock;
 
@@ -161,6 +165,8 @@ impl ModelChecker {
     /// Returns a table that is four short of both the session limit and the outcome limit.
     fn nearly_full() -> Self {
         let mut checker = Self::default();
+
+        // 252 of 256 sessions, and 65 * 252 = 16,380 of 16,384 outcomes.
         for sequence in 0..65 {
             let write_ids: Vec<_> = (1..=252)
                 .map(|session| write_id(session, sequence, 0))
@@ -222,8 +228,9 @@ impl ModelChecker {
     }
 }
 
-/// Generates entries, each with the time since the previous one. They mix existing and new
-/// sessions.
+/// Generates entries, each with the time since the previous one. The sessions and sequence numbers
+/// lie on both sides of the last ones in `ModelChecker::nearly_full` (252 and 64), so the entries
+/// mix duplicates, new writes and new sessions.
 fn history() -> impl Strategy<Value = Vec<(u64, Vec<WriteId>)>> {
     let pause_ms = prop_oneof![9 => 0u64..5, 1 => Just(SESSION_IDLE_MS)];
     let finished_below = prop_oneof![9 => Just(0u64), 1 => 0u64..70];
@@ -251,6 +258,8 @@ proptest! {
             }
         }
         target.merge(&source);
+
+        // The merged tables must also agree on a new session, and on a write that raises a floor.
         target.apply_entry(1, &[write_id(300, 1, 0), write_id(252, 300, 100)]);
     }
 }

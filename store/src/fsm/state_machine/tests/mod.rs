@@ -1,3 +1,10 @@
+//! Tests of a replica's state machine on a real data engine: restarts, log replay, splits and
+//! merges.
+//!
+//! The tests pass log entries to it directly, without Raft. The replica is number 11, of range 5 on
+//! store 1. A new range treats the log up to index 5 as applied, so its first entry is 6. The
+//! writes of entry `i` start at revision `10 * i`. A split creates range 6, with replica 21.
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::Path;
 
@@ -19,13 +26,15 @@ use crate::fsm::command::{BatchHeader, Command, CommitMerge, Split, Write};
 use crate::storage::engine::Options;
 use crate::tests::kill::crash_image;
 
-/// A mock host that records its callbacks.
+/// Stands in for the store that hosts the replica, and records its callbacks.
 #[derive(Default)]
 struct MockHost {
     tombstoned: HashSet<ReplicaId>,
     /// Ranges that have a newer replica on this store.
     superseded: HashSet<RangeId>,
+    /// The range to report as overlapping with any span.
     overlapping: Mutex<Option<RangeId>>,
+    /// The state of the source range of the next merge.
     neighbor: Mutex<Option<RangeState>>,
     events: Mutex<Vec<String>>,
     /// The newest supported version, if it is not that of this binary.
@@ -292,6 +301,7 @@ async fn user_keys(engine: &Engine) -> Vec<String> {
 
 /// Returns a copy of the data directory as a process killed now would leave it.
 async fn crash_copy(engine: &Engine, dir: &Path) -> TempDir {
+    // A snapshot waits until the earlier writes are committed.
     drop(engine.snapshot().await.unwrap());
     crash_image(dir)
 }
@@ -550,7 +560,8 @@ async fn split_does_not_create_a_superseded_child() {
     );
 }
 
-/// A watcher that uses the new bounds must read the source's earlier changes from disk.
+/// The target has not published the source's changes to the buffers of watches. So after the merge,
+/// a watch must read the changes up to the source's last revision from disk.
 #[tokio::test]
 async fn merge_marks_the_changes_of_the_source_as_unpublished() {
     let dir = TempDir::new().unwrap();

@@ -1,3 +1,8 @@
+//! Tests of building and installing Raft snapshots.
+//!
+//! The leader is replica 11 on store 1, and the follower is replica 12 on store 2. `workload`
+//! returns entries with puts and deletes at the given log indexes. A range starts at index 5.
+
 use holdfast_common::proto::kv::{Action, ActionKind, Txn};
 use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnStep, TxnTimestamp};
 use openraft::storage::RaftSnapshotBuilder;
@@ -81,6 +86,7 @@ async fn snapshot_carries_the_version_and_an_older_binary_refuses_it() {
         ..MockHost::default()
     });
     let mut leader = bootstrap(&dirs[0], newer.clone()).await;
+    // Any entry that is encoded for a later cluster version raises the range to that version.
     let stamped = types::Command(Command::Unfreeze { bounds: 0 }.encode(later));
     let entries = [
         entry(6, Payload::Normal(stamped)),
@@ -126,6 +132,8 @@ fn split_two_replicas(index: u64, at: &str) -> Entry {
     )
 }
 
+/// Checks that two replicas have the same state, records and recorded write outcomes, and that the
+/// expiry and lease indexes of `b` match its records.
 async fn assert_same_range(a: &RangeStateMachine, b: &RangeStateMachine) {
     let one = a.state.as_ref().unwrap();
     let two = b.state.as_ref().unwrap();
@@ -200,6 +208,8 @@ async fn rejected_snapshot_changes_nothing() {
             .unwrap();
     let (meta, path) = save_snapshot(&mut leader, &dirs[2], "good").await;
 
+    // Three installs fail: one overlaps another local replica, one has metadata that differs from
+    // the file, and one has a flipped bit.
     *host.overlapping.lock() = Some(RangeId(9));
     let error = follower
         .install_snapshot(&meta, SnapshotData::Staged(path.clone()))
@@ -235,7 +245,8 @@ async fn rejected_snapshot_changes_nothing() {
         remaining.iter().all(|(key, _)| key[0] == keys::INGESTION),
         "{remaining:?}"
     );
-    // A crash now leaves that intent and unreferenced SSTs, which the engine removes on open.
+    // Only the intent of an unfinished SST ingestion may remain. A crash now leaves that row and
+    // unreferenced SSTs, which the engine removes on open.
     let crash_dir = crash_copy(&follower.engine, dirs[1].path()).await;
     assert_eq!(rows(&engine(crash_dir.path())).await, []);
     follower
@@ -381,7 +392,8 @@ async fn locks_and_decisions_follow_the_range() {
         .unwrap();
     assert_same_range(&leader, &follower).await;
 
-    // The right half has no replica on this store.
+    // The lock and the decision are in the right half. The mock host reports that range as
+    // superseded, so the split does not create it on this store, and its rows must be deleted.
     apply_all(&mut leader, [split_two_replicas(8, "c")]).await;
     assert_eq!(count_txn_rows(&leader.engine).await, 0);
 }
