@@ -107,11 +107,12 @@ pub(crate) fn decode<T: DeserializeOwned>(
         .map_err(|error| Corruption::new(object, error.to_string()))
 }
 
-/// Checks the cluster version that starts the body of a command or a range row. Call this before
-/// decoding, because the rest may have a layout that this binary would report as corrupt.
+/// Checks that this binary supports the *stamp* of a command or a range row: the cluster version at
+/// the start of its body. Call this before decoding, because the rest may have a layout that this
+/// binary would report as corrupt.
 ///
-/// Both keep version byte 1 in every release, and the stamp selects their layout. Any other byte is
-/// therefore corruption, which the decoder reports.
+/// The format's own version byte comes before the body. It is 1 in every release, because the stamp
+/// selects the layout. Any other byte is therefore corruption, which this leaves to the decoder.
 pub(crate) fn check_stamp(
     format: Format,
     bytes: &[u8],

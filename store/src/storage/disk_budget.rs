@@ -16,8 +16,11 @@
 //!   └─ 0                  votes, membership changes and the system range still write
 //! ```
 //!
-//! Reclamation then raises the free space above the limit, and the next deletes run. A large delete
-//! thus proceeds in steps.
+//! The *reserve* is the free space below which a store rejects new puts. Puts that other leaders
+//! have already accepted still arrive through replication.
+//!
+//! Once deletes have slowed down, reclamation raises the free space above their limit, and the next
+//! deletes run. A large delete thus proceeds in steps.
 //!
 //! Below its limit a write is slowed down and not stopped, because there may be nothing to reclaim
 //! until more is deleted. Such writes share an *allowance*, a small part of the free space for each
@@ -45,8 +48,9 @@ const _: () = assert!(MIN_FREE_BYTES_TO_FINISH < MIN_FREE_BYTES);
 /// about 15 s, by when the allowance has used at most a fifth of the space.
 const ALLOWANCE_DIVISOR: u64 = 64;
 
-/// Maximum allowance for one second once half of the space for reclamation is used, in bytes. On a
-/// large disk, one step of reclamation needs hundreds of megabytes.
+/// The free space below the limit for deletes is meant for reclamation, which needs hundreds of
+/// megabytes for one step on a large disk. Once writes have used half of that space, the allowance
+/// for one second is at most this many bytes.
 const LAST_ALLOWANCE_BYTES: u64 = 1 << 20;
 
 /// The space below the limit for deletes is meant for reclamation, but puts may use that limit
@@ -174,8 +178,9 @@ impl Default for DiskBudget {
 }
 
 impl DiskBudget {
-    /// Charges `bytes` and returns true, if a write of this kind may proceed now. With 0 bytes it
-    /// only checks, for a caller whose rows the engine charges.
+    /// Charges `bytes` and returns true, if a write of this kind may proceed now. The engine
+    /// charges the rows that are written to it, so a caller that writes to the engine passes 0
+    /// bytes and only checks.
     pub(crate) fn try_admit(&self, kind: WriteKind, bytes: u64) -> bool {
         let is_admitted = self.balance.lock().admit(kind, bytes);
         if !is_admitted {
@@ -248,8 +253,8 @@ impl DiskBudget {
         self.updated.notified()
     }
 
-    /// Waits until a write is refused, for which an early measurement may find room. Only one task
-    /// may call it.
+    /// Waits until a write is refused. The caller then measures the disk early, because the charges
+    /// are estimates and there may be room after all. Only one task may call it.
     pub(crate) async fn refused(&self) {
         self.refused.notified().await;
     }

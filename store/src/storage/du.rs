@@ -1,6 +1,9 @@
-//! Measures a span by [child prefix](holdfast_common::types::du), reading a bounded number of
-//! blocks and no value rows. No row outside the span is counted, because the client may lack the
-//! right to read it.
+//! Measures a span by [child prefix](holdfast_common::types::du), for `holdfast kv du`. A *child*
+//! is a longer prefix that ends at the next separator, such as `a/b/` under the *parent* `a/`.
+//!
+//! It reads a bounded number of blocks, and none of the *value rows* in which large values are
+//! stored apart from their records. No row outside the span is counted, because the client may lack
+//! the right to read it.
 //!
 //! The span is divided into *parts* at the bounds of its SST blocks. If there are more parts than
 //! the request's budget of blocks, only a sample of them is read, and the result is extrapolated.
@@ -18,7 +21,7 @@ use super::record::StoredRecord;
 /// Rows from which the size of a record's metadata is estimated.
 const METADATA_SAMPLES: usize = 256;
 
-/// Measures the requested span, given the block bounds of its records. Blocks.
+/// Measures the requested span, given the block bounds of its records. Performs blocking I/O.
 pub(crate) fn measure(
     view: &EngineSnapshot,
     request: &DuRequest,
@@ -26,6 +29,8 @@ pub(crate) fn measure(
     bounds: &BlockBounds,
 ) -> Result<Breakdown, Error> {
     let parts = parts(&request.span, bounds);
+
+    // A part has about `stride` blocks, so this is the number of parts that may be read.
     let budget = (request.blocks as usize).min(du::MAX_BLOCKS) / bounds.stride;
     let required = if parts.len() > budget {
         parts_with_value_rows(view, &request.span, &parts, budget / 2)?
@@ -53,7 +58,8 @@ pub(crate) fn measure(
 }
 
 /// Estimates the children that fill whole parts, assuming that each part has an equal share of
-/// `total`. Reads nothing, and leaves `other` incomplete.
+/// `total`. Reads nothing. Parts that hold several children are skipped, so the result's `other`,
+/// the usage outside the listed children, is too low.
 pub(crate) fn apportion(
     request: &DuRequest,
     parent: &Parent,
@@ -91,7 +97,8 @@ fn parts(span: &Span, bounds: &BlockBounds) -> Vec<Span> {
     parts
 }
 
-/// Estimates the usage of a whole range from its statistics, whose size includes metadata. Blocks.
+/// Estimates the usage of a whole range from its key count and size. That size includes each
+/// record's metadata, so this subtracts the average of a sample. Performs blocking I/O.
 pub(crate) fn from_statistics(
     view: &EngineSnapshot,
     range: &Span,
@@ -135,6 +142,7 @@ fn parts_with_value_rows(
     let mut found = Vec::new();
     let mut next = 0;
     while let Some(part) = parts.get(next) {
+        // Seek to the next value row, record its part, and continue after that part.
         let rest = Interval {
             start: keys::value_rows(part).start,
             end: keys::value_rows(span).end,

@@ -17,6 +17,11 @@
 //!
 //! Tag `0x00` is reserved for the engine's per-batch sequence marker.
 //!
+//! A *value row* holds a large value, and its *owner* is the record or undo row that refers to it.
+//! An *undo row* holds the record that a change replaced. An *ingestion* installs a Raft snapshot
+//! by writing SSTs directly. An *escaped* key is encoded so that rows sort by user key although a
+//! suffix follows it (see [`idempotency_key`]).
+//!
 //! Records, idempotency keys, locks and decisions carry no range ID. All ranges share one ordered
 //! key space, so a split moves no data. Tags are stable for the life of the format
 //! (`docs/internals/disk-format.md`).
@@ -52,14 +57,15 @@ pub const VALUE: u8 = 0x0a;
 
 /// Tag of undo rows.
 pub const UNDO: u8 = 0x10;
-/// Tag of the size samples of undo rows.
+/// Tag of the size samples: a few undo rows have one, from which the store estimates the size of
+/// the history.
 pub const SIZE_SAMPLE: u8 = 0x11;
 /// Tag of the revision index.
 pub const REVISION_INDEX: u8 = 0x12;
-/// Key of the store's GC revision.
+/// Key of the store's GC revision, below which history may be dropped.
 pub const GC_REVISION: &[u8] = &[0x13];
 
-/// Tag of the intents of unfinished ingestions.
+/// Tag of the rows that mark where an unfinished ingestion may have left values without an owner.
 pub const INGESTION: u8 = 0x14;
 
 /// The intervals that a range owns through its span, in key order.
@@ -79,10 +85,13 @@ pub const EXPIRY: u8 = 0xf0;
 /// Tag of the lease index.
 pub const LEASED_KEY: u8 = 0xf1;
 
-/// Returns true for rows that are read only through [engine
-/// snapshots](crate::storage::engine::EngineSnapshot), never by point reads. These are all the
-/// metadata rows that a range writes when it applies entries, except decisions, and its history.
-/// It is also true for value rows, because a record includes its value until both are committed.
+/// Returns true if rows with this tag are not added to the *overlay*, the engine's in-memory table
+/// through which point reads see writes that are not committed yet.
+///
+/// These rows are read only through [engine snapshots](crate::storage::engine::EngineSnapshot).
+/// They are a range's history and the metadata that it writes when it applies entries, except
+/// decisions. Value rows need no overlay either, because a record includes its value until both are
+/// committed.
 pub fn bypasses_overlay(tag: u8) -> bool {
     matches!(
         tag,
@@ -311,8 +320,8 @@ fn escaped_span_interval(tag: u8, span: &Span) -> Interval {
 fn encode_span(tag: u8, span: &Span, encode: impl Fn(&[u8]) -> Bytes) -> Interval {
     let start = encode(span.start());
     let end = match span.end() {
-        // The system span's bounds enclose the empty key. That is no user key, but the first user
-        // range stores its idempotency floors under it.
+        // The system span must get an empty interval. Its bounds enclose the empty key, which is no
+        // user key, but under which the first user range stores some of its idempotency rows.
         _ if span.is_system() => start.clone(),
         end if end.is_empty() => Bytes::copy_from_slice(&[tag + 1]),
         end => encode(end),

@@ -51,6 +51,7 @@ impl SplitPoint {
     }
 }
 
+/// Returns the fraction `right / (left + right)` of `current`.
 fn share(current: u64, left: u64, right: u64) -> u64 {
     let scanned = u128::from(left) + u128::from(right);
     let share = u128::from(current) * u128::from(right) / scanned.max(1);
@@ -60,6 +61,9 @@ fn share(current: u64, left: u64, right: u64) -> u64 {
 /// Finds the key that best halves the bytes of `span` and its history. Returns `None` if the span
 /// has fewer than two keys. Scans the whole span, so call it on a blocking thread.
 pub(crate) fn find_middle(view: &EngineSnapshot, span: &Span) -> Result<Option<SplitPoint>, Error> {
+    // Walk the records and the sampled sizes of their MVCC history together, in key order. A key
+    // that has history but no record was deleted. History counts toward the choice of the middle,
+    // but not toward `size` and `keys`.
     let mut samples = SplitKeySampler::default();
     let mut history = HistorySize::by_key(view, span)?.into_iter().peekable();
     let mut size = 0;
@@ -161,12 +165,15 @@ struct SplitKeySampler {
 
 struct SplitKeySample {
     at: Key,
+    /// The bytes before `at`, including history.
     offset: u64,
     left_size: u64,
     left_keys: u64,
 }
 
 impl SplitKeySampler {
+    /// Counts the next key, which takes `bytes` with its history, and keeps it as a candidate if it
+    /// is far enough from the previous one. `left_size` and `left_keys` cover the earlier records.
     fn offer(&mut self, key: &Key, bytes: u64, left_size: u64, left_keys: u64) {
         let offset = self.total;
         self.total += bytes;

@@ -1,9 +1,11 @@
 //! Purges the Raft logs before their memtable is flushed.
 //!
-//! A flush omits the entries that are already purged. The [tick](super::tick) checkpoints a log,
-//! and purges it on a later tick if that frees enough. Under heavy writes, or with many ranges,
-//! most entries would then be flushed and written to disk twice. So this job runs as the log is
-//! written, and purges all that it can while the memtable is at least half full.
+//! A flush omits the entries that are already purged. An entry can be purged only after a
+//! *checkpoint*, which makes its effects durable in the data engine. The periodic
+//! [tick](super::tick) checkpoints a log, and purges it on a later tick if that frees enough. Under
+//! heavy writes, or with many ranges, most entries would then be flushed and written to disk twice.
+//! So this job runs as the log is written, and purges all that it can while the memtable is at
+//! least half full.
 
 use std::sync::Arc;
 
@@ -29,7 +31,9 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
             }
 
             // This memtable has room, but those of the followers' stores may not. A follower purges
-            // only what its leader has released, so update that index on the leaders here.
+            // only the entries that its leader has *released*, which means that it keeps them for
+            // no follower any longer. So update that index on the leaders here. `checkpoint_need`
+            // is called only because it records the log's current state for `purge_log`.
             for replica in active {
                 if replica.is_leader() {
                     replica.checkpoint_need(clock::now());

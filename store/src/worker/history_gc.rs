@@ -48,8 +48,8 @@ const MEASUREMENT_PAUSE_FACTOR: u32 = 50;
 /// Bytes of history below which a store does not shorten the retention of the whole cluster.
 const MIN_EARLY_COMPACTION_BYTES: u64 = 1 << 20;
 
-/// Time for which a store rejects puts before it shortens the history although no quorum needs it.
-/// Meanwhile its replicas can move away, or reclamation can free enough.
+/// If no quorum depends on a store, it rejects puts for this long before it asks for an early
+/// compaction. Meanwhile its replicas can move away, or reclamation can free enough.
 const LOW_SPACE_DELAY: Duration = Duration::from_secs(30);
 
 /// Time after which a silent store no longer counts toward a quorum. It outlasts a restart.
@@ -76,8 +76,9 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
         engine.advance_gc_revision(retained).await?;
         engine.collect_values().await?;
 
-        // Measuring reads all size samples, so skip it if the engine has not changed, and pause
-        // longer after a slow measurement.
+        // The size is estimated from a sample of the history rows. Measuring reads that whole
+        // sample, so skip it if the engine has not changed, and pause longer after a slow
+        // measurement.
         let engine_state = Some((engine.gc_revision(), engine.stats().entries));
         let started = clock::now();
         if engine_state != measured_state && started >= next_measurement {
@@ -141,9 +142,10 @@ async fn compact_early(host: &Host, bounds: RevisionBounds, target: Revision) {
     };
     METRICS.early_compactions.increment(1);
 
-    // A hold, such as that of a backup, stops the compaction and can last for hours. The store
-    // would reject puts for that long. So if the request gained nothing and the store has already
-    // dropped all that it may, end the holds. A backup then continues with a differential one.
+    // A backup or an export can place a *hold* on a revision, which stops the compaction there and
+    // can last for hours. The store would reject puts for that long. So if the request gained
+    // nothing and the store has already dropped all that it may, end the holds. A backup then has
+    // to scan the cluster again, and saves the rows that differ.
     let has_dropped_the_rest =
         compacted.retained == bounds.retained && ctx.engine.gc_revision() >= bounds.retained;
     if has_dropped_the_rest

@@ -1,5 +1,9 @@
-//! Reports leased keys to the lease service after an unsafe recovery, which can lose a lease, one
-//! of its spans, or the deletion of its keys. Such keys would otherwise never expire.
+//! Reports leased keys to the lease service after an *unsafe recovery*, which rebuilds a range that
+//! has lost its quorum from one surviving replica.
+//!
+//! That can lose a lease, one of the spans in which the lease records that it has keys, or the
+//! deletion of its keys. Such keys would never expire. After a report, the service adds the missing
+//! span, or recreates a lost lease as expired, so that routers delete its keys.
 //!
 //! The reports repeat, because a key can also arrive later, from a transaction or a snapshot.
 
@@ -42,7 +46,8 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     shutdown.run_until_cancelled(rounds).await;
 }
 
-/// Returns true if the sequencer or a local range has been through an unsafe recovery.
+/// Returns true if the sequencer or a local range has been through an unsafe recovery. A range's
+/// *generation* counts those recoveries, and the sequencer's is in the high bits of each revision.
 fn was_recovered(host: &Host) -> bool {
     let replicas = host.replicas();
     let mut descriptors = replicas.iter().filter_map(|replica| replica.descriptor());

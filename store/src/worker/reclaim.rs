@@ -1,6 +1,13 @@
 //! Starts the rounds in which the databases free the space of dead data: routinely, more thoroughly
 //! while the store is short of space, and completely when an administrator asks. See
 //! `docs/internals/storage.md`.
+//!
+//! *Dead data* is deleted or overwritten rows that are still in a file. The *disk budget* slows
+//! down writes when free space is low, so that a round has room to rewrite files.
+//!
+//! Compaction has two meanings here. A *manual compaction* is the round that an administrator asks
+//! for. *Compacting the history* advances the compact revision, below which no client can read, as
+//! in etcd. A *hold*, such as that of a backup, keeps that revision from advancing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,6 +142,7 @@ async fn run_log_rounds(host: &Host) {
     }
 }
 
+/// Runs the automatic rounds of the data engine, and the manual compactions.
 async fn run_rounds(host: &Host) {
     let manual = &host.ctx.manual_compaction;
     let advance_manual = |from, to| {
@@ -155,6 +163,8 @@ async fn run_rounds(host: &Host) {
             _ = states.wait_for(|it| *it == CompactionState::Queued) => {}
             () = pause(&host.ctx.disk, interval) => {}
         }
+
+        // If another request arrives meanwhile, the state is `Queued` again and must stay so.
         if advance_manual(CompactionState::Queued, CompactionState::Running) {
             let state = tokio::select! {
                             biased;
@@ -190,8 +200,9 @@ async fn run_rounds(host: &Host) {
 /// Removes every value that can no longer be read from all files of the store. Returns false if one
 /// may remain. It frees as much space as it can in that case too.
 async fn erase(host: &Host) -> bool {
-    // The log has the puts that wrote those values. A follower may also lack their deletes, and a
-    // replica that is being destroyed will never apply them.
+    // The Raft logs still have the puts that wrote those values, so purge them first. A value may
+    // also remain in a follower that lacks its delete, or in a replica that is being destroyed and
+    // will never apply it.
     let mut replicas = host.replicas().to_vec();
     replicas.retain(|replica| !replica.is_system());
     let mut is_purged = true;
@@ -202,6 +213,7 @@ async fn erase(host: &Host) -> bool {
     is_purged &= host.db.local_state.destroy_intents().is_empty();
     let is_log_erased = host.db.log.erase_purged().await;
 
+    // Then delete the old versions, and rewrite the files of the data engine.
     let is_history_dropped = matches!(drop_compacted_history(host).await, Ok(true));
     let is_data_erased = host.ctx.engine.erase_dead_rows().await;
     is_purged && is_log_erased && is_history_dropped && is_data_erased
@@ -230,6 +242,7 @@ async fn wait_for_compact_revision(host: &Host) -> (Revision, bool) {
     while clock::now() < deadline {
         match sequencer.call(request.clone(), deadline).await {
             Ok(bounds) => return (bounds.compact, true),
+            // A hold delays a requested compaction. `held` is the revision reached so far.
             Err(sequencer::Error::Compacted(held)) => compact = held,
             Err(_) => break,
         }

@@ -5,10 +5,11 @@
 //! both sides equally, unless a size that is too low stops at zero. The leader therefore repeats
 //! this until it finds no difference.
 //!
-//! That last result is proposed too, and marks the size as exact in the range row. Scanning all
-//! ranges of a large store takes hours, and neither a restart nor a new leader has to repeat it.
+//! That last result is proposed too, and marks the size as exact in the *range row*, the range's
+//! stored metadata. Scanning all ranges of a large store takes hours, and neither a restart nor a
+//! new leader has to repeat it.
 //!
-//! The scan also counts the keys with a TTL or a lease, for the split scheduler.
+//! The scan also counts the *indexed keys*, those with a TTL or a lease, for the split scheduler.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,10 +60,11 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
 
 #[derive(Default)]
 struct RecountWorker {
-    /// The bounds version at which each replica was found to be exact while the cluster is at
-    /// version 0.4, which cannot record that.
+    /// At cluster version 0.4, the range row cannot mark a size as exact. So this holds the
+    /// replicas that were found to be exact, each with its bounds version, which a split or merge
+    /// changes.
     exact_in_0_4: BTreeMap<ReplicaId, u64>,
-    /// The corrections that may still be applied in the terms of their proposers.
+    /// The proposed corrections whose results are pending. Each task returns its replica.
     proposals: JoinSet<ReplicaId>,
     /// The replicas in `proposals`. Another scan would find the same difference again.
     busy: BTreeSet<ReplicaId>,
@@ -107,7 +109,9 @@ impl RecountWorker {
                 && !range.span.is_system()
                 && !self.busy.contains(&replica.id)
                 && replica.is_leader()
-                // The snapshot must include the corrections of all earlier leaders.
+                // A correction of an earlier leader may be committed but not yet applied. A scan
+                // would find the same difference and correct it twice, so wait for an entry of this
+                // term.
                 && replica.applied_term() == replica.leader_status().term
                 && replica.shared.merge_state() == MergeState::Normal
         })
@@ -125,7 +129,8 @@ impl RecountWorker {
             return Ok(());
         };
 
-        // A deposed leader may have installed a snapshot, which the scan has not seen.
+        // This replica may have lost its leadership and installed a Raft snapshot, which the scan
+        // has not seen.
         if replica.applied_term() != term {
             return Ok(());
         }
@@ -152,8 +157,8 @@ impl RecountWorker {
     }
 }
 
-/// Compares a range's records with its range row, if it has one. Also returns the difference in
-/// its indexed keys. Scans the whole range, except for separate values.
+/// Compares a range's records with its range row, if it has one. Also returns the difference in its
+/// indexed keys. Scans all records, but not the large values that are stored separately.
 fn measure(view: &EngineSnapshot, range: RangeId) -> Result<Option<(SizeCorrection, i64)>, Error> {
     let Some(row) = view.get(&keys::range_row(range))? else {
         return Ok(None);

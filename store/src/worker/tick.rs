@@ -45,6 +45,7 @@ const RANGE_SIZE_TICKS: u32 = 50;
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let mut ticks = clock::every(TICK_INTERVAL);
     let mut tick = 0u32;
+    // These gauges are exported only while their guards exist, so keep them until the next update.
     let mut _peer_gauges;
     let mut health = HealthMonitor::default();
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -56,7 +57,8 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         let active = tick_replicas(&host, full_scan, now);
         health.tick(&host, full_scan, now);
         if full_scan || active.len() <= MAX_LOG_GC_CHECKS_PER_TICK {
-            // Above the budget, even an idle replica must give up what it retains for a peer.
+            // Leaders retain log entries for lagging followers. If all logs together exceed the
+            // budget, limit each to an equal share, including those of idle replicas.
             let budget = host.ctx.disk.log_budget();
             if full_scan && host.db.log.retained_bytes() > budget {
                 let all = host.replicas();
@@ -93,6 +95,8 @@ fn tick_replicas(host: &Host, full_scan: bool, now: Instant) -> Vec<Arc<Replica>
         .into_iter()
         .filter(|replica| replica.tick_hibernation(now))
     {
+        // Reject the queued writes that have timed out, and suppress the heartbeats of a leader
+        // that has no quorum or a stalled log, so that its followers elect another.
         replica.reject_expired(now);
         replica.update_heartbeat_gate(now);
         active.push(replica.clone());
@@ -100,8 +104,11 @@ fn tick_replicas(host: &Host, full_scan: bool, now: Instant) -> Vec<Arc<Replica>
     active
 }
 
-/// Runs Raft log GC. Truncating one replica's log syncs the data written by all replicas, so other
-/// eligible replicas truncate at the same time.
+/// Runs Raft log GC. If `share` is set, it limits the bytes that each log retains.
+///
+/// An entry can be purged only after a *checkpoint*, which syncs the data engine. One sync covers
+/// the data of all replicas. So once it frees enough log in total, every replica that gains from it
+/// takes a checkpoint.
 async fn gc_raft_logs(replicas: &[Arc<Replica>], share: Option<u64>, now: Instant) {
     let needs: Vec<_> = replicas
         .iter()

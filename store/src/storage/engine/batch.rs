@@ -20,14 +20,15 @@ pub struct Row {
     pub key: RowKey,
     /// The value, or `None` to delete the row.
     pub value: Option<Bytes>,
-    /// The writer guarantees that the key has no value after the preceding rows: it was never
-    /// written, or was deleted. If this row is deleted before it is committed, neither the value
-    /// nor a tombstone needs to be written. An earlier uncommitted delete of the key must still be
-    /// written.
+    /// True if the writer guarantees that the key has no value before this row: it was never
+    /// written, or was deleted. The engine collects many batches before it commits them. If the row
+    /// is deleted again in that time, neither the value nor a tombstone needs to be written. An
+    /// earlier uncommitted delete of the key must still be written.
     pub is_new: bool,
 }
 
-/// Approximate memory overhead of a pending row: its slots in the queue and the overlay.
+/// Approximate memory overhead of a *pending* row, which is written but not yet committed to fjall.
+/// It has a slot in the commit queue, and one in the in-memory overlay that serves reads meanwhile.
 const ROW_OVERHEAD_BYTES: usize = 160;
 
 impl Row {

@@ -3,6 +3,14 @@
 //! It sleeps until the first write, waits for more, and commits them all as one batch. A request
 //! for a snapshot or sync, or enough pending bytes, ends the wait immediately. Under steady load it
 //! needs no wake-up: it finds new writes after each commit and starts the next batch.
+//!
+//! Until their commit, writes are readable in the *overlay*, an in-memory buffer. A commit here is
+//! a write to the database, not a Raft commit.
+//!
+//! A commit also completes the MVCC history (`docs/internals/history.md`). An *undo row* holds the
+//! record that a change replaced, and its entry in the revision index is *derived* from it here. A
+//! *value row* holds a large value outside its record. Undo rows below the *GC revision* are no
+//! longer needed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -213,7 +221,8 @@ struct CommitWorker {
     commits: u64,
     /// Number of those batches known to be durable.
     durable: u64,
-    /// The file that records the durable count.
+    /// The file that records the durable count, so that the next start can detect a WAL that has
+    /// lost synced batches.
     acknowledged: AckFile,
 }
 
@@ -286,6 +295,7 @@ impl CommitWorker {
         written || !self.shared.requests.lock().waiting.is_empty()
     }
 
+    /// Writes the drained batches to the database as one, and then releases their memory.
     fn commit(&mut self, drained: &mut DrainedBatches) -> Result<(), Error> {
         let pending_bytes = drained.bytes;
         let upto = drained.upto;
@@ -293,6 +303,7 @@ impl CommitWorker {
             return Ok(());
         }
 
+        // Keep only the last write to each key, and start the batch with its sequence marker.
         let shared = &*self.shared;
         let mut coalesced = drained.coalesce();
         let change = |key: Bytes, value| KeyspaceWrite {
@@ -303,13 +314,16 @@ impl CommitWorker {
         let mut batch = Vec::with_capacity(coalesced.len() + 1);
         let marker = Bytes::copy_from_slice(&self.next_marker().encode());
         batch.push(change(Bytes::from_static(MARKER_KEY), Some(marker)));
+
+        // Convert each row to its form on disk.
         let mut bytes = 0;
         let mut puts = vec![MARKER_KEY.into()];
         let mut derived = Vec::new();
         let gc_revision = shared.history.gc_revision();
         for row in coalesced.rows() {
-            // `puts` collects the keys that the cache of empty spans must no longer skip. That
-            // cache never covers history or value rows, so they are left out.
+            // Scans skip the spans that `empty_spans` knows to hold only tombstones. `puts`
+            // collects the keys that they must no longer skip. That cache never covers history or
+            // value rows, so they are left out.
             match (row.key.first(), &mut row.value) {
                 // The GC revision can pass a large delete while it is still being applied. Its
                 // remaining undo rows are then garbage already.
@@ -318,6 +332,7 @@ impl CommitWorker {
                 }
                 (Some(&keys::UNDO), _) => {
                     shared.history.prepare_undo_row(row, &mut derived);
+                    // A new key has no previous record, so only the index entry is stored.
                     if format::is_creation(&row.key) {
                         continue;
                     }
@@ -325,6 +340,8 @@ impl CommitWorker {
                 (Some(&keys::VALUE), _) | (_, None) => {}
                 (tag, Some(value)) => {
                     if tag == Some(&keys::RECORD) {
+                        // In the overlay, a record includes its large value. On disk, only the
+                        // value row has it.
                         record::strip_separate_value(value);
                     }
                     puts.push(row.key[..].into());
@@ -347,8 +364,8 @@ impl CommitWorker {
 
         holdfast_raft::metrics::record_wal_write(Role::Store, bytes as u64);
 
-        // Run at least once even with no evictable rows: this also advances the overlay's committed
-        // sequence number.
+        // Remove the rows that the overlay does not keep as a cache. Run at least once even if
+        // there are none: this also advances the overlay's committed sequence number.
         let mut evictable = coalesced.evictable().peekable();
         loop {
             let rows = evictable.by_ref().take(RETIRE_ROWS);
@@ -363,7 +380,8 @@ impl CommitWorker {
         Ok(())
     }
 
-    /// Returns the sequence marker that ties the next batch to its position in the WAL.
+    /// Returns the *sequence marker* of the next batch: a row with the number of the batch and that
+    /// of the last durable one. Recovery uses the markers to find batches that the WAL has lost.
     fn next_marker(&self) -> SequenceMarker {
         SequenceMarker {
             batch_number: self.commits + 1,

@@ -1,5 +1,9 @@
-//! The scan for async tasks. Each step does bounded work, and runs of tombstones are visited only
-//! once, because they are recorded as [empty spans](super::empty_spans).
+//! A scan that does bounded work in each step, so that an async task can yield between steps.
+//!
+//! An ordinary iterator may skip any number of tombstones in one step. This one returns the deleted
+//! keys too, each with its *cost*: the work done for it, in units of about one stored version. A
+//! *run* is a series of deleted keys with no live row between them. A costly run is recorded as an
+//! [empty span](super::empty_spans), and later scans seek past it.
 
 use std::mem;
 
@@ -13,7 +17,9 @@ use crate::storage::keys::{self, Interval};
 const MIN_RUN_COST: usize = 4 * SEEK_COST;
 
 /// Iterator over all rows of an interval, and over the deleted keys that it visits between them.
-/// Not for history or value rows, whose puts the empty spans do not track.
+///
+/// Do not use it for MVCC history or for the rows of large values. Their puts do not update the
+/// empty spans, so it could skip live rows.
 pub(crate) struct Cursor {
     snapshot: EngineSnapshot,
     keys: Scan,
@@ -56,6 +62,7 @@ impl Cursor {
         self.run_cost += deleted.cost;
     }
 
+    /// Ends the current run, and records it as an empty span if it was costly and has several keys.
     fn end_run(&mut self) {
         if let Some((first, last)) = self.run.take()
             && mem::take(&mut self.run_cost) >= MIN_RUN_COST

@@ -3,8 +3,8 @@
 //!
 //! The invariant is that no cached span contains a row of the latest commit:
 //!
-//! * The data thread cuts the keys that it puts out of the spans before it opens another snapshot.
-//!   An ingestion drops the spans that it overlaps.
+//! * The keys that a commit puts are cut out of the spans before another snapshot is opened. An
+//!   ingestion of SSTs drops the spans that it overlaps.
 //! * A scan reports a span that is empty in its snapshot, which may be old. The keys that were put
 //!   since then are cut out first. If they are no longer known, the report is ignored.
 //!
@@ -27,7 +27,8 @@ const MAX_SPANS: usize = 1024;
 const MAX_RECENT_COMMITS: usize = 1024;
 const MAX_RECENT_BYTES: usize = 2 << 20;
 
-/// If one commit puts more keys into a span, only the parts before and after all of them are kept.
+/// Maximum number of keys that one commit cuts out of a span individually. If it puts more, only
+/// the parts before the first and after the last key are kept.
 const MAX_CUTS: usize = 8;
 
 /// Disjoint spans in key order, copied on write.
@@ -122,6 +123,7 @@ impl EmptySpanCache {
 
     /// Records that `empty` has no rows in the snapshot that `origin` belongs to.
     pub(super) fn record_empty(&mut self, origin: &EmptySpans, empty: Interval) {
+        // Cut out the keys that were put since that snapshot. Give up if some are no longer known.
         let missed = usize::try_from(self.changes - origin.changes).unwrap_or(usize::MAX);
         if missed > self.recent_puts.len() {
             return;
@@ -130,6 +132,8 @@ impl EmptySpanCache {
         for puts in self.recent_puts.range(..missed) {
             cut(&mut parts, puts);
         }
+
+        // Insert each remaining part, merged with the cached spans that it overlaps or touches.
         let spans = Arc::make_mut(&mut self.spans);
         for part in parts.iter() {
             let (mut start, mut end) = (&part.interval.start, &part.interval.end);
@@ -163,6 +167,7 @@ fn first_ending_after(spans: &Spans, key: &[u8]) -> usize {
 /// Removes the ascending keys `puts` from `spans`.
 fn cut(spans: &mut Spans, mut puts: &[RowKey]) {
     while let Some(next) = puts.first() {
+        // Find the next span that the puts may affect, and the puts inside it.
         let index = first_ending_after(spans, next);
         let Some(span) = spans.get(index) else { return };
         let Interval { start, end } = &span.interval;
@@ -173,6 +178,7 @@ fn cut(spans: &mut Spans, mut puts: &[RowKey]) {
             continue;
         }
 
+        // Replace the span with its parts between those puts.
         let last_used = span.last_used.load(Ordering::Relaxed);
         let mut parts = Vec::new();
         let mut start = start.clone();

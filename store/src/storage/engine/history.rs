@@ -1,5 +1,10 @@
 //! The engine's part in [MVCC history](crate::storage::history): it indexes undo rows when it
 //! commits them, and drops those below the GC revision when it compacts.
+//!
+//! An *undo row* holds the record that one change to a key replaced. Its *index entry* lists the
+//! change by revision, for watches. A few undo rows also have a *size sample*, from which the size
+//! of the history is estimated. A *value row* holds a large value outside its record. The *GC
+//! revision* is the one below which this store may drop history. See `docs/internals/history.md`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,11 +21,13 @@ use crate::storage::history::format::{self, DISCARDED, UndoKey};
 use crate::storage::history::recent_deletes::RecentDeletes;
 use crate::storage::keys;
 
-/// Previous records up to this size are never discarded, because that would save little. This
-/// includes all records that own a value row.
+/// On an almost full disk, undo rows omit the previous record (see `Engine::set_discards_records`).
+/// Records up to this size are kept anyway, because omitting them would save little. This includes
+/// all records whose value is in a value row.
 const SMALL_RECORD_BYTES: usize = 64;
 
-/// History state that the engine handles, the data thread and the compaction filter share.
+/// History state that is shared by the engine's handles, the thread that commits their writes, and
+/// the compaction filter.
 pub(super) struct HistoryState {
     /// Never above the durable GC revision.
     gc_revision: AtomicU64,
@@ -28,7 +35,10 @@ pub(super) struct HistoryState {
     advancing: tokio::sync::Mutex<()>,
     /// See [`Engine::set_discards_records`].
     discards_records: AtomicBool,
+    /// The keys that were deleted last, so that a scan at a recent revision need not search the
+    /// history for them.
     recent_deletes: Mutex<RecentDeletes>,
+    /// Deletes the value rows of old history, which the compaction filter cannot recognize.
     pub(super) value_gc: ValueGc,
 }
 
@@ -76,8 +86,9 @@ impl HistoryState {
             row.value.is_some().then(Bytes::new),
         );
 
-        // An undo row is kept even without its value, so that a read fails instead of missing the
-        // change.
+        // A delete of an undo row needs nothing more. For a put, discard the previous record if the
+        // disk is almost full. The row itself stays, so that a read that needs the record fails
+        // instead of missing the change.
         let Some(value) = &mut row.value else { return };
         if value.len() > SMALL_RECORD_BYTES && self.discards_records.load(Ordering::Relaxed) {
             *value = Bytes::from_static(DISCARDED);
@@ -117,13 +128,14 @@ impl Engine {
         self.write(batch);
         self.persist().await?;
         history.set_gc_revision(revision);
-        // A simulated disk has no compactions.
+        // A simulated disk has no compactions, so delete the rows that they would drop.
         #[cfg(feature = "simulation")]
         if holdfast_common::testing::simulation::is_active() {
             let mut garbage = WriteBatch::default();
             let view = self.snapshot().await?;
             // The delete of an undo row also deletes its index entry, and a batch may not do so
-            // twice.
+            // twice. So take from the index only the entries for the creation of a key, which have
+            // no undo row.
             let creations = view
                 .rows(&keys::Interval::of_tag(keys::REVISION_INDEX))
                 .filter(|row| row.as_ref().is_ok_and(|row| format::is_creation(&row.0)));
@@ -142,7 +154,8 @@ impl Engine {
     }
 
     /// While this is set, a new undo row is marked as [`DISCARDED`] and does not copy the previous
-    /// record. Deleting a small value then takes less space than it frees.
+    /// record. The store sets it when its disk is almost full. Deleting a small value then takes
+    /// less space than it frees.
     pub(crate) fn set_discards_records(&self, discards: bool) {
         let history = &self.0.shared.history;
         history.discards_records.store(discards, Ordering::Relaxed);

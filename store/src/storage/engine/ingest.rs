@@ -10,8 +10,9 @@
 //! 4. Delete the value rows without an owner, and the intent. After a crash, the next start does
 //!    so.
 //!
-//! A *value row* holds a large value, and is in a keyspace of its own. Its *owner* is the record or
-//! undo row that refers to it. The *intent* is a row that marks where values may lack an owner.
+//! A *value row* holds a large value, and is in a keyspace (an LSM tree) of its own. Its *owner* is
+//! the record or *undo row* (an old version of a record) that refers to it. The *intent* is a row
+//! that marks where values may lack an owner. See `docs/internals/storage.md`.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -53,10 +54,15 @@ pub struct IngestRequest {
     pub rows: Box<dyn Iterator<Item = Result<(Bytes, Bytes), Error>> + Send>,
 }
 
-/// Writes the SSTs on a blocking thread. The data thread is paused only for the final step.
+/// Writes the SSTs on a blocking thread. The data thread, which commits all other writes, is paused
+/// only for step 3.
 pub(super) async fn run(engine: &Engine, request: IngestRequest) -> Result<(), Error> {
+    // The garbage collection of value rows must not run meanwhile. It could delete a row to which
+    // this ingestion gives a new owner.
     let ingestions = engine.0.shared.history.value_gc.ingestions.clone();
     let guard = ingestions.read_owned().await;
+
+    // Step 1.
     let values = Vec::from_iter(
         request
             .intervals
@@ -75,6 +81,8 @@ pub(super) async fn run(engine: &Engine, request: IngestRequest) -> Result<(), E
     // the directory.
     let result = blocking::run(move || {
         let _guard = guard;
+
+        // If the intervals had no value rows before, step 4 need not look for any without an owner.
         let is_replacing = values.iter().any(|it| snapshot.keys(it).next().is_some());
         let view = write(&engine, snapshot, request)?;
         values
@@ -173,7 +181,8 @@ fn write(
         target.write(&key, value)?;
     }
 
-    // SSTs need ascending keys, and the indexes have the highest tags.
+    // Then update the indexes of the records' expiry times and leases. They come last because an
+    // SST needs ascending keys, and their keys sort after all others.
     let mut earliest_ms = None;
     for (key, value) in rows.index.sorted() {
         earliest_ms = earliest_ms.or(EXPIRY_INDEX.decode_key(key).map(|(ms, _)| ms));
@@ -182,15 +191,19 @@ fn write(
     intervals.extend(earliest_ms.map(|_| EXPIRY_INDEX.all()));
     intervals.push(LEASE_INDEX.all());
     drop((rows, snapshot));
+
+    // Step 2.
     for ingestion in others.into_iter().flatten() {
         ingestion.finish()?;
     }
     failpoint::reached(CrashPoint::SnapshotStaged);
 
+    // Step 3.
     ingestion.prepare();
     let _paused = pause(engine)?;
-    // All rows in the intervals are committed and none is being written, so this removes all of
-    // them from the overlay.
+    // The new SSTs bypass two caches: the overlay of recent rows, and the spans that are known to
+    // be empty. All rows in the intervals are committed and none is being written, so this removes
+    // all of them from the overlay.
     shared.pending.write().invalidate(&intervals);
     shared.empty_spans.lock().record_ingestion(&intervals);
     ingestion.finish()?;
@@ -230,6 +243,8 @@ fn merge_rows(snapshot: &EngineSnapshot, request: IngestRequest) -> Result<Inges
     }
     let snapshot = snapshot.clone();
     let intervals = request.intervals.clone();
+
+    // Old value rows get no tombstones here, because their owners are readable until step 3.
     let existing = intervals
         .into_iter()
         .filter(|interval| !holds_values(interval))
@@ -247,6 +262,7 @@ fn merge_rows(snapshot: &EngineSnapshot, request: IngestRequest) -> Result<Inges
 
 type Fallible<T> = Box<dyn Iterator<Item = Result<T, Error>> + Send>;
 
+/// The iterator of `merge_rows`. It also collects the changes to the record indexes.
 struct IngestRows {
     intervals: Vec<Interval>,
     existing: Peekable<Fallible<(Bytes, Bytes)>>,
@@ -259,6 +275,8 @@ impl Iterator for IngestRows {
     type Item = Result<(Bytes, Option<Bytes>), Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        // `Less` takes an existing row, which becomes a tombstone. `Greater` takes a new row, and
+        // `Equal` takes a new row that overwrites an existing one. An error is returned at once.
         let order = match (self.existing.peek(), self.rows.peek()) {
             (None, None) => return None,
             (Some(Ok((existing, _))), Some(Ok((key, _)))) => existing.cmp(key),

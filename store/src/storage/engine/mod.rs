@@ -12,6 +12,13 @@
 //! While SST reads are slow, other rows are first prefetched by the [read pool](read_pool). All
 //! other reads use an [`EngineSnapshot`], which the data thread opens once earlier writes are
 //! committed.
+//!
+//! Besides the records of keys, the engine holds these rows (see `storage::keys`):
+//!
+//! * *Value rows* hold large values outside their records.
+//! * The *revision index* lists the changes by revision, and the *expiry index* the records with a
+//!   TTL.
+//! * *Outcome rows* hold the results of recent writes, for their retries.
 
 mod batch;
 mod committer;
@@ -258,6 +265,8 @@ impl Engine {
     /// had no space, or if the engine has failed. Dropping the future ends it after the current
     /// step.
     pub(crate) async fn reclaim_space(&self, mode: ReclaimMode) -> bool {
+        // Except in a routine run, first commit the pending writes, so that their deletes count.
+        // Opening a snapshot does that.
         let is_committed = mode == ReclaimMode::Routine || self.snapshot().await.is_ok();
         is_committed && self.0.shared.db.reclaim(mode).await == Ok(true)
     }
@@ -265,7 +274,8 @@ impl Engine {
     /// Removes the deleted and overwritten rows from all files, including the WAL. Returns false if
     /// some may remain. See [`holdfast_lsm::erase`].
     pub(crate) async fn erase_dead_rows(&self) -> bool {
-        // An empty batch is not committed, and no row has this key.
+        // `erase` needs a way to commit a batch, whatever its contents. An empty batch would be
+        // skipped, so delete a key that no row has.
         let commit = || async {
             let mut batch = WriteBatch::with_capacity(1);
             batch.delete([keys::INGESTION]);
@@ -275,7 +285,7 @@ impl Engine {
         self.persist().await.is_ok() && holdfast_lsm::erase(&self.0.shared.db, commit).await
     }
 
-    /// Returns the store's disk budget.
+    /// Returns the store's disk budget: the count of free space to which every write is charged.
     pub(crate) fn disk_budget(&self) -> &Arc<DiskBudget> {
         &self.0.budget
     }

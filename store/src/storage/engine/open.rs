@@ -16,11 +16,12 @@ use crate::storage::history::format::decode_u64;
 use crate::storage::keys;
 
 /// Verifies the WAL, truncates an incomplete tail left by a crash, opens or creates the database
-/// and starts the data thread.
+/// and starts the data thread, which commits all writes.
 ///
-/// Losing the unsynced tail of the WAL is harmless. Losing synced batches is an error: the sequence
-/// marker in every batch reveals gaps, and the recorded durable count reveals missing batches at
-/// the end.
+/// Losing the unsynced tail of the WAL is harmless, but losing synced batches is an error. To tell
+/// the two apart, every batch has a *sequence marker*, a row with the batch's number, which reveals
+/// gaps. A separate file (`AckFile`) has the number of the last durable batch, which reveals
+/// missing batches at the end.
 pub(super) fn open(
     dir: &Path,
     options: &Options,
@@ -29,6 +30,8 @@ pub(super) fn open(
 
     let map_error = |error| OpenError::from(wal::OpenError::from_fjall(dir, error));
 
+    // SST compactions drop the history below the *GC revision* from two keyspaces: `data`, and
+    // `revisions`, which indexes the changes by revision. `values` holds the large values.
     let history = HistoryState::new();
     let rows = lsm::KeyspaceKind::Rows(Some(history.clone().garbage_filter()));
     let lsm_options = lsm::Options {
@@ -53,7 +56,7 @@ pub(super) fn open(
     };
     let acknowledged = AckFile::open(dir, commits)?;
 
-    // Until the GC revision is loaded it is zero, so an early compaction drops nothing.
+    // Compactions may already be running. The GC revision is zero until now, so they drop nothing.
     if let Some(stored) = db.get(DATA, keys::GC_REVISION).map_err(map_error)? {
         history.set_gc_revision(Revision(decode_u64(&stored, "GC revision")?));
     }

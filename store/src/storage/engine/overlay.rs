@@ -1,5 +1,9 @@
 //! The overlay: an in-memory write buffer and row cache in front of the database. Performs no I/O.
 //!
+//! A *row* is any key-value pair of the data engine, and a *record* is the row that holds a user
+//! key's current value. Rows are written in batches with increasing sequence numbers. A batch is
+//! *committed* once it is in the database, which is unrelated to a Raft commit.
+//!
 //! A row enters when it is written and stays at least until it is committed. A committed record may
 //! stay longer as a cache entry, which serves point reads, including the read before every write,
 //! without an LSM lookup. Only writes insert rows, so the overlay is never older than the database.
@@ -189,8 +193,8 @@ impl Overlay {
         true
     }
 
-    /// Drops the committed rows in `intervals`, which an ingestion is about to change directly in
-    /// the database.
+    /// Drops the committed rows in `intervals`. An ingestion of SSTs is about to change them
+    /// directly in the database, which would leave the cached copies stale.
     pub(crate) fn invalidate(&mut self, intervals: &[Interval]) {
         let committed = self.committed;
         let limit = self.limit;
@@ -218,8 +222,10 @@ impl OverlayEntry {
 
 impl CacheLimit {
     /// Returns a row's size in the cache, or zero if it is not cacheable. `tag` is the first byte
-    /// of its key. Range and outcome rows get no point reads, and large values would evict many
-    /// small ones.
+    /// of its key, which gives the kind of row.
+    ///
+    /// Only records are cached, and not their deletes. A record above 1/64 of the limit is left out
+    /// too, because it would evict many small ones.
     pub(super) fn cached_bytes(
         self,
         tag: Option<&u8>,

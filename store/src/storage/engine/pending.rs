@@ -1,10 +1,14 @@
-//! Pending writes: visible but uncommitted batches, held in the overlay and in the commit queue.
-//! Performs no I/O.
+//! Pending writes: batches that readers already see, but that are not yet *committed*, which here
+//! means written to the LSM database. Performs no I/O.
+//!
+//! They are held in two places. The *overlay* is an in-memory table for point reads, which also
+//! caches committed rows. The *commit queue* has the batches in order for the *data thread*, which
+//! writes them to the database.
 //!
 //! A write enters both atomically. A reader checks the overlay, then the database. The data thread
-//! takes batches off the queue in order, commits them, and only then retires their rows from the
-//! overlay, skipping keys that have a newer write. So a value is never missing from both between a
-//! reader's two lookups.
+//! *drains* batches from the queue in order, commits them, and only then *retires* their rows: it
+//! removes those that the overlay does not cache, unless the key has a newer write. So a value is
+//! never missing from both between a reader's two lookups.
 //!
 //! # Example
 //! ```text
@@ -19,6 +23,9 @@
 //!
 //! The commit omits the first value of `a`, and `b`, which the database never had. Afterwards `a`
 //! stays in the overlay as a cache entry, and `c` stays because its write is newer than the commit.
+//!
+//! In the example, `new` means that the writer knows that the key had no value (`Row::is_new`), and
+//! `-` is a delete.
 
 use std::collections::VecDeque;
 
@@ -52,6 +59,7 @@ pub(crate) struct DrainedBatches {
     pub(crate) upto: Sequence,
     /// Memory used by the batches.
     pub(crate) bytes: usize,
+    /// The overlay's limit, which decides whether a row stays cached after the commit.
     limit: CacheLimit,
 }
 
@@ -120,12 +128,13 @@ impl PendingWrites {
         self.overlay.retire(rows, upto);
     }
 
-    /// See [`Overlay::evict_excess`].
+    /// Evicts some cached rows if the overlay is over its limit. Returns true if it should be
+    /// called again.
     pub(crate) fn evict_excess(&mut self) -> bool {
         self.overlay.evict_excess()
     }
 
-    /// See [`Overlay::invalidate`].
+    /// Drops the cached rows in `intervals`, which an ingestion is about to change in the database.
     pub(crate) fn invalidate(&mut self, intervals: &[Interval]) {
         self.overlay.invalidate(intervals);
     }
@@ -165,6 +174,8 @@ impl DrainedBatches {
             let cached = limit.cached_bytes(row.key.first(), row.key.len(), row.value.as_ref());
             NewestRow {
                 must_write: row.value.is_some() || may_exist,
+                // The first byte of a key is its tag. Rows with some tags never enter the overlay,
+                // so they need no removal.
                 is_evictable: cached == 0
                     && !row
                         .key

@@ -108,13 +108,15 @@ impl Engine {
         self.0.shared.read_latency.is_slow()
     }
 
-    /// Returns true if [`get`](Self::get) would miss the overlay and need an LSM lookup.
+    /// Returns true if [`get`](Self::get) would need an LSM lookup, because the key is not in the
+    /// engine's in-memory overlay of recent writes.
     pub(crate) fn needs_lookup(&self, key: &[u8]) -> bool {
         self.0.shared.pending.read().get(key).is_none()
     }
 
-    /// Loads the rows for these keys into the block cache concurrently, and optionally the value
-    /// rows that they own. Errors are ignored here; they recur when the row is read.
+    /// Loads the rows for these keys into the block cache concurrently. A large value is stored in
+    /// a separate *value row*, which is loaded too if `with_values` is set. Errors are ignored
+    /// here; they recur when the row is read.
     pub(crate) async fn prefetch(&self, keys: Vec<Bytes>, with_values: bool) {
         let keys: Vec<Bytes> = keys
             .into_iter()

@@ -1,4 +1,8 @@
 //! Engine snapshots: point-in-time read views of the database.
+//!
+//! The database consists of *keyspaces*, which are separate LSM trees for large values, for the
+//! index of changes by revision, and for all other rows. The first byte of a key selects its
+//! keyspace. A read of an interval uses only the keyspace of its start key.
 
 use std::fmt;
 use std::ops::Bound;
@@ -23,19 +27,24 @@ use crate::storage::record::StoredRecord;
 /// written before it was requested.
 ///
 /// A snapshot pins memtables, up to [`Options::memtable_bytes`](super::Options::memtable_bytes)
-/// each, and SSTs, even after they are compacted. Only the few Raft snapshots in transit may
-/// hold one for more than seconds. An interval is read in the keyspace of its start.
+/// each, and SSTs, even after they are compacted. So only the few Raft snapshots in transit may
+/// hold one for more than seconds.
 #[derive(Clone)]
 pub struct EngineSnapshot {
     keyspaces: Arc<[Arc<dyn Snapshot>; KEYSPACES]>,
+    /// The *GC revision*, below which compactions may have dropped MVCC history.
     gc_revision: Revision,
+    /// Receives read errors. Such an engine failure stops the store.
     pub(super) failure: watch::Sender<Option<Error>>,
+    /// Spans that are known to hold only tombstones in this snapshot. A scan seeks past them.
     pub(super) empty_spans: EmptySpans,
+    /// The engine's cache of such spans, to which a scan reports those that it finds.
     pub(super) empty_span_cache: Arc<Mutex<EmptySpanCache>>,
 }
 
 impl EngineSnapshot {
-    /// Opens a snapshot of the latest commit. No commit or ingestion may finish during the call.
+    /// Opens a snapshot of the latest commit. The keyspaces are opened one after another, so no
+    /// commit or ingestion may finish during the call.
     pub(super) fn new(shared: &EngineShared) -> Self {
         Self {
             keyspaces: Arc::new(std::array::from_fn(|id| shared.db.snapshot(id))),

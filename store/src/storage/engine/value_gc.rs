@@ -1,7 +1,13 @@
 //! Deletes the value rows of history below the GC revision.
 //!
-//! A *value row* holds a large value. When the value is replaced, the *undo row* of that change
-//! becomes its owner (`docs/internals/history.md`).
+//! The terms are those of `docs/internals/history.md`:
+//!
+//! * The *GC revision* is the revision below which this store may drop history.
+//! * An *undo row* holds the record that a change replaced.
+//! * A *value row* holds a large value. When that is replaced, the undo row becomes its *owner*.
+//! * The *revision index* has an entry for each change. It is sorted by *bucket* of 1,024
+//!   revisions, and by key within a bucket.
+//! * An *ingestion* installs a Raft snapshot by writing SSTs directly.
 //!
 //! The key of a value row does not show whether it is still needed, because an old value can be a
 //! key's current one. So the compaction filter leaves value rows, and the undo rows that own them.
@@ -54,6 +60,7 @@ impl Engine {
     pub(crate) async fn collect_values(&self) -> Result<bool, Error> {
         let gc = &self.0.shared.history.value_gc;
         let mut start = gc.start.lock().await;
+        // Go back to any owner that was written below `start` since the last pass.
         start.0 = start
             .0
             .min(gc.lowest_written.swap(u64::MAX, Ordering::SeqCst));
@@ -71,9 +78,9 @@ impl Engine {
             };
             let (deletes, rest) = self.read(read).await?;
 
-            // On a full disk, the budget admits only a few writes per second, and others could use
-            // all of that. These deletes free more than they take, so the first page of a pass
-            // bypasses that limit.
+            // On a full disk, the disk budget admits only a few writes per second, and other
+            // writers could use all of that. These deletes free more than they take, so the first
+            // page of a pass bypasses that limit.
             if !deletes.is_empty() {
                 let budget = self.disk_budget();
                 let has_room = (!has_deleted && budget.has_min_free())
@@ -85,7 +92,8 @@ impl Engine {
                 self.write(deletes);
             }
 
-            // A pass that ends early is resumed at the start of the unfinished bucket.
+            // Record the progress, in case this pass ends early. The next one then reads the
+            // unfinished bucket from its start. Stay below `end`, or it would not run at all.
             if let Some(next) = rest.as_ref().and_then(|it| format::revision_of(&it.start)) {
                 *start = next.min(end.previous());
             }
@@ -153,8 +161,8 @@ fn delete_value(view: &EngineSnapshot, entry: &[u8], batch: &mut WriteBatch) -> 
         return Ok(());
     }
 
-    // Deleting an undo row also deletes its index entry. An ingestion can leave an entry without
-    // its row, which the log may yet write.
+    // The engine deletes an index entry together with its undo row. But an ingestion can leave an
+    // entry without its row, which applying the Raft log may yet write. Delete only the entry then.
     let undo_key = undo_key_of(entry)?;
     let Some(previous) = view.get(undo_key)? else {
         batch.delete(entry);

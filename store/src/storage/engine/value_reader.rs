@@ -1,7 +1,10 @@
-//! Reads the value rows of a scan. They hold the large values, sorted by user key and revision.
+//! Reads the large values of a scan. Such a value is stored outside its record, in a *value row*.
+//! These rows are sorted by user key and revision.
 //!
 //! A step of an iterator is several times faster than a lookup, but it also visits the values of
 //! other revisions. The reader therefore iterates only while it has little to skip.
+//!
+//! *Cost* measures the work of a scan. One unit is about the time to read one small entry.
 
 use bytes::Bytes;
 use holdfast_common::types::key::Span;

@@ -1,9 +1,16 @@
 //! Lists the changes to a span in revision order, through the revision index.
 //!
-//! The index groups changes into *buckets* of 1,024 revisions. Within a bucket they are in key
-//! order, so a reader collects the entries of its span and sorts them. The exception is a *run*,
-//! the many deletes of one span delete, which is stored apart and is already sorted. See
-//! `docs/internals/history.md`.
+//! * An *undo row* holds the record that a change replaced. Its key, the *undo key*, names the
+//!   change: user key, revision, position and kind. A put that creates its key replaces nothing, so
+//!   it has an undo key but no row.
+//! * A change's *position* is the index of its action in its transaction. Changes are listed by
+//!   revision, position and key, and a `FeedCursor` is a point in that order.
+//! * The *revision index* has the undo key of every change, in *buckets* of 1,024 revisions. Within
+//!   a bucket they are in key order, so a reader collects the entries of its span and sorts them.
+//! * A *run* is the many deletes of one span delete. Its entries are stored apart from the rest of
+//!   the bucket, and are already sorted.
+//!
+//! See `docs/internals/history.md`.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -25,8 +32,9 @@ use crate::storage::record::Header;
 /// Number of buckets and runs after which a call starts no other bucket.
 const MAX_VISITS: usize = 1024;
 
-/// Returns the changes to `span` from `start` on. The page ends before `end`, but after `start`, if
-/// it exceeds `max_bytes` or reaches a work limit. Blocks on I/O.
+/// Returns a page of the changes to `span` from `start` up to `end`. The page ends early if it
+/// exceeds `max_bytes` or reaches [`MAX_VISITS`], but always after `start`, so that the caller
+/// makes progress. Blocks on I/O.
 pub(crate) fn changes(
     view: &EngineSnapshot,
     span: &Span,
@@ -56,8 +64,9 @@ pub(crate) fn changes(
     };
 
     // A single key needs no index, because its undo rows are already in revision order. A put that
-    // creates the key has no undo row, so derive it from the record that it wrote. If that record
-    // was discarded, continue with the index below.
+    // creates the key has no undo row, so derive it from the record that it wrote, which is in the
+    // next undo row or is the current record. An undo row may lack its record (`DISCARDED`), for
+    // example if the disk was almost full. In that case, continue with the index below.
     'single_key: {
         let key = span.start();
         if *span.end() != keys::successor(key) {
@@ -91,6 +100,7 @@ pub(crate) fn changes(
         return Ok(FeedPage { changes, end });
     }
 
+    // Read one bucket at a time. `last` is its last revision within the requested interval.
     let mut visits = 0;
     while let Some(last) = next_bucket(view, start.last_whole(), end.last_started())? {
         let mut sorter = Sorter {
@@ -124,8 +134,8 @@ pub(crate) fn changes(
     Ok(FeedPage { changes, end })
 }
 
-/// Returns the undo key of the change that wrote `stored`, if it created the key at `first` or
-/// later.
+/// Returns the undo key of the put that wrote the record `stored`, if that put created the key at
+/// revision `first` or later. The record lacks the put's position, so this looks in the index.
 fn creation_of(
     view: &EngineSnapshot,
     key: &[u8],
@@ -256,8 +266,9 @@ impl Sorter {
             }
         }
 
-        // The other entries are in key order. A page inside a run needs only those among its own
-        // keys, so the pages of a run do not each read the whole bucket.
+        // The entries outside runs are in key order, so any of them may belong in this page. But if
+        // the whole page lies at one position, as inside a run, only the keys between its bounds
+        // can. Read only those, or each page of a large run would read the whole bucket.
         if let Some(span) = start.narrow(span, &self.interval.end) {
             for entry in view.rows(&format::index_entries(&span, last)) {
                 self.offer(&entry?.0[INDEX_PREFIX_BYTES..])?;
@@ -300,6 +311,7 @@ fn cursor(undo_key: &[u8]) -> Result<FeedCursor, Corruption> {
     })
 }
 
+/// Returns the revision and the position in an undo key or an index key.
 fn order(key: &[u8]) -> Result<(Revision, u32), Corruption> {
     format::order_of(key).ok_or_else(|| Corruption::truncated("history key"))
 }

@@ -1,10 +1,16 @@
 //! MVCC history: the earlier versions of records (`docs/internals/history.md`).
 //!
 //! A key's newest version stays in its record. Each change also writes an *undo row* with the
-//! record that it replaced, if any. The data thread derives two more rows from an undo row: its
-//! entry in the *revision index* and, for a few, a *size sample*. Compactions drop all three once
-//! they are below the store's *GC revision*. A large value is not copied: the undo row takes over
-//! the record's value row, and the engine deletes the two together.
+//! record that it replaced, if any. The engine's writer thread derives two more rows from an undo
+//! row. One is its entry in the *revision index*, which groups changes into *buckets* of 1,024
+//! revisions. The other, for a few undo rows, is a *size sample*, from which the size of the
+//! history is estimated. Compactions drop all three once they are below the store's *GC revision*.
+//!
+//! A large value is stored outside its record, in a *value row*. It is not copied: the undo row
+//! takes over the value row, and the engine deletes the two together.
+//!
+//! A change's *position* is the index of its action in its transaction. It orders the changes that
+//! share a revision.
 //!
 //! # Example
 //! Key `k` is set to "a" at revision 10 and to "b" at 20, deleted at 1030, and set to "c" at 1040:

@@ -3,6 +3,11 @@
 //! A key's record holds its newest version. Each change that replaced a version left an *undo row*
 //! with the old record, so the key's state at a revision is in the first undo row after it. A put
 //! that creates the key leaves none. See `docs/internals/history.md`.
+//!
+//! * History is dropped below the store's *GC revision*. The cluster's *compact revision*, the
+//!   oldest that clients may read, is normally at or above it.
+//! * A change's *position* is the index of its action in its transaction.
+//! * A *value row* holds a large value. The record or undo row that refers to it *owns* it.
 
 use std::collections::HashSet;
 
@@ -93,7 +98,8 @@ pub(super) fn replaced_after(
         return Ok(None);
     };
     match previous(&undo_key, value)? {
-        // A newer record was created after the revision, which leaves no undo row.
+        // If the replaced record is newer than `revision`, the key was absent at `revision`. A
+        // later put created it, and that left no undo row.
         Some(stored) if Header::read(&stored)?.0.revision <= revision => Ok(Some(stored)),
         _ => Ok(None),
     }
@@ -101,6 +107,8 @@ pub(super) fn replaced_after(
 
 /// Returns the stored record in an undo row, or `None` if the key was absent.
 pub(super) fn previous(undo_key: &[u8], value: Bytes) -> Result<Option<Bytes>, ReadError> {
+    // The old record was not stored because the disk was almost full, or a manual compaction has
+    // erased it. The key is then readable only after this change.
     if value == DISCARDED {
         return Err(ReadError::Compacted(
             UndoKey::decode(undo_key)?.revision.next(),
@@ -147,8 +155,9 @@ pub(super) fn read_change(
     })
 }
 
-/// Returns the last change of `key` up to `last`. That is a delete from `compact` on, or a put of
-/// any age, without its position.
+/// Returns the last change of `key` at or before `last`. If the key exists at `last`, that is the
+/// put of its record, even one from before `compact`. A record does not store its position, so that
+/// is 0. Otherwise it is the key's last deletion from `compact` on, if there is one.
 fn last_change(
     view: &EngineSnapshot,
     key: &Key,
@@ -190,8 +199,10 @@ pub(crate) fn key_history(
     while let Some(last) = through
         && let Some(change) = last_change(view, &request.key, compact, last)?
     {
+        // A change at or below the compact revision is the oldest that can be returned.
         through = (change.revision > compact).then(|| change.revision.previous());
         if changes.len() >= limit || bytes >= max_bytes {
+            // The oldest put may precede `compact`, where a request would be rejected.
             resume = Some(change.revision.max(compact));
             break;
         }

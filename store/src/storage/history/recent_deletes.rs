@@ -1,9 +1,10 @@
 //! The keys that a store deleted last. Performs no I/O.
 //!
 //! A scan at a revision must return the keys that were deleted since, and those exist only in the
-//! history. Searching it means visiting the undo rows of every key in the span that was deleted
-//! within the retention time, even if the revision is only a millisecond old. So the store lists
-//! its latest deletes in memory, and a scan at a recent revision looks up only those keys.
+//! history, which has one *undo row* for each change. Searching it means visiting the undo rows of
+//! every key in the span that was deleted within the retention time, even if the revision is only a
+//! millisecond old. So the store lists its latest deletes in memory, and a scan at a recent
+//! revision looks up only those keys.
 //!
 //! The list may contain extra keys, but a missing one would drop a row from the scan. So it records
 //! how far back it is complete, and a scan at an older revision searches the history.

@@ -3,6 +3,9 @@
 //! A record that is newer than the revision is replaced by the old version from the key's *undo
 //! rows* (`docs/internals/history.md`). A key that was deleted since has no record at all, so the
 //! scan also needs a second source of keys: see `DeletedKeys`.
+//!
+//! Each key has a *cost*, the work done for it: one unit for each stored version that was read, and
+//! one for every `BYTES_PER_COST` bytes. Callers use it to bound the work of a scan.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
@@ -91,7 +94,9 @@ impl RevisionCursor {
         })
     }
 
+    /// Merges the records and the candidates by key, and returns the next key as of the revision.
     fn advance(&mut self) -> Result<Option<ScannedKey>, ReadError> {
+        // The engine key of a record is a one-byte tag followed by the user key.
         let order = match (self.records.peek(), self.candidates.peek()) {
             (Some(Ok(record)), Some(Ok(candidate))) => {
                 scan_order(&record.key[1..], &candidate.key, self.reverse)
@@ -157,6 +162,7 @@ impl KeysWithHistory {
         let versions = format::versions(&key, Revision::ZERO, Revision::MAX);
         let mut may_have_changed = false;
         let mut cost = 0;
+        // Step through the key's versions for as long as that is cheaper than a seek.
         while cost < SEEK_COST {
             cost += row.cost;
             may_have_changed |= !format::is_below(&row.key, self.revision.next());

@@ -3,6 +3,10 @@
 //! Reading all history would be too slow. So a few changes, chosen by hash and size, also write a
 //! *size sample*, whose *weight* is the bytes of history that it represents. The sum of the weights
 //! estimates the total.
+//!
+//! A sample's key is a tag byte followed by the key of the change's *undo row*, which names the
+//! user key and the revision. History below the *GC revision* can no longer be read, but its
+//! samples remain until a compaction drops them, so they are skipped.
 
 use std::collections::BTreeMap;
 

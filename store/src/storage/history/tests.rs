@@ -1,4 +1,14 @@
 //! Tests of history on a real engine, against a model that keeps every change.
+//!
+//! The terms are those of the parent module (`docs/internals/history.md`):
+//!
+//! * A *record* is a key's newest version, and an *undo row* has the record that a change replaced.
+//!   A value of 1 KiB or more is in a separate *value row*.
+//! * The *revision index* lists the changes in *buckets* of 1,024 revisions.
+//! * A change's *position* is the index of its action in its transaction.
+//! * A *run* is 64 or more deletes in one batch with the same revision and position. The index
+//!   stores it apart from the rest of its bucket.
+//! * History below the *GC revision* may be dropped.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -52,6 +62,8 @@ impl Model {
         }
     }
 
+    /// Writes one change to the engine, as apply would, and to the model. Deleting an absent key
+    /// changes neither.
     fn write(&mut self, name: &str, revision: u64, kind: UndoKind, value: &[u8]) {
         let key = key(name);
         let row = keys::record(name.as_bytes());
@@ -59,6 +71,8 @@ impl Model {
         let previous = self.engine.get(&row).unwrap();
         let mut batch = WriteBatch::default();
         let previous = previous.map(|stored| StoredRecord::decode(stored).unwrap());
+
+        // Positions decrease, so that the order within a revision is not the order of writing.
         let position = u32::MAX - self.changes.len() as u32;
         record_change(
             &mut batch,
@@ -155,6 +169,8 @@ impl Model {
         records
     }
 
+    /// Checks scans at `revision` in both directions, with and without the list of recently deleted
+    /// keys.
     fn check_scans(&self, view: &EngineSnapshot, span: &Span, revision: Revision) {
         let mut expected = Vec::from_iter(self.records_at(revision));
         expected.retain(|(key, _)| span.contains(key));
@@ -174,7 +190,7 @@ impl Model {
         }
     }
 
-    /// Returns the number of pages.
+    /// Checks each page of the changes between two revisions. Returns the number of pages.
     fn check_changes(
         &self,
         view: &EngineSnapshot,
@@ -205,6 +221,7 @@ impl Model {
         pages
     }
 
+    /// Checks a read of `key` at `compact`, and its history from that version up to `through`.
     fn check_key(&self, view: &EngineSnapshot, key: Key, compact: Revision, through: Revision) {
         let oldest = self.records_at(compact).remove(key.as_bytes());
         assert_eq!(
@@ -259,6 +276,8 @@ async fn reads_match_the_model() {
         for round in 0..4 {
             let mut writes = Vec::new();
             for _ in 0..80 {
+                // The steps include one to the start of the next bucket, and one over many empty
+                // buckets.
                 revision += [1, 1, 1, 2, 300, 1024 - revision % 1024, 1 << 40]
                     .choose(rng)
                     .unwrap();
@@ -270,7 +289,8 @@ async fn reads_match_the_model() {
                 );
             }
             if round % 2 == 1 {
-                // Like secondary writes, these are in revision order only for each key.
+                // A cross-range transaction writes its locked keys late, so changes are in revision
+                // order only for each key. Imitate that.
                 writes.sort_unstable();
             }
             for (name, revision) in writes {
@@ -283,6 +303,7 @@ async fn reads_match_the_model() {
                 );
             }
             if round == 2 {
+                // Drop the history of the first 100 revisions that have changes.
                 readable.drain(..201);
                 model.collect_garbage(readable[0]).await;
             }
@@ -422,6 +443,9 @@ async fn deletion_of_values_stops_at_its_budget_and_resumes() {
         puts: 1 << 30,
         deletes: 1 << 30,
     };
+
+    // Without free space, nothing is deleted. With little, each call deletes one page of about
+    // 4,096 values, so it takes two calls until only the current value is left.
     for (free, is_done, rows) in [
         (0, false, 4_500..4_501),
         (1 << 29, false, 2..4_500),
@@ -447,6 +471,8 @@ async fn scan_seeks_past_the_versions_of_a_hot_key() {
     }
 }
 
+/// A call stops after about 1,024 buckets. Here, one bucket has many large keys and 1,099 others
+/// have one change each, so the changes take two pages.
 #[tokio::test]
 async fn change_list_is_complete_beyond_its_work_limits() {
     let mut model = Model::new();
@@ -487,7 +513,8 @@ async fn runs_are_merged_with_the_other_changes() {
         }
     }
 
-    // Readers of other revisions visit only the first interval. A Raft snapshot has all three.
+    // The first bucket has 12 ordinary entries, and runs of 100 and 190. Readers of other revisions
+    // visit only the ordinary entries, but a Raft snapshot has all three intervals.
     let intervals = bucket_intervals(&view, &all, Revision(1_023));
     let entries = intervals.map(|interval| view.rows(&interval.unwrap()).count());
     assert_eq!(Vec::from_iter(entries), [12, 100, 190]);
@@ -518,6 +545,8 @@ async fn page_inside_a_run_reads_only_the_entries_of_its_keys() {
     assert!(changes(&view, &all, interval, 3_000, PREVIOUS).is_ok());
 }
 
+/// On an almost full disk, a delete discards the previous record instead of keeping it as history.
+/// That happens to `b` here, but not to `a`.
 #[tokio::test]
 async fn discarded_value_fails_only_the_reads_that_need_it() {
     let mut model = Model::new();

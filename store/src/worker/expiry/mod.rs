@@ -7,6 +7,11 @@
 //! The *main scan* visits each row once, when it becomes due. The *retry scan* revisits rows until
 //! they are gone: their key may be locked, the proposal may fail, or this store may become the
 //! leader later. The scans are separate so that a backlog of such rows does not delay new ones.
+//!
+//! Both read the index, which is sorted by expiry time, in *chunks* of about 1 MiB. When the retry
+//! scan reaches the current time, it starts again at the first row that may remain.
+//!
+//! The worker also frees the expired idempotency keys of ranges that receive no writes.
 
 mod scan;
 
@@ -100,14 +105,17 @@ impl ExpiryWorker {
         while let Some(Ok(range)) = self.tasks.try_join_next() {
             self.busy.remove(&range);
         }
+        // Deletes are writes too, so propose none during a write stall.
         if self.host.ctx.flow.limit() == WriteLimit::Stopped {
             return Ok(false);
         }
 
         let now_ms = clock::wall_ms();
         let mut has_more = false;
+        // A row may have been added behind the main scan, for example by a Raft snapshot.
         let added_ms = self.host.ctx.engine.take_earliest_expiry();
         self.main.rewind(IndexPosition::at(added_ms));
+        // If the retry scan has no due row left, start it again.
         if self.retry.expires_ms > now_ms {
             let start = mem::replace(&mut self.next_retry, IndexPosition::END);
             // If the clock went back, the main scan has passed rows that are no longer due.
@@ -120,8 +128,12 @@ impl ExpiryWorker {
         if self.retry.expires_ms <= now_ms {
             let (next, is_stuck) = self.expire_chunk(self.retry.clone(), now_ms).await?;
             if next.expires_ms <= now_ms {
+                // If no key could be proposed, wait for the next tick. Otherwise the worker would
+                // spin over rows that it cannot delete.
                 (self.retry, has_more) = (next, !is_stuck);
             } else {
+                // The retry scan is finished. The main scan must visit the rows from `next` on,
+                // even if it passed them before the clock went back.
                 self.retry = IndexPosition::END;
                 self.main.rewind(next);
             }
@@ -201,7 +213,9 @@ impl ExpiryWorker {
 }
 
 /// Returns those of the sorted `keys` that belong to the replica's range and are not locked.
-/// Records the locks on the others for the routers.
+///
+/// A lock of an abandoned transaction would block the expiry forever, and only a router can resolve
+/// it. So this records the locks that it finds, for the next router that probes this store.
 fn unlocked_keys(replica: &Replica, keys: &[Key]) -> Vec<Key> {
     let state = replica.shared.read();
     let Some(range) = &state.descriptor else {
@@ -217,7 +231,8 @@ fn unlocked_keys(replica: &Replica, keys: &[Key]) -> Vec<Key> {
             unlocked.push(key.clone());
             continue;
         };
-        // One report suffices for all keys under a transaction's span locks.
+        // Skip a lock that is already reported. A span lock covers many keys, so one report
+        // suffices for all span locks of a transaction.
         let is_new = |it: &LockInfo| it.key != *key && (lock.span.is_none() || it.txn != lock.txn);
         if reported.len() < MAX_REPORTED_LOCKS && reported.iter().all(is_new) {
             reported.push(*lock.holder(key));
@@ -228,6 +243,7 @@ fn unlocked_keys(replica: &Replica, keys: &[Key]) -> Vec<Key> {
 
 async fn delete_records(replica: Arc<Replica>, keys: Vec<Key>) -> Result<(), kv::Error> {
     for keys in keys.chunks(MAX_KEYS_PER_PROPOSAL) {
+        // Wait for disk space. The engine charges its own rows, so estimate only the Raft log.
         let budget = replica.ctx.engine.disk_budget();
         let log_bytes = keys.iter().map(|key| 2 * key.as_bytes().len() as u64);
         budget.admit(WriteKind::Delete, log_bytes.sum()).await;
@@ -239,7 +255,8 @@ async fn delete_records(replica: Arc<Replica>, keys: Vec<Key>) -> Result<(), kv:
 }
 
 fn all_idempotency_keys_expired(replica: &Replica) -> bool {
-    // On an idle store, the requests of history GC refresh this reading.
+    // Idempotency keys expire by the sequencer's clock. An idle store still learns that time, from
+    // the requests that history GC sends to the sequencer.
     let now_ms = replica.ctx.sequencer.clock_ms();
     let expiry_ms = replica.shared.read().idempotency_expiry_ms;
     expiry_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms)
@@ -249,6 +266,8 @@ fn all_idempotency_keys_expired(replica: &Replica) -> bool {
 /// writes, so this proposes `Expire` for the range's first key. That write changes no record unless
 /// the record is overdue.
 async fn drop_idempotency_keys(replica: Arc<Replica>) -> Result<(), kv::Error> {
+    // One entry drops only a limited number of keys, so repeat. The first range starts at the empty
+    // string, which is not a valid key, so it uses "\0".
     while all_idempotency_keys_expired(&replica)
         && let Some(range) = replica.descriptor()
         && let Ok(first) = Key::new(range.span.start().clone()).or_else(|_| Key::new("\0"))

@@ -1,4 +1,8 @@
 //! Incremental scans of the expiry index.
+//!
+//! The index has one row for each record with a TTL on this store, sorted by expiry time and then
+//! by key. The expiry worker reads its overdue rows in chunks of bounded size, and deletes their
+//! records.
 
 use bytes::Bytes;
 use holdfast_common::types::key::Key;
@@ -82,6 +86,8 @@ impl OverdueChunk {
                 break;
             }
 
+            // A row without a value is a tombstone. It has no key to delete, but counts toward the
+            // chunk's size so that the work of one call is bounded.
             bytes += ROW_OVERHEAD_BYTES + user_key.len();
             if row.value.is_some() {
                 if chunk.keys.is_empty() {

@@ -1,4 +1,8 @@
-//! Cursors and the cache of empty spans.
+//! Tests of cursors and the cache of empty spans.
+//!
+//! A cursor scans an engine snapshot in bounded steps, so it also returns deleted keys, without a
+//! value. It records a long run of them as an *empty span*, which later cursors skip. A wrong span
+//! would hide live rows, so random events are checked against a model.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -142,6 +146,8 @@ async fn run_events(events: Vec<Event>) {
                 CheckedCursor::new(&history[step - 1], 0..KEYS, reverse).advance(usize::MAX);
             }
         }
+
+        // No empty span may contain a live key.
         let snapshot = engine.snapshot().await.unwrap();
         for key in model.keys() {
             assert_eq!(snapshot.empty_spans.find(name(*key).as_bytes()), None);
@@ -159,6 +165,8 @@ proptest! {
     }
 }
 
+/// A consumer repeatedly reads the first job of a queue, and deletes the jobs that are done. The
+/// tombstones before the first job grow to 3,000, but each scan must visit only a few.
 #[tokio::test]
 async fn polling_a_queue_does_not_get_more_expensive() {
     for reverse in [false, true] {

@@ -1,4 +1,10 @@
-//! Ingestion of value rows, which are in another keyspace than their owners.
+//! Tests of ingestion, which replaces key intervals with the rows of a Raft snapshot.
+//!
+//! A large value is stored in a *value row*. Its *owner* is the record that refers to it, or the
+//! *undo row* that keeps that record as MVCC history. Value rows are in another keyspace than their
+//! owners, so an ingestion cannot replace both atomically. It first writes an *intent* row, then
+//! adds the new value rows, then replaces the other rows, and finally deletes the value rows
+//! without an owner. After a crash, the intent makes the next start do that.
 
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
@@ -62,7 +68,8 @@ async fn restart_deletes_the_value_rows_of_an_interrupted_ingestion() {
         .await
         .unwrap();
 
-    // This leaves the intent. The value row is the one that the next step would have added.
+    // Simulate a crash between two steps. An ingestion that fails leaves its intent. Then add the
+    // value row of revision 2 by hand, as its next step would have, but not the owner.
     let failure = std::iter::once(Err(Error::Closed));
     engine.ingest(replace_all(failure)).await.unwrap_err();
     let [_, (key, value)] = large_rows("a", 2);
@@ -81,6 +88,8 @@ async fn ingestion_keeps_the_values_that_the_history_owns() {
     let [record, value] = large_rows("a", 1);
     let replaced = StoredRecord::created_at(1, &VALUE);
     let undo_key = format::undo_key(b"a", Revision(2), 0, UndoKind::Delete, Some(&replaced));
+
+    // In the second ingestion, the key was deleted at revision 2, and an undo row owns the value.
     let deleted = [value.clone(), (undo_key, replaced.disk_form())];
     for rows in [[record, value.clone()], deleted] {
         engine

@@ -1,3 +1,10 @@
+//! Tests of the data engine: visibility of writes, snapshots, ingestion and crashes.
+//!
+//! A write first enters the in-memory *overlay*, and is committed to the database later. Taking a
+//! snapshot forces that commit without an fsync, and `persist` also syncs it. An *ingest*
+//! atomically replaces all rows in some intervals. Keys that start with the byte 2 have the tag of
+//! user records.
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use holdfast_lsm::wal;
@@ -521,8 +528,10 @@ async fn lost_synced_writes_fail_open_but_unsynced_are_dropped() {
         engine.write(batch(&[(text, Some(&format!("value of {text}")))]));
         drop(engine.snapshot().await.unwrap());
     }
-    // The fourth batch's marker records that the third was synced. After a power failure that may
-    // be the only evidence.
+    // The loss of a synced batch is corruption. Two things show that the second batch was synced:
+    // the `acknowledged` file, and the marker row in the fourth batch, which records that the third
+    // was synced. A power failure can leave the file out of date, so invalidate it to check that
+    // the marker is enough.
     let corrupted = crash_image(dir.path());
     overwrite(&corrupted.path().join("acknowledged"), 8);
     let wal = active_wal(&corrupted);
@@ -561,6 +570,7 @@ async fn prefetched_rows_are_served_from_the_block_cache() {
     engine.close().await;
 
     let engine = open(&dir);
+    // Each call returns the blocks that were loaded since the previous one.
     let loaded = || engine.0.shared.db.take_io().blocks_loaded;
     loaded();
     let (even, odd): (Vec<_>, Vec<_>) = keys.iter().cloned().partition(|key| key[3] % 2 == 0);

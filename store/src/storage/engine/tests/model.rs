@@ -15,7 +15,7 @@ enum Event {
     Flush,
     /// Ingests an SST that replaces the rows between two keys with a single row.
     Ingest(u8, u8),
-    /// A manual round of reclamation.
+    /// Compacts to reclaim the space of deleted rows.
     Compact,
     /// Opens a snapshot that stays open for some later events.
     Snapshot,
@@ -117,7 +117,8 @@ proptest! {
     }
 }
 
-/// The WAL still has the original rows and no record of the ingest.
+/// An ingest writes SSTs directly, so the WAL still has the original rows and no record of it.
+/// Replaying the WAL after a crash must not bring them back.
 #[tokio::test]
 async fn replaced_rows_do_not_reappear_after_a_crash() {
     let dir = TempDir::new().unwrap();
