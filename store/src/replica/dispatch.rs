@@ -53,7 +53,9 @@ impl Replica {
         target: TargetRange,
         key: &[u8],
     ) -> Result<Option<LockTable>, kv::Error> {
-        // Check the gate before the bounds. By the time it opens, the bounds have changed.
+        // Check the split gate before the bounds. A split changes the bounds and then opens the
+        // gate. In the other order, a request could see the old bounds and then the open gate, and
+        // be served for a key that has moved.
         let is_splitting = self.split_gate.blocks_key(key, || self.applied_term());
         self.admit(target, key, is_splitting, |descriptor, view| {
             admission::check_key(descriptor, target, key)?;
@@ -82,8 +84,9 @@ impl Replica {
             return Err(kv::Error::NoSuchRange);
         };
 
-        // The target of a merge may already serve these keys, even if this leader has its lease.
-        // A stale epoch is still reported as such.
+        // This range is being merged into its neighbor, which may already serve these keys even if
+        // this leader has its lease. A request with another bounds version skips this check, and
+        // gets `StaleEpoch` below.
         if view.merge != MergeState::Normal && target.bounds == descriptor.epoch.bounds {
             return Err(kv::Error::NotReady("the range is being merged".to_owned()));
         }

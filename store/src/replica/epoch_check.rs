@@ -27,6 +27,8 @@ impl Replica {
             return matches!(confirmed, Ok(Ok(()))).then_some(current == Some(bounds));
         }
         let range = self.range;
+        // A follower reads any key of the range from the leader. The start key will do, unless it
+        // is empty, which is not a valid key.
         let start = descriptor.span.start();
         let first = if start.is_empty() { &[0] } else { &start[..] };
         let request = GetRequest {

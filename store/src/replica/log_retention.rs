@@ -3,7 +3,8 @@
 //!
 //! An entry can be purged once its effects are durable. A *checkpoint* advances that limit.
 //! openraft calls this building a snapshot, but here it only syncs the engine and copies nothing.
-//! An entry that is purged soon is never flushed, so a leader retains entries only for:
+//! An entry that is purged while it is still in the memtable never has to be written to an SST, so
+//! a leader retains entries only for:
 //!
 //! * A lagging follower, up to a limit beyond which it gets a snapshot. openraft sends no snapshot
 //!   and keeps the log as long as the follower accepts entries, however slowly. So entries before a
@@ -51,8 +52,9 @@ const LAG_RANGE_BYTES: u64 = 64 << 20;
 const MAX_LAG_FACTOR: u64 = 4;
 /// Bounds on [`LogPositions::snapshot_retain_bytes`].
 const SNAPSHOT_RETAIN_BYTES: (u64, u64) = (64 << 20, 512 << 20);
-/// A follower that is still receiving entries may lag by this multiple of that limit, because it
-/// starts up to that far behind after a snapshot and must be able to catch up.
+/// A follower that is still receiving entries may lag by this multiple of
+/// [`LogPositions::snapshot_retain_bytes`]. After a snapshot it starts up to that many bytes
+/// behind, and it must be able to catch up.
 const WATERMARK_FACTOR: u64 = 2;
 /// Time for which a follower may exceed that limit. Under heavy writes a brief stall is enough to
 /// exceed it, and a snapshot takes longer than catching up. The writes during the snapshot might
@@ -64,7 +66,8 @@ const SNAPSHOT_RETAIN_TIME: Duration = Duration::from_secs(600);
 const PURGE_ENTRIES: LogEntryCount = log_entries(256, 6);
 /// A purge of fewer entries also proceeds if it frees this many bytes.
 const PURGE_BYTES: u64 = 128 << 10;
-/// Time for which an early purge waits for its checkpoint. After that, the store tick purges.
+/// Time for which `checkpoint_and_purge` waits for its checkpoint. If that takes longer, the
+/// store's periodic tick purges the entries.
 const CHECKPOINT_WAIT: Duration = Duration::from_millis(200);
 /// Time for which a purge of the whole log waits for a follower to receive its entries.
 const FOLLOWER_GRACE: Duration = Duration::from_secs(5);
@@ -135,13 +138,15 @@ pub(crate) struct LogRetention {
     sizes: LogSizeIndex,
     /// Index of the oldest snapshot in flight, and the time it was first observed.
     snapshot_in_flight: Option<(u64, Instant)>,
+    /// The highest [`LogPositions::snapshot_sent`] that was observed.
     last_sent: u64,
     /// Index of the most recently requested purge.
     last_purge: u64,
     watermark: DelayedWatermark,
 }
 
-/// Delayed index of the last entry that is beyond the limit of [`WATERMARK_FACTOR`].
+/// The index of the last entry that is further from the log's end than [`WATERMARK_FACTOR`] allows.
+/// It takes effect with a delay, so that a follower can recover from a brief stall.
 #[derive(Debug, Default)]
 struct DelayedWatermark {
     /// Value from at least [`WATERMARK_DELAY`] ago.
@@ -172,6 +177,10 @@ impl LogRetention {
                 .tail_position(WATERMARK_FACTOR * log.snapshot_retain_bytes()),
             now,
         );
+
+        // A snapshot is in flight until all followers have reached its index, or until it times
+        // out. Only the oldest is tracked, because retaining its entries also retains those of
+        // later ones.
         let is_done = |(index, since): (u64, Instant)| {
             matched.iter().all(|matched| *matched >= index)
                 || now.duration_since(since) > SNAPSHOT_RETAIN_TIME
@@ -214,12 +223,12 @@ impl LogRetention {
         self.watermark.effective.min(self.last_purge)
     }
 
-    /// Returns the index up to which no other replica is waited for. A lagging one may cost at most
-    /// `share` bytes, unless it is receiving a snapshot.
+    /// Returns the index up to which entries are released: no longer kept for any other replica. At
+    /// most `share` bytes are kept for a lagging one, unless it is receiving a snapshot.
     fn release_index(&self, log: &LogPositions, matched: &[u64], share: Option<u64>) -> u64 {
-        // A follower without a match index, such as the old leader, may need all that its leader
-        // had not released. One that needs purged entries gets a snapshot, so waiting gains
-        // nothing.
+        // Find the slowest follower. A new leader has no match index yet for some, such as the old
+        // leader, and assumes that they need every entry that was not released. It ignores a
+        // follower that needs purged entries, because that one gets a snapshot anyway.
         let slowest = if log.is_leader {
             let known = matched.iter().map(|it| {
                 if *it == 0 {
@@ -235,6 +244,8 @@ impl LogRetention {
         } else {
             log.released
         };
+
+        // Keep the entries for that follower only within the limits.
         let factor = (log.range_bytes / LAG_RANGE_BYTES).clamp(1, MAX_LAG_FACTOR);
         let by_entries = log.applied.saturating_sub(factor * LAG_ENTRIES.get());
         let by_bytes = self.sizes.tail_position(factor * LAG_BYTES);
@@ -277,8 +288,9 @@ impl LogRetention {
     }
 }
 
-/// Approximate map from log index to cumulative applied bytes. Holds one mark per observation, and
-/// drops one when full, so that the error stays proportional to the distance from the log's end.
+/// Approximate map from log index to cumulative applied bytes. Each observation adds one such pair,
+/// a *mark*. When the map is full it drops one, so that the error stays proportional to the
+/// distance from the log's end.
 #[derive(Debug, Default)]
 struct LogSizeIndex {
     marks: VecDeque<(u64, u64)>,
@@ -296,7 +308,9 @@ impl LogSizeIndex {
         self.marks.push_back((index, bytes));
 
         if self.marks.len() > MAX_MARKS {
-            // Distances far below the smallest limit need no precision.
+            // Drop the mark whose two neighbors have the most similar distances from the log's end,
+            // as a ratio scaled by 1024. `PURGE_BYTES` is added to each distance, because those far
+            // below the smallest limit need no precision.
             let distance = |mark: usize| bytes - self.marks[mark].1 + PURGE_BYTES;
             let gap_without = |mark: &usize| distance(mark - 1) * 1024 / distance(mark + 1);
             let closest = (1..MAX_MARKS).min_by_key(gap_without);
@@ -360,7 +374,8 @@ impl Replica {
         let _ = self.raft.trigger().snapshot().await;
     }
 
-    /// Purges the log entries that are no longer needed, or exceed a `share` of so many bytes.
+    /// Purges the log entries that are no longer needed. If `share` is set, at most that many bytes
+    /// are kept for lagging followers.
     pub(crate) async fn purge_log(&self, share: Option<u64>) {
         self.purge_released(share, false).await;
     }
@@ -458,6 +473,7 @@ impl Replica {
         if log.checkpointed < index {
             self.checkpoint().await;
         } else if matched.iter().any(|matched| *matched < index) {
+            // A hibernated leader would not send the missing entries.
             self.wake(WakeCause::Step);
         } else {
             {
@@ -469,6 +485,7 @@ impl Replica {
         }
     }
 
+    /// Returns the log positions and, on a leader, the match indexes of the other replicas.
     fn log_state(&self) -> (LogPositions, Vec<u64>) {
         let range_bytes = self.shared.read().size_bytes;
         let metrics = self.metrics.borrow_watched();
@@ -487,7 +504,8 @@ impl Replica {
         let matched = others
             .filter(|(id, _)| **id != self.id)
             .map(|(id, matched)| (*id, matched.map_or(0, |id| id.index)))
-            // Retain nothing for a paused follower that needs a snapshot anyway.
+            // Replication to a follower is paused while its disk is almost full or its compactions
+            // are far behind. Retain nothing for such a follower if it needs a snapshot anyway.
             .filter(|(id, matched)| *matched >= log.purged || !self.is_replication_paused(*id))
             .map(|(_, matched)| matched)
             .collect();

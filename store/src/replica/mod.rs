@@ -6,6 +6,13 @@
 //! [redirects](dispatch) to the leader. Writes go through the Raft log ([write
 //! path](crate::replica::write)); reads bypass it ([read path](crate::replica::read)). Its Raft
 //! timers are in [`crate::hibernation::replica`].
+//!
+//! Here, a *lease* is the leader's right to serve reads without a ReadIndex round, and not a
+//! client's lease. It relies on followers not voting for another replica for a while after each
+//! heartbeat. A restarted replica has forgotten those heartbeats, so it first observes a *vote
+//! embargo*, in which it does not vote. A hibernated leader sends no heartbeats. Its followers
+//! *fortify* it instead: they promise not to vote against it, and their stores keep renewing that
+//! promise (`docs/internals/hibernation.md`).
 
 pub(crate) mod admission;
 mod dispatch;
@@ -80,8 +87,7 @@ pub(crate) struct RaftGroup {
     pub(crate) follower_reads: FollowerReads,
     /// Index up to which entries are no longer sent to any follower.
     pub(crate) purge_watermark: PurgeWatermark,
-    /// Fortification that this replica has given or received: a follower's promise not to vote
-    /// against a hibernated leader, on which that leader's lease depends.
+    /// The fortification that this replica has given or received.
     pub(crate) fortification: Arc<Fortification>,
 }
 
@@ -109,17 +115,22 @@ pub(crate) struct Replica {
     machine_tracker: TaskTracker,
     pub metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
     pub writes: Mutex<WriteState>,
-    /// Notified when a sealed batch gets its revisions or ends, and when the leadership ends.
+    /// Notified when a sealed batch (one that is closed to new writes) gets its revisions or ends,
+    /// and when the leadership ends.
     write_progress: Notify,
     /// Last term whose lease this replica revoked for a leadership transfer. 0 means none.
     revoked_term: AtomicU64,
     /// Request counters and key sample.
     pub load: LoadMeter,
+    /// The last time at which this replica was known to be up to date, for stale reads.
     freshness: StalenessCache,
+    /// A revision up to which this replica is known to have every write of its range.
     resolved: Mutex<ResolvedRevision>,
     follower_reads: FollowerReads,
+    /// Decides how far the Raft log is truncated.
     retention: Mutex<LogRetention>,
     pub hibernation: ReplicaHibernation,
+    /// Suppresses the election timer while the store has too many active replicas.
     pub campaign_gate: CampaignGate,
     pub timers: Mutex<TimerState>,
     pub heartbeat_gate: HeartbeatGate,
@@ -130,7 +141,9 @@ pub(crate) struct Replica {
     quorum_stalled: AtomicBool,
     pub purge_watermark: PurgeWatermark,
     pub fortification: Arc<Fortification>,
+    /// The followers that have fortified this leader.
     pub fortifiers: Fortifiers,
+    /// The campaigns of this replica since its leader or term last changed.
     pub failover: Mutex<FailoverState>,
     /// Cancels the replica's background tasks.
     stopped: CancellationToken,
@@ -191,8 +204,8 @@ impl Replica {
     /// does not do.
     pub(crate) async fn stop(&self) {
         self.stopped.cancel();
-        // Withdraw from the store's support, because a restarted replica would not remember its
-        // fortification.
+        // The store would keep renewing this replica's promise not to vote, but a restarted replica
+        // would not remember it. So withdraw it.
         self.withdraw_fortification();
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(range = %self.range, replica = %self.id, %error, "Raft group did not \
@@ -242,6 +255,8 @@ impl Replica {
                 .last_applied
                 .as_ref()
                 .map(|log_id| log_id.committed_leader_id().term),
+            // The monotonic clock may stop while the machine is suspended. The age is unknown after
+            // that, so that an expired lease cannot look valid.
             quorum_ack_age: metrics
                 .last_quorum_acked
                 .and_then(|acked| clock::now().checked_sub(acked.into_inner().elapsed()))
@@ -296,8 +311,9 @@ impl Replica {
         }
     }
 
-    /// Revokes the lease in all terms, until [`revoke_lease`](Self::revoke_lease) narrows that to
-    /// one. Call before starting a leadership transfer.
+    /// Revokes the lease in all terms. Call before starting a leadership transfer, whose target is
+    /// elected without waiting for the lease to expire. Once the term of the transfer is known,
+    /// [`revoke_lease`](Self::revoke_lease) narrows the revocation to it.
     pub(crate) fn revoke_all_leases(&self) {
         self.revoked_term.store(u64::MAX, Ordering::Release);
     }

@@ -40,10 +40,13 @@ pub(super) async fn run(replica: Arc<Replica>) {
         }
 
         if replica.leader_status().voter_status == VoterStatus::Sole {
-            // A sole voter cannot have granted a lease to another replica before a restart.
+            // After a restart, a replica stays out of elections until any lease that it granted to
+            // a leader has expired. A sole voter cannot have granted one, so it need not wait.
             replica.allow_elections();
         }
 
+        // Report the change to the placement driver early. A new term or leader also ends
+        // hibernation, and a leader continues an unfinished merge.
         replica.ctx.dirty_ranges.mark(replica.range);
         replica.wake_if_changed();
         replica.resume_merge();
@@ -127,6 +130,8 @@ fn on_leadership_changed(replica: &Replica, is_leader: bool) {
     let range = replica.range;
     let id = replica.id;
     let term = replica.term();
+
+    // Notify the watches of this span that its leader has changed.
     if let Some(descriptor) = replica.descriptor() {
         replica.ctx.subscriptions.lock().refresh(&descriptor.span);
     }

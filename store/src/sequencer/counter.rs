@@ -11,8 +11,11 @@ use holdfast_common::types::revision::Revision;
 
 use crate::fsm::sequencer::{Sample, SequencerOp, SequencerState};
 
-/// Number of revisions that the leader reserves ahead. A leader change skips the unused ones, and
-/// a restore assumes that a cluster uses at most 500,000 per second even during repeated elections.
+/// Number of revisions that the leader reserves ahead.
+///
+/// A leader change skips the unused ones, so this must not be too large. A restore from a backup
+/// has to start above all revisions of the old cluster, and assumes that it used at most 500,000
+/// per second, even during repeated elections.
 const RESERVED_REVISIONS: u64 = 250_000;
 
 /// Minimum interval between samples for the time index. Rounded up to the next tick, it is about a
@@ -52,7 +55,8 @@ pub(super) struct Counter {
     /// An instant by which the sequencer clock had reached `base_ms`.
     base: Instant,
     base_ms: u64,
-    /// Nothing is reserved before the first allocation, so idle terms skip no revisions.
+    /// True once this term has allocated a revision. Until then it reserves none ahead, because the
+    /// next leader would have to skip them.
     has_allocated: bool,
 }
 
@@ -80,7 +84,10 @@ impl Counter {
         counter
     }
 
-    /// Advances the clock, and skips revisions that were invalidated. Call before each use.
+    /// Advances the clock. Call before each use.
+    ///
+    /// A command that discards all history moves the compact revision above the counter. The
+    /// counter then skips to it, so that new revisions are readable.
     pub(super) fn refresh(&mut self, state: &SequencerState, now: Instant) {
         let elapsed_ms = now.saturating_duration_since(self.base).as_millis() as u64;
         self.clock_ms = self.base_ms.saturating_add(elapsed_ms);
@@ -183,8 +190,11 @@ impl Counter {
             last.revision < self.current && since(last.clock_ms) >= SAMPLE_INTERVAL_MS
         });
 
-        // A restart loses the time since the last entry. The interval starts short in each term and
-        // doubles, so that the clock advances even if restarts are frequent.
+        // Without writes, the replicated clock advances only by `Tick` entries, and a restart loses
+        // the time since the last one. So while history or a hold waits to expire, log one every
+        // 60th of the retention time. The interval is also at most the time that this term has
+        // logged so far. It therefore starts short and doubles, and the clock advances even if
+        // restarts are frequent.
         let interval_ms = (state.retention_ms / 60)
             .min(state.clock_ms.saturating_sub(self.base_ms))
             .clamp(SAMPLE_INTERVAL_MS, MAX_IDLE_INTERVAL_MS);
@@ -197,6 +207,7 @@ impl Counter {
         Revision(self.current.0.saturating_add(revisions))
     }
 
+    /// Returns the current revision with the time at which it became current, on both clocks.
     fn sample(&self, wall_ms: u64) -> Sample {
         Sample {
             revision: self.current,

@@ -2,11 +2,15 @@
 //! (`docs/internals/sequencer.md`). Other stores only redirect.
 //!
 //! The leader confirms its leadership after each request arrives, and then serves it from the
-//! [`Counter`]. An allocation needs no log entry while it stays below the committed ceiling.
+//! [`Counter`]. It commits a *ceiling* ahead of demand, and an allocation needs no log entry while
+//! it stays below that. The next leader starts at the ceiling.
 //!
 //! The sequencer also decides how much history the cluster keeps. To *compact* is to raise the
 //! oldest readable revision, and a *hold*, which a backup or an export takes, stops that at its
-//! revision.
+//! revision. A *tenant* is a user without the role `root`.
+//!
+//! `LeaseService` and `check_leases` concern the clients' leases, which the system range also
+//! stores. `Replica::lease` is the Raft leader lease.
 
 mod counter;
 mod leases;
@@ -115,8 +119,9 @@ impl Sequencer {
 
     /// Returns `None` unless this store is a working leader.
     async fn tick(&self) -> Option<()> {
-        // Take the retention time from the last heartbeat response. A follower takes it too and
-        // drops it, because it may be outdated by the time that follower leads.
+        // The placement driver sends the retention time in its heartbeat responses, and 0 here
+        // means that none has arrived since the last tick. A follower clears the value too, because
+        // it may be outdated by the time that follower leads.
         let seconds = self
             .host()?
             .ctx
@@ -141,7 +146,8 @@ impl Sequencer {
 
     async fn respond(self: Arc<Self>, replica: Arc<Replica>, request: Request) -> Response {
         let serve = async {
-            // A deposed leader's counter is below revisions that its successor has allocated.
+            // A deposed leader must not respond, because its counter is below revisions that its
+            // successor has allocated.
             let leader = self.confirm(replica).await?;
             let bounds = self.execute(&leader, &request).await?;
 
@@ -164,7 +170,8 @@ impl Sequencer {
         leader: &Leader<'_>,
         request: &Request,
     ) -> Result<RevisionBounds, Rejection> {
-        // A store that is short of space asks for this. A tenant's export must not keep it full.
+        // A store sends `Compact` when it is short of disk space. A tenant's export must not keep
+        // that disk full, so first release the tenants' holds that are in the way.
         if let Request::Compact(target) = *request {
             let holds = leader.with_counter(|counter, state| {
                 state.tenant_holds_below(target, counter.clock_ms)
@@ -175,6 +182,7 @@ impl Sequencer {
             }
         }
 
+        // Respond from memory, or choose the operation to commit.
         let op = match *request {
             Request::Current => return leader.bounds(),
             Request::Allocate(count, _) => loop {
@@ -212,7 +220,8 @@ impl Sequencer {
                     self.end_holds(leader, target).await?;
                 }
 
-                // Stores repeat these requests for as long as they have too much history.
+                // Stores repeat these requests for as long as they have too much history. So write
+                // no log entry unless the request would free some.
                 let has_effect = leader.with_counter(|counter, state| {
                     if matches!(request, Request::Expire(_)) {
                         target = target.min(state.expired(counter.clock_ms));
@@ -232,6 +241,7 @@ impl Sequencer {
             Request::AdvanceTo(target) => {
                 let current = leader.bounds()?.current;
                 let limit = advance_limit(current);
+                // A target that is already passed succeeds, even if it is above the limit.
                 if target >= current && target > limit {
                     return Err(Error::TargetTooHigh(limit).into());
                 }
@@ -385,10 +395,11 @@ impl Leader<'_> {
         self.propose(op).await
     }
 
-    /// Proposes `op` in this term and waits until it is applied. Disk guards do not apply, because
-    /// the deletes that free space need revisions.
+    /// Proposes `op` in this term and waits until it is applied. Unlike a put, it is not rejected
+    /// when the disk is almost full, because the deletes that free space need revisions.
     async fn propose(&self, op: SequencerOp) -> Result<(), Rejection> {
-        // Appends would keep the followers from electing a leader with a working disk.
+        // This leader's disk has stalled, and another replica should take over. Its appends would
+        // reset the followers' election timers and prevent that.
         if self.replica.rejects_writes_for_log_stall() {
             return Err(unavailable("the leader's Raft log is stalled"));
         }

@@ -64,8 +64,11 @@ pub(super) async fn run(host: &Arc<Host>) {
         for store in &watched {
             ping(host, *store, now);
         }
+        // Renew the promises of other stores on which the leases of hibernated leaders rest.
         store_support::renew(host, now);
 
+        // React if any store's liveness has changed. The duration of a suspicion grows on every
+        // tick, so it is left out of the comparison.
         let state = |store| match hibernation.liveness.status(store, now) {
             LivenessStatus::Suspected(_) => LivenessStatus::Suspected(Duration::ZERO),
             other => other,
@@ -82,6 +85,8 @@ pub(super) async fn run(host: &Arc<Host>) {
             passes.alert(now);
         }
 
+        // Run a pass if one is due. The store is overloaded if too many replicas are awake. It then
+        // starts fewer elections per pass if its ticks are late, because the CPU is saturated.
         hibernation.active_replicas.tick(now);
         let is_overloaded = hibernation.active_replicas.is_overloaded();
         if is_overloaded {
@@ -100,8 +105,9 @@ async fn probe_log(log: LogEngine) {
     let _ = log.sync().await;
 }
 
-/// Updates the cached log stall flag. On a change, updates every leader's heartbeat gate
-/// immediately, because hibernated replicas are rarely ticked.
+/// Updates the cached log stall flag. A leader whose log is stalled suppresses its heartbeats, so
+/// that its followers elect another. Hibernated replicas are rarely ticked, so this applies a
+/// change to all replicas immediately.
 fn check_log_stall(host: &Host, now: Instant) {
     let hibernation = &host.ctx.hibernation;
     let is_stalled = hibernation.is_log_stalled(now);

@@ -1,10 +1,11 @@
-//! Keeps the leases of recently written hibernated leaders valid, so that their next write takes
-//! one round trip.
+//! Keeps the leader leases of recently written hibernated ranges valid, so that their next write
+//! takes one round trip.
 //!
-//! A hibernated leader sends no heartbeats, so its lease expires. openraft appends only under a
-//! lease from the group's own messages, which store support cannot replace. The next write would
-//! therefore first wait for a round of heartbeats. Renewing every lease would undo the savings of
-//! hibernation, so the store renews only those of the ranges that were written last.
+//! A hibernated leader sends no heartbeats, so its lease expires. Reads can rely on a promise
+//! between stores instead (`store_support`), but openraft appends only under a lease from the
+//! group's own messages. The next write would therefore first wait for a round of heartbeats.
+//! Renewing every lease would undo the savings of hibernation, so the store renews only those of
+//! the ranges that were written last.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;

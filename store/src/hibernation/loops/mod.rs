@@ -1,8 +1,13 @@
 //! The background loops and RPC handlers of [hibernation](super).
 //!
-//! [`quiesce`] hibernates idle ranges, and [`store_support`] and [`lease_renewal`] keep the leases
-//! of their leaders valid. The [`failure_detector`] pings other stores, and wakes replicas through
-//! the [`wake_queue`] unless the [`stall_guard`] finds that this store is the one that stalled.
+//! [`quiesce`] hibernates idle ranges. A hibernated leader sends no heartbeats, so its leader lease
+//! would expire. [`store_support`] replaces that lease for reads, and [`lease_renewal`] renews it
+//! for recently written ranges.
+//!
+//! Hibernated followers have no election timer, so the [`failure_detector`] pings other stores, and
+//! wakes the replicas that depend on a failed one through the [`wake_queue`]. If this store was
+//! itself stalled, missing responses prove nothing, and the [`stall_guard`] suspends the detection.
+//! See `docs/internals/hibernation.md`.
 
 mod failure_detector;
 mod lease_renewal;
@@ -60,9 +65,11 @@ impl Host {
         }
     }
 
-    /// Handles a ping. Returns `None` if this store cannot reach `sender` or its log is stalled.
-    /// Otherwise the sender's replicas would keep following leaders that cannot reach them or
-    /// cannot commit.
+    /// Handles a ping from another store's failure detector.
+    ///
+    /// As long as this store responds, the sender's hibernated replicas keep following the leaders
+    /// here. Those leaders are of no use if this store cannot reach `sender`, or cannot commit
+    /// because its Raft log is stalled. So this returns `None` in both cases, and the ping fails.
     pub(crate) fn handle_ping(&self, sender: &PeerInfo) -> Option<PingResponse> {
         let hibernation = &self.ctx.hibernation;
         let now = clock::now();

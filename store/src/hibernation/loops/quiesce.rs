@@ -22,8 +22,8 @@ use crate::hibernation::replica::policy::{HibernatePlan, HibernateState};
 use crate::host::Host;
 use crate::replica::Replica;
 
-/// Interval between rounds. Capped by the hibernation delay, and one heartbeat interval under
-/// overload.
+/// Interval between rounds, unless `hibernate_after` is shorter. While the store is *overloaded*,
+/// meaning that too many of its replicas are active, a round runs every heartbeat interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of ranges per round.
@@ -144,7 +144,8 @@ async fn send_request(
         .collect()
 }
 
-/// Returns the leader's hibernate state if all followers in `plan` agreed.
+/// Returns the leader's hibernate state if all followers in `plan` agreed. The plan leaves out the
+/// followers on unreachable stores.
 fn leader_state(
     replica: &Replica,
     plan: &HibernatePlan,
@@ -160,6 +161,7 @@ fn leader_state(
         leader: replica.id,
         depends_on: agreed.collect::<Option<_>>()?,
         unreachable: plan.unreachable.clone(),
+        // Only followers use this: it orders their campaigns after the leader has failed.
         rank: 0,
     })
 }

@@ -1,5 +1,8 @@
-//! Local stall guard: suspends failure detection while this store could not have received responses
-//! or could not take over ranges.
+//! Local stall guard: suspends failure detection while this store itself is stalled.
+//!
+//! A hibernated range has no election timer. Instead, a store *suspects* a peer store that has been
+//! silent for too long, and holds elections for the ranges that the peer leads. In three cases, the
+//! time must not count as the peer's silence:
 //!
 //! **The process was paused.** It received nothing during the pause.
 //!

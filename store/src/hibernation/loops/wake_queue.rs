@@ -6,6 +6,10 @@
 //! detector](super::failure_detector) processes a limited number per pass, and a range that a
 //! client is waiting for [skips the queue](crate::hibernation::replica::wake::expedite).
 //!
+//! The failure detector runs on a periodic *tick*, and a *pass* is one scan of all replicas during
+//! a tick. A store is *overloaded* while too many of its replicas are active, that is, not
+//! hibernated.
+//!
 //! All limits are per worker thread of the runtime, so they scale with the machine.
 
 use std::sync::Arc;
@@ -20,8 +24,8 @@ use crate::replica::Replica;
 /// Maximum number of replicas processed per pass.
 const MAX_WAKES_PER_PASS: usize = 128;
 
-/// Maximum number of those that have no leader. Elections expedited for clients are additional and
-/// need time too.
+/// Maximum number of campaigns per pass. The elections that skip the queue for a client come on top
+/// of these, and need CPU time too.
 const MAX_CAMPAIGNS_PER_PASS: usize = 64;
 
 /// The lowest limit of campaigns per pass, and the step by which it rises.
@@ -50,18 +54,26 @@ pub(super) fn next_campaign_limit(
 
 /// Wakes or starts campaigns on the most urgent replicas and returns their number.
 pub(super) fn run_pass(host: &Host, campaign_limit: usize, now: Instant) -> usize {
+    // Collect the tasks. On the way, turn each replica's election timer off if the store is
+    // overloaded, and on again afterwards.
     let replicas = host.replicas();
     let mut tasks: Vec<_> = replicas
         .iter()
         .inspect(|replica| replica.update_campaign_gate(now))
         .filter_map(|replica| Some((replica, wake_task(replica, now)?)))
         .collect();
+
+    // There are two budgets. A task that can wait only wakes a leader because a follower's store
+    // has returned, and is limited by the number of leaders that are already active. All other
+    // tasks count as campaigns.
     let is_active_leader =
         |replica: &&Arc<Replica>| !replica.is_hibernated() && replica.is_leader();
     let leaders = replicas.iter().filter(is_active_leader).count();
     let mut wake_budget = 0..host.ctx.hibernation.active_replicas.wake_budget(leaders);
     let threads = tokio::runtime::Handle::current().metrics().num_workers();
     let mut campaign_budget = 0..campaign_limit * threads;
+
+    // Run the most urgent tasks that fit into their budgets.
     tasks.sort_by_cached_key(|(replica, tasks)| {
         // The system range goes first, because all writes depend on it.
         let key = tasks.sort_key(replica.range, replica.campaign_attempts());

@@ -7,10 +7,11 @@
 //! for an hour would wake into a suppressed phase half of the time. Here, a leader that just woke
 //! or was just elected measures from that time.
 //!
-//! A leader whose log is stalled does the same, because followers might acknowledge its heartbeats
-//! forever while the range would be better off elsewhere. It also rejects writes. The followers
-//! would acknowledge each one, committing it without the leader's disk, and would not campaign as
-//! long as writes continued.
+//! A log is *stalled* if a write to it has been waiting for the disk for many seconds. Followers
+//! would still acknowledge that leader's heartbeats, and never elect a replica with a working disk.
+//! So such a leader suppresses its heartbeats in the same way. It also rejects writes. The
+//! followers would acknowledge each one, committing it without the leader's disk, and would not
+//! campaign as long as writes continued.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -33,6 +34,7 @@ impl Replica {
         let without_quorum = status
             .quorum_ack_age
             .map_or(active_for, |age| age.min(active_for));
+        // A stalled log counts as a lost quorum, even if the followers respond.
         let without_quorum = log_stall.unwrap_or(without_quorum);
         let suppress = is_replaceable(&status)
             && should_suppress(without_quorum, self.ctx.lease_config.duration);
@@ -52,8 +54,10 @@ fn is_replaceable(status: &LeaderStatus) -> bool {
     status.is_leader && status.voter_status != VoterStatus::Sole
 }
 
-/// Returns true if a leader that has had no quorum for this long suppresses heartbeats. Each phase
-/// lasts one lease plus the maximum election timeout, which are equal.
+/// Returns true if a leader that has had no quorum for this long suppresses heartbeats. The first
+/// suppressed phase begins after one lease. Before a follower campaigns, it can wait for one lease
+/// and then for the maximum election timeout, which is as long as a lease. So each phase lasts two
+/// leases.
 fn should_suppress(without_quorum: Duration, lease: Duration) -> bool {
     let Some(overdue) = without_quorum.checked_sub(lease) else {
         return false;

@@ -3,10 +3,15 @@
 //!
 //! openraft's followers wait for the lease to expire and then for a randomized election timeout, so
 //! that they rarely campaign together. A store knows more: it pings its peers once for all ranges,
-//! and each range's voters have a fixed order of preferred successors. So the first successor
-//! campaigns when the lease expires and the second shortly after. openraft's timers remain as a
-//! fallback. Under overload they are [suppressed](super::timers), and replicas with no
-//! leader or a silent one also campaign this way.
+//! and each range's voters have a fixed order of preferred successors. A replica's *rank* is its
+//! position in that order, from 0. So the first successor campaigns when the lease expires and the
+//! second shortly after.
+//!
+//! openraft's timers remain as a fallback. On a store with too many active replicas they are
+//! [suppressed](super::timers), and replicas with no leader or a silent one also campaign this way.
+//!
+//! A store queues its campaigns. If a client request reaches a replica whose range needs a leader,
+//! it *expedites* the campaign, which then starts ahead of the queue.
 //!
 //! Campaigning is safe at any time. The candidate runs a PreVote first, and neither it nor any
 //! voter agrees before the lease that it granted to the leader has expired by its own clock.
@@ -54,8 +59,11 @@ impl FailoverState {
     }
 
     /// Returns true if a client request for the failed leader should expedite this replica's
-    /// campaign. Clients try replicas one at a time, so the rank delay runs from the first request.
-    /// They also keep retrying during an election, so this returns true at most once per `stagger`.
+    /// campaign.
+    ///
+    /// So that replicas do not campaign together, each waits `rank` times `stagger`. Clients try
+    /// replicas one at a time, so that delay runs from the first request. They also keep retrying
+    /// during an election, so this returns true at most once per `stagger`.
     fn try_expedite(&mut self, rank: u32, stagger: Duration, now: Instant) -> bool {
         let is_due = now >= *self.next_expedite.get_or_insert(now + stagger * rank);
         if is_due {
@@ -103,8 +111,8 @@ impl Replica {
     pub(crate) fn leaderless_for(&self, now: Instant) -> Option<Duration> {
         let current = self.is_leaderless().then(|| (self.leader(), self.term()))?;
         let failover = self.failover.lock();
-        // Changes are recorded with a small delay, and a new election must not be mistaken for an
-        // old one.
+        // `observe_leader` runs shortly after a change of the leader or term. Until then, `since`
+        // belongs to the previous state, and would make a new election look like an old one.
         (failover.leader_and_term == Some(current))
             .then(|| now.saturating_duration_since(failover.since))
     }

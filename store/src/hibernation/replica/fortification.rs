@@ -45,6 +45,8 @@ impl Replica {
             return None;
         }
 
+        // Support is valid for as long as a lease, unless the machine was suspended since. Use the
+        // cached time if it is still valid, and otherwise compute it from the latest renewals.
         let now = clock::now();
         let lease_config = self.ctx.effective_lease_config();
         let is_valid = |since: &Instant| {
@@ -76,11 +78,15 @@ impl Replica {
         Some(now.saturating_duration_since(since?))
     }
 
-    /// Returns the time from which support by a quorum runs: the oldest request time among the most
-    /// recently renewed fortifying voters that form a quorum with this leader.
+    /// Returns the time from which a quorum supports this leader, if one does.
+    ///
+    /// Each follower's support runs from the time at which this store requested its latest renewal.
+    /// So take the most recently renewed voters that form a quorum with the leader, and return the
+    /// oldest of their times.
     pub(crate) fn quorum_support_since(&self, now: Instant) -> Option<Instant> {
         let membership = self.stored_membership();
         let inner = self.fortifiers.0.lock();
+        // A joint configuration needs two quorums, and gets no lease from support.
         let [voters] = membership.membership().get_joint_config().as_slice() else {
             return None;
         };
@@ -173,8 +179,10 @@ impl Replica {
         self.fortifiers.0.lock().followers.clear();
     }
 
-    /// Returns true if this replica can vote soon enough for a candidate to wait. Leaders up to
-    /// `released_term` have requested a transfer, which releases their fortification.
+    /// A follower that has fortified a leader cannot vote until its support ends. Returns true if
+    /// that takes at most one heartbeat interval, so that a candidate can wait for it.
+    ///
+    /// Leaders up to `released_term` have requested a transfer, which releases their fortification.
     pub(crate) fn can_vote_soon(&self, released_term: Option<u64>) -> bool {
         if let Some(term) = released_term {
             self.fortification.release(term);

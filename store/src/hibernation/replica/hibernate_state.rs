@@ -6,9 +6,15 @@
 //! under. Anything that needs timers [wakes](Replica::wake) it first, which costs one atomic load
 //! if it is already active.
 //!
-//! **Ordering.** A task that hibernates a replica sets the flag and then checks for changes in
-//! progress. A task that starts a change marks it and then checks the flag. So at least one of the
-//! two sees the other.
+//! Without heartbeats, the store's *failure detector* (`liveness`) watches the stores that a
+//! hibernated replica depends on. A follower may also *fortify* its hibernated leader: it promises
+//! not to vote against it, which keeps the leader's lease valid. The store is *overloaded* while it
+//! has too many active replicas. See `docs/internals/hibernation.md`.
+//!
+//! **Ordering.** A replica must not stay hibernated during an operator step or a merge. A task that
+//! hibernates a replica sets the `hibernated` flag and then checks for such changes. A task that
+//! starts a change marks it as in progress and then checks the flag. So at least one of the two
+//! sees the other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,6 +71,7 @@ struct HibernationInner {
     last_wake_request: Option<Instant>,
 }
 
+/// The guard of the `Active` phase counts the replica among the store's active ones.
 enum HibernatePhase {
     Active { _guard: ActiveGuard },
     Hibernated(Arc<HibernateState>),
@@ -130,6 +137,8 @@ impl Replica {
     /// wakes unless the message is from the leader it hibernated under.
     pub(crate) fn on_raft_message(&self, leader: Option<MessageLeader>) {
         if let Some(leader) = leader {
+            // Record up to which index the leader has stopped keeping log entries for lagging
+            // followers, and that the range has a leader.
             self.purge_watermark.release(leader.released);
             self.campaign_gate.on_leader_contact();
         }
@@ -142,6 +151,8 @@ impl Replica {
         }
     }
 
+    /// Wakes a hibernated replica, unless `stay_hibernated` returns true for its state or it is
+    /// yielding its leadership (`is_yielding_leadership`).
     #[cold]
     fn wake_unless(&self, cause: WakeCause, stay_hibernated: impl Fn(&HibernateState) -> bool) {
         let mut inner = self.hibernation.inner.lock();
@@ -186,8 +197,8 @@ impl Replica {
         METRICS.wakes[cause].increment(1);
     }
 
-    /// Stops the timers. Returns false if the replica is already hibernated. The caller must then
-    /// check for changes that started earlier.
+    /// Stops the timers. Returns false if the replica is already hibernated. After a success, the
+    /// caller must check for changes that started earlier, because those did not see the flag.
     fn enter_hibernation(&self, hibernate_state: HibernateState) -> bool {
         let mut inner = self.hibernation.inner.lock();
         if inner.hibernate_state().is_some() {
@@ -206,8 +217,9 @@ impl Replica {
         !self.is_hibernated() || self.hibernation.recently_active.load(Ordering::Relaxed)
     }
 
-    /// Samples the replica's activity. A hibernated leader then sends a heartbeat or wakes if
-    /// necessary. Returns true if the replica might still need periodic work. Call periodically.
+    /// Samples the replica's activity. A hibernated leader still serves requests, so it then sends
+    /// a heartbeat if necessary, or wakes if a request is stuck. Returns true if the replica might
+    /// still need periodic work. Call periodically.
     pub(crate) fn tick_hibernation(&self, now: Instant) -> bool {
         let recently_active = self.check_activity(now);
         self.hibernation
@@ -353,8 +365,8 @@ impl Replica {
         }
     }
 
-    /// Hibernates this follower if the request comes from its current leader. Returns true if it is
-    /// hibernated.
+    /// Hibernates this follower if the request comes from its current leader. `incarnation` is that
+    /// of the leader's store. Returns true if the follower is hibernated.
     pub(crate) fn hibernate_follower(&self, expected: &ExpectedLeader, incarnation: u64) -> bool {
         let hibernation = &self.ctx.hibernation;
         let store = self.store_of(expected.route.from);
@@ -363,6 +375,7 @@ impl Replica {
         };
 
         // Without an election timer, only the failure detector can notice the loss of the leader.
+        // If it knows nothing about that store yet, this request shows that it is alive.
         let now = clock::now();
         hibernation.liveness.watch(store, now);
         if hibernation.liveness.status(store, now) == LivenessStatus::Unknown {
@@ -376,6 +389,8 @@ impl Replica {
             return false;
         }
 
+        // A follower that is already hibernated agrees only if the term and the leader's process
+        // are the same.
         if let Some(state) = self.hibernate_state() {
             return !state.is_leader
                 && state.term == expected.term
@@ -445,6 +460,7 @@ impl Replica {
         now.saturating_duration_since(self.hibernation.inner.lock().active_since)
     }
 
+    /// Asks the leader to wake, if its store is alive and this follower has not just asked.
     fn send_wake_to_leader(&self, hibernate_state: &HibernateState) {
         let now = clock::now();
         {
@@ -479,6 +495,7 @@ impl Replica {
         );
     }
 
+    /// Returns the number of replicas that campaign before this one if `leader` fails.
     pub(crate) fn failover_rank(&self, leader: ReplicaId) -> u32 {
         let voters: Vec<_> = self.membership().voter_ids().collect();
         policy::failover_rank(self.range, self.id, leader, &voters)
@@ -541,6 +558,7 @@ impl Replica {
         }
     }
 
+    /// Returns true during an operator step or a merge, which prevent hibernation.
     fn is_busy(&self) -> bool {
         self.step_in_progress.load(Ordering::SeqCst)
             || self.merge_in_progress.load(Ordering::SeqCst)

@@ -4,6 +4,10 @@
 //! In *fast failover*, the followers of a failed leader campaign in a fixed order instead of
 //! waiting for random election timeouts. A follower's *rank* is its place in that order, and
 //! `stagger` is the delay between two ranks. See `docs/internals/hibernation.md`.
+//!
+//! A replica is *active* while it is not hibernated. A *lease* here is the Raft leader lease,
+//! during which followers reject votes. A store is *overloaded* while it has too many active
+//! replicas. It then disables their election timers, and hibernates them sooner.
 
 use std::hash::BuildHasher;
 use std::time::Duration;
@@ -184,6 +188,9 @@ pub(crate) fn wake_cause(
     liveness: impl Fn(StoreId) -> LivenessStatus,
     stagger: Duration,
 ) -> Option<WakeCause> {
+    // A new incarnation means that the store has restarted, so its replica no longer hibernates. A
+    // suspected store wakes only a follower, which has then lost its leader. A leader waits until
+    // the store returns (see `without_suspected`).
     let check_dependency = |(store, incarnation): &(StoreId, u64)| match liveness(*store) {
         LivenessStatus::Alive(current) if current != *incarnation => Some(WakeCause::StoreBack),
         LivenessStatus::Suspected(since) if !state.is_leader && since >= stagger * state.rank => {

@@ -2,10 +2,15 @@
 //!
 //! A hibernated replica runs neither timer, so thousands of idle ranges cause no wake-ups.
 //!
-//! The *campaign gate* controls whether the election timer may fire. The timer is disabled during
-//! the vote embargo after a restart, when the replica may be bound by a lease that it has
-//! forgotten. It is also suppressed under [`overload`], where replicas campaign through
-//! [fast failover](super::failover) instead. Only the first rule is needed for safety.
+//! The *campaign gate* controls whether the election timer may fire. It has two rules, of which
+//! only the first is needed for safety:
+//!
+//! * After a restart, the replica may have forgotten a lease that it granted to a leader. The timer
+//!   stays off until any such lease has expired. That wait is the *vote embargo*.
+//! * Under [`overload`], the store has so many active replicas that heartbeats arrive late, and the
+//!   timers would start needless elections. So the timer is *suppressed*. The store's *wake queue*
+//!   (`loops::wake_queue`) instead scans all replicas periodically, and starts a limited number of
+//!   campaigns through [fast failover](super::failover).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -100,7 +105,8 @@ impl Replica {
             state.last_contact = Some(now);
         }
         if std::mem::replace(&mut state.suppressed, suppressed) != suppressed {
-            // Read the clock again, because the embargo may have been lifted since the pass began.
+            // `now` is from the start of the wake queue's scan. The embargo may have ended since
+            // then, so read the clock again.
             let can_campaign = !suppressed && !self.in_vote_embargo(clock::now());
             self.update_timers(|timers| timers.can_campaign = can_campaign);
         }
@@ -120,7 +126,7 @@ impl Replica {
     }
 
     fn should_suppress_campaign(&self, state: &CampaignGateState) -> bool {
-        // All writes wait for the system range's election.
+        // The system range always keeps its timer, because all writes wait for its election.
         if !self.ctx.hibernation.active_replicas.is_overloaded() || self.is_system() {
             return false;
         }
@@ -128,7 +134,8 @@ impl Replica {
         if state.suppressed && self.is_hibernated() {
             return true;
         }
-        // The wake queue only handles these two cases, so all other replicas keep their timers.
+        // The wake queue starts a campaign only for a replica that follows a leader on another
+        // store, or that knows no leader. Any other replica must keep its timer.
         self.leader_store()
             .is_some_and(|store| store != self.ctx.store)
             || self.is_leaderless()

@@ -5,6 +5,11 @@
 //!
 //! A replica's *rank* is its place in the order in which the followers of a failed leader campaign.
 //! Rank 0 goes first, and each further rank waits one more heartbeat interval.
+//!
+//! A hibernated replica has no Raft timers, so it learns of a failure from *store liveness*, which
+//! pings the stores that some local replica *watches*. If a store has too many active replicas, it
+//! is *overloaded* and disables their election timers too, so they also campaign from here. See
+//! `docs/internals/hibernation.md`.
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
@@ -38,6 +43,7 @@ enum WakePriority {
 }
 
 impl WakeTask {
+    /// Returns true if the range serves requests even while the task is pending.
     pub(crate) fn can_wait(self) -> bool {
         self.priority == WakePriority::Serving
     }
@@ -72,6 +78,9 @@ pub(crate) fn expedite(replica: &Replica) {
     }
 }
 
+/// Wakes the replica if it is hibernated, and campaigns if it needs a new leader. A replica that
+/// has just restarted does not campaign: it may still be bound by a lease that it granted before
+/// (its *vote embargo*).
 pub(crate) fn execute(replica: &Replica, task: WakeTask, now: Instant) {
     task.cause.iter().for_each(|cause| replica.wake(*cause));
     if matches!(task.cause, None | Some(WakeCause::LeaderLost)) && !replica.in_vote_embargo(now) {
@@ -90,6 +99,8 @@ pub(crate) fn wake_task(replica: &Replica, now: Instant) -> Option<WakeTask> {
     depends_on
         .chain(state.unreachable.iter().copied())
         .for_each(|store| hibernation.liveness.watch(store, now));
+    // If a follower's store has stopped responding, a hibernated leader notes it as unreachable.
+    // That follower may campaign when it returns, so the leader must wake then.
     if let Some(updated) = policy::without_suspected(&state, status) {
         replica.replace_hibernate_state(updated, &state);
     }
@@ -115,6 +126,9 @@ fn campaign_task(replica: &Replica, now: Instant) -> Option<WakeTask> {
     let is_overloaded = hibernation.active_replicas.is_overloaded();
     let (priority, rank) = match replica.leader_store_and_rank() {
         Some((store, rank)) => {
+            // If the leader's store has failed, its followers campaign in rank order. That applies
+            // only until openraft's own election timers take over, which under overload they never
+            // do.
             let lost_for = hibernation
                 .liveness
                 .leader_lost_for(store, replica.leader_since(), now);
@@ -123,7 +137,8 @@ fn campaign_task(replica: &Replica, now: Instant) -> Option<WakeTask> {
             if policy::should_campaign(lost_for, rank, hibernation.heartbeat_interval) {
                 (WakePriority::LeaderLost, rank)
             } else {
-                // Rank after the silent leader itself.
+                // A silent leader may have stepped down and be about to campaign again. It then has
+                // rank 0, so its followers go one rank later.
                 replica
                     .is_leader_silent_too_long(now)
                     .then_some((WakePriority::LeaderSilent, rank + 1))?

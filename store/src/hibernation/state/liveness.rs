@@ -1,6 +1,9 @@
 //! Store liveness: tracks which of the stores that local replicas depend on are alive. Performs no
 //! I/O.
 //!
+//! A hibernated follower gets no Raft heartbeats, so it would not notice that its leader has
+//! failed. Its store therefore pings the leader's store instead, once for all ranges.
+//!
 //! A store is watched for as long as some replica needs its status. It is *suspected* once it has
 //! not responded for as long as a follower would wait for its leader. Responses carry the process
 //! incarnation, because a restarted store has lost both its hibernation state and its leaderships.
@@ -118,7 +121,8 @@ impl StoreLiveness {
     }
 
     /// Returns true if any store has gone silent since the last call, meaning no response for half
-    /// the timeout.
+    /// the timeout. The caller then checks that its own Raft log is not stalled, before the store
+    /// becomes suspected.
     pub(crate) fn take_newly_silent(&self, now: Instant) -> bool {
         let mut any = false;
         for peer in self.peers.lock().values_mut() {
@@ -129,9 +133,11 @@ impl StoreLiveness {
         any
     }
 
-    /// Returns the time since the lease expired of a leader on `store` that has been followed since
-    /// `leader_since`. Returns `None` unless the store is suspected or restarted after
-    /// `leader_since`.
+    /// Returns the time since a follower lost its leader, or `None` if it has not. The leader is on
+    /// `store`, and the follower has followed it since `leader_since`.
+    ///
+    /// The leader is lost once its lease has expired. That is when `store` becomes suspected, or
+    /// one timeout after a restart of `store` that was observed after `leader_since`.
     pub(crate) fn leader_lost_for(
         &self,
         store: StoreId,

@@ -31,9 +31,12 @@ pub(crate) struct HibernateContext {
     pub incarnation: u64,
     /// Time a leader must be stable before it hibernates. `None` disables hibernation.
     pub hibernate_after: Option<Duration>,
-    /// Number of leaders that renew their leases while hibernated.
+    /// Number of leaders that renew their leader leases while hibernated, so that their next write
+    /// need not wait for a round of heartbeats. The store chooses the ranges that were written
+    /// last.
     pub renewed_leases: usize,
-    /// The same for the ranges that were written in the last minute.
+    /// The limit up to which that number grows, to cover the ranges that were written in the last
+    /// minute.
     pub recent_leases: usize,
     /// Interval between Raft heartbeats, and between pings to a store.
     pub heartbeat_interval: Duration,
@@ -43,7 +46,8 @@ pub(crate) struct HibernateContext {
     pub active_replicas: ActiveReplicas,
     /// Liveness of the other stores.
     pub liveness: StoreLiveness,
-    /// Lease support given to and received from other stores.
+    /// *Support* given to and received from other stores: a store's promise that its followers will
+    /// not vote against the other's leaders for a while. Hibernated leaders serve reads under it.
     pub support: StoreSupport,
     /// Detects suspends of the machine, which invalidate leases.
     pub suspend: SuspendDetector,

@@ -28,8 +28,8 @@ const MAX_LEADER_SILENCE: Duration = Duration::from_secs(10);
 /// hibernation delay.
 const OVERLOAD_COOLDOWN: Duration = Duration::from_secs(2);
 
-/// Number of leaders that may wake per pass however many are active, since the active ones might
-/// never hibernate.
+/// Number of leaders that may wake in each scan of the wake queue, however many are active. The
+/// active ones might never hibernate, and must not block the others forever.
 const MIN_WAKES_PER_PASS: usize = 16;
 
 /// Counts a store's active (not hibernated) replicas and detects overload.
@@ -85,7 +85,8 @@ impl ActiveReplicas {
         self.count.load(Ordering::Relaxed) > self.limit
     }
 
-    /// Returns how many non-urgent leaders may wake now, given the number of active `leaders`.
+    /// Returns how many leaders may wake now because a follower's store has returned, given the
+    /// number of active `leaders`. Campaigns have a separate limit.
     pub(crate) fn wake_budget(&self, leaders: usize) -> usize {
         self.limit.saturating_sub(leaders).max(MIN_WAKES_PER_PASS)
     }

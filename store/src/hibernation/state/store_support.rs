@@ -1,5 +1,8 @@
 //! Lease support that this store gives to and receives from its peers.
-//! `loops::store_support` requests and renews it.
+//!
+//! A hibernated leader sends no heartbeats, so it cannot renew the leader lease under which it
+//! serves reads. Its store instead obtains support from each peer store, with one periodic message
+//! for all ranges. `loops::store_support` sends those messages.
 //!
 //! A store's *support* is its promise that those of its followers that have *fortified* (opted in
 //! for) a leader on the other store will not vote against that leader for one lease duration. The
@@ -18,8 +21,8 @@ use parking_lot::Mutex;
 /// Time for which a store's support is still renewed after a read last relied on it.
 const SUPPORT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of ranges that request fortification per interval. The rest wait for the next
-/// one.
+/// Maximum number of ranges that request fortification per heartbeat interval. The rest wait for
+/// the next one.
 const MAX_BATCH: usize = 512;
 
 const _: () = assert!(MAX_BATCH <= MAX_REPLICAS, "a batch must fit in one message");
@@ -97,6 +100,7 @@ impl StoreSupport {
         }
     }
 
+    /// Returns the support that this store gives to `store`, and creates it on first use.
     pub(crate) fn given_to(&self, store: StoreId, lease: Duration) -> Arc<Support> {
         let mut given = self.given.lock();
         let support = given

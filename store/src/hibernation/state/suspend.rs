@@ -1,5 +1,9 @@
-//! Detects suspends of the machine. The monotonic clock stops during a suspend, so a lease would
-//! outlast the followers' promises. `CLOCK_BOOTTIME` continues, so the offset between them grows.
+//! Detects suspends of the machine, which would make a leader's lease unsafe.
+//!
+//! A leader serves reads while its followers have promised not to vote for another, and measures
+//! that time on the monotonic clock. That clock stops during a suspend, so the lease would outlast
+//! the promises. `CLOCK_BOOTTIME` continues. The *offset* between the two clocks therefore grows by
+//! the length of each suspend.
 
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::SeqCst;
@@ -33,6 +37,7 @@ impl SuspendDetector {
     /// Returns the time since `since`, or `None` if the machine may have been suspended meanwhile.
     pub(crate) fn elapsed(&self, since: Instant) -> Option<Duration> {
         let micros = |at: Instant| (at - self.started).as_micros() as i64;
+        // Measure again if the offset seems to have grown. After three tries, assume a suspend.
         for _ in 0..3 {
             let now = clock::now();
             let boot = boot_us();
@@ -41,7 +46,9 @@ impl SuspendDetector {
                 return (micros(since) > self.resumed_us.load(SeqCst)).then(|| now - since);
             }
 
-            // The thread may only have been preempted between the two clock reads.
+            // The offset seems to have grown, but the thread may only have been preempted between
+            // the two clock reads. A later monotonic reading gives a lower bound for the offset, so
+            // record a suspend only if that has grown too.
             let after = micros(clock::now());
             if boot - after > known + TOLERANCE_US / 2 {
                 self.resumed_us.fetch_max(after, SeqCst);

@@ -1,4 +1,9 @@
-//! Counts the keys that an applied write accessed. Performs no I/O.
+//! Counts the keys and bytes that an applied write has accessed, for its range's load statistics.
+//! Performs no I/O.
+//!
+//! A transaction over several ranges (2PC) counts each key in the range that has it. The keys that
+//! it locks before the commit are *secondary*. Their reads count in the `Lock` step, and their
+//! writes in the `Finish` step that releases the locks.
 
 use holdfast_common::proto::kv::{Action, Mutation, Record, WriteOutcome};
 use holdfast_common::proto::txn::TxnStep;
@@ -29,6 +34,8 @@ impl LoadTotals {
                         totals.add_read(&action.key)
                     }
                 }
+                // Secondary keys that the commit itself has written and released get no `Finish`
+                // step, so count them here.
                 if let Some(finished) = &committed.finished {
                     let branch = txn.branch(committed.conditions_met).iter();
                     totals.add_writes(branch.filter(|it| finished.contains(it.key.as_ref())));

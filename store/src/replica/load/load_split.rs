@@ -30,16 +30,18 @@ const MAX_BUSIER_PERCENT: usize = 70;
 /// Minimum share of requests, in percent, for a key to count as hot.
 const HOT_KEY_PERCENT: usize = 50;
 
-/// Maximum number of parts of one split. Each scans the range, and parts that turn out to be
-/// unnecessary cost batching until they merge.
+/// Maximum number of parts of one split. Each part costs a scan of the range, and unnecessary parts
+/// make write batches smaller until they are merged.
 const MAX_PARTS: usize = 16;
 
 /// Minimum number of sampled requests per part.
 const MIN_PART_SAMPLES: usize = 32;
 
-/// Analyzes a sample of requests, oldest first, to a range that covers `span`. The range has been
-/// hot for `for_seconds`. `shares` is its load divided by the mean load of a store, and so the
-/// number of parts that would spread it evenly.
+/// Analyzes a sample of requests to a range that covers `span`. The sample has the first and the
+/// last key of each request, oldest request first.
+///
+/// The range has been hot for `for_seconds`. `shares` is its load divided by the mean load of a
+/// store, and so the number of parts that would spread it evenly.
 pub(crate) fn analyze_sample(
     sample: &[KeyBounds],
     span: &Span,

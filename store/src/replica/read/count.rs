@@ -1,7 +1,12 @@
 //! Key counts at a revision (`docs/internals/etcd-api.md`).
 //!
-//! A count adds up the replica's [counted spans](crate::fsm::key_counts), and scans the rest. The
-//! scan reads no value rows, runs on a blocking thread and stops at a work limit.
+//! Scanning a whole range for every count would be slow. So the replica keeps the results of
+//! earlier scans as [counted spans](crate::fsm::key_counts), which apply keeps current. A count
+//! adds those up, and scans the rest.
+//!
+//! The scan does not read large values, which are stored separately. It runs on a blocking thread
+//! and stops at a work limit. A request makes at most one scan, and returns a resume key if it
+//! needs more.
 
 use std::sync::Arc;
 
@@ -22,7 +27,8 @@ use crate::storage::history::{ReadError, RevisionCursor};
 /// [Cost](ScannedKey::cost) at which a scan ends: this many small rows, or 16 MiB.
 const MAX_COST: usize = 32_768;
 
-/// Cost from which the result of a scan is kept, even if the request covers only part of the range.
+/// Cost from which the result of a scan is kept as a counted span. If the request covers the whole
+/// range, the result is kept at any cost.
 const MIN_KEPT_COST: usize = 1_024;
 
 /// Starts serving a count. The sender stops waiting at `deadline`.
@@ -40,6 +46,7 @@ pub(super) async fn count(
 ) -> Result<CountResponse, Error> {
     let span = request.span;
     let revision = request.revision;
+    // Wait until every change to the span up to the revision is applied.
     replica.resolve(request.target, &span, revision).await?;
     replica.load.record_read(span.start(), span.start(), 0);
 
@@ -53,6 +60,7 @@ pub(super) async fn count(
     let mut response = CountResponse::default();
     let mut has_scanned = false;
     let mut rest = Some(span);
+    // Take the span part by part, from its start.
     while let Some(span) = rest {
         let step = replica.shared.key_counts().first_step(&span, revision);
         let (part, max_cost) = match step {
@@ -65,12 +73,15 @@ pub(super) async fn count(
                 response.resume_key = Some(span.start().clone());
                 break;
             }
-            // The part may have grown since the scan that chose its bounds.
+            // The part is a counted span, but its count at this revision is unknown. Only a scan of
+            // the whole part supplies it. The part may have grown since an earlier scan chose its
+            // bounds, so allow more work.
             CountStep::Tracked(part) => (part, 2 * max_cost),
             CountStep::Untracked(part) => (part, max_cost),
         };
 
         let (scanned, cost) = scan(replica, &part, revision, max_cost, deadline).await?;
+        // If the scan stopped at its limit, its count covers only the keys before that point.
         let before_resume = scanned.resume_key.and_then(|key| part.before(&key));
         let part = before_resume.unwrap_or(part);
         if is_whole_range || cost >= table_limit(MIN_KEPT_COST, 4) {

@@ -1,4 +1,6 @@
-//! A range's part of `holdfast kv du`. It adds nothing to the range's load, so it causes no split.
+//! A range's part of `holdfast kv du`, which reports the keys and bytes under each *child* of a
+//! prefix, such as `a/b/` under the *parent* `a/`. It adds nothing to the range's load, so it
+//! causes no split.
 //!
 //! A request has a *budget*: the number of SST blocks that it may read in this range. A large range
 //! is therefore sampled, or estimated from its size and key count (see `storage::du`).
@@ -40,6 +42,8 @@ async fn measure(
     separator: u8,
     deadline: Instant,
 ) -> Result<Breakdown, Error> {
+    // Wait until the writes up to the revision are applied, and then for the store's other `du`
+    // requests, which run one at a time.
     let span = request.span.clone();
     replica
         .resolve(request.target, &span, request.revision)
@@ -48,7 +52,8 @@ async fn measure(
         .await
         .map_err(|_| Error::NotReady("too many du requests are running".to_owned()))?;
 
-    // The statistics cover the whole range, so they must not be used for a part of it.
+    // The range's statistics, its key count and size, cover the whole range. So they must not be
+    // used for a part of it.
     let (is_whole_range, key_count, size_bytes) = {
         let state = replica.shared.read();
         let is_whole_range = state.descriptor.as_ref().is_some_and(|it| it.span == span);
@@ -60,6 +65,7 @@ async fn measure(
         prefix: request.prefix.clone(),
         separator,
     };
+    // If a large range lies within one child, its statistics are the answer.
     let only_child = parent.enclosing_child(&span).filter(|_| is_large);
 
     read_blocking(replica, &span, move |view| {
@@ -89,6 +95,7 @@ async fn measure(
         } else {
             du::measure(view, &request, &parent, &bounds)?
         };
+        // Make the estimates add up to the statistics.
         if is_coarse || (is_whole_range && found.total().estimated) {
             found.fit(total()?);
         }

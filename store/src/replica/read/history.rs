@@ -1,5 +1,9 @@
 //! Reads of a replica's [`history`]: a key at a revision, a key's versions,
 //! and the changes to a span.
+//!
+//! Old versions are read from an engine snapshot. A split or a merge can change the range during a
+//! read, so each read checks the span in the snapshot's own *range row*, which holds the replica's
+//! applied state. The store may have dropped the history below its *GC revision*.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,11 +36,15 @@ pub(crate) async fn get_at(
     keys_only: bool,
 ) -> Result<Option<Record>, Error> {
     let engine = &replica.ctx.engine;
+
+    // Reading at `revision` means undoing the later changes, so the history must be complete from
+    // the next revision on.
     if revision.next() < engine.gc_revision() {
         return Err(Error::Compacted(engine.gc_revision()));
     }
 
-    // An unchanged record needs no engine snapshot, which would force a commit.
+    // If the key has not changed since `revision`, its newest record is the result. That saves an
+    // engine snapshot, which would force the engine to commit its buffered writes.
     if let Some(record) = record_if_unchanged(replica, key, revision, keys_only)? {
         return Ok(Some(record));
     }
@@ -45,7 +53,8 @@ pub(crate) async fn get_at(
     let key = key.clone();
     let read =
         move |view: &EngineSnapshot| history::record_at(view, key.as_bytes(), revision, keys_only);
-    // History rows are not prefetched, and a disk read on this thread would stall other ranges.
+    // While the engine's lookups wait for the disk, a read on this thread would stall other ranges.
+    // History rows are not prefetched, so use a blocking thread.
     if engine.is_slow() {
         return read_blocking(replica, &span, read).await;
     }
@@ -84,8 +93,9 @@ pub(super) fn record_if_unchanged(
         return Ok(Some(record));
     }
 
-    // The two lookups are not atomic: a commit or an ingestion may have been adding or deleting
-    // both rows. Only a second failure between two reads of the same record is corruption.
+    // A large value is in a row of its own, and loading it has failed. The lookups of the record
+    // and the value are not atomic: a commit or a snapshot installation may have been adding or
+    // deleting both rows. Only a second failure between two reads of the same record is corruption.
     let check_unchanged = || {
         if get()? == Some(stored.disk_form()) {
             Ok(())
@@ -111,6 +121,8 @@ pub(crate) async fn changes(
     max_bytes: usize,
     projection: Projection,
 ) -> Result<FeedPage, Error> {
+    // The replica has no change after its last applied revision, so read only that far. The caller
+    // has waited for all writes up to `end`, so a page that gets there is complete up to `end`.
     let applied = FeedCursor::after(replica.shared.read().last_revision);
     if applied <= start {
         return Ok(FeedPage::empty(end));
@@ -194,8 +206,8 @@ pub(super) async fn open_view(replica: &Replica) -> Result<EngineSnapshot, Error
     view.map_err(|error| replica.engine_failed(error))
 }
 
-/// Returns the replica's range row in `view`, which can be ahead of the published state. Fails
-/// unless `has_keys` accepts its span.
+/// Returns the replica's range row in `view`, which can be ahead of the replica's state in memory.
+/// Fails unless `has_keys` accepts its span.
 pub(super) fn range_row(
     replica: &Replica,
     view: &EngineSnapshot,

@@ -27,7 +27,7 @@ async fn is_recorded(replica: &Arc<Replica>, query: IdempotencyQuery) -> Result<
         return Err(Error::Invalid("the idempotency key is too long".to_owned()));
     }
 
-    // The first attempt may still be in replication.
+    // The first attempt may still be in replication, so wait for the pending writes of this key.
     let span = Span::single(&query.key);
     replica
         .wait_for_batches(query.target, &span, Revision::MAX)

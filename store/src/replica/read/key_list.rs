@@ -35,7 +35,8 @@ pub(crate) fn start(replica: Arc<Replica>, request: KeysRequest, reply: Reply) {
     spawn_read(reply, async move { list(&replica, &request).await });
 }
 
-/// Lists one page, after the waits that `request` asks for.
+/// Lists one page. If `request.wait_for` is set, first waits for the writes and transactions up to
+/// that revision that may attach a key to the lease or change a listed key.
 pub(crate) async fn list(
     replica: &Arc<Replica>,
     request: &KeysRequest,
@@ -53,6 +54,7 @@ pub(crate) async fn list(
         // so that a key that changes in between is seen in at least one of them.
         let locks = replica.shared.read().locks.clone();
         let page = first_page(replica, &request.span, request.lease).await?;
+        // The range may have split while the page was read.
         replica.admit_span(request.target, &request.span)?;
 
         match blocking_lock(&locks, request, &page) {
@@ -116,12 +118,14 @@ fn read_page(
             break;
         }
 
+        // A row of the lease index only names the key. The revision and size are in its record.
         if lease.is_some() && row.value.is_some() {
             row.value = view.get(RecordKey::new(&key).as_ref())?;
         }
         cost += row.cost;
         if let Some(stored) = row.value {
-            // Values count although they are not read, so that one entry can delete the page.
+            // The page returns no values, but one Raft entry must be able to delete all of its
+            // keys. So the sizes of their values count toward the limit too.
             let stored = StoredRecord::decode(stored)?;
             cost += stored.value_len() / BYTES_PER_COST;
             key_bytes += key.len();

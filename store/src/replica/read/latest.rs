@@ -1,11 +1,15 @@
 //! Reads whose revision the store chooses, which saves the router a round trip
 //! (`docs/internals/mvcc.md`).
 //!
-//! A leader gets the current revision from the sequencer, which is normally in its zone.
+//! For a `Current` read, the leader gets the current revision from the sequencer, which is normally
+//! in its zone.
 //!
-//! Any replica can serve a recent revision. It has every change up to its last applied write, but
-//! the client may already have seen a higher revision from another range. The replica cannot tell
-//! whether its own range has changed in between, so it asks the leader once:
+//! Any replica can serve a `Recent` read. It has every change up to its last applied write, but the
+//! client may already have seen a higher revision from another range. The replica cannot tell
+//! whether its own range has changed in between, so it asks the leader to *resolve* a revision that
+//! the sequencer has already allocated. The leader waits for its *sealed* batches, which are the
+//! writes in flight that may have a revision up to that one, and returns its applied index. Once
+//! the replica has applied that index, it serves reads up to that revision without asking again:
 //!
 //! ```text
 //! router                      follower, last write at 10       leader
@@ -82,6 +86,8 @@ impl Replica {
         }
     }
 
+    /// Returns a revision of `at_least` or later at which this replica can read `span`. If the
+    /// replica is not known to have reached `at_least`, it first resolves `allocated`.
     async fn recent_revision(
         self: &Arc<Self>,
         target: TargetRange,
@@ -94,8 +100,9 @@ impl Replica {
             return Err(self.not_leader());
         }
 
-        // The client's next read must be at this revision or later, perhaps in another range. The
-        // lowest revision that includes the last write is the one that other replicas have too.
+        // Choose the lowest revision that includes this range's last write. The client's next read
+        // must be at the chosen revision or later, perhaps in another range, and a higher one would
+        // make it more likely that the replica there has to catch up first.
         let choose = || {
             let wanted = at_least.max(self.shared.read().last_revision.max(Revision(1)));
             let reached = self.local_revision(target, span)?;
@@ -132,14 +139,17 @@ impl Replica {
 
     /// Returns the highest revision up to which this replica has every change to `span`.
     ///
-    /// Later entries have higher revisions than the applied ones. The exception is the write of a
-    /// transaction that holds a lock, and its revision exceeds that of the lock.
+    /// Later entries have higher revisions than the applied ones, with one exception. A cross-range
+    /// transaction writes its locked keys at the revision of its commit, which may be below the
+    /// last applied one. It is always above the revision of the lock, so the result is at most that
+    /// of any lock that blocks reads of `span`.
     pub(crate) fn local_revision(
         &self,
         target: TargetRange,
         span: &Span,
     ) -> Result<Revision, Error> {
-        // Read this first, so that the state has the locks of the entries that it covers.
+        // Read the resolved revision before the state. Otherwise it could cover an entry that was
+        // applied in between, and a lock of that entry would be missing from `state`.
         let resolved = *self.resolved.lock();
         let state = self.shared.get();
         self.admit_span(target, span)?;

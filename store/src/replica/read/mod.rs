@@ -9,9 +9,10 @@
 //! because a range whose bounds changed in between must not respond. Neither must a replica that
 //! lost leadership.
 //!
-//! Except for stale reads, a read also [waits](wait) for writes that may already have a revision:
-//! sealed batches and transactions that hold locks. A stale read of a locked key succeeds and
-//! reports unknown staleness.
+//! Except for stale reads, a read also [waits](wait) for writes that may already have a revision
+//! but are not applied yet. Those are the transactions that hold locks, and the *sealed* batches,
+//! which the leader has closed to new writes in order to get their revisions. A stale read of a
+//! locked key succeeds and reports unknown staleness.
 
 pub(crate) mod count;
 pub(crate) mod du;
@@ -48,7 +49,8 @@ pub(crate) async fn staleness_ms(replica: &Arc<Replica>) -> u64 {
     staleness_ms
 }
 
-/// Encodes the result of a read. If the store has `chosen` the revision, that comes first.
+/// Encodes the result of a read. A router can leave the choice of the revision to the store (see
+/// `latest`). A successful response then begins with the `chosen` revision.
 fn encode_result<T: Serialize>(
     chosen: Option<Revision>,
     result: &Result<T, Error>,

@@ -37,7 +37,8 @@ impl ScanPage {
     }
 
     /// Offers the next stored row of the span. Returns false, without adding it, if the page is
-    /// already full. Calls `get` to read a value row.
+    /// already full. A large value is stored in a separate *value row*, which this reads with
+    /// `get`.
     ///
     /// # Errors
     /// Fails if the row is corrupt, or if `get` fails.
@@ -91,7 +92,9 @@ pub(super) fn span_before(span: &Span, resume: &Bytes, reverse: bool) -> Option<
     }
 }
 
-/// Returns the resume key of a page that ends just before `key` in scan order.
+/// Returns the resume key of a page that ends just before `key` in scan order. In a forward scan,
+/// that is the start of the remaining span. In a reverse scan, it is its exclusive end, and so the
+/// successor of `key`.
 pub(super) fn resume_key(key: &Bytes, reverse: bool) -> Bytes {
     if reverse {
         keys::successor(key)

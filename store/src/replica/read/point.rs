@@ -1,4 +1,11 @@
-//! Point reads: linearizable, at a revision, or stale.
+//! Point reads: linearizable, at a revision, or stale (`docs/internals/write-path.md`).
+//!
+//! A read on the leader must not miss a write that has a revision but is not visible yet. Such a
+//! write is in a *sealed* batch, which the leader has closed to new writes and not yet applied, or
+//! behind a transaction's lock. The read waits for both.
+//!
+//! A client that leaves too many responses unread is disconnected. So a read also waits for
+//! *capacity* in the connection's send buffer before it builds a response.
 
 use std::sync::Arc;
 
@@ -23,8 +30,8 @@ use crate::replica::write::stopping_error;
 /// Maximum number of times that one read tries to delete an expired record.
 const MAX_EXPIRY_ATTEMPTS: usize = 3;
 
-/// Serves a linearizable read on a replica that holds its lease now. Responds inline unless the
-/// read has to wait. The time since `started` counts as reading.
+/// Serves a linearizable read on a replica that holds the leader lease now. Responds inline unless
+/// the read has to wait. The response's timing reports the time since `started` as reading.
 pub(crate) fn serve_with_lease(
     replica: &Arc<Replica>,
     request: GetRequest,
@@ -47,6 +54,8 @@ pub(crate) fn serve_with_lease(
 pub(crate) fn spawn(replica: Arc<Replica>, mut request: GetRequest, reply: Reply) {
     let arrived = clock::now();
     tokio::spawn(async move {
+        // A request with `Current` or `Recent` leaves the choice of the revision to the store. This
+        // turns it into a read at the `chosen` revision, which the response then includes.
         let span = Span::single(&request.key);
         let chosen = replica.choose_revision(request.target, &span, &mut request.consistency);
         let (chosen, read) = match chosen.await {
@@ -191,10 +200,12 @@ async fn get_on_leader(
     let term = replica.term();
     let path = replica.confirm_leadership().await?;
 
-    // A sealed write may already have a revision below one that a client has seen elsewhere.
+    // A sealed write may already have its revision, and a client may have seen a higher one from
+    // another range. The read must then include that write.
     replica.wait_for_sealed(term, Some(key), revision).await?;
 
-    // A transaction that locks the key later also gets its revision later, so the read precedes it.
+    // Wait only for the lock that is there now. A transaction that locks the key later also gets
+    // its revision later, so the read precedes it.
     if let Some(lock) = blocking_lock(replica, request, revision)? {
         replica.wait_for_release(term, lock).await?;
     }
@@ -254,6 +265,7 @@ async fn get_local(
     })
 }
 
+/// Reads the latest record that this replica has, and reports how stale it may be.
 async fn get_stale(
     replica: &Arc<Replica>,
     request: &GetRequest,
@@ -301,6 +313,7 @@ fn latest_record(replica: &Replica, request: &GetRequest) -> Result<Option<Recor
     }
 }
 
+/// Returns true if the record has a TTL that has passed.
 fn is_overdue(record: &Record) -> bool {
     record.expires_ms != 0 && record.expires_ms <= clock::wall_ms()
 }

@@ -1,4 +1,7 @@
 //! The range's part of a router's readiness probe (`docs/adr/0034-readiness-probe.md`).
+//!
+//! A router tests whether it can serve requests by sending a probe to the leader of one range. The
+//! leader fails the probe if it could not serve a read or commit a write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +16,8 @@ use crate::replica::Replica;
 /// Time that a probe waits for the sequencer, or for its own write.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// Time after which a write counts as stuck. A range that is only slow must pass, or its clients
-/// would be left without a router. A write can wait for two fsyncs of 2 s.
+/// Time after which a write counts as stuck. A range that is only slow must pass, or every router
+/// would become unready. This is long enough for a write that waits for two fsyncs of 2 s each.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
 
 impl Replica {
@@ -24,6 +27,7 @@ impl Replica {
         self.confirm_leadership().await?;
         self.admit_span(probe.target, &probe.span)?;
 
+        // A *sealed* batch is closed to new writes, and is waiting for its revisions or its commit.
         let oldest = self.writes.lock().sealed.oldest();
         if oldest.is_some_and(|sealed| sealed.elapsed() > STUCK_AFTER) {
             return Err(Error::NotReady("writes do not commit".to_owned()));
@@ -38,15 +42,17 @@ impl Replica {
             return Err(Error::NotReady(error.to_string()));
         }
 
-        // Only a commit tests the followers' logs. It is too costly for a healthy, idle range.
-
+        // None of this shows that the followers can append to their logs. Only a commit does, and
+        // that is too costly for a healthy, idle range. So commit a no-op only if there is a sign
+        // of trouble, and no client's write is already in flight.
         match probe.span.first_key() {
             Some(key) if oldest.is_none() && self.writes_may_fail() => self.commit_no_op(key).await,
             _ => Ok(()),
         }
     }
 
-    /// Returns true if this store's writes fail or are stuck, or a quorum needs a slow peer.
+    /// Returns true if writes on this store have been attempted for more than [`MAX_WAIT`] without
+    /// any commit, or if this range has no quorum without a voter whose disk is slow.
     fn writes_may_fail(&self) -> bool {
         let now = clock::now();
         let since = *self.ctx.uncommitted_since.lock();

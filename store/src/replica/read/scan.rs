@@ -7,10 +7,10 @@
 //! Only one scan per store at a time may skip a long run of such rows. The others wait and then
 //! start over on a new snapshot, in which they can seek past the tombstones that it has found.
 //!
-//! A snapshot scan first waits for the pending batches that may have revisions up to its own. Its
-//! page ends before the first key that a transaction may still write at such a revision. If the
-//! page would be empty, the scan waits for that lock. A stale scan ignores locks, and then reports
-//! unknown staleness.
+//! A snapshot scan first waits for the batches of writes that are not applied yet but may have
+//! revisions up to its own. Its page ends before the first key that a transaction has locked and
+//! may still write at such a revision. If the page would be empty, the scan waits for that lock. A
+//! stale scan ignores locks, and reports unknown staleness if its span has any.
 
 use std::mem;
 use std::sync::Arc;
@@ -45,10 +45,11 @@ const SHORT_RUN_COST: usize = 4096;
 /// Cost at which a page ends, even if it is empty.
 const MAX_PAGE_COST: usize = 200_000;
 
-/// Maximum wait for a cursor. It keeps the queue from filling with scans that have timed out.
+/// Maximum wait for a permit from `scan_cursors`, which limits the scans that run at once. It keeps
+/// the queue from filling with scans that have timed out.
 const CURSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum time for which a page stays in memory while its count waits behind other counts.
+/// Maximum time for `count_rest`. The page stays in memory while that waits behind other counts.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Starts serving a scan.
@@ -60,6 +61,7 @@ pub(crate) fn start(replica: Arc<Replica>, mut request: ScanRequest, reply: Repl
         };
         reply.wait_for_capacity().await;
         let started = clock::now();
+        // If the request leaves the revision to the store, this makes it a read at a fixed one.
         let chosen =
             replica.choose_revision(request.target, &request.span, &mut request.consistency);
         let (chosen, mut result) = match chosen.await {
@@ -83,7 +85,8 @@ pub(crate) fn start(replica: Arc<Replica>, mut request: ScanRequest, reply: Repl
     });
 }
 
-/// Serves [`ScanRequest::count_rest`]. After a failure, the router sends a separate count.
+/// Counts the keys that follow a full page, if the request asks for that. Returns `None` after a
+/// failure, and the router then sends a separate count.
 async fn count_rest(
     replica: &Arc<Replica>,
     scan: &ScanRequest,
@@ -181,6 +184,8 @@ async fn scan_snapshot(
     // Locks that are taken from now on have higher revisions.
     let mut has_waited = false;
     while let Some((key, lock)) = replica.first_lock_before(span, revision, reverse) {
+        // A lock can cover several keys. Read the part of the span that precedes them in scan
+        // order.
         let locked = lock.extent(&key);
         let end = if reverse {
             locked.end().clone()
@@ -191,7 +196,8 @@ async fn scan_snapshot(
             && let Some(unlocked) = span_before(span, &end, reverse)
         {
             let (rows, resume) = read_page(replica, request, &unlocked, revision).await?;
-            // One wait per page keeps the request within its deadline.
+            // Wait for the lock only if the page would be empty, and at most once, which keeps the
+            // request within its deadline.
             if has_waited || !rows.is_empty() || resume.is_some() {
                 return Ok((rows, resume.or(Some(end))));
             }
@@ -244,13 +250,16 @@ async fn read_page(
             return Ok(page.finish());
         }
 
-        // The scan that holds the mutex may be waiting for this permit.
+        // The scan has met a long run of absent keys, and must start over with the mutex. Release
+        // the permit first, because the scan that holds the mutex may be waiting for it.
         drop(permit);
         long_scan_guard = Some(replica.ctx.long_scan_mutex.lock().await);
     }
 }
 
-/// Returns the cheapest source of the keys in `span` that were deleted after `revision`.
+/// A scan at `revision` must also return the keys that were deleted since, which have no record any
+/// more. Lists those in `span` if they are known in memory, or if the range has had no later write.
+/// Otherwise the scan has to find them in the history.
 pub(super) fn deleted_keys(
     replica: &Replica,
     view: &EngineSnapshot,
@@ -266,7 +275,8 @@ pub(super) fn deleted_keys(
     Ok(DeletedKeys::Unknown)
 }
 
-/// Adds records to the page until it is full. Returns false if the scan must wait for its turn.
+/// Adds records to the page until it is full. Returns false if the scan needs `long_scan_mutex` to
+/// continue.
 async fn fill(
     page: &mut ScanPage,
     records: RevisionCursor,

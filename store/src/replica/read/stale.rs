@@ -4,6 +4,9 @@
 //! Instead, a replica that is being read *refreshes*: it asks the leader for its log index. Once it
 //! has applied that index, it has every write that was acknowledged before it asked. This needs no
 //! Raft timers, so the range can stay hibernated.
+//!
+//! A *recent read*, such as etcd's `serializable` read, reports no bound (see `latest`). It uses
+//! the refreshes only to reject a replica that has lost contact with its leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,8 +39,9 @@ const _: () = assert!(MAX_FAILING_TIME.as_millis() > 2 * DEFAULT_ELECTION_TIMEOU
 /// may have changed long ago.
 pub(crate) const UNKNOWN_STALENESS_MS: u64 = u64::MAX;
 
-/// The last time at which a follower that serves stale reads refreshed from this leader. Such a
-/// follower must learn of commits without the usual delay. Clones share the state.
+/// The last time at which a follower that serves stale reads refreshed from this leader. A leader
+/// normally delays sending its commit index, but must send it at once while such a follower exists.
+/// Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FollowerReads(Arc<Mutex<Option<Instant>>>);
 
@@ -81,6 +85,8 @@ impl Replica {
             return leader_staleness_ms(&status);
         }
         let up_to_date_at = self.freshness.0.lock().up_to_date_at;
+        // The monotonic clock may stop while the machine is suspended, so the age is unknown after
+        // that.
         let age = up_to_date_at.and_then(|at| hibernation.suspend.elapsed(at));
         age.map_or(UNKNOWN_STALENESS_MS, millis)
     }
@@ -164,6 +170,8 @@ impl Replica {
     /// Helps a follower that serves reads to get from `applied` to `index`, and to stay current.
     pub(super) async fn send_commit_index(&self, applied: u64, index: u64) -> Option<()> {
         *self.follower_reads.0.lock() = Some(clock::now());
+        // A leader whose log is stalled sends no extra heartbeat, which would delay its
+        // replacement.
         if applied < index && !self.rejects_writes_for_log_stall() {
             // The follower may lack only the commit index.
             self.raft.trigger().heartbeat().await.ok()?;

@@ -143,6 +143,10 @@ impl Replica {
     }
 
     /// Returns true if a write to `key` may have a revision but is not applied.
+    ///
+    /// A batch that ended with an unknown outcome may still be committed by another leader. Its
+    /// keys are no longer known, so this is true for every key until an entry of a later term is
+    /// applied.
     pub(super) fn has_sealed_write(&self, key: &Key) -> bool {
         let sealed = &self.writes.lock().sealed;
         sealed.blocks(sealed.last(), Some(key), Revision::MAX)
@@ -182,7 +186,9 @@ impl Replica {
         if self.is_stopped() {
             return Err(stopping_error());
         }
-        // openraft discards a deposed leader's entries before it publishes the new term.
+        // openraft discards a deposed leader's entries before it publishes the new term, and
+        // another leader may still commit them. So a batch that ended with an unknown outcome in
+        // `term` also counts as the end of the leadership.
         let is_uncertain = self.writes.lock().sealed.uncertain_term() >= Some(term);
         if is_uncertain || !self.is_leader() || self.term() != term {
             return Err(self.not_leader());

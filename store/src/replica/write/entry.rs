@@ -36,10 +36,14 @@ use crate::replica::Replica;
 use crate::replica::load::LoadTotals;
 
 /// A sealed batch. If it is dropped with writes left, it responds with `OutcomeUnknown`.
+///
+/// A read must wait for a sealed batch that may get a revision at or below its own. So each batch
+/// stays in the replica's `sealed` list until it is dropped.
 pub(super) struct InFlightEntry {
     pub(super) replica: Arc<Replica>,
     pub(super) id: BatchId,
-    /// The renewal of the leader lease that must end before the proposal.
+    /// openraft appends only under a leader lease, which may have expired while the range was idle.
+    /// If it is being renewed, the proposal waits for that.
     pub(super) renewal: Option<Renewal>,
     /// The leader's term when the batch was sealed.
     pub(super) term: u64,
@@ -65,8 +69,10 @@ impl InFlightEntry {
         let id = self.id;
         let now = clock::now();
 
-        // The sequencer has also checked each put that names a client lease. Its verdict goes into
-        // the entry, unless it is a refusal that may be gone on a retry.
+        // The sequencer stores the clients' leases. With the allocation, it has therefore also
+        // returned a *verdict* for each put that names one: whether the lease accepts the key. The
+        // verdict goes into the entry. If it is a refusal that may be gone on a retry, the write
+        // leaves the batch instead.
         if !allocation.verdicts.is_empty() {
             let mut verdicts = allocation.verdicts.into_iter();
             for (size, mut pending) in std::mem::take(&mut self.batch) {
@@ -125,13 +131,15 @@ impl InFlightEntry {
         let entry = EncodedCommand(encode_writes(stamp, header, writes));
         let callback = Callback::timed(move |result, committed| self.complete(result, committed));
 
-        // The core's queue always has capacity, since a range has only a few entries in flight.
-        // If it were full or the core has stopped, the callback is dropped, which responds to the
-        // writes. Without `unconstrained`, tokio's cooperative scheduling could postpone the send.
+        // Pass the entry to openraft's core task without waiting. Its queue always has capacity,
+        // since a range has only a few entries in flight. If it were full or the core has stopped,
+        // the callback is dropped, which responds to the writes. Without `unconstrained`, tokio's
+        // cooperative scheduling could postpone the send.
         let send = pin!(unconstrained(
             replica.raft.client_write_ff(entry, Some(callback))
         ));
         if send.now_or_never().is_none() {
+            // The queue was full, so the entry is known not to have been appended.
             replica.writes.lock().sealed.finish(id, true);
         }
     }
@@ -168,7 +176,8 @@ impl InFlightEntry {
                     return self.reject(&error);
                 }
 
-                // The writes are sealed again later, and get new revisions.
+                // This is still the leader, but its lease has expired. Queue the writes again, and
+                // pause proposals until the lease is renewed. They then get new revisions.
                 METRICS.proposals[ProposalResult::Rejected].increment(1);
                 let proposals = &mut self.replica.writes.lock().proposals;
                 proposals.put_back(std::mem::take(&mut self.batch));
@@ -188,7 +197,8 @@ impl InFlightEntry {
         self.finish();
     }
 
-    /// Passes the latency of this entry, which was applied at `now`, to the proposal queue.
+    /// Passes the latency of this entry, which was applied at `now`, to the proposal queue. That
+    /// adjusts its *depth*, the number of entries that may be in flight.
     fn adjust_depth(&self, now: Instant) {
         let is_saturated = self.replica.ctx.is_saturated.load(Ordering::Relaxed);
         let proposals = &mut self.replica.writes.lock().proposals;
@@ -208,8 +218,10 @@ impl InFlightEntry {
         }
     }
 
-    /// Responds to each write. A deferred write returns to the front of the queue instead, behind
-    /// the deletes of the expired records that it found.
+    /// Responds to each write, unless apply has *deferred* it to a later entry. That happens if the
+    /// write found *overdue* records, which have expired but are not deleted yet, or if the entry's
+    /// rows grew too large. Such a write returns to the front of the queue, behind the deletes of
+    /// those records.
     fn respond(&mut self, result: ApplyResult, committed: Instant, now: Instant) {
         let outcomes = match result {
             ApplyResult::Writes(outcomes) if outcomes.len() == self.batch.len() => outcomes,

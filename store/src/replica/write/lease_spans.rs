@@ -19,8 +19,9 @@ impl Replica {
     /// Handles a write that the sequencer has refused with `error`.
     ///
     /// If a lease lacks a span for this range, the leader registers it and queues the write again.
-    /// The router can do that too, but would cross to the leader's zone two more times. It still
-    /// handles the writes that need more than one registration.
+    /// If the write were rejected instead, the router would register the span and resend it, which
+    /// costs two more crossings to the leader's zone. That still happens to a write that needs more
+    /// than one registration.
     pub(super) fn register_or_reject(self: &Arc<Self>, mut pending: PendingWrite, error: &Error) {
         let (&Error::LeaseRefused(id, LeaseRefusal::Unregistered), Some(range)) =
             (error, self.descriptor())
@@ -34,7 +35,9 @@ impl Replica {
             return pending.reject(error);
         }
 
-        // The write keeps its memory reservation, which bounds the number of these tasks.
+        // The write now waits for the sequencer, so it gives up its place among the admitted writes
+        // (the flow control window). It keeps its memory reservation, which bounds the number of
+        // these tasks.
         if let Responder::Rpc { reservation, .. } = &mut pending.responder {
             reservation.leave_window();
         }

@@ -1,12 +1,14 @@
 //! Lock wait queue: holds writes that conflict with a transaction's locks, and admits them in
 //! arrival order (like TiKV's `LockWaitQueues`). Performs no I/O.
 //!
-//! A write waits if one of its keys is locked, is claimed by a lock request that is being
-//! replicated, or is needed by an earlier waiter. Waiters are not sealed, so they block no reads.
-//! The queue only provides fairness: apply checks the locks again.
+//! A write waits if one of its keys is locked, is *claimed* by a lock request that is still being
+//! replicated, or is needed by an earlier waiter. A waiter is not yet in a batch and has no
+//! revision, so reads do not wait for it. The queue only provides fairness: apply checks the locks
+//! again.
 //!
 //! A transaction that already holds a lock in this range bypasses the waiters, which may be waiting
-//! for it. It then waits only for locks on smaller keys, so the queue adds no deadlocks.
+//! for it. Transactions that wait take their locks from the largest key down. It therefore waits
+//! only for locks on smaller keys, and the queue adds no deadlocks.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -60,7 +62,7 @@ pub(super) struct LockQueue {
     needed: SpanMap<Arc<LockInfo>>,
     /// The keys of admitted lock requests. A claim ends when its request is dropped.
     claimed: SpanMap<Weak<LockInfo>>,
-    /// The transactions with locks in this range, computed at most once between two wakes.
+    /// The transactions with locks in this range. Computed on demand, and cleared by each `wake`.
     holders: OnceCell<BTreeSet<TxnId>>,
 }
 
@@ -97,6 +99,8 @@ impl LockQueue {
         std::mem::take(&mut self.waiters)
     }
 
+    /// Admits or rejects a write, or queues it and returns `None`. `wait` is set if it has been
+    /// waiting already.
     fn evaluate(
         &mut self,
         mut pending: PendingWrite,
@@ -124,8 +128,9 @@ impl LockQueue {
             .filter(|(txn, _)| *txn == blocker.txn)
             .unwrap_or((blocker.txn, now));
         if now >= since + MAX_LOCK_WAIT {
-            // The write may be the duplicate of one that was applied before the key was locked.
-            // Only apply can tell, and it returns either that outcome or `Locked`.
+            // The wait is over, but do not reject the write here. It may be the duplicate of one
+            // that was applied before the key was locked. Only apply can tell, and it returns
+            // either that outcome or `Locked`.
             return Some((pending, Ok(())));
         }
 
@@ -186,6 +191,8 @@ impl LockQueue {
         })
     }
 
+    /// Returns true if `write` need not queue behind earlier waiters. That applies to the commit or
+    /// the lock request of a transaction that holds a lock here, and to the expiry of a key's TTL.
     fn passes_waiters(&self, write: &Write, locks: &LockTable) -> bool {
         let txn = match (&write.condition, &write.mutation) {
             (Condition::Prepared(prepared), _) => prepared.txn,

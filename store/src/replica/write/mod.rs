@@ -1,8 +1,10 @@
 //! Leader write path: from admission into the Raft log and back to the client.
 //!
-//! A write passes the [lock queue](lock_queue) and joins the [proposal queue](proposal_queue). The
-//! leader [seals](sealed) a batch from that queue, then requests its revisions from the sequencer,
-//! and proposes it as one [`entry`] when they arrive.
+//! A write first waits in the [lock queue](lock_queue) if a transaction has locked one of its keys.
+//! It then joins the [proposal queue](proposal_queue). The leader takes a batch from that queue and
+//! [*seals*](sealed) it: it closes the batch to new writes and records its keys, so that reads can
+//! wait for it. It then requests the batch's revisions from the sequencer, and proposes it as one
+//! [`entry`] when they arrive.
 //!
 //! No task is spawned per write or per entry. The connection's task queues the writes it has read
 //! and seals them. The sequencer client's task proposes them. The apply task responds to each write
@@ -49,6 +51,8 @@ pub(crate) struct WriteState {
     proposals: ProposalQueue<PendingWrite>,
     /// The batches that reads must wait for.
     pub(super) sealed: SealedBatches,
+    /// The spans whose keys are being listed for a span delete. A write to one makes the list
+    /// outdated. This is unrelated to the watches of clients.
     watched_spans: WatchedSpans,
 }
 
@@ -84,7 +88,8 @@ impl Replica {
     pub(crate) fn enqueue(self: &Arc<Self>, pending: PendingWrite) {
         let mut writes = self.writes.lock();
 
-        // A write waits for locks before it is sealed, because reads would wait with a sealed one.
+        // A write waits for locks before it is sealed. Reads wait for sealed writes, so otherwise
+        // they would have to wait for the lock too.
         let dequeued = writes.lock_queue.offer(pending, &self.shared.read().locks);
         if let Some(dequeued) = dequeued {
             writes.push(dequeued);
@@ -111,7 +116,8 @@ impl Replica {
     /// Seals queued writes up to the in-flight limit and requests their revisions. Rejects them
     /// instead if this replica cannot commit them.
     pub(crate) fn propose(self: &Arc<Self>) {
-        // Appends would keep the followers from electing a leader with a working disk.
+        // If this leader's log disk is stalled, it must not send appends. They would keep the
+        // followers from electing a leader with a working disk.
         if self.rejects_writes_for_log_stall() {
             return self.reject_pending(&Error::NotReady(
                 "the range leader's Raft log disk is stalled".to_owned(),
@@ -138,6 +144,8 @@ impl Replica {
             return;
         };
 
+        // A span delete names the keys that the leader has listed. If the span was written since,
+        // the list may be incomplete, so the router must repeat the delete with a lock on the span.
         for outdated in writes.watched_spans.seal(&mut batch, (term, bounds)) {
             outdated.reject(&Error::NeedsSpanLocks);
         }
@@ -149,6 +157,8 @@ impl Replica {
         // waits, which is why a snapshot never changes.
         let keys = batch.iter().flat_map(|(_, pending)| pending.write.keys());
         let now = clock::now();
+
+        // The readiness probe uses this time to detect that writes are attempted but none commits.
         self.ctx.uncommitted_since.lock().get_or_insert(now);
         let entry = InFlightEntry {
             replica: self.clone(),
@@ -218,6 +228,7 @@ impl Replica {
             .proposals
             .remove(|pending| pending.is_expired(now));
         for pending in expired {
+            // For the readiness probe, this also counts as an attempt that has not committed.
             self.ctx.uncommitted_since.lock().get_or_insert(now);
             pending.reject(&deadline_error());
         }

@@ -20,7 +20,9 @@ use crate::metrics::{METRICS, Op, OpResult};
 
 /// A write that is waiting for its outcome.
 ///
-/// Its stage determines what reads and the router can assume:
+/// It waits in the *lock queue* if a transaction has locked one of its keys, and then in the
+/// *proposal queue* for a batch. The leader *seals* the batch by closing it to new writes, gets its
+/// revisions and appends it to the log. The stage determines what reads and the router can assume:
 ///
 /// ```text
 /// stage           reads wait for it  if the leader is deposed
@@ -41,9 +43,11 @@ pub(crate) struct PendingWrite {
     /// For a lock request that has left the [lock queue](super::lock_queue), keeps later writes to
     /// its keys queued until it completes.
     pub claim: Option<Arc<LockInfo>>,
-    /// For a delete of keys that the leader has listed.
+    /// For a span delete, for which the leader has listed the keys. The response includes their
+    /// number.
     pub listing: Option<Listing>,
-    /// True once the leader has tried to register its range with the write's leases.
+    /// A lease accepts keys only in the spans that are registered with it. If this range is not,
+    /// the leader registers it and queues the write again, but only once. True after that attempt.
     pub has_registered: bool,
 }
 

@@ -1,13 +1,15 @@
 //! Proposal queue: batches a leader's pending writes into Raft entries. Performs no I/O.
 //!
-//! Only a few entries per range are *in flight*: sealed but not completed. Writes that arrive
-//! meanwhile wait here, and the next entry takes all of them up to the entry size limit, so batches
-//! grow with load.
+//! The leader *seals* a batch when it takes it from this queue, and the entry is then *in flight*
+//! until it completes. Only a few entries per range may be in flight, and that limit is the
+//! *depth*. Writes that arrive meanwhile wait here, and the next entry takes all of them up to the
+//! entry size limit, so batches grow with load.
 //!
 //! A second entry in flight hides the fsync latency of the first. Across zones, a write would still
-//! wait for the round trips of earlier entries, so a range allows more if its entries are slow. But
-//! more entries are also smaller, and cost more CPU per write. A store that is short of CPU has
-//! slow entries too, so only the fastest recent entry counts, and a saturated store stays at two.
+//! wait for the round trips of earlier entries, so a range raises its depth if its entries are
+//! slow. But more entries are also smaller, and cost more CPU per write. A store that is short of
+//! CPU has slow entries too, and a higher depth would make that worse. So the depth follows the
+//! fastest recent entry, and stays at two while the store is saturated.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,7 +23,7 @@ use crate::context::write_limits::QueueLimits;
 const MIN_DEPTH: u8 = 2;
 const MAX_DEPTH: u8 = 8;
 
-/// Between those bounds, one entry may be in flight for each this much of an entry's latency.
+/// Between those bounds, the depth is the latency of the fastest recent entry divided by this.
 const LATENCY_PER_ENTRY: Duration = Duration::from_millis(1);
 
 /// Time for which the fastest entry counts. It exceeds the time that a store needs to notice that
@@ -157,7 +159,8 @@ impl<T> ProposalQueue<T> {
         }
     }
 
-    /// Pauses the queue until [`resume`](Self::resume). Returns false if it was already paused.
+    /// Pauses the queue until [`resume`](Self::resume). Returns false if it was already paused. The
+    /// leader pauses it while it renews its lease.
     pub(crate) fn pause(&mut self) -> bool {
         !std::mem::replace(&mut self.paused, true)
     }

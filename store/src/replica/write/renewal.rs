@@ -1,5 +1,11 @@
-//! Renews the leader lease that openraft requires for appends (`docs/internals/upstream.md`). The
-//! first write after an election or an idle period may need this.
+//! Renews the leader lease before a write.
+//!
+//! openraft rejects an append if no quorum has acknowledged the leader within the lease duration
+//! (`docs/internals/upstream.md`). That can happen to the first write after an election or an idle
+//! period. The leader then pauses its proposal queue, and renews the lease with a ReadIndex round.
+//!
+//! To save time, the round starts when a batch is *sealed* (closed to new writes), and runs while
+//! the batch gets its revisions from the sequencer.
 
 use std::sync::Arc;
 
@@ -37,7 +43,9 @@ impl Replica {
         let is_expired = status.voter_status != VoterStatus::Sole
             && status.quorum_ack_age.is_none_or(|age| age >= lease);
 
-        // No other batch is in flight until this one is proposed, which keeps the sealing order.
+        // Batches must be proposed in the order in which they were sealed, and this one will wait
+        // for the renewal. So it must be the only one in flight, and the queue is paused behind it.
+        // Otherwise it is proposed as usual, and queued again if openraft rejects it.
         (is_expired && writes.proposals.in_flight() == 1 && writes.proposals.pause()).then(|| {
             let (sender, batch) = oneshot::channel();
             tokio::spawn(self.clone().renew_lease(Some(batch)));
@@ -46,7 +54,8 @@ impl Replica {
     }
 
     /// Renews the lease with a quorum round, proposes `batch`, and resumes the paused queue. The
-    /// round fails after one lease duration.
+    /// round fails after one lease duration. `batch` is `None` if openraft has already rejected the
+    /// writes, which are then back in the queue.
     pub(super) async fn renew_lease(self: Arc<Self>, batch: Option<oneshot::Receiver<Allocated>>) {
         let round = self
             .raft

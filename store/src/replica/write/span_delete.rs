@@ -14,7 +14,9 @@
 //! 5. seal the delete, unless a write to the span was sealed since step 1
 //! ```
 //!
-//! If the leader gives up, the router takes span locks, which wait for their turn.
+//! To *watch* a span here means to note whether a sealed write overlaps it. This is unrelated to
+//! the watches of clients. If the leader gives up, the router deletes the keys in a transaction
+//! with *span locks*, which cover a whole span and wait for conflicting writes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -47,7 +49,8 @@ pub(crate) struct Listing {
 
 struct WatchedSpan {
     span: Span,
-    /// The term and the bounds version of the listing.
+    /// The Raft term and the range's bounds version at the listing. If either changes, another
+    /// leader or range may have written to the span unnoticed.
     epoch: (u64, u64),
     is_written: AtomicBool,
 }
@@ -135,7 +138,8 @@ impl Replica {
         };
 
         // Even an empty span needs an entry. The request may be the retry of a delete that has
-        // emptied the span, and only apply can return that outcome.
+        // emptied the span. The state machine recognizes a retry, and returns its recorded outcome,
+        // only when it applies the entry.
         let mut keys = Vec::from_iter(page.keys.into_iter().map(|(key, _)| key));
         if keys.is_empty() {
             keys.push(first.clone());
@@ -162,7 +166,8 @@ impl Replica {
     ) -> Result<Option<(Txn, Listing)>, Error> {
         self.check_owns(target, &span)?;
 
-        // Later batches and locks cannot attach a key, so a stream of them must not delay this.
+        // Only batches that are already sealed and locks that already exist can still attach a key.
+        // Wait only for those, or a stream of later ones could delay the delete indefinitely.
         self.wait_for_batches(target, &span, Revision::MAX).await?;
         let applied = self.shared.read().last_revision;
         let request = KeysRequest {
@@ -198,7 +203,7 @@ impl Replica {
     }
 
     /// Returns false if another router has removed the lease. Its ID, and the keys that name it,
-    /// may then belong to a new lease.
+    /// may then belong to a new lease, which has a different `nonce`.
     async fn still_exists(&self, lease: Lease) -> Result<bool, Error> {
         let request = lease::Request {
             caller: None,

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use holdfast_common::types::key::Span;
 
-/// Maps the start of each span to its end and its value.
+/// Maps the start of each span to its end and its value. An empty end means unbounded.
 pub(super) struct SpanMap<V>(BTreeMap<Bytes, (Bytes, V)>);
 
 impl<V> Default for SpanMap<V> {
@@ -38,6 +38,7 @@ impl<V> SpanMap<V> {
     where
         V: Clone,
     {
+        // Remove each entry that overlaps `span`, and put back its parts after and before `span`.
         let last = |map: &Self| Some(map.overlapping(span).next()?.0.clone());
         while let Some((start, (end, old))) = last(self).and_then(|at| self.0.remove_entry(&at)) {
             if !span.end().is_empty() && (end.is_empty() || end > *span.end()) {

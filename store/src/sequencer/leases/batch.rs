@@ -1,8 +1,14 @@
-//! Evaluates timers and requests into the rows of one log entry. Performs no I/O.
+//! Evaluates a batch of lease requests and due timers on the sequencer's leader, and returns the
+//! changed lease rows as one log entry. Performs no I/O. See `docs/internals/leases.md`.
 //!
-//! A lease's timer logs either its expiry or a *checkpoint*: its deadline, which later leaders then
-//! keep. A *paused* lease was loaded by a restore, and its TTL starts when that ends. A *nonce*
-//! distinguishes the grants of one lease ID. See `docs/internals/leases.md`.
+//! * A lease is *open* until it expires or is revoked. It has then *ended*, and its row stays until
+//!   a router has deleted its keys. Its *spans* are the parts of the key space that may have such
+//!   keys.
+//! * Keep-alives are normally not logged, so a new leader restarts the TTL. An abandoned lease must
+//!   still end, so its timer logs a *checkpoint*: its deadline, which later leaders then keep.
+//! * A *paused* lease was loaded by a restore, and its TTL starts when the restore ends.
+//! * A *nonce* distinguishes the grants of one lease ID.
+//! * The *version* of the lease table increases with each entry.
 
 use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request};
 use holdfast_common::types::ids::LeaseId;
@@ -54,6 +60,8 @@ pub(super) fn evaluate<'a>(
         .into_iter()
         .map(|request| batch.execute(request))
         .collect();
+    // Even if no lease changes, the leader logs the lease clock from time to time. The next leader
+    // continues from the last logged time.
     let needs_entry = !batch.command.leases.is_empty() || batch.table.is_clock_due();
     Evaluated {
         command: needs_entry.then_some(batch.command),
@@ -97,6 +105,7 @@ impl Batch<'_> {
     fn expire_if_due(&mut self, id: LeaseId) {
         if let Some(entry) = self.table.get(id)
             && entry.is_due(self.counters.clock_ms)
+            // If this batch has already changed the lease, the table's entry is outdated.
             && !self.command.leases.contains_key(&id)
         {
             self.end(id, &mut entry.row.clone(), LeaseState::Expired);
@@ -130,6 +139,7 @@ impl Batch<'_> {
             }
             Op::KeepAlive if is_open && !row.is_paused() => {
                 self.table.renew(id);
+                // A later leader would keep the old deadline, so log the checkpoint's removal.
                 if row.checkpoint_ms.take().is_some() {
                     self.write(id, Some(row.clone()));
                 }
@@ -154,10 +164,14 @@ impl Batch<'_> {
                     self.write(id, Some(row.clone()));
                 }
             }
+            // A store has found a key outside the lease's spans, which an unsafe recovery can
+            // cause. Other keys may then be anywhere too.
             Op::Reattach(_, key) if is_open && !row.spans.contains(key.as_ref()) => {
                 row.spans = SpanSet::from_iter([Span::everything()]);
                 self.write(id, Some(row.clone()));
             }
+            // If the router has set a put pause to check the client's rights, that pause must still
+            // be in effect. Otherwise a key may have been attached since, and the lease stays open.
             Op::Revoke(_, pause)
                 if is_open && pause.is_none_or(|it| self.table.keep_pause(id, it)) =>
             {
@@ -170,6 +184,10 @@ impl Batch<'_> {
     }
 
     /// Rejects a grant if an earlier copy may have created a lease that no longer exists.
+    ///
+    /// A delayed retry must not bring back a removed lease. So a grant carries the version that its
+    /// sender knew before the first attempt, and is new only if no lease with its nonce can have
+    /// been removed since. The error has the current version, for a new grant.
     fn check_stale_grant(&self, request: &Request) -> Result<(), Error> {
         let Op::Grant {
             nonce,
@@ -210,9 +228,9 @@ impl Batch<'_> {
             return Err(Error::DiskFull);
         }
 
-        // A tenant's share of the lease limit depends on the order of the grants, so a restore
-        // could fail for leases that fitted before. It therefore uses the limit of the default
-        // principal, which is not a tenant.
+        // A tenant (a user without admin rights) gets only a share of the lease limit. That share
+        // depends on the order of the grants, so a restore could fail for leases that fitted
+        // before. It therefore uses the limit of the default principal, which is not a tenant.
         let is_restore = matches!(request.op, Op::Restore { .. });
         let principal = if is_restore {
             PrincipalId::default()

@@ -3,6 +3,13 @@
 //!
 //! Keep-alives and reads are served from the [`LeaseTable`] after a leadership check. Other
 //! requests are queued, and one task commits them in [batches](batch), one entry at a time.
+//!
+//! * Deadlines are on the *lease clock*, which advances only between successful leadership checks,
+//!   so an outage does not expire leases.
+//! * A lease's *spans* are the parts of the key space in which it may have keys.
+//! * A lease that is revoked or has expired is *ended*. A router *claims* it, deletes its keys, and
+//!   then *removes* it.
+//! * A lease ID can be used again after that. The *nonce* tells the grants of one ID apart.
 
 mod batch;
 mod removals;
@@ -58,6 +65,7 @@ impl Sequencer {
             return reply.send(proto::encode(&Err::<Response, _>(not_leader())));
         };
         METRICS.record_lease_request(&request.op);
+        // Count the request toward the load of the system range. It has no key and no size.
         service.leadership.replica.load.record_read(&[], &[], 0);
         tokio::spawn(async move {
             let result = tokio::select! {
@@ -157,7 +165,8 @@ impl Leadership {
 
     /// Proposes `command` in this term and waits until it is applied.
     async fn commit(&self, command: LeaseCommand) -> Result<(), Error> {
-        // Appends would keep the followers from electing a leader with a working disk.
+        // While this leader's log is stalled on its disk, propose nothing. The followers would take
+        // the appends as a sign of life, and not elect a leader with a working disk.
         while self.replica.rejects_writes_for_log_stall() {
             clock::sleep(TICK_INTERVAL).await;
         }
@@ -209,6 +218,8 @@ impl LeaseService {
                 .await
                 .unwrap_or_default(),
             Op::Spans | Op::Fence => {
+                // `Fence` also starts a put pause, so that no key is attached while the router
+                // checks a client's right to revoke the lease.
                 let pauses_puts = request.op == Op::Fence;
                 let lease = self.execute_on_lease(request).await?;
                 let mut table = self.table.lock();
@@ -233,6 +244,7 @@ impl LeaseService {
         Ok(response)
     }
 
+    /// Confirms the leadership, and advances the lease clock.
     async fn confirm(&self) -> Result<(), Error> {
         self.leadership.confirm().await?;
         self.table.lock().advance(clock::now());
@@ -250,6 +262,8 @@ impl LeaseService {
         }
     }
 
+    /// Serves a request for one lease from the table if it needs no log entry. Otherwise queues it
+    /// and waits until its batch is committed.
     async fn execute_on_lease(&self, request: Request) -> Result<Lease, Error> {
         if let Some(lease) = self.table.lock().try_serve(&request)? {
             return Ok(lease);
@@ -283,6 +297,7 @@ impl LeaseService {
         mut queued: mpsc::UnboundedReceiver<(Request, Waiter)>,
     ) -> Result<(), Error> {
         loop {
+            // Wait for requests, unless the table already has work, such as a lease to expire.
             let mut first = Vec::new();
             if self.table.lock().needs_batch() {
                 tokio::task::yield_now().await;
@@ -295,6 +310,8 @@ impl LeaseService {
             while self.confirm().await.is_err() {
                 clock::sleep(TICK_INTERVAL).await;
             }
+            // Fill the batch from the queue, and skip the requests that have timed out. All of
+            // `first` must be taken, because those have already left the queue.
             let mut requests = Vec::new();
             let mut waiters = Vec::new();
             let mut bytes = 0;
@@ -349,8 +366,9 @@ impl LeaseService {
 
 /// Returns the first requests of the next batch, or none after [`TICK_INTERVAL`].
 ///
-/// One batch is in flight at a time, so a batch for a removal would delay the client's next grant
-/// by a round trip. No client waits for `RemoveLater`, so it does not start a batch.
+/// A router sends `RemoveLater` after it has responded to a client's revocation. One batch is in
+/// flight at a time, so a batch for that removal alone would delay the client's next grant by a
+/// round trip. `RemoveLater` therefore waits for another request or for the tick.
 async fn first_requests(
     queued: &mut mpsc::UnboundedReceiver<(Request, Waiter)>,
 ) -> Vec<(Request, Waiter)> {

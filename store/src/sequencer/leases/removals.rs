@@ -3,8 +3,10 @@
 //! Each grant has a *nonce*, by which the leader recognizes its duplicates, but only while the
 //! lease exists. Without this list, a late duplicate would bring back a lease that has ended.
 //!
-//! A *version* counts the batches that the lease service has committed. A grant names one from
-//! before it was first sent, so only later removals can be of its own lease.
+//! A *version* counts the batches that the lease service has committed. Each grant carries a
+//! version that its sender knew before the first attempt. Its lease cannot have existed at that
+//! version, so only later removals matter. If the list has lost some of those, the grant may be a
+//! duplicate.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,7 +1,11 @@
 //! The spans in which a lease accepts keys. Performs no I/O.
 //!
-//! Wider spans are always correct: the end of the lease only has to search more ranges. So a
-//! registration that exceeds a limit widens the spans instead of failing.
+//! A lease does not list its keys. Instead, the span of a range is *registered* with the lease
+//! before its first put there. When the lease ends, a router searches these spans for its keys
+//! (`docs/internals/leases.md`).
+//!
+//! Wider spans are always correct, because the router only has to search more ranges. So a
+//! registration that exceeds a memory limit widens the spans instead of failing.
 
 use holdfast_common::env::table_limit;
 use holdfast_common::types::key::Span;

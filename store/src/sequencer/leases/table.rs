@@ -12,6 +12,9 @@
 //!   to a *put pause*, which delays puts while a router checks the right to revoke the lease.
 //! * An ended lease is *offered* to the routers. One of them *claims* it, and *finishes* it by
 //!   deleting its keys and removing it.
+//! * The leader evaluates requests in *batches*, and replicates the changed rows of each batch as
+//!   one log entry.
+//! * A lease's *nonce* distinguishes its grant from other grants of the same ID.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,11 +67,15 @@ pub(super) struct Entry {
     has_checkpoint: bool,
     /// The time of the lease's next checkpoint, expiry or offer to the routers.
     timer_ms: u64,
+    /// The number of times that a router has claimed the ended lease.
     offers: u32,
     pause: Option<PutPause>,
 }
 
-/// Shows that a lease has accepted no put since a router began to check the rights to its keys.
+/// A router checks that a client may write all keys of a lease before it revokes the lease. If
+/// another client attached a key in between, the revocation would delete it unchecked. So the
+/// router sets a pause first, and the revocation succeeds only if the lease still has that pause,
+/// which proves that it has accepted no put since.
 #[derive(Clone, Copy)]
 struct PutPause {
     /// Chosen by the leader, so that a delayed request cannot bring back a lost pause.
@@ -92,7 +99,8 @@ impl Entry {
         let ttl_ms = ttl_ms(&self.row);
         // Add 1 ms because `now_ms` is rounded down, and a lease must never end early.
         self.deadline_ms = now_ms.saturating_add(ttl_ms).saturating_add(1);
-        // Clients renew after a third or half of the TTL.
+        // Clients renew after a third or half of the TTL, so after two thirds the lease may be
+        // abandoned, and the timer logs a checkpoint. A lease with a short TTL expires before that.
         let overdue_ms = (ttl_ms / 3 * 2).clamp(MIN_OVERDUE_MS, MAX_OVERDUE_MS);
         self.timer_ms = if overdue_ms < ttl_ms {
             now_ms + overdue_ms
@@ -113,19 +121,22 @@ type OfferOrder = (u32, Reverse<u64>, LeaseId);
 /// All leases, from one load until the leadership ends or a proposal fails.
 #[derive(Default)]
 pub(super) struct LeaseTable {
-    /// Includes the batch in flight.
+    /// The totals of all leases, including the changes of the batch in flight.
     pub usage: Usage,
-    /// Also includes the batch in flight.
+    /// The recently removed leases, including those of the batch in flight.
     pub removals: RecentRemovals,
     pub committed: LeaseCounters,
     /// True if a restore was in progress when the latest batch began.
     pub is_restoring: bool,
     entries: BTreeMap<LeaseId, Entry>,
+    /// The `timer_ms` of each lease, earliest first.
     timers: BTreeSet<(u64, LeaseId)>,
+    /// The ended leases that a router can claim now.
     claimable: BTreeSet<OfferOrder>,
     /// The lease clock when the table was loaded. `served` is the time that it has run since.
     started_ms: u64,
     served: Duration,
+    /// The time of the last successful leadership check.
     last_confirmed: Option<Instant>,
 }
 
@@ -145,6 +156,8 @@ impl LeaseTable {
         let mut entry = self.new_entry(row.clone());
         let now_ms = self.now_ms();
         if let Some(checkpoint_ms) = row.checkpoint_ms {
+            // Keep the logged deadline, but give the client time to reach this leader. The grace
+            // starts no later than the checkpoint, so repeated elections do not add to it.
             let grace_ms = ELECTION_GRACE_MS.min(ttl_ms(&row));
             entry.deadline_ms = checkpoint_ms.max(checkpoint_ms.min(now_ms) + grace_ms);
             entry.timer_ms = entry.deadline_ms;
@@ -167,8 +180,9 @@ impl LeaseTable {
         self.started_ms + self.served.as_millis() as u64
     }
 
-    /// Returns true if the clock must be logged. The interval is about an eighth of the time
-    /// served, which limits how far an election sets the clock back.
+    /// Returns true if the clock must be logged. The next leader continues from the last logged
+    /// time, so any unlogged time delays the expiry at a checkpoint. The interval is about an
+    /// eighth of the time that this leader has served, which limits that delay.
     pub(super) fn is_clock_due(&self) -> bool {
         let interval_ms = (self.now_ms() - self.started_ms) / 8;
         let interval_ms = interval_ms.clamp(MIN_CLOCK_INTERVAL_MS, MAX_CLOCK_INTERVAL_MS);
@@ -191,6 +205,10 @@ impl LeaseTable {
             // expire while the request is queued.
             self.renew(request.id);
         }
+
+        // An expiry that is due must be committed before a client sees it. A keep-alive must remove
+        // a checkpoint from the log, or the next leader would expire the lease at that old
+        // deadline.
         let needs_entry = entry.is_due(self.now_ms()) || (is_renewal && entry.has_checkpoint);
         Ok((!needs_entry).then(|| self.describe(request.id, &entry.row)))
     }
@@ -211,6 +229,9 @@ impl LeaseTable {
         }
 
         entry.pause.take_if(|pause| pause.until_ms <= now_ms);
+
+        // During a pause, `Ended` makes the write be evaluated again. Otherwise the key must be in
+        // one of the spans that were registered for the lease.
         match entry.row.spans.contains(key.as_ref()) {
             _ if entry.pause.is_some() => Err(LeaseRefusal::Ended),
             true => Ok(()),
@@ -228,8 +249,8 @@ impl LeaseTable {
         Some(pause.id)
     }
 
-    /// Returns true if a lease still has this pause. It then refuses all puts, however long its
-    /// revocation takes to commit.
+    /// Returns true if a lease still has the put pause `id`, so that it may be revoked. The pause
+    /// then becomes permanent, because no put may be accepted while the revocation commits.
     pub(super) fn keep_pause(&mut self, lease: LeaseId, id: u64) -> bool {
         match self.entries.get_mut(&lease).map(|entry| &mut entry.pause) {
             Some(Some(pause)) if pause.id == id => {
@@ -254,6 +275,7 @@ impl LeaseTable {
 
     /// Returns the wire form of a row, which need not be committed.
     pub(super) fn describe(&self, id: LeaseId, row: &LeaseRow) -> Lease {
+        // A grant that is not committed yet has no entry, and reports its whole TTL.
         let remaining_ms = match self.get(id).filter(|entry| entry.row.nonce == row.nonce) {
             _ if row.state != LeaseState::Open => 0,
             Some(entry) => entry.deadline_ms.saturating_sub(self.now_ms()),
@@ -302,6 +324,8 @@ impl LeaseTable {
         if self.is_restoring {
             return Vec::new();
         }
+
+        // The timer of a paused lease is `PAUSED`, which sorts after all times.
         let timers = self.timers.range((PAUSED, LeaseId(0))..);
         timers.take(limit).map(|(_, id)| *id).collect()
     }
@@ -338,7 +362,9 @@ impl LeaseTable {
     /// Updates the table after `command` has been applied.
     pub(super) fn commit(&mut self, command: &LeaseCommand) {
         self.committed = command.counters.unwrap_or(self.committed);
-        // The TTL needs no comparison, because it changes only while the lease is paused.
+        // A lease keeps its deadline and timer unless the command has replaced it, ended it, or
+        // paused or started it. The TTL needs no comparison, because it changes only while the
+        // lease is paused.
         let timing = |row: &LeaseRow| (row.nonce, row.state, row.is_paused());
         for (id, row) in &command.leases {
             let entry = row.clone().map(|row| match self.get(*id) {

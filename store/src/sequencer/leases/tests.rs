@@ -1,3 +1,15 @@
+//! Tests of the lease table and its batches, with simulated time and elections.
+//!
+//! Most tests start with lease 1, and `send` takes a lease ID. TTLs are in seconds and other times
+//! in milliseconds. The terms are from `docs/internals/leases.md`:
+//!
+//! * A lease accepts keys only in the spans that are *registered* with it.
+//! * Keep-alives are not logged, so a new leader restarts each TTL. A *checkpoint* is a logged
+//!   deadline, which later leaders keep.
+//! * A *paused* lease was loaded by a restore, and its TTL starts when that ends.
+//! * An ended lease is *offered* to the routers. One of them *claims* it, deletes its keys and
+//!   removes it.
+
 use std::collections::BTreeMap;
 
 use holdfast_common::env::clock::Instant;
@@ -22,6 +34,7 @@ struct Model {
 }
 
 impl Model {
+    /// Returns a model with lease 1, owned by tenant 1.
     fn with_lease(ttl_seconds: u64) -> Self {
         let mut model = Self {
             rows: BTreeMap::new(),
@@ -36,6 +49,7 @@ impl Model {
         model
     }
 
+    /// Starts a new leader, which knows only the replicated state.
     fn elect(&mut self) {
         let old = std::mem::take(&mut self.table);
         self.table = LeaseTable::new(old.committed);
@@ -47,6 +61,7 @@ impl Model {
         self.pause(0);
     }
 
+    /// Evaluates the due timers and `requests` as one batch, and commits its entry, if any.
     fn commit(&mut self, requests: &[Request]) -> Vec<Result<Lease, Error>> {
         let batch = batch::evaluate(&mut self.table, requests, self.is_disk_full);
         if let Some(command) = batch.command {
@@ -83,6 +98,7 @@ impl Model {
         self.table.advance(self.now);
     }
 
+    /// Lets time pass, and runs the timers every 50 ms, as a leader does.
     fn run(&mut self, ms: u64) {
         for _ in 0..ms / 50 {
             self.pause(50);
@@ -115,6 +131,8 @@ fn register(prefix: &'static str) -> Op {
 
 #[test]
 fn late_grant_does_not_bring_back_a_removed_lease() {
+    // A leader recognizes a late grant by its list of recent removals. The grant must also be
+    // rejected if an election has lost that list, or if the list has overflowed.
     let overflow = |model: &mut Model| {
         let version = model.table.committed.version;
         for nonce in 0..removals::MAX_REMOVALS as u64 {
@@ -241,6 +259,9 @@ fn regular_keep_alives_are_not_logged() {
 fn frequent_elections_do_not_keep_a_lease_alive() {
     for (ttl, term_ms) in [(1, 50), (1, 900), (10, 300), (10, 3_000), (600, 100_000)] {
         let mut model = Model::with_lease(ttl);
+
+        // The lease may outlive its TTL by the unlogged end of each term (15% in all), the election
+        // grace of 2 s, and two terms.
         for _ in 0..(ttl * 1_150 + 2_000) / term_ms + 2 {
             model.run(term_ms);
             model.elect();
@@ -251,6 +272,8 @@ fn frequent_elections_do_not_keep_a_lease_alive() {
 
 #[test]
 fn overdue_lease_keeps_its_deadline_across_an_election() {
+    // A lease is overdue, and gets a checkpoint, after at most 300 s without a keep-alive. At the
+    // election it has 600 s left, and the lease clock is set back by at most 60 s.
     let mut model = Model::with_lease(3_600);
     model.run(3_000_000);
     model.elect();
@@ -261,6 +284,8 @@ fn overdue_lease_keeps_its_deadline_across_an_election() {
 #[test]
 fn clients_have_time_to_renew_after_an_outage() {
     let mut model = Model::with_lease(2);
+
+    // A gap between two leadership checks counts for at most 500 ms.
     model.pause(60_000);
     assert_eq!(model.send(1, Op::KeepAlive), Ok(Open));
     model.elect();
@@ -275,6 +300,9 @@ fn keep_alive_is_logged_while_a_checkpoint_is_in_flight() {
     let mut model = Model::with_lease(10);
     model.elect();
     let request = model.request(1, Op::KeepAlive);
+
+    // Evaluate the new leader's checkpoint, but do not commit it. `None` means that the keep-alive
+    // needs a log entry.
     batch::evaluate(&mut model.table, [], false);
     assert_eq!(model.table.try_serve(&request), Ok(None));
 }
@@ -304,6 +332,9 @@ fn unfinished_leases_are_offered_again_behind_new_ones() {
         model.send(id, grant(ttl)).unwrap();
         model.send(id, register("a")).unwrap();
     }
+
+    // Leases 1 and 2 expire, and a router claims 1 but never removes it. When 3 has expired too, 1
+    // is offered again, after those that were never claimed.
     model.run(1_100);
     assert_eq!(model.claim(1), [1]);
     model.run(4_000);
@@ -345,7 +376,8 @@ fn paused_revocation_covers_no_later_key() {
     let revoke = |pause| Op::Revoke(NONCE, Some(pause));
     model.send(1, register("a")).unwrap();
 
-    // A put waits for a limited time, and then removes the pause.
+    // A put is refused for a second, and a later one removes the pause. A revocation that names a
+    // removed pause leaves the lease open. An election removes the pause too.
     model.table.pause_puts(id, 1);
     assert!(!attach(model));
     model.run(1_000);
@@ -429,6 +461,8 @@ proptest! {
     }
 }
 
+/// After an unsafe recovery, stores report their leased keys with `Reattach`. Lease 1 lacks the
+/// span of key `z`, and lease 2 is unknown.
 #[test]
 fn reported_key_brings_back_a_lost_span_or_expires_a_lost_lease() {
     let mut model = Model::with_lease(600);

@@ -1,4 +1,9 @@
 //! Totals over all leases, and each principal's share of their limits.
+//!
+//! A *principal* is the user to which a lease is charged. Besides the number of leases, the memory
+//! of their *spans* is limited. Those are the parts of the key space in which a lease may have
+//! keys. A router *registers* a span before it first attaches a key there
+//! (`docs/internals/leases.md`).
 
 use std::collections::BTreeMap;
 
@@ -12,7 +17,8 @@ use crate::fsm::leases::LeaseRow;
 /// Maximum number of leases. Each takes about 300 bytes of the leader's memory.
 pub(super) const MAX_LEASES: usize = 400_000;
 
-/// Total [size](spans::size) of the spans of all leases from which registrations are widened.
+/// Limit on the total [size](spans::size) of the spans of all leases. A registration beyond it does
+/// not fail, but joins the lease's spans into fewer and wider ones.
 const MAX_SPAN_BYTES: usize = 64 << 20;
 
 /// An amount of the limited resources.
@@ -26,7 +32,10 @@ pub(super) struct Amount {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Usage {
     pub total: Amount,
+    /// Number of leases that have not expired or been revoked.
     pub open: usize,
+    /// Number of leases whose deadline is in the Raft log. A lease that a restore has paused has no
+    /// deadline yet, and does not count.
     pub checkpoints: usize,
     by_owner: BTreeMap<PrincipalId, Amount>,
 }
@@ -54,6 +63,7 @@ impl Usage {
         }
     }
 
+    /// Adds `row` to the totals or subtracts it, depending on `op`.
     fn count(&mut self, row: &LeaseRow, op: fn(usize, usize) -> usize) {
         self.open = op(self.open, (row.state == LeaseState::Open).into());
         let has_checkpoint = row.checkpoint_ms.is_some() && !row.is_paused();
