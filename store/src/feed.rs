@@ -45,8 +45,9 @@ const DISK_READ_TIME: Duration = Duration::from_millis(500);
 /// Interval at which unused buffers are dropped.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of subscriptions that a poll reports without knowing that they have changes. For
-/// more, one read of the range's history is cheaper than a read for each.
+/// A poll may report a subscription without knowing that it has changes, which costs the router a
+/// read. This is the maximum number of such subscriptions for a range. For more, one read of the
+/// range's history is cheaper than a read for each.
 const MAX_UNCERTAIN: usize = 16;
 
 /// Maximum number of subscriptions in the response to a poll.
@@ -180,8 +181,10 @@ async fn collect(
         None => on_disk.extend(published),
     }
 
-    // A full page lowers `page.end`, so later ranges need to be read only that far. In key order,
-    // only the first range of a large delete then reads any of it.
+    // Once the page is full, `page.end` moves back to where its changes end, and later ranges are
+    // read only that far. A large delete has all its changes at one revision, ordered by key. If
+    // the ranges are read in key order, the first one fills the page and the others read none of
+    // it.
     on_disk.sort_by_key(|range| range.span.start());
     let deadline = clock::now() + DISK_READ_TIME;
     for range in on_disk {
@@ -213,11 +216,14 @@ impl RangeRead<'_> {
             request.projection,
         )
         .await;
-        // The rows of keys that have left the range may have been deleted during the read.
+        // Keys may have left the range during the read, for example in a split, and their rows may
+        // have been deleted. So check again that the replica serves the span.
         self.replica.admit_span(self.target, self.span)?;
         read
     }
 
+    /// Adds the locks that keep the range from resolving `revision`, so that the router can resolve
+    /// their transactions.
     fn report_locks(&self, revision: Revision, reported: &mut Vec<LockInfo>) {
         let locks = self.replica.shared.read().locks.clone();
         let blocking = locks
@@ -228,7 +234,8 @@ impl RangeRead<'_> {
     }
 }
 
-/// Serves a poll.
+/// Serves a poll. In each range, it waits for the write batches that may have a revision up to
+/// `request.through`. Unlike a read, it does not wait for the locks of transactions.
 pub(crate) fn poll(host: Arc<Host>, request: PollRequest, reply: Reply) {
     if request.ranges.len() > MAX_FEED_RANGES {
         return reply.fail(ErrorCode::BadRequest, "feed poll is out of bounds");
@@ -278,13 +285,15 @@ struct Poll {
     subscriber: SubscriberId,
     through: Revision,
     disk_deadline: Instant,
-    /// The subscriptions with published changes above this revision have yet to be added.
+    /// `finish` adds the subscriptions that may have a published change above this revision. It
+    /// does so once for all ranges, so this is the lowest revision that any of them needs.
     published_after: Revision,
     changed: BTreeMap<SubscriptionId, Revision>,
 }
 
 impl Poll {
-    /// Adds a range whose batches up to `through` are applied. Returns the last revision covered.
+    /// Adds the subscriptions that may have changes in `span` above `after`. The range's write
+    /// batches up to `through` must be applied. Returns the last revision covered.
     async fn add_range(
         &mut self,
         replica: &Replica,
@@ -304,6 +313,9 @@ impl Poll {
             return Ok(self.through);
         }
 
+        // If the range has published all these changes, no disk read is needed. But a subscription
+        // that was added after a change has not received it and must be reported too, so there must
+        // be few of those.
         let few = table_limit(MAX_UNCERTAIN, 1);
         let is_published = replica.shared.unpublished_revision() <= after;
         if is_published && self.test(|it| it.added_after(after).nth(few).is_none()) {
@@ -311,10 +323,13 @@ impl Poll {
             return Ok(self.through);
         }
 
+        // Otherwise, report every subscription in the span. If there are many, first try to find
+        // those with changes in the history.
         if self.test(|it| it.index.overlapping(span).nth(few).is_some()) {
             match self.add_history(replica, span, after).await {
                 Ok(through) if through > after => return Ok(through),
-                // The first revision is too large or is compacted. Each feed must read for itself.
+                // The deadline passed within the first revision, or that revision is compacted. The
+                // router must then read each subscription separately.
                 Ok(_) | Err(Error::Compacted(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -350,6 +365,7 @@ impl Poll {
         Ok(start.last_whole())
     }
 
+    /// Returns true if the subscriber is still open and meets `condition`.
     fn test(&self, condition: impl FnOnce(&Subscriber) -> bool) -> bool {
         let subscriptions = self.host.ctx.subscriptions.lock();
         subscriptions
@@ -357,6 +373,7 @@ impl Poll {
             .is_some_and(condition)
     }
 
+    /// Reports that each subscription that overlaps `span` may have changes up to `revision`.
     fn add_overlapping(&mut self, span: &Span, revision: Revision) {
         let subscriptions = self.host.ctx.subscriptions.lock();
         let subscriber = subscriptions.subscriber(self.subscriber);

@@ -74,6 +74,7 @@ impl Replica {
                 ConfChangeAction::TransferLeader => {
                     return self.transfer_before_removal(&requested.remove).await;
                 }
+                // In openraft, any change completes a joint configuration, even an empty one.
                 ConfChangeAction::LeaveJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
                 ConfChangeAction::Propose(change) => {
                     self.check_learners(&requested.promote)?;
@@ -190,7 +191,8 @@ fn next_action(
         return Ok(ConfChangeAction::Done);
     }
 
-    // A late step must not undo a newer change.
+    // `from` lists the voters for which the placement driver planned this step. If they have
+    // changed since, the step is late and must not undo the newer change.
     if !voters.iter().eq(&requested.from) {
         return Err(rejected(format!(
             "the change was planned for different voters; the current voters are {voters:?}"

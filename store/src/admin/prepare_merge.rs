@@ -48,7 +48,8 @@ impl Replica {
         // The merge continues if the caller stops waiting, or the range would stay frozen.
         let task = tokio::spawn(self.clone().drive_merge(Some(bounds)));
         let result = task.await;
-        // Make the monitor task recheck the state that the merge left behind.
+        // The merge may have failed and left the range frozen or yielded. Wake the replica's
+        // background task, which then calls `resume_merge`.
         self.merge_changed.notify_one();
         result.unwrap_or_else(|_| Err(busy("the merge was interrupted")))
     }
@@ -81,8 +82,8 @@ impl Replica {
         match (self.shared.merge_state(), from_bounds) {
             (MergeState::Normal, Some(bounds)) => self.begin_merge(bounds, term).await,
             (MergeState::Normal, None) => Ok(()),
-            // An earlier leader started the merge, or this one abandoned it. The other replicas'
-            // progress is unknown.
+            // An earlier leader started the merge, or this one abandoned it. It is unknown whether
+            // all replicas have the freeze entry, so roll back.
             (MergeState::Frozen { .. }, _) => self.rollback_merge(term, "the leader changed").await,
             (MergeState::Yielded { freeze_index }, _) => {
                 self.await_commit_merge(freeze_index).await
@@ -179,8 +180,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Asks the left neighbor to commit the merge until it succeeds, then waits for this replica
-    /// to stop.
+    /// Asks the left neighbor to commit the merge until it succeeds, then waits for this replica to
+    /// stop. `frozen` is the index of the freeze entry.
     async fn await_commit_merge(&self, frozen: u64) -> Result<(), StepError> {
         loop {
             match self.send_to_target(Some(frozen)).await {
@@ -201,10 +202,13 @@ impl Replica {
 
     /// Sends the merge request to the left neighbor's leader by trying each store, since both
     /// ranges are on the same stores.
+    ///
+    /// With the index of the freeze entry in `frozen`, it asks the target to commit the merge. With
+    /// `None`, it only asks whether the target is ready.
     async fn send_to_target(&self, frozen: Option<u64>) -> Result<(), StepError> {
         let descriptor = self.step_descriptor()?;
-        // A yielded range that follows its target has a learner, which may have no data yet. That
-        // store could not apply the merge.
+        // If the target has moved to other stores, a yielded range must move there too. Meanwhile
+        // it has a learner, which may have no data yet, and whose store could not apply the merge.
         if !has_voters_only(&descriptor) {
             return Err(busy("the range is changing its replicas"));
         }
@@ -216,6 +220,7 @@ impl Replica {
             freeze_index: frozen,
         };
 
+        // Try the local store first.
         let mut last_error = busy("the left neighbor has no leader");
         let mut order = request.stores.clone();
         order.sort_by_key(|store| *store != self.ctx.store);

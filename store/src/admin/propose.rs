@@ -1,4 +1,7 @@
-//! Proposes an admin command in the term in which its step began, or not at all.
+//! Proposes an admin command, such as a split or a merge, in a given term or not at all.
+//!
+//! An operator step checks the range's state before it proposes. If the leadership is lost and
+//! regained in between, another leader may have changed that state.
 
 use holdfast_common::env::clock;
 use holdfast_common::proto;
@@ -65,7 +68,8 @@ impl Replica {
         }
     }
 
-    /// Proposes a merge command that follows the freeze. If apply rejects it, returns `Busy`.
+    /// Proposes a later command of a merge, after the *freeze* that stops the source range from
+    /// changing. If apply rejects it, returns `Busy`, so that the step is retried.
     pub(super) async fn propose_merge(&self, term: u64, command: Command) -> Result<(), StepError> {
         let (_, result): (_, MergeResult) = self.propose_in_term(term, &command, || {}).await?;
         result.map_err(busy)

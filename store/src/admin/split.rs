@@ -156,6 +156,8 @@ fn split_point(
     let Some(mut point) = split_check::find_middle(view, span)? else {
         return Ok(None);
     };
+    // A split can write thousands of rows that each begin with the new range's start key. So
+    // replace a long key with the shortest one that divides the records in the same place.
     if point.at.as_bytes().len() > MAX_AUTO_SPLIT_KEY_BYTES
         && let Some((left, _)) = span.split_at(&point.at)
         && let Some((before, _)) = view.rows(&keys::records(&left)).next_back().transpose()?

@@ -84,8 +84,9 @@ impl Replica {
             .peers()
             .into_iter()
             .filter(|peer| self.can_take_over(peer) && stays(&peer.replica));
-        // Break ties by failover rank, which varies by range, so that a store's leaders don't all
-        // move to one peer.
+        // Choose the voter with the least lag. Break ties by the order in which the voters would
+        // campaign after a failure. It varies by range, so a store's leaders don't all move to one
+        // peer.
         let voters: Vec<_> = membership.voter_ids().collect();
         eligible
             .filter(|peer| !except.contains(&peer.replica))
@@ -118,6 +119,8 @@ impl Replica {
             2 * fast.count() > voters.len()
         };
         let has_fast_quorum = self.membership().get_joint_config().iter().all(is_quorum);
+
+        // Entries are waiting for the local disk if this replica has not synced its whole log.
         let last = self.raft.metrics().borrow_watched().last_log_index;
         (has_fast_quorum && self.match_index(self.id) < last).then_some(to)
     }
@@ -141,8 +144,8 @@ impl Replica {
         self: &Arc<Self>,
         to: ReplicaId,
     ) -> Result<(), StepError> {
-        // Wait only briefly. A slow catch-up also slows the transfer, but the transfer may be more
-        // urgent than the wait.
+        // The range accepts no writes while the target catches up during the transfer, so let it
+        // catch up first. Wait only briefly, because the transfer may be urgent.
         self.wait_until_caught_up(to, self.ctx.hibernation.heartbeat_interval)
             .await;
         // Spawn the transfer so that it continues if the caller stops waiting.
@@ -177,8 +180,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Starts a transfer, and revokes the lease of the term in which it started. This replica may
-    /// have been elected again since an earlier call, so each call looks up the term.
+    /// Starts a transfer, and revokes the lease of the term in which it started.
+    ///
+    /// That term is known only afterwards, because this replica may be elected again at any time.
+    /// So the lease is first revoked in all terms, and the revocation is then narrowed to that one.
     async fn start_transfer(&self, to: ReplicaId) -> Result<(), Fatal<TypeConfig>> {
         self.revoke_all_leases();
         let started = self.raft.trigger().transfer_leader(to).await;
@@ -205,6 +210,10 @@ impl Replica {
         clock::timeout(timeout, stepped_down).await.is_ok()
     }
 
+    /// Returns true if `peer` is live, nearly caught up and on one of the fittest stores. Also
+    /// excluded are a peer that has just restarted, which does not vote until any lease that it
+    /// granted has expired, and one whose replication is paused because its store is almost full or
+    /// in a write stall.
     fn can_take_over(&self, peer: &PeerProgress) -> bool {
         let is_healthy = peer.live && peer.lag_entries.is_some_and(|lag| lag <= MAX_LAG);
 

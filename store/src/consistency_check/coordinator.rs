@@ -1,5 +1,8 @@
 //! The leader's side of a consistency check: proposes it, collects the checksums and reports the
 //! result.
+//!
+//! The leader proposes a *check entry*. Each replica that applies it takes an engine snapshot, and
+//! hashes that in the background. Replicas with different checksums have *diverged*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +44,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for a replica's checksum, on top of the hashing time at the rate limit.
 const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Number of replicas that each store may have to hash before this range's.
+/// A store hashes one snapshot at a time. This bounds the number that are queued before this
+/// range's.
 const MAX_QUEUED_AHEAD: u64 = MAX_SNAPSHOTS as u64;
 
 /// One replica's checksum, and true if its store has recorded a divergence of the range.
@@ -129,6 +133,8 @@ impl Host {
     ) -> Vec<ChecksumPollResult> {
         let rate = self.ctx.consistency_checks.config.bytes_per_second.max(1);
         let bytes = replica.shared.read().size_bytes + replica.shared.history_bytes(range);
+        // Allow for this range, for those queued before it, and for one more as a margin. All are
+        // assumed to have the same size.
         let hash_seconds = bytes.saturating_mul(2 + MAX_QUEUED_AHEAD) / rate;
         let deadline = clock::now() + CHECKSUM_TIMEOUT + Duration::from_secs(hash_seconds);
         let requests = range.replicas.iter().map(|member| {
@@ -198,7 +204,8 @@ impl Host {
 
     /// Returns the local replica's checksum status for a check.
     pub(crate) fn checksum_status(&self, request: &ChecksumRequest) -> ChecksumResponse {
-        // Read the applied index first. A check's status is recorded before that index advances.
+        // Read the applied index before the status. Apply records a check's status before it
+        // advances that index, so a status that is still missing past the check entry is lost.
         let replica = self.find(request.range, request.replica);
         let applied = replica.map(|it| it.shared.read().applied.map_or(0, |id| id.index));
         let checker = &self.ctx.consistency_checks;
@@ -283,6 +290,7 @@ impl Host {
             );
             self.ctx.dirty_ranges.mark(report.range);
         }
+        // Called for its side effects: it drops obsolete reports and updates the gauge.
         let _ = self.diverged_ranges();
     }
 

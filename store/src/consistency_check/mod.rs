@@ -4,7 +4,7 @@
 //! Replicas must be identical, because they apply the same entries deterministically. If a bug, a
 //! bit flip or a stray write changes one replica, no response shows it until that replica becomes
 //! leader. Each store therefore checks the ranges that it leads, one at a time ([`scheduler`]), and
-//! operators can request a check ([`coordinator`]).
+//! an administrator can request a check ([`coordinator`]).
 //!
 //! The leader proposes
 //! [`Command::ConsistencyCheck`](crate::fsm::command::Command::ConsistencyCheck), which changes no
@@ -15,9 +15,9 @@
 //! skipped the entry through a Raft snapshot, or had too many checksums queued. Replicas that
 //! return different checksums have diverged ([`verdict`]).
 //!
-//! A divergence is reported for as long as it lasts ([`state`]) and never
-//! repaired automatically. An operator has to decide which replica is right and what clients have
-//! seen (`docs/operations/runbook.md`).
+//! A divergence is reported for as long as it lasts ([`state`]) and never repaired automatically.
+//! An administrator has to decide which replica is right and what clients have seen
+//! (`docs/operations/runbook.md`).
 
 pub(crate) mod checksum;
 mod coordinator;

@@ -6,6 +6,11 @@ use holdfast_common::proto::consistency_check::{
 use holdfast_common::types::ids::ReplicaId;
 
 /// Compares the checksums of all replicas of a range at one log entry.
+///
+/// A replica may have no checksum, for example because it is unreachable. If the others agree, the
+/// check is then inconclusive. If any two checksums differ, the range has diverged. The *suspects*
+/// are the replicas that disagree with a majority of all replicas, counting those without a
+/// checksum. If there is no such majority, no replica is a suspect.
 pub(crate) fn compare_checksums(replicas: &[ReplicaCheckResult]) -> CheckOutcome {
     let checksums: Vec<(ReplicaId, ReplicaChecksum)> = replicas
         .iter()

@@ -20,7 +20,8 @@ const ADDRESS_PREFIX: &[u8] = b"address/";
 #[derive(Debug, Default)]
 pub(crate) struct StoreAddresses {
     addresses: RwLock<BTreeMap<StoreId, Arc<str>>>,
-    /// Not persisted.
+    /// The name of each store in the routing map, or `None` if it is lost or removed. Not
+    /// persisted.
     names: RwLock<BTreeMap<StoreId, Option<String>>>,
 }
 

@@ -1,5 +1,6 @@
-//! Disk guard: measures the disk, rejects puts before it fills up, and sets the limits of the
-//! [disk budget](crate::storage::disk_budget), which paces all other writes.
+//! Disk guard: measures the disk, and rejects puts before it fills up. It also sets the limits of
+//! the [disk budget](crate::storage::disk_budget), which estimates the free space between two
+//! measurements and slows down writes as it runs out.
 //!
 //! The *reserve* is the free space below which a store rejects puts. The store then still serves
 //! deletes and reads, moves replicas away and compacts; a full disk would stop all of these. When a
@@ -51,7 +52,8 @@ const RESERVE_BYTES: u64 = 32 << 20;
 const MIN_REFUSAL_TIME: Duration = Duration::from_secs(4);
 const MAX_REFUSAL_TIME: Duration = Duration::from_secs(60);
 
-/// Time after which a refusal no longer lengthens the next one. It includes the next transfer.
+/// Time after which a refusal no longer lengthens the next one. It must be long enough for the next
+/// attempt to transfer the snapshot and fail.
 const FORGET_REFUSAL_AFTER: Duration = Duration::from_secs(600);
 
 /// Returns the default reserve for a store that can use `bytes`: 2 %, and at least 1 GiB unless
@@ -66,12 +68,14 @@ fn default_reserve(bytes: u64, total: u64) -> u64 {
 /// A configured `reserve` or `soft_limit` (0 for none) may leave less room than the disk suggests.
 /// The store then gets the memtables of a smaller disk, down to those for a reserve of 1 GiB.
 pub(crate) fn max_memtable_bytes(default: u64, reserve: u64, soft_limit: u64) -> u64 {
+    // A soft limit counts as a disk of that size, whose default reserve is 2 %.
     let configured = [reserve, soft_limit / 50].into_iter().filter(|it| *it > 0);
     let reserve = configured.map(|it| it.max(1 << 30)).fold(default, u64::min);
     (reserve / 16).max(1 << 20)
 }
 
-/// Returns an interval in which writing 512 MiB per second uses half of this default reserve.
+/// Returns the interval between measurements for this default reserve. Writing 512 MiB per second
+/// uses half of the reserve in that time.
 fn check_interval(reserve: u64) -> Duration {
     Duration::from_millis(reserve >> 20).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
 }
@@ -181,7 +185,7 @@ struct Refusal {
     /// The further bytes that installing them takes.
     to_install: u64,
     at: Instant,
-    /// The time for which offers need room for those bytes.
+    /// The time after `at` for which another snapshot for the replica needs room for those bytes.
     duration: Duration,
 }
 
@@ -291,6 +295,8 @@ impl DiskGuard {
         };
         drop(refused);
 
+        // The received file must neither stop nor slow down puts. Together with its installation,
+        // it must not slow down deletes.
         let has_room = self.capacity().available > to_receive
             && self.budget.is_above_limits(to_receive)
             && self.budget.spare_bytes() >= to_receive + to_install;
@@ -313,7 +319,9 @@ impl DiskGuard {
         refused.insert(replica, refusal);
     }
 
-    /// Returns the bytes of Raft log that all replicas together may retain for lagging peers.
+    /// Returns the bytes of Raft log that all replicas together may retain for lagging peers: 5 %
+    /// of the capacity, or half of the available space if that is less. A full store may still use
+    /// an eighth of its reserve.
     pub(crate) fn log_budget(&self) -> u64 {
         let capacity = self.capacity();
         let share = (capacity.total / 20).min(capacity.available / 2);
@@ -345,6 +353,8 @@ impl DiskGuard {
             working_bytes: data.working_bytes + log.working_bytes,
             wal_bytes: data.wal_bytes + log.wal_bytes,
         })?;
+        // A delete normally copies the old record into the MVCC history, which takes space. When
+        // space is this low, the engine omits that copy.
         engine.set_discards_records(self.is_almost_full() && !self.budget.is_above_limits(0));
         engine.set_spare_bytes(self.capacity().available);
         Ok(())

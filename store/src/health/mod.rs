@@ -45,12 +45,15 @@ impl HealthMonitor {
         ctx.statuses.expire(now);
         ctx.statuses.update_local(|status| {
             status.is_slow = self.slow_disk.is_slow();
+            // Two levels of disk usage: the store rejects puts, and its peers pause replication.
             status.is_low = ctx.disk.rejects_puts();
             status.is_almost_full = ctx.disk.is_almost_full();
         });
 
         let status = ctx.statuses.local();
         let previous = std::mem::replace(&mut self.status, status);
+        // Peers assume that a store is healthy unless its status is refreshed. So send each change,
+        // and repeat the status while there is a problem.
         if status != previous || (is_full_scan && status != StoreStatus::default()) {
             broadcast(host);
         }
@@ -58,6 +61,7 @@ impl HealthMonitor {
         let fitness = status.fitness();
         host.outbound.set_campaigns_last(fitness != Fitness::Fit);
         match fitness {
+            // Log only changes, and none that belong to a shutdown.
             _ if fitness == previous.fitness() || previous.is_stopping || status.is_stopping => {}
             Fitness::Fit => tracing::info!("this store is fit to lead again"),
             reason => tracing::warn!(?reason, "this store is unfit to lead"),
@@ -108,6 +112,8 @@ pub(crate) fn broadcast(host: &Host) -> Vec<Call> {
 }
 
 /// Starts transfers to fitter stores: first the sequencer's, then those of ranges with requests.
+/// Skips a replica that is executing a *step*, such as a split or another transfer, because only
+/// one may run at a time.
 fn evict_leaders(host: &Host) {
     let replicas = host.replicas();
     let mut leaders = Vec::from_iter(replicas.iter().filter(|replica| {

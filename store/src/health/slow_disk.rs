@@ -28,8 +28,8 @@ const MAX_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// Leaders are evicted while a log write has been pending for this long.
 const EVICT_THRESHOLD: Duration = Duration::from_secs(2);
-/// Minimum time between detection and the first eviction, so that equally slow peers have reported
-/// by then.
+/// Minimum time between detection and the first eviction. The disks of other stores may be just as
+/// slow, and they need time to report that before leaders are moved to them.
 const EVICT_DELAY: Duration = Duration::from_secs(1);
 /// Leaders also leave a disk that keeps reaching [`SLOW_THRESHOLD`] for this long.
 const MAX_SLOW_PERIOD: Duration = Duration::from_secs(5);

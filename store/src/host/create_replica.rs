@@ -1,4 +1,11 @@
 //! Creation of replicas on the placement driver's request.
+//!
+//! A replica that joins an existing range starts *uninitialized*: it has no data until its leader
+//! sends a snapshot. The first replica of a range is *bootstrapped* instead, by writing its *range
+//! row*, which holds a replica's descriptor and applied state.
+//!
+//! A replica that has run before starts under a *vote embargo*: it does not vote until the leader
+//! leases that it may have promised have expired.
 
 use std::sync::Arc;
 
@@ -49,7 +56,7 @@ impl Host {
     }
 
     /// Recreates a range that has no surviving replica, empty and with this store as its only
-    /// member.
+    /// member. This is part of unsafe recovery. `order.to` is the ID of the new replica.
     pub(super) async fn recreate_empty_range(
         self: &Arc<Self>,
         range: RangeId,
@@ -61,12 +68,16 @@ impl Host {
         }
         let replica = order.to;
         let span = order.span.clone();
+        // Neither another replica nor an unfinished destruction or recovery (an *intent*) may have
+        // keys in the span.
         let overlapping = self.ctx.ranges.overlaps(replica, &span);
         if let Some(other) = overlapping.or_else(|| self.db.local_state.overlapping_intent(&span)) {
             return Err(StepError::Busy(format!(
                 "range {other} overlaps {span} on this store"
             )));
         }
+
+        // The range's writes are lost, so no snapshot or watch may continue across this point.
         self.invalidate_history(&order).await?;
         self.bootstrap_range(&guard, range, replica, span, order.epoch)
             .await?;
@@ -129,9 +140,9 @@ impl Host {
 
     /// Writes the row of a new, empty range, starts its replica and triggers an election.
     ///
-    /// Like a split child, the replica starts at a log position that no leader wrote. Replicas
-    /// added later therefore receive a snapshot, which carries the range's bounds; no log entry
-    /// does.
+    /// The range's bounds are in no log entry, so a replica that is added later must get them from
+    /// a snapshot. Like a split child, this replica therefore starts at a log position that no
+    /// leader wrote. No other replica can then catch up from the log alone.
     async fn bootstrap_range(
         &self,
         guard: &RangeGuard,
@@ -150,9 +161,9 @@ impl Host {
         let membership = StoredMembership::new(Some(initial), range_row::membership_of(&members));
 
         let now = TxnTimestamp(clock::wall_ms().saturating_mul(1_000));
-        // A generation above 0 means that unsafe recovery is recreating a lost range. It no longer
-        // knows which transactions it had aborted, so it treats all that started until now as
-        // aborted. A range that is created with the cluster has lost nothing.
+        // The generation counts the range's unsafe recoveries. Above 0, a lost range is being
+        // recreated. It no longer knows which transactions it had aborted, so it treats all that
+        // started until now as aborted. A range that is created with the cluster has lost nothing.
         let floor = if epoch.generation() > 0 {
             now
         } else {

@@ -1,5 +1,9 @@
 //! The store's implementation of [`RaftGroups`], through which the Raft transport reaches local
 //! replicas.
+//!
+//! The transport also asks here whether a replica may vote, and whether the store can accept log
+//! entries or a snapshot. The *disk budget* decides if a write fits in the free space. It has a
+//! limit for each `WriteKind`, so that puts stop first and deletes can still free space.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -49,12 +53,17 @@ impl RaftGroups<RangeStateMachine> for Host {
             // The replica could not persist a vote, and its group would block until it did.
             return false;
         }
+        // A replica must not vote while a leader's lease may rely on it. After a restart it does
+        // not remember such leases, so it waits out a *vote embargo*. Leaders up to
+        // `relinquished_term` have started a transfer, and no longer rely on it.
         self.find(range, replica).is_some_and(|running| {
             !running.in_vote_embargo(clock::now()) && running.can_vote_soon(relinquished_term)
         })
     }
 
     fn creation_notifier(&self, range: RangeId, replica: ReplicaId) -> Option<Arc<Notify>> {
+        // A message can arrive before its replica is created, and may wait for that. The replica
+        // will never be created if it was destroyed, or if a newer one of its range is running.
         let superseded = self
             .replica(range)
             .is_some_and(|running| running.id > replica);
@@ -145,6 +154,7 @@ impl RaftGroups<RangeStateMachine> for Host {
         replica: ReplicaId,
         file: &Path,
     ) -> Result<InstallGuard, String> {
+        // The span must not overlap a replica that is being destroyed or recovered.
         let header = snapshot::read_header(file).map_err(|error| error.to_string())?;
         let span = &header.row.span;
         if let Some(other) = self.db.local_state.overlapping_intent(span) {
@@ -156,6 +166,7 @@ impl RaftGroups<RangeStateMachine> for Host {
             Some(self.reserve_install_space(range, replica, span, file)?)
         };
 
+        // Reserve the span, so that no other local replica can claim it during the installation.
         let displaced = self.displaced_ranges(replica, &header);
         match self.ctx.ranges.reserve(range, replica, span, &displaced) {
             Ok(()) => Ok(Box::new(space)),
@@ -165,6 +176,8 @@ impl RaftGroups<RangeStateMachine> for Host {
 }
 
 impl Host {
+    /// Returns the ranges whose local replicas the snapshot *displaces*: it shows that they were
+    /// merged away, so they may overlap it, and installing it removes them.
     fn displaced_ranges(&self, replica: ReplicaId, header: &SnapshotHeader) -> Vec<RangeId> {
         let displaced = self.displaced(replica, &header.row);
         displaced.map(|merged| merged.id).collect()

@@ -11,6 +11,15 @@
 //! A replica is destroyed by the placement driver or by a merge into its left neighbor, and leaves
 //! a tombstone. Starting or stopping a replica requires the *range lock*, so applying a split never
 //! races with an operator step.
+//!
+//! Other terms:
+//!
+//! * An *uninitialized* replica has no data yet.
+//! * In a merge, the left range *subsumes* the right one: it takes over the rows, and the right
+//!   replica is destroyed.
+//! * A follower that acknowledges a leader makes a *lease promise* not to vote for another
+//!   candidate during the lease. A restart loses that promise, so the replica then stays out of
+//!   elections for that long. This is its *vote embargo*.
 
 mod create_replica;
 mod groups;
@@ -63,6 +72,7 @@ pub(crate) struct Host {
     pub ctx: Arc<StoreContext>,
     pub db: Databases,
     pub rollback_detector: Arc<RollbackDetector>,
+    /// The durable record of the replicas that were created uninitialized.
     created: CreatedReplicas,
     pub outbound: Outbound,
     replicas: ReplicaMap,
@@ -139,7 +149,9 @@ impl Host {
             .map(|stored| (stored.range, stored.replica));
         let mut all: Vec<_> = stored.chain(local.uninitialized.iter().copied()).collect();
 
-        // A replica that has received no message yet has neither data nor a log, only this record.
+        // A replica that was created but has received no message has neither data nor a log, and so
+        // appears only in `created`. Start it too, unless it was destroyed, another entry covers
+        // its range, or a split is about to create it again.
         for (range, replica) in self.created.all()? {
             if local.uninitialized.contains(&(range, replica)) {
                 // The replica is still uninitialized. Keep its record so that the child of an
@@ -214,6 +226,8 @@ impl Host {
         range: RangeId,
         replica: ReplicaId,
     ) -> Result<(), StepError> {
+        // A ReadIndex round shows whether the leader still has a quorum. A leader that is no longer
+        // a voter may be destroyed in any case.
         if let Some(running) = self.find(range, replica)
             && running.is_leader()
             && running.leader_status().voter_status != VoterStatus::NonVoter
@@ -250,8 +264,8 @@ impl Host {
             )));
         }
 
-        // Release the span only now. The deletion would otherwise remove the rows of a snapshot
-        // that another replica installs there.
+        // Release the span only after the deletion. Otherwise another replica could install a
+        // snapshot there first, and the deletion would remove its rows.
         if running.is_some() {
             self.ctx.ranges.remove(range);
         }
@@ -306,6 +320,7 @@ impl Host {
         replica: ReplicaId,
         embargo_until: Option<Instant>,
     ) -> Result<Arc<Replica>, Error> {
+        // Open the state machine and the log.
         let identity = ReplicaIdentity {
             range,
             replica,
@@ -328,6 +343,7 @@ impl Host {
             log.reset_if_conflicting(applied).await?;
         }
 
+        // Connect the group to the network, and start Raft.
         let follower_reads = FollowerReads::default();
         let reads = follower_reads.clone();
         let network = self.outbound.group(

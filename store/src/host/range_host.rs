@@ -1,5 +1,11 @@
 //! The store's implementation of [`RangeHost`]: side effects of applying an entry that reach beyond
 //! its range.
+//!
+//! The `Host` owns all replicas of the store. A replica's state machine calls it to start the
+//! *child* of a split, which is the new right-hand range, or to *subsume* the source of a merge:
+//! stop that range's local replica and take over its rows. The host starts or stops a replica only
+//! while it holds the *range lock* for that range ID. An *uninitialized* replica has no data yet,
+//! and waits for a snapshot.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -35,7 +41,8 @@ const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 struct HostHandle {
     host: Weak<Host>,
     supported: SupportedVersions,
-    /// Dropped together with the state machine.
+    /// Dropped together with the state machine, so that the host can wait for that. Its tracker is
+    /// closed when the replica is being stopped.
     machine: TaskTrackerToken,
 }
 
@@ -83,7 +90,9 @@ impl RangeHost for HostHandle {
 
     fn find_overlap(&self, this: ReplicaId, span: &Span) -> Option<RangeId> {
         let host = self.host.upgrade()?;
-        // A replica that was stopped to be subsumed still has rows, but no longer protects them.
+        // A replica that was stopped to be subsumed is still listed, but its rows are about to be
+        // taken over, so it does not count. A range whose destruction or unsafe recovery is
+        // unfinished does.
         let live = host
             .ctx
             .ranges
@@ -154,7 +163,8 @@ impl RangeHost for HostHandle {
 
     fn descriptor_changed(&self, range: RangeId) {
         if let Some(host) = self.host.upgrade() {
-            // Any snapshot that had reserved a span is installed by now.
+            // An incoming snapshot reserves its span until it is installed, which has happened by
+            // now.
             host.ctx.ranges.release(range);
             host.ctx.dirty_ranges.mark(range);
             host.wake_merge_task(range);
@@ -207,6 +217,7 @@ impl Host {
         let Some((_, guard)) = self.splitting.remove(&range) else {
             return;
         };
+        // The parent is the range that now ends where the child starts.
         let leads_parent = self.replicas().iter().any(|replica| {
             let ends_there = |span: &Span| span.ends_at(child.descriptor.span.start());
             replica
@@ -241,9 +252,10 @@ impl Host {
             Err(error) => return drop(self.start_failed(range, &error)),
         };
         failpoint::reached(CrashPoint::ChildStarted);
-        // This election skips pre-vote, so it must start before any leader of the range can reach
-        // the child. The child must not have acknowledged a leader, either now or in an earlier run
-        // that it no longer remembers.
+        // This election skips pre-vote, so it must start before `register` lets any leader of the
+        // range reach the child. The child must also not have acknowledged a leader in an earlier
+        // run, because it has forgotten that leader's lease. `embargo_until` is set if there may
+        // have been such a run, and keeps the child out of elections until then.
         if campaign && embargo_until.is_none() && child.raft.trigger().elect(false).await.is_err() {
             tracing::warn!(%range, %replica, "replica stopped before it could campaign");
         }

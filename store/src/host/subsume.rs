@@ -2,6 +2,10 @@
 //! merge, either when the merge is applied locally or when a snapshot that includes the merge
 //! displaces it.
 //!
+//! In a merge, the *target* range *subsumes* its right neighbor, the *source*, by taking over its
+//! rows. The source's *range lock*, which is required to start or stop a replica of that range, is
+//! held from the time that the replica is stopped until it is destroyed.
+//!
 //! A snapshot *displaces* a local replica if installing it deletes that replica's rows, because its
 //! range was merged away (`docs/internals/split-merge.md`, "Leftover source replicas").
 

@@ -1,5 +1,10 @@
 //! Runs [unsafe recovery](crate::lifecycle::unsafe_recovery) on this store: reports the state of a
 //! surviving replica, and replaces the survivor that was chosen to continue the range.
+//!
+//! A range has permanently lost its quorum. The placement driver first *surveys* the remaining
+//! replicas and chooses one, the *survivor*. It then sends an *order* to replace the survivor with
+//! a new replica, the *successor*, which keeps its data and is the only voter. Each recovery starts
+//! a new *generation*, which is part of the range's epoch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,8 +58,9 @@ impl Host {
             .collect()
     }
 
-    /// Returns the highest revision that any local replica has applied, or the GC revision if that
-    /// is higher. A restore advances the GC revision without a write.
+    /// Returns the highest revision that any local replica has applied, or the GC revision (below
+    /// which this store may drop history) if that is higher. A restore advances the GC revision
+    /// without a write.
     pub(crate) fn last_revision(&self) -> Revision {
         let replicas = self.replicas();
         let revisions = replicas
@@ -102,18 +108,23 @@ impl Host {
     /// Recovers a range with this store's replica as its only voter.
     ///
     /// Rejected without any change if the group still has a quorum, or if the survivor has changed
-    /// since it was chosen. Once the intent is recorded, the recovery completes even after a crash.
+    /// since it was chosen. Once the *intent*, a durable record of the order, is written, the
+    /// recovery completes even after a crash.
     pub(crate) async fn recover(
         self: &Arc<Self>,
         range: RangeId,
         order: RecoverRequest,
     ) -> Result<(), StepError> {
+        // The sequencer's generation forms the high bits of its revisions, which must stay below
+        // 2^63.
         if order.span.is_system() && !(1..=MAX_GENERATION).contains(&order.epoch.generation()) {
             return Err(rejected(format!(
                 "the system range's generation must be between 1 and {MAX_GENERATION}, but is {}",
                 order.epoch.generation()
             )));
         }
+
+        // The order names no survivor if all replicas are lost.
         if !order.from.is_some() {
             return self.recreate_empty_range(range, order).await;
         }
@@ -189,7 +200,8 @@ impl Host {
             .await
             .map(drop)
             .map_err(|error| busy(&error))?;
-        // Running scans and exports do not ask the sequencer again, so the store must reject them.
+        // Running scans and exports do not ask the sequencer again whether their revision is
+        // readable. Advance the GC revision now, so that this store rejects them.
         let bounds = sequencer
             .current(deadline)
             .await

@@ -1,4 +1,8 @@
 //! Durable record of the replicas that were created uninitialized.
+//!
+//! A replica is *uninitialized* from its creation by the placement driver until it has received a
+//! Raft snapshot. Before its first message, it has neither data nor a log, so a restart would
+//! forget it without this record.
 
 use bytes::Bytes;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
@@ -8,8 +12,7 @@ use holdfast_raft::log::{LocalWrite, LogEngine};
 /// Key prefix of the [`CreatedReplicas`] records.
 const CREATED: &[u8] = b"created/";
 
-/// Durable record, in the Raft log engine, of replicas that were created uninitialized. It lets a
-/// replica survive a restart even if it has not received any message yet.
+/// The records, in the Raft log engine. Each maps a replica ID to its range ID.
 pub(crate) struct CreatedReplicas(LogEngine);
 
 impl CreatedReplicas {
@@ -33,8 +36,12 @@ impl CreatedReplicas {
     }
 
     /// Returns true if this store created an uninitialized replica of `range` that is newer than
-    /// `replica`. IDs increase, and a split's IDs were allocated before those of any replica added
-    /// later.
+    /// `replica`.
+    ///
+    /// A lagging store can apply a split after the placement driver has given it another replica of
+    /// the new range. The split's own `replica` must not replace that one. IDs increase, and a
+    /// split's IDs were allocated before those of any replica added later, so the higher ID is the
+    /// newer one.
     ///
     /// # Errors
     /// Fails if the Raft log engine fails.

@@ -14,14 +14,19 @@ use crate::storage::keys;
 #[derive(Clone)]
 pub(crate) struct Databases {
     pub store: StoreId,
+    /// The cluster versions that this binary supports.
     pub supported: SupportedVersions,
+    /// The data engine (`data/`), with the rows of all ranges.
     pub engine: Engine,
+    /// The Raft logs (`raft/`).
     pub log: LogEngine,
+    /// The tombstones of destroyed replicas, and the *intents*: records of operations with several
+    /// steps, from which a restart finishes them. Both are stored in `log`.
     pub local_state: LocalState,
 }
 
 impl Databases {
-    /// Loads the tombstones and intents from `log`.
+    /// Loads the local state from `log`.
     pub(crate) fn load(
         store: StoreId,
         supported: SupportedVersions,
@@ -37,7 +42,7 @@ impl Databases {
         })
     }
 
-    /// Returns the row of `range`, or `None` if the store has no data for it.
+    /// Returns the stored metadata of `range`, or `None` if the store has no data for it.
     pub(super) async fn range_row(&self, range: RangeId) -> Result<Option<RangeRow>, Error> {
         let encoded = self.engine.snapshot().await?.get(&keys::range_row(range))?;
         Ok(encoded.map(RangeRow::decode).transpose()?)

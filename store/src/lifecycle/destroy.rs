@@ -8,9 +8,10 @@
 //! 3. Delete the Raft log.
 //! 4. Delete the intent.
 //!
-//! Startup repeats the procedure for every intent it finds. The range row is deleted in the first
-//! chunk, so a partially deleted range is never opened. No other replica may claim the span until
-//! the intent is gone (`LocalState::overlapping_intent`).
+//! The *intent* is a durable note that the destruction has begun, and startup repeats the procedure
+//! for every intent it finds. The *range row*, which holds the replica's descriptor and applied
+//! index, is deleted in the first chunk, so a partially deleted range is never opened. No other
+//! replica may claim the span until the intent is gone (`LocalState::overlapping_intent`).
 
 use bytes::Bytes;
 use holdfast_common::testing::failpoint;
@@ -68,7 +69,9 @@ async fn finish_destroy(
     if let Some(span) = span {
         delete_interval(&db.engine, keys::range_row_interval(range)).await?;
         delete_interval(&db.engine, keys::all_outcomes(range)).await?;
-        // A value row is deleted with its owner, and an index entry with its undo row.
+        // Delete each kind of row in the span. Two kinds need no pass of their own. A *value row*,
+        // which holds a large value, is deleted with the row that refers to it. An entry of the
+        // revision index is deleted with its *undo row*, the history of one change.
         for interval in keys::SPAN_INTERVALS.map(|rows| rows(&span)) {
             if interval != keys::value_rows(&span) {
                 delete_interval(&db.engine, interval).await?;
@@ -97,7 +100,8 @@ async fn delete_interval(engine: &Engine, mut interval: Interval) -> Result<(), 
         };
         interval.start = keys::successor(&last.key);
 
-        // Tombstones take space until reclamation has dropped them with their rows.
+        // Wait for disk space. The LSM tombstones of these deletes take space until they are
+        // compacted away with their rows.
         engine.disk_budget().admit(WriteKind::Finish, 0).await;
         engine.write(batch);
     }
@@ -113,6 +117,7 @@ fn next_delete_batch(
     for row in view.rows(interval).take(CHUNK_ROWS) {
         let (key, value) = row?;
         bytes += key.len() + value.len();
+        // Also delete the row's entries in the expiry and lease indexes, and its value row.
         for index_key in record_index::keys_for_row(&key, &value) {
             batch.delete(index_key);
         }

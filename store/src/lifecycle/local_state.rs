@@ -5,6 +5,9 @@
 //! an operation with several steps and deleted after it, so that startup can finish what a crash
 //! interrupted. Both are stored in the Raft log engine, which syncs every write.
 //!
+//! In a merge, the left replica *subsumes* the right one: it takes over its rows. The key of that
+//! intent starts with `takeover/`.
+//!
 //! IDs in keys are 8 bytes, big endian. Values are in the [`proto::ROW`] format.
 //!
 //! | key | value |
@@ -285,6 +288,7 @@ fn decode_key<const N: usize>(
     let mut reader = Reader::new(key.slice(prefix.len()..), object);
     let mut ids = [0; N];
     for id in &mut ids {
+        // The reader decodes little-endian integers.
         *id = reader.u64()?.swap_bytes();
     }
     reader.finish()?;

@@ -4,6 +4,10 @@
 //! Data is not synced on each write, so after a power failure the data may be behind the log, which
 //! is then replayed. Two conditions are fatal: data that is older than the start of the retained
 //! log ([`Error::DataBehindLog`]), and two ranges that overlap.
+//!
+//! A replica with data has a *range row* in the data engine, with its span and applied index. A log
+//! is *purged* up to the last entry that was removed from its start. To *subsume* a replica is to
+//! remove it after its range was merged into its left neighbor.
 
 use holdfast_common::proto;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
@@ -70,8 +74,9 @@ pub(crate) async fn recover(db: &Databases) -> Result<LocalReplicas, Error> {
     }
 
     // Classify the logs that have no range row. One that was never purged belongs to a replica that
-    // waits for its first snapshot. One that starts at the initial log ID belongs to a split child
-    // whose row was lost. Any other has purged entries that the data lacks.
+    // waits for its first snapshot. A split creates its child's log as purged up to the initial log
+    // ID, so such a log belongs to a child whose row was lost. Any other has purged entries that
+    // the data lacks.
     for (range, replica) in db.log.groups()? {
         if db.local_state.is_tombstoned(replica)
             || replicas
@@ -105,6 +110,8 @@ async fn load_range_rows(db: &Databases) -> Result<Vec<StoredReplica>, Error> {
         let (key, value) = row?;
         let range = keys::decode_range_row_key(&key)
             .ok_or_else(|| Corruption::new("range row", "invalid key"))?;
+        // Check the row's cluster version first, so that a later release's row is not taken for
+        // corruption.
         codec::check_stamp(proto::ROW, &value, db.supported).map_err(OpenError::from)?;
         let row = RangeRow::decode(value)?;
         Ok(StoredReplica {

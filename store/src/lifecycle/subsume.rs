@@ -1,5 +1,7 @@
-//! Subsumption: removal of the source replica after its range was merged into its left neighbor
-//! (`docs/internals/split-merge.md`).
+//! Subsumption: removal of the *source* replica after its range was merged into its left neighbor,
+//! the *target* (`docs/internals/split-merge.md`). The source's *freeze* is the entry in its log
+//! after which it accepts no writes. A replica's *range row* holds its descriptor and applied
+//! index, and is deleted by the merge.
 //!
 //! The order of steps makes a crash safe at any point. The target replica waits until the source's
 //! Raft group has stopped on this store, the source's log is applied up to the freeze, and the
@@ -48,8 +50,8 @@ pub(crate) async fn prepare_subsume(
         store: db.store,
     };
 
-    // Opening syncs the applied state. From here on, a missing range row means that the source was
-    // subsumed.
+    // Opening syncs the data engine, so a crash can no longer lose the source's range row. From
+    // here on, a missing row means that the source was subsumed.
     let machine = RangeStateMachine::open(identity, db.engine.clone(), host).await;
     let mut machine = machine.map_err(io::Error::other)?;
     let mut log = db.log.group(range, replica, None);

@@ -1,8 +1,13 @@
 //! Unsafe recovery: continues a range from a single replica after its Raft group has permanently
 //! lost its quorum (`docs/operations/unsafe-recovery.md`).
 //!
-//! The survivor is not forced to elect itself. It is stopped and replaced by a new replica, which
-//! is initialized like the child of a split:
+//! That replica is the *survivor*. It is not forced to elect itself, but stopped and replaced by a
+//! new replica, the *successor*. The *recovery intent* is a durable record of this replacement,
+//! with the new epoch and the span to keep. The *range row* holds a replica's applied state. Each
+//! recovery starts a new *generation* of the range, whose log indexes are above all those of the
+//! old group.
+//!
+//! The successor is initialized like the child of a split:
 //!
 //! 1. Durably write the survivor's tombstone and the recovery intent. From here on, the old group
 //!    cannot come back on this store.
@@ -74,6 +79,7 @@ pub(crate) async fn replace_survivor(
 ) -> Result<(), Error> {
     let is_subsumed = |replica| db.local_state.is_subsumed(replica);
     match db.range_row(range).await? {
+        // Step 3 was completed before a crash.
         Some(row) if row.replica == intent.to => {}
         Some(_) => {
             let survivor = ReplicaIdentity {
@@ -84,8 +90,9 @@ pub(crate) async fn replace_survivor(
             apply_remaining_log(db, host, survivor).await?;
             write_successor_row(db, range, intent).await?;
         }
-        // The left neighbor was also being recovered, and the tail of its log merged this range.
-        // The replica is tombstoned with the other subsumed replicas.
+        // The left neighbor was also being recovered, and the tail of its log merged (*subsumed*)
+        // this range. Nothing is left to recover, and the replica is tombstoned with the other
+        // subsumed replicas.
         None if is_subsumed(intent.from) || is_subsumed(intent.to) => {}
         None => return Err(missing_row(range).into()),
     }
@@ -150,6 +157,8 @@ async fn write_successor_row(
     let now = TxnTimestamp(clock::wall_ms().saturating_mul(1_000));
     let mark = survivor.txn_watermarks;
 
+    // The survivor may have missed a split, and so hold keys that now belong to another range. The
+    // successor drops those.
     let dropped = span_difference(&survivor.span, &span);
     if !dropped.is_empty() {
         cut_span_locks(&db.engine, &survivor.span, &span).await?;
@@ -194,6 +203,7 @@ async fn write_successor_row(
 }
 
 /// Cuts the span locks in `whole` at the bounds of `kept`, so that each is either kept or deleted.
+/// A *span lock* is a transaction's lock on a whole span of keys.
 async fn cut_span_locks(engine: &Engine, whole: &Span, kept: &Span) -> Result<(), engine::Error> {
     let locks = keys::locks(whole);
     let mut table = engine
@@ -218,6 +228,9 @@ async fn cut_span_locks(engine: &Engine, whole: &Span, kept: &Span) -> Result<()
 /// the span to keep. In that case the range's own span wins: data that it has just merged in exists
 /// nowhere else, and its bounds version may be higher than the placement driver assumed.
 fn inherited_span(current: &Span, bounds: u64, intent: &RecoveryIntent) -> Option<(Span, u64)> {
+    // `ordered` is the epoch that the placement driver derived from the bounds version that it
+    // knew. `actual` is derived in the same way from the survivor's, after its whole log is
+    // applied.
     let ordered = intent.epoch;
     let actual = Epoch { bounds, ..ordered }.after_unsafe_recovery();
     if actual.bounds > ordered.bounds {
@@ -268,6 +281,7 @@ impl RangeHost for StartupHost {
     }
 
     fn before_split<'a>(&'a self, child: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
+        // Create the child unless this store already has a newer replica of its range.
         let created = CreatedReplicas::new(self.0.log.clone());
         let has_later = child
             .replica()

@@ -98,13 +98,16 @@ pub(crate) async fn run(
     }
 }
 
-/// Tells `process` when the replicas can vote and have caught up.
+/// Marks the store as caught up in `process`, which affects its readiness, once the replicas can
+/// vote and the placement leader confirms that they have caught up. Never returns.
 pub(crate) async fn track_catch_up(
     host: &Host,
     placement: &PlacementClient,
     process: &Process,
 ) -> Infallible {
     let started = clock::now();
+    // After a restart, replicas do not vote until the leases that the previous process granted have
+    // expired.
     if !host.replicas().is_empty() {
         clock::sleep(host.ctx.vote_embargo).await;
     }

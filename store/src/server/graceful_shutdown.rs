@@ -75,6 +75,8 @@ async fn transfer_leader(replica: Arc<Replica>) {
     let Some(to) = replica.best_successor(&[]) else {
         return;
     };
+    // Skip a range that is executing an operator step, such as a split. Otherwise wake it, and keep
+    // other steps out during the transfer.
     let Ok(_slot) = replica.begin_step() else {
         return;
     };

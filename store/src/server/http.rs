@@ -102,15 +102,21 @@ async fn require_cluster_cert(
     if let Some(tls) = tls {
         let identity = remote.identity.as_ref();
         is_allowed = identity.is_some_and(|identity| identity.kind != IdentityKind::Client);
+
+        // The token is cancelled once the store has the cluster's list of revoked certificates.
+        // Until then, this certificate may be on it.
         if is_allowed && !tls.synced().is_cancelled() {
             let detail = "this store has not received the revoked certificates yet";
             let body = Json(json!({"detail": detail}));
             return (StatusCode::SERVICE_UNAVAILABLE, body).into_response();
         }
+
+        // The certificate may have lost its trust since the handshake.
         is_allowed &= !remote.trust.has_ended();
     }
 
-    // The response can exceed the memory that unauthenticated connections have.
+    // An unauthenticated connection may use only a little memory, and this response can be larger.
+    // `assign` exempts the connection from that limit.
     if is_allowed && remote.assign(PrincipalId::Anonymous).is_ok() {
         return next.run(request).await;
     }

@@ -1,7 +1,12 @@
 //! Store identity and ownership of the data directory.
 //!
 //! The store's [`IDENTITY` file](holdfast_common::env::identity) records its cluster ID and store
-//! ID. A directory that is [quarantined](crate::server::quarantine) is rejected.
+//! ID. It also has a random *nonce*, by which the placement driver distinguishes this directory
+//! from another with the same store name.
+//!
+//! A directory that is corrupt or was rolled back to an older copy is
+//! [quarantined](crate::server::quarantine): it gets a *marker* file, and is rejected from then on.
+//! A *rebuild* moves its contents aside, and the process joins as a new store.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -104,6 +109,7 @@ impl DataDir {
     /// `versions`, or on an I/O error.
     pub fn acquire(path: &Path, name: &str, versions: SupportedVersions) -> Result<Self, Error> {
         let lock = lock(path, versions)?;
+        // Claim the directory unless it is quarantined. A corrupt `IDENTITY` quarantines it now.
         let mut marker = match quarantine::read_marker(path).map_err(io_error(path))? {
             Some(marker) => marker,
             None => match Identity::claim(path, name, StoreFields::default()) {
@@ -125,7 +131,8 @@ impl DataDir {
         };
 
         match Identity::<StoreFields>::read(path) {
-            // The marker may be damaged too, and has no checksum.
+            // The directory is quarantined. The marker has no checksum and may be damaged too, so
+            // prefer the IDs in `IDENTITY` if that is intact.
             Ok(Some(identity)) => {
                 marker.store = identity.fields.cluster.zip(identity.fields.store);
                 marker.directory = identity.directory;
@@ -140,7 +147,8 @@ impl DataDir {
         })
     }
 
-    /// Durably replaces the nonce of a directory that has no IDs yet.
+    /// Durably replaces the nonce of a directory that has no IDs yet. A rebuild may already have
+    /// registered the new store under `nonce`, before this directory was initialized.
     pub(crate) fn set_nonce(&mut self, nonce: u64) -> Result<(), Error> {
         self.identity.directory = nonce;
         self.identity = self.identity.clone().write(&self.path)?;
@@ -155,7 +163,8 @@ impl DataDir {
         identity::check_version::<StoreFields>(dir, versions)
     }
 
-    /// Locks an existing store directory for inspection. Accepts any store name, and copies.
+    /// Locks an existing store directory for inspection. Unlike [`acquire`](Self::acquire), it
+    /// accepts any store name, and a copy of a directory.
     ///
     /// # Errors
     /// Fails if `path` is not a store directory or is in use.
@@ -228,8 +237,8 @@ impl DataDir {
         Ok(marker)
     }
 
-    /// Quarantines a directory that was rolled back. The peer that revealed the rollback may be
-    /// unreachable at the next start.
+    /// Quarantines a directory that was rolled back. Only a peer can reveal a rollback, and it may
+    /// be unreachable at the next start, so the finding must be stored.
     pub(crate) fn quarantine_rollback(&self, rollback: &DiskRollback) -> Result<(), Error> {
         let report = CorruptionReport {
             file: None,
@@ -275,7 +284,8 @@ impl DataDir {
         )
     }
 
-    /// Durably moves the store to the `cluster` that is being recovered from it.
+    /// Durably replaces the store's cluster ID. A recovery from surviving servers continues as a
+    /// new `cluster`.
     ///
     /// # Errors
     /// Fails on an I/O error.

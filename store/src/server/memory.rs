@@ -18,7 +18,8 @@ const DEFAULT_BYTES: u64 = 1024 * MIB;
 pub(crate) const MIN_BYTES: u64 = 128 * MIB;
 
 /// Upper bound for a memtable of the data engine, in bytes. Larger ones save compactions, but
-/// lengthen the WAL that a restart replays, and a step of reclamation needs more space.
+/// lengthen the WAL that a restart replays, and need more free disk space while the space of
+/// deleted rows is reclaimed.
 const MAX_DATA_MEMTABLE_BYTES: u64 = 256 * MIB;
 /// Upper bound for a memtable of the Raft log, in bytes. Most of its entries are never flushed.
 const MAX_LOG_MEMTABLE_BYTES: u64 = 64 * MIB;

@@ -99,8 +99,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns true if the error occurred after the databases were opened, so their contents may be
-    /// the cause.
+    /// Returns true if the next start should verify the database files. That is so if the error
+    /// occurred after the databases were opened, because their contents may then be the cause.
     pub(crate) fn needs_verification(&self) -> bool {
         !matches!(
             self,
@@ -166,14 +166,16 @@ impl Store {
         } = config.memory_budget();
         let (log, engine, disk) = open_storage(dir, config, log, engine).await?;
 
-        // Check for a rollback before any replica runs. A replica that has lost votes or entries
-        // must not take part in Raft.
+        // The data directory may have been *rolled back*: replaced by an older copy, such as a
+        // volume snapshot. Its replicas would have lost votes or entries, and must not take part in
+        // Raft. Only peers that saw the newer state can tell, so ask them before any replica runs.
         let addresses = Arc::new(StoreAddresses::load(&log)?);
         client.set_stores(addresses.peers_of(store).iter().map(|peer| (&**peer, None)));
         let detector_config = DetectorConfig {
             node: store.0,
             member_address: None,
-            // These reveal a rollback even while all stores that saw the newer state are down.
+            // The placement members reveal a rollback even while all stores that saw the newer
+            // state are down.
             extra_peers: config.placement.clone(),
             process,
             accept_rollback: config.accept_rollback,
@@ -185,8 +187,9 @@ impl Store {
             return Err(rollback.into());
         }
 
-        // Unsafe recovery goes first. Its survivor is already tombstoned, so crash recovery would
-        // delete the survivor's data.
+        // Complete any interrupted unsafe recovery before the ordinary crash recovery. It replaces
+        // a range's surviving replica with a new one that keeps the data. The old replica already
+        // has a tombstone, so crash recovery would delete that data.
         let supported = client.versions().supported();
         let db = Databases::load(store, supported, engine.clone(), log.clone())?;
         // openraft keeps only the text of a database's error, so ask the databases themselves
@@ -197,13 +200,15 @@ impl Store {
             unsafe_recovery::resume(&db).await.map_err(classify)?;
             Ok::<_, Error>(startup::recover(&db).await?)
         };
+        // Recovery may wait for disk space, and the task that frees space has not started yet.
         let replicas = reclaim::during(recovery, &disk, &db).await?;
         let staging = dir.join("snapshots");
         let staging =
             SnapshotStaging::open(&staging, Role::Store).map_err(io_error(staging.display()))?;
 
         let sequencer = Sequencer::new();
-        // Not the number of CPUs, which would make a simulation depend on its host.
+        // Limits scale with the runtime's worker threads. The number of CPUs would make a
+        // simulation depend on its host.
         let workers = tokio::runtime::Handle::current().metrics().num_workers();
         let ctx = Arc::new(StoreContext {
             store,
@@ -343,13 +348,14 @@ fn start_background_tasks(host: &Arc<Host>, sequencer: Arc<Sequencer>, config: &
     let starting = host.clone();
     tasks.spawn(async move { starting.end_startup_embargo().await });
 
-    // Discard the history even if this start has detected no rollback. An earlier start with
-    // `accept_rollback` may have erased the evidence.
+    // With `accept_rollback`, the store may run without writes that clients have seen. Discard the
+    // MVCC history even if this start has detected no rollback, because an earlier start with that
+    // setting may have erased the evidence.
     if config.accept_rollback {
         tasks.spawn(discard_history(ctx.clone()));
     }
 
-    // These raise a fatal error, which replicas can also do.
+    // These tasks raise a fatal error, which stops the store.
     tasks.spawn(detect_rollback(host.clone()));
     tasks.spawn(watch_failure(ctx.clone(), "data engine", engine.failure()));
     tasks.spawn(watch_failure(ctx.clone(), "Raft log engine", log.failure()));
@@ -399,6 +405,8 @@ async fn discard_history(ctx: Arc<StoreContext>) {
     loop {
         let deadline = clock::now() + interval;
         let attempt = async {
+            // A target must be in the first half of a generation (a block of 2^50 revisions).
+            // Skipping 0 maps a revision in the second half into the next generation.
             let target = skip_revisions(sequencer.current(deadline).await?.current, 0);
             sequencer
                 .call(Request::DiscardHistory(target), deadline)
@@ -463,6 +471,8 @@ async fn open_storage(
             quarantine::verify_files(&dir)?;
         }
 
+        // The *reserve* is the free space below which the store rejects puts. Flushes of all
+        // memtables must fit in it, so it limits their size.
         let default_reserve = disk_guard::measure_reserve(&dir).map_err(io_error(dir.display()))?;
         let max_memtable_bytes =
             disk_guard::max_memtable_bytes(default_reserve, reserve, soft_limit);
@@ -477,6 +487,7 @@ async fn open_storage(
         );
         let log = log?;
         let engine = engine?;
+        // Raft logs without a data database mean that the database was lost.
         if is_data_new && !log.groups()?.is_empty() {
             return Err(
                 wal::OpenError::corrupt(&dir.join("data"), "the database is missing").into(),

@@ -7,8 +7,8 @@
 //! contents of the directory move to `quarantine-<time>`, and the process starts as a **new** store
 //! whose replicas are rebuilt from the other stores.
 //!
-//! A directory that was [rolled back](holdfast_raft::rollback) is quarantined in the same
-//! way. Its disk is not faulty, so it is rebuilt even without `rebuild_corrupt`.
+//! A directory that was [rolled back](holdfast_raft::rollback) to an older copy is quarantined in
+//! the same way. Its disk is not faulty, so it is rebuilt even without `rebuild_corrupt`.
 //!
 //! A failure with an unknown cause leaves a [verification request](request_verification), the
 //! `DOUBT` file, instead. The next start then drops the cached pages of its files and verifies
@@ -32,8 +32,9 @@ const FORMAT: u32 = 1;
 
 const VERIFY_REQUEST_FILE: &str = "DOUBT";
 
-/// Bytes of each database that such a start verifies. The failure cannot have touched older files,
-/// and every read and consistency check verifies their checksums.
+/// Bytes of each database's newest files that a start verifies after a verification request. The
+/// failure cannot have touched older files, and every read and consistency check verifies their
+/// checksums.
 const MAX_VERIFIED_BYTES: u64 = 1 << 30;
 
 /// Subdirectories of the store's two databases.

@@ -1,5 +1,10 @@
-//! Rebuilding a corrupt or rolled-back store as a new, empty store; see
-//! [`quarantine`](crate::server::quarantine).
+//! Rebuilds a corrupt or rolled-back store as a new, empty store.
+//!
+//! A store that finds its data corrupt, or restored from an older copy, writes a
+//! [quarantine](crate::server::quarantine) *marker* to its directory, which blocks later starts. To
+//! rebuild, it asks the placement driver to *give up* (retire) its store ID permanently. It then
+//! moves the data aside, and joins under a new ID. A directory's *nonce* is the random ID by which
+//! the placement driver recognizes a retry of its first registration.
 
 use std::fs::File;
 use std::path::Path;
@@ -68,12 +73,15 @@ pub(crate) async fn acquire_data_dir(
     let Some(marker) = error.marker().cloned() else {
         return Err(error.into());
     };
+    // The operator has chosen to keep the older data, at the risk of losing acknowledged writes.
     if marker.rolled_back && config.accept_rollback {
         DataDir::lift_quarantine(&config.data_dir, &marker, config.versions)?;
         return Ok(Some(acquire()?));
     }
 
     let placement = placement_client(config, tls, &marker);
+    // Corruption may mean a faulty disk, so that rebuild needs `rebuild_corrupt`. A rollback does
+    // not.
     if !(config.rebuild_corrupt || marker.rolled_back) {
         notify_corruption(&placement, &marker).await;
         return Err(error.into());
@@ -139,8 +147,8 @@ async fn retire_store(
     nonce: u64,
 ) -> Result<(), Error> {
     if marker.store.is_none() {
-        // Only the name is known. A new store with that name replaces the old one, under the same
-        // conditions as below.
+        // The marker has no store ID, so only the name is known. Register as a new store with that
+        // name. It replaces the old one, provided that every range keeps a quorum without it.
         let registration = config.register_request(None, nonce);
         let registered = crate::placement::client::register(placement, &registration).await;
         return registered.map(drop).map_err(Error::Rejected);

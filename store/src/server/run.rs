@@ -1,5 +1,11 @@
 //! The store's entry point: acquires the data directory, registers with the placement driver, and
 //! runs the store until shutdown or a fatal error.
+//!
+//! A store never serves data that is corrupt, or that was *rolled back* to an older copy of its
+//! disk. It *quarantines* such a directory, with a marker that blocks later starts. A *rebuild*
+//! sets the contents aside and joins as a new, empty store. After a failure with an unknown cause,
+//! the store leaves a *verification request*, the `DOUBT` file, so that the next start checks the
+//! newest files.
 
 use futures::future::BoxFuture;
 use holdfast_common::placement_client::PlacementClient;
@@ -47,6 +53,7 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         return Ok(());
     };
 
+    // The HTTP server has its own token, so that it keeps serving during a graceful shutdown.
     let exit = CancellationToken::new();
     let _http_guard = exit.clone().drop_guard();
     let http_state = HttpState::new(process, shutdown.clone());
@@ -56,6 +63,7 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
         error,
     })?;
 
+    // Run the store. If its start finds a rollback or corruption, rebuild it once in this process.
     let run_on = |dir| run_store(&config, dir, tls.clone(), &http_state, shutdown.clone());
     match run_on(dir).await {
         // No replica has run yet, so the rebuild needs no new process.
@@ -63,6 +71,7 @@ async fn serve(config: Config, process: Process, shutdown: CancellationToken) ->
             tracing::error!(%rollback, "disk rollback detected; rebuilding the store");
         }
         Err(Error::Corrupt(reason)) if config.rebuild_corrupt && !http_state.has_started() => {
+            // A database that is still open would write to the same paths as its replacement.
             if !rebuild::wait_until_closed(&config.data_dir).await {
                 return Err(Error::Corrupt(reason));
             }
@@ -84,6 +93,7 @@ async fn run_store(
     http_state: &HttpState,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
+    // Create the RPC client. A new store has no ID yet, and identifies itself as 0.
     let known = dir.ids().map(|(cluster, _)| cluster);
     let cluster = ClusterIdCell::known(known.unwrap_or(http_state.process.cluster.get()));
     let node = dir.ids().map_or(0, |(_, store)| store.0);
@@ -97,6 +107,7 @@ async fn run_store(
     let client = Client::new(client_config, cluster.clone(), peer_info);
     let placement = PlacementClient::new(config.placement.clone(), client.clone());
 
+    // A new store gets its IDs from the placement driver. An existing one starts without it.
     let is_new = dir.ids().is_none();
     if is_new {
         let registration = config.register_request(dir.ids(), dir.nonce());
@@ -129,6 +140,7 @@ async fn run_store(
         "store identity established"
     );
 
+    // A new store has no saved list of revoked certificates, so it asks for one before it serves.
     let mut revocations = RevocationSync::open(tls.clone(), Some(dir.path()));
     if is_new {
         revocations.exchange(&placement).await;
@@ -165,6 +177,8 @@ async fn run_store(
     http_state.set_host(store.host.clone());
     tracing::info!(rpc = %store.rpc, http = config.http, "store started");
 
+    // Run the background work until shutdown or an error. `sync_versions` saves each new cluster
+    // version, and `refused` returns if this binary does not support one.
     let registration = config.register_request(dir.ids(), dir.nonce());
     let stop_syncing = CancellationToken::new();
     let _stop_when_dropped = stop_syncing.clone().drop_guard();

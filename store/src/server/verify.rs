@@ -7,6 +7,15 @@
 //!
 //! Nothing is repaired. A corrupt store is rebuilt from the replicas on other stores, under a new
 //! identity.
+//!
+//! The checks use these terms from `docs/internals/history.md` and
+//! `docs/internals/transactions.md`:
+//!
+//! * A *range row* holds a replica's span and applied index, and a *record* a key's current state.
+//! * An *undo row* holds the record that one change replaced. The *revision index* lists the
+//!   changes by revision. Both may be incomplete below the store's *GC revision*.
+//! * A *value row* holds a large value. Its *owner* is the record or undo row that refers to it.
+//! * A *decision* records a committed transaction that has not finished in other ranges.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -238,6 +247,7 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
             self.verify_log_coverage(&rows, log);
         }
 
+        // Load each range as startup would, and check that no two overlap.
         let mut spans = Vec::with_capacity(rows.len());
         for (range, row) in rows {
             spans.push((row.span.clone(), range));
@@ -254,6 +264,7 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
             }
         }
 
+        // Check the remaining rows, one kind at a time.
         let spans: Vec<Span> = spans.into_iter().map(|(span, _)| span).collect();
         self.verify_user_rows(snapshot, &spans);
         self.verify_history(snapshot, &spans);
@@ -355,7 +366,8 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
             .ok_or_record(history::HistorySize::measure(snapshot, &[all]));
     }
 
-    /// Checks that each separate value is stored in full, and that no value row lacks an owner.
+    /// Checks that each large value has a value row of the right length, and that no value row
+    /// lacks an owner.
     fn verify_value_rows(&mut self, snapshot: &EngineSnapshot) -> Result<(), engine::Error> {
         let all = Span::everything();
         let mut owned = 0;
@@ -424,14 +436,20 @@ fn check_undo_row(
     snapshot
         .get(&format::index_key(key, undo.revision))?
         .ok_or("missing from the revision index")?;
+
+    // Find the revision of the replaced record. `DISCARDED` means that the record was not kept,
+    // because the disk was almost full or a manual compaction erased it.
     let replaced = match value {
         DISCARDED => return Ok(()),
         [] => None,
         record => Some(Header::read(record)?.0.revision),
     };
+
+    // If the key's previous change was a put, this change must have replaced the record of that
+    // put.
     let follows = match last.filter(|last| last.key == undo.key) {
         Some(last) if last.kind == UndoKind::Put => replaced == Some(last.revision),
-        // The key was created again, which leaves no undo row.
+        // The previous change deleted the key. It was then created again, which leaves no undo row.
         Some(last) => Some(last.revision) < replaced && replaced < Some(undo.revision),
         None => replaced < Some(undo.revision),
     };

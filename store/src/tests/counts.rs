@@ -1,4 +1,5 @@
-//! Counts are exact, and a span that has been counted is not scanned again.
+//! Tests of key counts. A count is exact at any revision. Only the first count of a span scans it,
+//! and later ones must succeed without a scan.
 
 use holdfast_common::proto::kv::{CountRequest, CountResponse};
 
@@ -31,13 +32,14 @@ impl Cluster {
         counted.count
     }
 
-    /// Creates, overwrites and deletes keys that start with `name`, in a range that has `keys`.
-    /// Then checks the count as of each write. Leaves one more key.
+    /// Creates, overwrites and deletes keys that start with `name`, in a range that already has
+    /// `keys` keys. Then checks the count as of each write. The range ends up with one more key.
     async fn check_counts_under_writes(&self, name: &str, keys: u64) {
         let start = self.revision().await;
         assert_eq!(self.count(name, start).await, keys);
 
-        // From here on, no count can read a row.
+        // A count that scans needs one of these permits. Take them all, so that the counts below
+        // succeed only if they need no scan.
         let slots = &self.store(1).host.ctx.count_reads;
         let all = crate::context::MAX_HISTORY_READS as u32 / 2;
         let _slots = slots.acquire_many(all).await.unwrap();

@@ -49,6 +49,8 @@ async fn scan_over_tombstones_yields_is_bounded_and_is_not_repeated() {
         cluster.write("a", "1").await;
         cluster.write("z", "1").await;
         let mut batch = WriteBatch::default();
+        // A page ends after about 200,000 tombstones, and a scan yields after every 512. So the
+        // first scan needs two pages and about 410 polls.
         for job in 0..210_000 {
             batch.delete(keys::record(format!("q{job:06}").as_bytes()));
         }
@@ -57,6 +59,8 @@ async fn scan_over_tombstones_yields_is_bounded_and_is_not_repeated() {
         let (keys, polls) = pages(&cluster, reverse, cluster.revision().await).await;
         assert_eq!(keys, [[key(first)], [key(last)]]);
         assert!(polls > 400, "{polls}");
+        // The second scan seeks past the tombstones that the first has found, but must still see a
+        // key that was written among them.
         cluster.write("q100000", "1").await;
         let (keys, polls) = pages(&cluster, reverse, cluster.revision().await).await;
         assert_eq!(keys, [[key(first), key("q100000"), key(last)]]);
@@ -69,6 +73,8 @@ async fn scan_over_tombstones_yields_is_bounded_and_is_not_repeated() {
 async fn queue_poll_skips_the_history_of_finished_jobs() {
     let cluster = Cluster::with_first_range(1).await;
     let mut batch = WriteBatch::default();
+    // Add the history of 30,000 jobs that were deleted long ago. A snapshot scan must find the one
+    // job that was deleted after its revision, without visiting the others.
     for job in 0..30_000 {
         let job = key(&format!("q{job:05}"));
         record_change(&mut batch, &job, Revision(1), 0, UndoKind::Delete, None);
@@ -101,6 +107,8 @@ async fn space_of_overwritten_rows_is_reclaimed_after_a_restart() {
             .await
     );
     let full = sst_bytes(&cluster);
+    // Overwrite 9 of the 20 values, and allow their history to be dropped. The restarted store must
+    // then free their space by itself.
     for name in 0..9 {
         cluster.write(&name.to_string(), "small").await;
     }

@@ -1,4 +1,8 @@
 //! Tests for stores whose disks are almost full.
+//!
+//! A full store rejects puts but accepts deletes, so that clients can free space. If it has no room
+//! even for a delete, it delays that write. A leader *pauses* a full follower (sends it no entries)
+//! as long as the quorum does not need it. The tests fill a disk with a sparse file, the *ballast*.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -43,7 +47,7 @@ impl Cluster {
             .unwrap();
     }
 
-    /// Waits until a write has run into the store's disk budget.
+    /// Waits until the store delays a write because it has no space for it.
     async fn await_delayed_write(&self, store: usize) {
         let disk = &self.store(store).host.ctx.disk;
         let delayed = clock::timeout(TIMEOUT, disk.wait_for_delayed_writes());
@@ -133,7 +137,8 @@ async fn full_follower_is_paused_until_freed_or_needed() {
     cluster.stop_all().await;
 }
 
-/// The third store appears live, but its replica has none of the leader's entries.
+/// Store 3 appears live, but its replica has none of the new leader's entries. So the quorum needs
+/// the full store 1, and the range must reject puts instead of pausing it.
 #[tokio::test]
 async fn full_follower_is_needed_while_others_lag() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
@@ -152,9 +157,9 @@ async fn full_follower_is_needed_while_others_lag() {
     cluster.stop_all().await;
 }
 
-/// This must work without a restart and without writes that would trigger a compaction.
-/// The deleted values are history at first, so the store must also shorten the retention, although
-/// a backup holds it.
+/// This must work without a restart and without writes that would trigger a compaction. The deleted
+/// values remain as MVCC history at first, so the store must also compact that early. It must do so
+/// despite a *hold*, with which a backup keeps the history from being compacted.
 #[tokio::test]
 async fn full_store_reclaims_space_of_deleted_keys() {
     let cluster = Cluster::with_first_range(1).await;
@@ -177,10 +182,12 @@ async fn full_store_reclaims_space_of_deleted_keys() {
     for name in names {
         cluster.delete_key(name).await;
     }
-    // The change at the compact revision is kept.
+    // A compaction keeps the last change, so make that the delete of a small value.
     cluster.delete_key("small").await;
 
-    // The history goes only once it accounts for the missing space.
+    // A store drops its history only if that exceeds a quarter of the space that it lacks. Puts
+    // resume at 15/16 of the capacity. So shrink the ballast until the store is 20 MiB above that,
+    // which the 8 MiB of history justify.
     let ballast = File::options()
         .write(true)
         .open(cluster.ballast(1))
@@ -205,7 +212,8 @@ async fn leader_leaves_a_full_store_and_is_not_sent_back() {
     eventually("a successor", || async { leader.best_successor(&[]) }).await;
     let (address, target) = cluster.target(&key("a")).unwrap();
 
-    // No put may fail permanently, however soon after the measurement it arrives.
+    // The other stores have space, so the leader must move there. No put may fail with `DiskFull`,
+    // even one that arrives just after the store has noticed its full disk.
     cluster.fill_disk(1);
     let deadline = clock::now() + TIMEOUT;
     while leader.is_leader() && clock::now() < deadline {
@@ -323,7 +331,8 @@ async fn snapshot_is_refused_before_it_is_installed_or_received_in_vain() {
     let (_dir, file) = cluster.snapshot_file(1).await;
     let host = &cluster.store(1).host;
 
-    // For any other replica, the local one is a stale left half that covers it.
+    // The local replica already has the snapshot's keys, like one that has missed a split. So a
+    // snapshot of those keys for any other replica is rejected at its first chunk.
     assert_eq!(host.accept_first_chunk(replica(FIRST, 1), &file), Ok(()));
     let error = host.accept_first_chunk(ReplicaId(999), &file).unwrap_err();
     assert!(error.contains("holds or has reserved"), "{error}");

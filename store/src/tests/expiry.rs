@@ -86,7 +86,8 @@ async fn only_expired_records_are_deleted_on_every_replica() {
     let names: Vec<_> = (0..300).map(|n| format!("session-{n:03}")).collect();
     futures::future::join_all(names.iter().map(|name| cluster.write_expiring(name))).await;
     cluster.await_stored_keys(&["rewritten", "stays"]).await;
-    // The scan has reached the end of the index. A new row moves it back.
+    // The scan for expired records has reached the end of the expiry index. It must still find a
+    // record that is added now.
     cluster.write_expiring("late").await;
     cluster.await_stored_keys(&["rewritten", "stays"]).await;
     assert_eq!(cluster.read("rewritten").await.as_deref(), Some("again"));
@@ -94,7 +95,8 @@ async fn only_expired_records_are_deleted_on_every_replica() {
     cluster.stop_all().await;
 }
 
-/// The lock keeps the record from being deleted, so every store has to return to it later.
+/// A transaction's lock keeps the expired record `x` from being deleted. Every store has to return
+/// to it once the lock is released.
 #[tokio::test]
 async fn overdue_record_is_deleted_after_a_restart_a_split_and_a_failover() {
     let mut cluster = Cluster::with_first_range(3).await;
@@ -217,8 +219,8 @@ async fn expiry_does_not_wake_a_hibernated_range() {
     cluster.stop_all().await;
 }
 
-/// Otherwise every range produced by a split would keep the idempotency keys of all clients
-/// forever.
+/// Idempotency keys must expire even if a range gets no more writes. Otherwise every idle range
+/// that a split leaves behind would keep the keys of all clients forever.
 #[tokio::test]
 async fn idempotency_keys_expire_on_an_idle_range() {
     let cluster = Cluster::with_quick_hibernation().await;
@@ -280,7 +282,7 @@ async fn leaders_count_the_keys_with_a_ttl() {
         .await;
     };
 
-    // Apply keeps the count current after the first scan.
+    // The leader first counts the keys with a scan. From then on, apply keeps the count current.
     cluster.write("plain", "").await;
     await_count(FIRST, 0).await;
     for name in ["a", "a", "b", "c", "z"] {

@@ -14,7 +14,8 @@ async fn writes_that_wait_for_admission_are_applied() {
     cluster.write("a", "first").await;
     let (address, target) = cluster.target(&key("a")).unwrap();
 
-    // The burst is larger than the window, and arrives during a write stall.
+    // A store admits a limited number of bytes at a time, and further writes wait. This burst
+    // exceeds that limit, and arrives during a write stall. The store's next tick ends the stall.
     let value = "v".repeat(200_000);
     let names = Vec::from_iter((0..16).map(|number| format!("key-{number}")));
     let requests = Vec::from_iter(names.iter().map(|name| cluster.put(target, name, &value)));

@@ -1,5 +1,6 @@
-//! Tests for fortified leases: hibernated leaders serve reads based on support from their
-//! followers' stores.
+//! Tests for fortified leases (`holdfast_raft::fortification`). A hibernated leader sends no
+//! heartbeats. Its followers instead *fortify* it: they do not vote against it while their stores
+//! renew a promise, the *support*, to the leader's store. The leader serves reads on that basis.
 
 use std::sync::Arc;
 
@@ -39,6 +40,8 @@ async fn partitioned_fortified_leader_never_returns_old_value() {
     cluster.stop_all().await;
 }
 
+/// Isolates the leader, and keeps asking a follower to vote for a candidate with a longer log. By
+/// the time that the follower votes or follows another leader, the old lease must have expired.
 #[tokio::test]
 async fn followers_do_not_vote_during_fortified_lease() {
     let cluster = Cluster::with_fast_hibernation(3).await;
@@ -74,6 +77,8 @@ async fn followers_do_not_vote_during_fortified_lease() {
     cluster.stop_all().await;
 }
 
+/// Delivers late responses from the previous term, with a support epoch (0) that is not current. If
+/// they replaced those of this term, the leader would lose its quorum's support.
 #[tokio::test]
 async fn fortification_from_other_term_is_ignored() {
     let cluster = Cluster::with_fast_hibernation(3).await;

@@ -1,5 +1,8 @@
 //! Tests for hibernation: stable ranges hibernate and keep serving, and wake when they need timers
 //! or lose their leader.
+//!
+//! *Lease* means the Raft leader's lease here. It expires while the leader is hibernated, because
+//! the leader then sends no heartbeats. See `docs/internals/hibernation.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,6 +104,8 @@ async fn hibernated_range_serves_reads_and_writes() {
     cluster.stop_all().await;
 }
 
+/// The leader must renew its lease before it can append the write. That must not cost the write a
+/// second revision.
 #[tokio::test]
 async fn write_after_lease_expiry_allocates_once() {
     let cluster = Cluster::with_fast_hibernation(3).await;
@@ -129,7 +134,8 @@ async fn last_written_range_renews_its_lease_while_hibernated() {
     let cluster = Cluster::with_first_range_and(3, timers).await;
     cluster.write("a", "0").await;
 
-    // The broadcast of the commit index accounts for at most five rounds.
+    // After a write, the leader sends at most five heartbeat rounds to broadcast the commit index.
+    // So at least one of six rounds is a renewal of the lease.
     for _ in 0..6 {
         cluster.await_hibernated(&[1, 2, 3]).await;
         let since = clock::now();
@@ -320,8 +326,8 @@ async fn hibernated_range_fails_over() {
 }
 
 /// Stalls the leader's log until another store leads, then resumes it. A client writes and reads at
-/// the old leader throughout, because every message that the followers acknowledge would keep them
-/// from campaigning.
+/// the old leader throughout. If that made the leader send messages to its followers, they would
+/// keep following it and never campaign.
 async fn check_failover_during_log_stall(cluster: Cluster) {
     let stalled = cluster.await_leader(FIRST).await;
     let (address, target) = cluster.target(&key("a")).unwrap();
@@ -434,6 +440,9 @@ async fn steps_wake_hibernated_range() {
     cluster.stop_all().await;
 }
 
+/// If a leader fails, its followers campaign one after another, in the order of their *rank*. A
+/// client request that a follower redirects wakes the first of them at once, without waiting for
+/// the failure detector. It must not wake the second, which would split the vote.
 #[tokio::test]
 async fn redirect_wakes_first_successor_before_failure_detector() {
     let cluster = Cluster::with_fast_hibernation(3).await;

@@ -1,4 +1,7 @@
 //! History moves with its keys through range changes and restarts.
+//!
+//! A large value is stored apart from its record, in a *value row*. A store's *GC revision* is the
+//! one below which it may drop history (`docs/internals/history.md`).
 
 use holdfast_common::proto::feed::{FeedCursor, Projection};
 use holdfast_common::proto::history::{HistoryRequest, HistoryResponse};
@@ -95,6 +98,8 @@ impl Cluster {
 
 #[tokio::test]
 async fn history_survives_a_move_a_split_a_merge_and_a_restart() {
+    // Both keys have a large "old" value at `then`, and are replaced and deleted afterwards. The
+    // "oldest" value is replaced before `then`, which becomes the GC revision.
     let mut cluster = Cluster::of(2).await;
     let range = FIRST;
     let first = replica(FIRST, 1);
@@ -125,6 +130,7 @@ async fn history_survives_a_move_a_split_a_merge_and_a_restart() {
         .unwrap();
     cluster.check_history(FIRST, "a", then).await;
 
+    // Move the range to store 2, which receives the history in a Raft snapshot.
     cluster.add_voter(FIRST, 2).await;
     cluster
         .step_on_leader(
@@ -148,6 +154,7 @@ async fn history_survives_a_move_a_split_a_merge_and_a_restart() {
     assert_eq!(cluster.history_rows(1).await, 0);
     cluster.check_history(FIRST, "a", then).await;
 
+    // Split between the two keys, merge the halves again, and restart.
     let mut step = split(Some("m"));
     if let Step::Split { replicas, .. } = &mut step {
         replicas.retain(|(store, _)| *store == StoreId(2));
@@ -176,7 +183,8 @@ async fn history_survives_a_move_a_split_a_merge_and_a_restart() {
         Err(Error::Compacted(then))
     );
 
-    // Whichever store deleted the oldest value, it is not left without an owner.
+    // After garbage collection, only the value rows of the two "old" values remain. That of
+    // "oldest" must be gone, whether or not the snapshot included it.
     replica.ctx.engine.collect_values().await.unwrap();
     let values = keys::value_rows(&Span::everything());
     let count = replica
@@ -198,6 +206,7 @@ async fn history_is_measured_apart_from_the_range_size() {
         (state.history_bytes(&range) > 1 << 20).then_some(())
     })
     .await;
+    // A measurement is valid only for the bounds version at which it was made.
     range.epoch.bounds += 1;
     assert_eq!(
         state.history_bytes(&range),

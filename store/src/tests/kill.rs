@@ -20,6 +20,7 @@ fn copy(from: &Path, to: &Path) {
         if entry.file_type().unwrap().is_dir() {
             copy(&entry.path(), &to)
         } else {
+            // The store is still running, and may have deleted the file since it was listed.
             drop(fs::copy(entry.path(), to))
         }
     }

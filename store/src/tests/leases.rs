@@ -1,4 +1,5 @@
-//! The lease service on its Raft group: replica moves, leader changes and mass expiry.
+//! Tests of client leases, which the system range stores: replica moves, leader changes and mass
+//! expiry (`docs/internals/leases.md`).
 
 use futures::future::join_all;
 use holdfast_common::proto::lease::{self, LeaseState, Op};
@@ -9,6 +10,7 @@ use super::sequencer::replicated;
 use super::*;
 use crate::storage::keys;
 
+/// The nonce of every lease here. It normally distinguishes the leases that reuse one ID.
 const NONCE: u64 = 7;
 
 type LeaseResult = Result<lease::Response, lease::Error>;
@@ -33,6 +35,8 @@ async fn grant(cluster: &Cluster, id: u64, ttl_seconds: u64) -> bool {
         ttl_seconds,
         known_version,
     };
+    // A grant must carry a recent version of the leases, so that a delayed copy cannot bring back a
+    // removed lease. The first attempt only obtains that version.
     let mut result = send(cluster, id, op(None)).await;
     while let Err(lease::Error::StaleGrant(version)) = result {
         result = send(cluster, id, op(Some(version))).await;
@@ -58,6 +62,8 @@ async fn stored_rows(cluster: &Cluster, store: usize) -> usize {
         .count()
 }
 
+/// The disk of the sequencer's leader fills up while another voter could take over. Grants must
+/// wait for that transfer instead of failing.
 #[tokio::test]
 async fn grants_wait_for_the_leader_to_leave_a_full_store() {
     let cluster = replicated().await;
@@ -99,6 +105,7 @@ async fn leases_move_with_the_system_range() {
     cluster.stop_all().await;
 }
 
+/// Lease 2 is never renewed, and must expire although the leader keeps changing.
 #[tokio::test]
 async fn abandoned_lease_expires_during_constant_transfers() {
     let cluster = replicated().await;
@@ -141,6 +148,7 @@ async fn ten_thousand_leases_expire_in_batches() {
         join_all((first..first + 250).map(|id| grant(&cluster, id, 2))).await;
     }
 
+    // Remove the expired leases as a router would. One row, with the lease counters, always stays.
     eventually("only the counters remain", || async {
         let ended = send(&cluster, 0, Op::ClaimEnded(1_000)).await.unwrap();
         let remove = |lease: &lease::Lease| send(&cluster, lease.id.0, Op::Remove(NONCE));
@@ -148,6 +156,7 @@ async fn ten_thousand_leases_expire_in_batches() {
         (stored_rows(&cluster, SEQUENCER_STORE).await == 1).then_some(())
     })
     .await;
+    // Each lease was granted, expired and removed, so fewer entries than leases prove batching.
     let leader = cluster.store(SEQUENCER_STORE).host.replica(SYSTEM).unwrap();
     assert!(leader.shared.get().applied.unwrap().index < 10_000);
     cluster.stop_all().await;

@@ -1,4 +1,8 @@
-//! Tests of how transaction locks affect reads and writes.
+//! Tests of how the locks of cross-range transactions (2PC) affect reads and writes.
+//!
+//! The tests act as the router of the transaction `TXN`, whose anchor is the key `Z`. They lock
+//! keys, choose a commit revision, and then *finish* each key: they write it at that revision and
+//! release its lock.
 
 use futures::FutureExt;
 use holdfast_common::proto::feed::{FeedCursor, FeedRequest, FeedResponse, Projection};
@@ -72,6 +76,8 @@ impl Cluster {
         };
         let locked = self.write_when_ready(&request).await;
         assert!(matches!(locked, Ok(WriteOutcome::Locked(_))), "{locked:?}");
+        // This write stands for the commit in the anchor's range. It gets a revision above the
+        // lock's.
         self.write("Z", "anchor").await;
         self.sequencer_revision().await
     }
@@ -199,6 +205,7 @@ async fn write_locked_key_is_blocked_until_released() {
             .map(|name| (*name).to_owned())
             .collect::<Vec<_>>()
     };
+    // A scan in either direction stops at the locked key `c`. It fails only if that key is first.
     let before = (names(&["a", "b"]), Some("c".to_owned()));
     assert_eq!(cluster.page(target, ("a", "z"), false).await, Ok(before));
     let reverse_page = (names(&["d"]), Some("c\0".to_owned()));
@@ -230,6 +237,7 @@ async fn span_lock_blocks_reads_and_inserts_until_released() {
         cluster.write(name, "old").await;
     }
     let (address, target) = cluster.target(&key("a")).unwrap();
+    // Lock `[x, ∞)` and `[c, f)`, and finish only `d`. The rest of both spans stays locked.
     cluster.lock_span("x", "").await;
     let locked_at = cluster.lock_span("c", "f").await;
     cluster.write("a", "later").await;
@@ -243,6 +251,7 @@ async fn span_lock_blocks_reads_and_inserts_until_released() {
         let page = cluster.page(target, ("a", "x"), reverse).await;
         assert_eq!(page, Ok((vec![row.to_owned()], Some(resume.to_owned()))));
     }
+    // `e` does not exist, but a span lock covers it. Each of these scans starts in a locked span.
     let insert = cluster.put(target, "e", "other");
     let errors = tokio::join!(
         read("e", Consistency::Linearizable).map(Result::err),
@@ -271,7 +280,9 @@ async fn span_lock_blocks_reads_and_inserts_until_released() {
     cluster.stop_all().await;
 }
 
-/// The read is registered before the executor can run the sequencer client or Raft.
+/// A *sealed* batch is closed to new writes and has requested its revisions, so a read must wait
+/// until it is applied. The test seals one by polling `expire` once. It then polls the read without
+/// yielding, so the batch cannot have been applied in between.
 #[tokio::test]
 async fn read_waits_for_a_sealed_batch() {
     let cluster = Cluster::with_first_range(1).await;
@@ -307,7 +318,8 @@ async fn retry_of_write_applied_before_lock_succeeds() {
     cluster.stop_all().await;
 }
 
-/// Otherwise reads of the locked keys would block until the engine catches up.
+/// If a write stall rejected the steps that release locks, reads of the locked keys would block
+/// until the engine catches up.
 #[tokio::test]
 async fn lock_release_is_admitted_during_write_stall() {
     let cluster = Cluster::with_first_range(1).await;
@@ -337,6 +349,9 @@ async fn lock_release_is_admitted_during_write_stall() {
     cluster.stop_all().await;
 }
 
+/// A *feed* read lists the changes for a watch. The transaction's writes to its locked keys are
+/// applied after a later write to `a`, and `d` before `c`. They must still be listed in the order
+/// of their revisions and keys.
 #[tokio::test]
 async fn feed_reports_locks_and_orders_secondary_writes_by_revision() {
     let cluster = Cluster::with_first_range(1).await;
@@ -375,6 +390,8 @@ async fn feed_reports_locks_and_orders_secondary_writes_by_revision() {
     cluster.stop_all().await;
 }
 
+/// A `Local` read is served by any replica, and must not see half of a transaction. While `b` is
+/// still locked, the replica therefore serves only revisions before the commit.
 #[tokio::test]
 async fn local_read_precedes_an_unfinished_transaction() {
     let cluster = Cluster::with_first_range(1).await;

@@ -16,8 +16,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::{Cluster, FIRST, TIMEOUT, Timers, eventually, key, replica};
 use crate::replica::read::lease::LeaseState;
 
-/// If two stores ran one replica, the copy without the log could elect a leader that lacks
-/// acknowledged writes.
+/// A store can get the address that another one had, and receive requests that are meant for that
+/// store. If it executed them, two stores could run one replica. The copy without the log could
+/// then elect a leader that lacks acknowledged writes.
 #[tokio::test]
 async fn store_refuses_requests_for_another_store() {
     let cluster = Cluster::of(1).await;
@@ -124,7 +125,9 @@ async fn transfer_falls_back_when_target_is_unreachable() {
     cluster.stop_all().await;
 }
 
-/// Otherwise the leader could never hold a lease again, in any term.
+/// A transfer first revokes the leader's lease for all terms (`revoked_term` is `u64::MAX`), and
+/// later narrows that to one term. If it stopped when its caller is canceled, the replica could
+/// never hold a lease again.
 #[tokio::test]
 async fn transfer_completes_after_caller_cancels() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
@@ -180,6 +183,8 @@ async fn transfer_to_ineligible_replica_is_rejected() {
     cluster.stop_all().await;
 }
 
+/// Two of five voters are stopped. Removing a third, live one would leave two live voters of four,
+/// which is no quorum.
 #[tokio::test]
 async fn voter_removal_requires_live_quorum_of_remaining() {
     let mut cluster = Cluster::with_first_range(5).await;
@@ -310,6 +315,7 @@ async fn completed_steps_are_idempotent() {
     cluster.stop_all().await;
 }
 
+/// The store's failure detector, and not Raft's election timer, must start the election.
 #[tokio::test]
 async fn fast_failover_does_not_wait_for_election_timeout() {
     let cluster = Cluster::with_first_range(3).await;

@@ -1,5 +1,14 @@
 //! Tests of merges: no write is lost or applied twice, whichever store fails midway. Also covers
 //! snapshots that displace replicas of merged ranges.
+//!
+//! The *source* range (`RIGHT`) merges into the *target* (`FIRST`). The source first *freezes*,
+//! which stops its reads and writes, and then *yields*, which makes the merge irrevocable. The
+//! target then commits the merge, and on each store *subsumes* (takes over) the source's rows. A
+//! store that has missed that entry may get a snapshot of the target instead, which *displaces*
+//! (removes) its source replica. See `docs/internals/split-merge.md`.
+//!
+//! The numbers that the tests pass as `bounds` are bounds versions. Both ranges have 2 after the
+//! first split. The freeze raises the source's to 3, and the merge or its rollback results in 4.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -129,7 +138,8 @@ impl Cluster {
         index
     }
 
-    /// Pauses or resumes the merge task on every replica of all ranges except the first.
+    /// Pauses or resumes the merge task on every replica of all ranges except the first. A replica
+    /// starts no such task while `merge_in_progress` claims that one is running.
     fn pause_merges(&self, paused: bool) {
         for (_, store) in self.running() {
             let others = (RIGHT.0..=4).map(RangeId);
@@ -335,7 +345,8 @@ async fn yielded_range_is_merged_without_its_leader() {
     cluster.stop_all().await;
 }
 
-/// Otherwise the two ranges would end up on different stores, and neither could move to the other.
+/// A merge needs both ranges on the same stores. If a yielded source could move away from its
+/// target, the merge could neither complete nor be rolled back.
 #[tokio::test]
 async fn yielded_range_rejects_membership_change() {
     let cluster = two_ranges().await;
@@ -575,8 +586,9 @@ async fn stale_source_leader_is_displaced() {
     cluster.stop_all().await;
 }
 
-/// The sender may fail, and the next leader may still have the log, so the source must remain
-/// available for the merge.
+/// A store has accepted a snapshot that includes the merge, but has not installed it. The sender
+/// may fail, and the next leader may send the merge entry instead, so the store must keep its
+/// source replica.
 #[tokio::test]
 async fn uninstalled_snapshot_keeps_source_replica() {
     let (cluster, left, isolated) = merge_with_isolated_source_leader().await;
@@ -613,7 +625,8 @@ async fn interrupted_displacement_merges_after_restart() {
     cluster.stop_all().await;
 }
 
-/// The merged range was split again at a different key.
+/// The merged range is split again at `p`, so the snapshot covers only a part of the displaced
+/// source. The source's rows from `p` on belong to no local replica, and must be deleted.
 #[tokio::test]
 async fn displaced_data_outside_snapshot_is_deleted() {
     let (cluster, _, isolated) = merge_with_isolated_source_leader().await;
@@ -637,7 +650,8 @@ async fn resplit_range_is_not_merged_twice() {
     split_off_again(false).await;
 }
 
-/// In this case, the bounds version of the left replica does not show that it is past the merge.
+/// After the second split, the new range has a higher bounds version than the left replica. The
+/// versions alone then do not show that the left replica is past the merge.
 #[tokio::test]
 async fn stale_source_is_displaced_after_further_splits() {
     split_off_again(true).await;

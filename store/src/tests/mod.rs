@@ -68,7 +68,9 @@ use crate::server::node::Store;
 /// Timeout for every wait in these tests.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
+/// The range that initially has all keys.
 const FIRST: RangeId = RangeId(1);
+/// The sequencer's range.
 const SYSTEM: RangeId = RangeId(9_999);
 
 /// Number of the additional store that runs the sequencer.
@@ -109,6 +111,7 @@ struct Cluster {
     memory_bytes: u64,
     /// Cluster version of stores started from now on.
     version: ClusterVersion,
+    /// The sequence number of the next write.
     sequence: AtomicU64,
 }
 
@@ -496,6 +499,7 @@ impl Cluster {
         })
     }
 
+    /// Builds a put with a new sequence number, without sending it.
     fn put(&self, target: TargetRange, name: &str, value: &str) -> WriteRequest {
         WriteRequest {
             target,
@@ -516,6 +520,7 @@ impl Cluster {
 
     /// Writes through the current leader, retrying until the write is acknowledged.
     async fn write(&self, name: &str, value: &str) -> WriteOutcome {
+        // This target is a placeholder. Each attempt replaces it, and keeps the sequence number.
         let mut request = self.put(
             TargetRange {
                 range: FIRST,

@@ -1,5 +1,9 @@
-//! Tests for overload mode (too many active replicas). The limit is zero, so one replica triggers
-//! it.
+//! Tests for overload mode, which a store enters when too many of its replicas are active, that is,
+//! not hibernated. The limit here is zero, so one replica triggers it.
+//!
+//! Under overload, leaders hibernate as soon as they can, and election timers are off (the
+//! *campaign gate* is closed). A replica campaigns only when the store's *wake queue* gives it a
+//! task. A follower gets one after its leader has been silent for 10 s.
 
 use std::time::Duration;
 
@@ -44,7 +48,8 @@ async fn overloaded_followers_tolerate_silent_leader_for_a_while() {
     cluster.await_hibernated(&[1, 2, 3]).await;
     let old = cluster.await_leader(FIRST).await;
     let leader = cluster.store(old).host.replica(FIRST).unwrap();
-    // A busy leader does not ask its followers to hibernate.
+    // Make the leader silent. It sends no heartbeats, and holding the guard of an operator step
+    // keeps it from asking its followers to hibernate.
     let busy = eventually("the step guard", || async { leader.begin_step().ok() }).await;
     leader.raft.runtime_config().heartbeat(false);
     let followers = cluster.others(old).into_iter();
@@ -113,8 +118,8 @@ async fn overloaded_stores_elect_without_timers_after_restart() {
     cluster.stop_all().await;
 }
 
-/// Regression test: such a follower was treated as recently read, so every election kept the range
-/// active for seconds.
+/// Regression test: a follower that a Raft message had woken was treated as if it had just served a
+/// read, so every election kept the range active for seconds.
 #[tokio::test]
 async fn follower_woken_by_message_hibernates_again_immediately() {
     let cluster = Cluster::with_first_range_and(3, overloaded_timers()).await;

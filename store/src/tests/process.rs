@@ -51,6 +51,7 @@ const SYSTEM: Step = Step::CreateSystem {
 /// Mock placement driver that knows one store.
 #[derive(Default)]
 struct MockPlacement {
+    /// If set, a registration fails because its name is taken.
     rejects: AtomicBool,
     has_removed: AtomicBool,
     has_lost_state: AtomicBool,
@@ -377,6 +378,8 @@ async fn store_registers_and_survives_placement_outage() {
     );
     store.stop().await;
 
+    // Restart the store while the placement driver is down. It must still serve its ranges. It now
+    // advertises the host name that it rejected above, and so accepts it.
     let address = placement_server.address.clone();
     placement_server.stop().await;
     let store = RunningStore::start_with(Config {
@@ -454,7 +457,8 @@ async fn removed_store_is_unhealthy_and_stops_replicas() {
     placement_server.stop().await;
 }
 
-/// The stores may hold the only remaining copy of the data.
+/// A placement driver that has lost its state does not know the store. That must not be taken for a
+/// removal, because the stores may hold the only remaining copy of the data.
 #[tokio::test]
 async fn store_keeps_serving_after_placement_state_loss() {
     let dir = tempfile::tempdir().unwrap();
@@ -554,7 +558,8 @@ async fn store_with_heartbeater(
     (store, heartbeater)
 }
 
-/// Otherwise the store would keep its replicas although it cannot write for them.
+/// A store whose log is stalled cannot write for its replicas. It must stop its heartbeats, so that
+/// the placement driver counts it as down and replaces them.
 #[tokio::test]
 async fn heartbeats_pause_while_log_is_stalled() {
     let dir = tempfile::tempdir().unwrap();
@@ -562,6 +567,7 @@ async fn heartbeats_pause_while_log_is_stalled() {
     let (store, mut heartbeater) = store_with_heartbeater(dir.path(), &placement_server).await;
     let log = store.log.stall_monitor();
     let heartbeats = || placement_server.mock.heartbeats.lock().len();
+    // Simulate a log write that has been running for a minute.
     let since = clock::now() - Duration::from_secs(60);
     log.begin(since, since);
     heartbeater.heartbeat().await;

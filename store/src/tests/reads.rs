@@ -91,6 +91,8 @@ async fn leader_without_lease_uses_read_index() {
     cluster.stop_all().await;
 }
 
+/// The monotonic clock stops while a machine is suspended, so a lease could look valid after it has
+/// expired. The leader must give it up until its followers have acknowledged it again.
 #[tokio::test]
 async fn suspend_ends_the_lease_until_the_next_round() {
     let cluster = Cluster::with_first_range(3).await;
@@ -217,6 +219,9 @@ async fn scan_is_paginated() {
     cluster.stop_all().await;
 }
 
+/// While lookups are slow, the engine prefetches rows on a separate *read pool*, so that they do
+/// not block a shared thread. Only those prefetches then update the mean lookup latency, so a
+/// change in it shows that the pool was used.
 #[tokio::test]
 async fn slow_disk_reads_use_read_pool() {
     let cluster = Cluster::with_first_range(3).await;

@@ -1,4 +1,7 @@
 //! Tests that sizes become exact again after a split has divided them wrongly.
+//!
+//! A split only estimates the size and key count of each half. A later *recount* scans the range,
+//! corrects both through the Raft log, and sets `is_size_exact`.
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 
@@ -61,7 +64,7 @@ async fn sizes_become_exact_after_a_restart_and_after_each_split() {
     cluster.split_with_wrong_estimate(RIGHT).await;
     cluster.write("d", "after the split").await;
 
-    // The leader of the split remembers nothing.
+    // Restart the leader that proposed the split. The recount must not depend on its memory.
     let leader = cluster.await_leader(FIRST).await;
     cluster.stop(leader).await;
     cluster.start(leader).await;
@@ -69,7 +72,7 @@ async fn sizes_become_exact_after_a_restart_and_after_each_split() {
     cluster.await_exact_size(FIRST, 4).await;
     cluster.await_exact_size(RIGHT, 2).await;
 
-    // A restart does not make a range due again.
+    // The flag is durable, so a restart does not cause another recount.
     cluster.stop(leader).await;
     cluster.start(leader).await;
     let restarted = cluster.store(leader).host.replica(FIRST).unwrap();

@@ -1,4 +1,5 @@
-//! Tests of restarts: acknowledged writes, lease promises and created replicas all survive.
+//! Tests of restarts and graceful shutdowns. Acknowledged writes and created replicas survive a
+//! restart, and so does a follower's promise not to vote during its leader's lease.
 
 use holdfast_common::proto::placement::Step;
 use holdfast_raft::network::RaftGroups;
@@ -35,7 +36,8 @@ async fn single_replica_serves_after_restart() {
     cluster.stop_all().await;
 }
 
-/// The store verifies its newest data on disk before using it.
+/// After an I/O error, a store leaves a marker that makes its next start verify the newest data on
+/// disk. If that data is intact, the store must serve as usual.
 #[tokio::test]
 async fn store_serves_after_startup_verification() {
     let mut cluster = Cluster::with_first_range(1).await;
@@ -51,6 +53,8 @@ async fn store_serves_after_startup_verification() {
     cluster.stop_all().await;
 }
 
+/// A restarted replica has forgotten which leader lease it acknowledged. So it must not vote until
+/// any such lease has expired. That period is the *vote embargo*.
 #[tokio::test]
 async fn restarted_replica_does_not_vote_during_embargo() {
     let mut cluster = Cluster::with_first_range(3).await;
@@ -128,7 +132,7 @@ async fn graceful_shutdown_transfers_leaders() {
         replica.term() > term,
         "the old leader must have seen the election"
     );
-    // No election timeout fires this early.
+    // No election timeout fires this early, so a new leader must come from the transfer.
     cluster.await_leader(FIRST).await;
     assert_eq!(cluster.read("a").await.as_deref(), Some("1"));
     cluster.stop_all().await;
@@ -153,7 +157,7 @@ async fn stopping_store_is_not_a_transfer_target() {
     })
     .await;
 
-    // The status message may be delayed.
+    // The store announces its shutdown to its peers. That may be delayed, so repeat it.
     let host = &cluster.store(stopping).host;
     eventually("the store to become ineligible", || async {
         graceful_shutdown::begin(host).await;

@@ -1,5 +1,9 @@
-//! Tests of a store's fallback checks for rollbacks: of its own Raft log, and of the placement
-//! driver's ID allocator.
+//! Tests of the checks with which a store notices a *rollback*: a process that runs on an older
+//! copy of its disk.
+//!
+//! Normally the process detects that itself, because its peers remember the position of its WAL.
+//! These checks cover the cases that this misses: the store's Raft log lacks entries that it has
+//! acknowledged, or the placement driver allocates an ID for the second time.
 
 use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
@@ -12,9 +16,10 @@ use crate::admin::SplitOrder;
 /// The WAL position does not go back here, so only the leader's heartbeat can reveal the loss.
 #[tokio::test]
 async fn follower_that_lost_acknowledged_entries_stops() {
-    // A new leader would not know what the follower has acknowledged.
+    // Disable elections, because a new leader would not know what the follower has acknowledged.
     let mut cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     cluster.write("a", "1").await;
+    // Delete store 3's data and its replica's log, and recreate the replica empty with the same ID.
     cluster.stop(3).await;
     let dir = cluster.members[2].dir.path();
     await_dir_released(dir).await;
@@ -46,6 +51,7 @@ async fn steps_that_reuse_ids_are_rejected() {
     cluster.step_on_leader(FIRST, split(Some("m"))).await;
     cluster.await_leader(RIGHT).await;
     let leader = cluster.await_leader(FIRST).await;
+    // Range 8 has never existed. Range 9 gets a tombstone on the leader's store.
     let unused = RangeId(8);
     let destroyed = RangeId(9);
     let live = replica(FIRST, leader);
@@ -61,6 +67,8 @@ async fn steps_that_reuse_ids_are_rejected() {
         right,
         replicas: replica_ids(replicas_of),
     };
+    // The splits reuse a range ID, the IDs of live replicas, and a tombstoned ID. The other steps
+    // name the invalid ID 0, or a replica that belongs to another range.
     for step in [
         split(RIGHT, unused),
         split(unused, FIRST),
@@ -98,7 +106,8 @@ async fn committed_split_with_a_used_range_id_stops_no_store() {
     cluster.step_on_leader(FIRST, split(Some("m"))).await;
     cluster.await_leader(RIGHT).await;
     let leader = cluster.await_leader(FIRST).await;
-    // Bypass the leader's check, which passes if only the followers have the other range.
+    // Propose a split that reuses the ID `RIGHT` directly, without the leader's check of the IDs.
+    // That check sees only local replicas, so it can pass if only the followers have that range.
     let order = SplitOrder {
         bounds: 2,
         at: Some(key("c")),

@@ -1,4 +1,7 @@
 //! The limit on a store's open scan cursors.
+//!
+//! A scan holds one permit while its cursor is open. A scan that has to skip many deleted keys in a
+//! row must also hold `long_scan_mutex`, so that only one does so at a time.
 
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
@@ -48,6 +51,7 @@ async fn scan_is_rejected_while_all_cursors_are_open() {
     }
     let mut open = Vec::new();
     for _ in 0..SCAN_CURSORS_PER_WORKER {
+        // After two polls, the scan has opened its cursor and yielded.
         open.push(unfinished_scan(&cluster, 2).await);
     }
     let rejected = unfinished_scan(&cluster, 0).await.await;
@@ -58,10 +62,12 @@ async fn scan_is_rejected_while_all_cursors_are_open() {
     cluster.stop_all().await;
 }
 
+/// The scan that holds the mutex may be waiting for a permit, so a scan must release its own.
 #[tokio::test]
 async fn scan_holds_no_permit_while_it_waits_for_the_long_scan_mutex() {
     let cluster = Cluster::with_first_range(1).await;
     cluster.write("a", "1").await;
+    // These are more tombstones than a scan may skip without the mutex.
     let mut batch = WriteBatch::default();
     for job in 0..5_000 {
         batch.delete(keys::record(format!("q{job:04}").as_bytes()));

@@ -1,4 +1,8 @@
-//! The sequencer on its Raft group: leader changes, restarts and unsafe recovery.
+//! Tests of the sequencer on its Raft group: leader changes, restarts and unsafe recovery.
+//!
+//! An *unsafe recovery* rebuilds a range that has lost its quorum from one surviving replica, or
+//! from nothing. The *compact revision* is the oldest readable one, and a *hold* keeps it from
+//! passing a given revision. `SYSTEM` is the sequencer's range, and `FIRST` the only user range.
 
 use holdfast_common::proto::kv::Record;
 use holdfast_common::proto::lease;
@@ -179,6 +183,8 @@ async fn deposed_leader_serves_nothing() {
     cluster.stop_all().await;
 }
 
+/// A recovered sequencer cannot know which revisions the lost replicas allocated. So it starts at
+/// `initial_revision(1)`, far above all of them, and treats the earlier ones as compacted.
 #[tokio::test]
 async fn recovered_sequencer_starts_above_all_revisions() {
     // Store 3 has a surviving replica, and store 4 has none.
@@ -205,6 +211,8 @@ async fn recovered_sequencer_starts_above_all_revisions() {
     }
 }
 
+/// The recovery can lose writes, so earlier revisions must become unreadable. It therefore waits
+/// while the sequencer is down, and ignores holds.
 #[tokio::test]
 async fn recovery_of_a_user_range_first_compacts_all_history() {
     let mut cluster = Cluster::of(1).await;
@@ -287,6 +295,8 @@ async fn routers_cannot_allocate() {
     cluster.stop_all().await;
 }
 
+/// An *ingest* write loads a record from a backup. The stores accept one only between
+/// `BeginRestore` and `EndRestore`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_ingests_only_during_a_restore() {
     let cluster = Cluster::with_first_range(1).await;
@@ -351,6 +361,9 @@ async fn every_store_reaches_the_lease_service() {
     cluster.stop_all().await;
 }
 
+/// After an unsafe recovery, stores report their leased keys, and the sequencer recreates a lost
+/// lease so that its keys get deleted. A lagging follower may still have deleted keys, so only a
+/// leader reports. The test plants a key with the unknown lease 7 on each in turn.
 #[tokio::test]
 async fn only_a_leaders_key_brings_back_its_lease() {
     let cluster = Cluster::with_first_range(3).await;

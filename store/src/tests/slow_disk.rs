@@ -1,4 +1,8 @@
 //! Tests for stores with slow disks.
+//!
+//! A store whose Raft log falls behind reports `is_slow` to its peers. Its leaders with pending
+//! writes are then *evicted*: they transfer their leadership to a store with a fast disk. The tests
+//! disable election timeouts, so only a transfer can change a leader.
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{Consistency, Error, RangeProbe};
@@ -107,6 +111,7 @@ async fn transfer_to_slow_disk_is_rejected() {
         is_slow: true,
         ..StoreStatus::default()
     };
+    // Record the status with a future time, so that it does not expire during the test.
     peer_status.record(StoreId(2), status, clock::now() + TIMEOUT);
     let step = Step::TransferLeader {
         range: FIRST,
@@ -119,7 +124,8 @@ async fn transfer_to_slow_disk_is_rejected() {
     cluster.stop_all().await;
 }
 
-/// A range accepts no writes from the start of a transfer until the target has the whole log.
+/// A range accepts no writes from the start of a transfer until the target has the whole log. So a
+/// transfer to a target whose disk is stalled must not start.
 #[tokio::test]
 async fn transfer_is_rejected_while_target_catches_up_slowly() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
@@ -142,6 +148,8 @@ async fn transfer_is_rejected_while_target_catches_up_slowly() {
     cluster.stop_all().await;
 }
 
+/// A probe checks that a range could serve requests. Both followers' disks stall, and a write to
+/// another range gets stuck. The probe of the idle range must then fail too.
 #[tokio::test]
 async fn probe_of_an_idle_range_fails_while_no_write_commits() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;

@@ -95,7 +95,9 @@ async fn split_child_elects_leader_without_timeout() {
     cluster.stop_all().await;
 }
 
-/// It may have acknowledged a leader in its earlier run and no longer remember it.
+/// The right half's replica on the parent leader's store normally campaigns at once. But one with a
+/// stored vote has run before, and may have acknowledged a leader whose lease it no longer
+/// remembers. It must not campaign, so its term stays at 5.
 #[tokio::test]
 async fn split_child_that_ran_before_does_not_campaign() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
@@ -141,7 +143,8 @@ async fn split_without_key_halves_the_data() {
     cluster.stop_all().await;
 }
 
-/// Finding the split key of a large range takes longer than any caller waits.
+/// Finding the split key of a large range can take longer than any caller waits. So the split must
+/// go on even though each request here is dropped after its first poll.
 #[tokio::test]
 async fn split_completes_after_caller_cancels() {
     let cluster = Cluster::with_first_range(3).await;
@@ -193,7 +196,8 @@ async fn invalid_split_changes_nothing() {
     cluster.stop_all().await;
 }
 
-/// Its right half will never exist, so the step must not report success.
+/// A second split that was planned for the same bounds arrives after the first. Its right half will
+/// never exist, so the step must not report success as a repeated step does.
 #[tokio::test]
 async fn superseded_split_fails() {
     let cluster = Cluster::with_first_range(3).await;
@@ -269,6 +273,8 @@ async fn moved_away_and_back() -> (Cluster, usize, ReplicaId) {
     (cluster, lagging, newer_replica)
 }
 
+/// When the lagging store applies the split, it must not create the right half's original replica
+/// in place of the newer one.
 #[tokio::test]
 async fn split_child_does_not_replace_newer_replica() {
     let (mut cluster, lagging, newer_replica) = moved_away_and_back().await;

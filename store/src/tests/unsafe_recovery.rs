@@ -1,5 +1,9 @@
 //! Tests of unsafe recovery: after a permanent quorum loss, a range continues from one survivor,
 //! and returning replicas cannot disturb it.
+//!
+//! The *survivor* is replaced by a new replica, the *successor*, which is the only voter of a new
+//! *generation* of the range. The store first records this as a durable *intent*, so that a restart
+//! can complete it. `Step::Fence` destroys a replica of the old generation.
 
 use std::sync::Arc;
 
@@ -104,9 +108,10 @@ impl Cluster {
         );
     }
 
-    /// Returns true if history is compacted beyond `revision`, and store 1 aborts the range's
-    /// transactions up to the time `ms`. The lost replicas may have had other changes and may have
-    /// aborted those transactions.
+    /// Returns true if a recovery after `revision` and the wall-clock time `ms` has invalidated
+    /// what the lost replicas may have known. They may have had other changes, so the history must
+    /// be compacted beyond `revision`. They may have aborted transactions, so store 1 must refuse
+    /// to commit any that started by `ms`.
     async fn has_invalidated_history(
         &self,
         range: RangeId,
@@ -259,7 +264,8 @@ async fn recovery_is_rejected_on_replica_with_stale_epoch() {
     cluster.stop_all().await;
 }
 
-/// A hibernated group exchanges no messages, its leader has no lease and its log does not advance.
+/// A hibernated group looks like one without a quorum: it exchanges no messages, its leader has no
+/// lease and its log does not advance.
 #[tokio::test]
 async fn recovery_of_hibernated_range_is_rejected() {
     let cluster = Cluster::with_fast_hibernation(3).await;
@@ -327,8 +333,9 @@ async fn interrupted_recovery_completes_at_restart() {
     cluster.stop_all().await;
 }
 
-/// If data that the lost replicas had split off stayed in the range's stats, the range would always
-/// look large and be split repeatedly.
+/// The lost replicas had split the range, so the recovery keeps only a part of the survivor's span.
+/// If the dropped data stayed in the range's stats, the range would always look large and be split
+/// repeatedly.
 #[tokio::test]
 async fn dropped_span_is_excluded_from_range_stats() {
     let mut cluster = Cluster::with_first_range(3).await;
@@ -353,12 +360,15 @@ async fn dropped_span_is_excluded_from_range_stats() {
     let stats = cluster.store(1).host.replica(FIRST).unwrap().shared.get();
     let view = cluster.store(1).host.ctx.engine.snapshot().await.unwrap();
     let (bytes, rows) = split_check::span_size(&view, &Span::everything()).unwrap();
+
+    // `k0` to `k4` and `k10` to `k19` sort before `k5`.
     assert_eq!(rows, 15);
     assert_eq!((stats.size_bytes, stats.keys), (bytes, rows));
     drop(view);
     cluster.stop_all().await;
 }
 
+/// A transaction has locked all of `[b, f)`, but the recovered range keeps only the prefix `c`.
 #[tokio::test]
 async fn span_lock_is_cut_to_the_recovered_span() {
     let mut cluster = Cluster::with_first_range(3).await;
@@ -423,7 +433,8 @@ async fn lose_quorum_during_merge() -> (Cluster, SurvivingReplica) {
     (cluster, before)
 }
 
-/// The placement driver has not heard of the merge, but the merged data must not be deleted.
+/// The survivor's last entry merges the right range into it. The placement driver has not heard of
+/// that, so its order names the old span. The merged data must not be deleted.
 #[tokio::test]
 async fn merge_at_end_of_survivors_log_is_kept() {
     let (cluster, before) = lose_quorum_during_merge().await;
@@ -453,6 +464,8 @@ async fn merge_at_end_of_survivors_log_is_kept() {
     cluster.stop_all().await;
 }
 
+/// Both ranges are being recovered when the store crashes. At the restart, the left range applies
+/// the rest of its log, and so merges the right one, which has an intent of its own.
 #[tokio::test]
 async fn recovering_neighbors_may_merge_after_crash() {
     let (mut cluster, left) = lose_quorum_during_merge().await;

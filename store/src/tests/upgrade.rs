@@ -1,4 +1,8 @@
 //! Tests that idle replicas reach a new version, and keep no log entry of an earlier one.
+//!
+//! Each log entry has a *stamp*, the cluster version under which it was proposed, and a range
+//! changes its version only when it applies a later stamp. A replica is *outdated* while it has a
+//! row or a log entry of an earlier version.
 
 use holdfast_common::types::version::{ClusterVersion, SupportedVersions, VersionState};
 
@@ -15,6 +19,8 @@ async fn hibernated_ranges_are_stamped_and_their_logs_truncated() {
         ..Timers::default()
     };
     let mut cluster = Cluster::with_timers(3, timers).await;
+
+    // Restart the stores at the old version, and let two ranges hibernate.
     cluster.version = SupportedVersions::BINARY.oldest;
     for store in 1..=3 {
         cluster.stop(store).await;
@@ -33,6 +39,7 @@ async fn hibernated_ranges_are_stamped_and_their_logs_truncated() {
     assert!(is_outdated(&first, NEW) && first.purged_index() < last_old);
     drop(first);
 
+    // Activate the new version. No client write follows, so the stores must stamp the ranges.
     cluster.version = NEW;
     for (_, store) in cluster.running() {
         store.host.ctx.versions.raise(VersionState::at(NEW));

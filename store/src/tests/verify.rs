@@ -1,4 +1,8 @@
 //! Tests of the offline verification of a stopped store's data directory.
+//!
+//! An *undo row* holds the record that one change replaced, and the report counts these as
+//! `changes`. A *value row* holds a large value, and must belong to a record or an undo row. An
+//! *orphan* is a row outside all ranges of the store.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -95,7 +99,8 @@ async fn corrupt_rows_are_reported_and_the_rest_is_read() {
 async fn corrupt_history_is_reported() {
     let cluster = stopped_store_with_rows(3).await;
     let undo = |name: &[u8]| undo_key(name, Revision(1 << 60), 0, UndoKind::Delete, None);
-    // The second row claims to replace a record that is newer than the change.
+    // The first row does not decode. The second holds a record with revision 2^61, which a change
+    // at revision 2^60 cannot have replaced.
     let newer = b"\x01\0\0\0\0\0\0\0\0\x20";
     let rows: [(Bytes, &[u8]); 2] = [(undo(b"k000"), b"garbage"), (undo(b"k001"), newer)];
     inject_rows(cluster.members[0].dir.path(), &rows).await;
@@ -107,6 +112,8 @@ async fn corrupt_history_is_reported() {
 async fn damaged_and_unowned_value_rows_are_reported() {
     let mut cluster = Cluster::with_first_range(1).await;
     let mut rows = Vec::new();
+    // Write a large value twice, so that an undo row owns one value row and the record another.
+    // Both are then overwritten with a value of the wrong length.
     for _ in 0..2 {
         cluster.write("a", &"v".repeat(2_000)).await;
         rows.push((
@@ -127,6 +134,7 @@ async fn damaged_and_unowned_value_rows_are_reported() {
 async fn missing_file_is_reported_once() {
     let cluster = stopped_store_with_rows(10).await;
     let data = cluster.members[0].dir.path().join("data");
+    // Delete one file of the data engine.
     let file = holdfast_lsm::wal::list_files(&data).unwrap().pop().unwrap();
     std::fs::remove_file(file.path).unwrap();
     let report = verify_store(&cluster).await;

@@ -1,5 +1,11 @@
 //! Change feed tests: a read returns the same changes from memory and from disk, across splits,
 //! merges, leader changes and restarts.
+//!
+//! A router *reads* the changes between two revisions from a range's leader. It also *subscribes*
+//! to its keys on the stores. A leader *publishes* the changes that it applies to the matching
+//! subscriptions, which buffer them in memory and send the router a *notice*. Changes that it
+//! applied as a follower or took over in a merge are not in the buffer, so it must read those from
+//! disk. A *poll* asks which subscriptions may have changes. See `docs/internals/watches.md`.
 
 use futures::StreamExt;
 use holdfast_common::proto::feed::{
@@ -66,7 +72,8 @@ impl Watcher {
         Ok(changes)
     }
 
-    /// Tries every replica, so that followers and deposed leaders can give a wrong response.
+    /// Sends the read to every replica in turn, and returns the first page. A follower or a deposed
+    /// leader that wrongly serves it would thus make the test fail.
     async fn request(&self, cluster: &Cluster, through: Revision) -> Option<FeedResponse> {
         let request = FeedRequest {
             ranges: vec![(cluster.target(&self.key)?.1, Span::single(&self.key))],
@@ -167,6 +174,8 @@ async fn buffer_and_disk_return_the_same_changes() {
     assert_eq!(notice, FeedNotice::Changed(vec![(ID, live[0].revision)]));
     assert_eq!(live[1].previous.as_ref().unwrap().value, "1");
 
+    // Closing the stream ends the subscription and drops its buffer, so the same read uses the
+    // disk.
     watcher.notices.clear();
     eventually("the subscription to end", || async {
         let usage = cluster.store(1).host.ctx.subscriptions.lock().usage();
@@ -178,6 +187,8 @@ async fn buffer_and_disk_return_the_same_changes() {
     cluster.stop_all().await;
 }
 
+/// After the history on disk is dropped, the first read is still served from the buffer. A second
+/// read of the same changes needs the disk, and fails.
 #[tokio::test]
 async fn only_a_resumed_read_needs_the_history_on_disk() {
     let cluster = Cluster::with_first_range(1).await;
@@ -296,7 +307,8 @@ async fn watched_range_hibernates_and_still_delivers_events() {
         })
     };
     let before = hibernate_states();
-    // Resolves a revision at which the range did not change.
+    // This read makes the leader confirm that it has every change up to the current revision, at
+    // which the range did not change. That must not wake the range.
     watcher.position = Revision::ZERO;
     watcher.expect(&cluster, &[]).await;
     cluster.write("a", "1").await;
@@ -313,7 +325,8 @@ async fn poll_reports_only_the_subscriptions_that_may_have_changes() {
     let after = &mut watcher.position;
     let numbered = |n| (SubscriptionId(n), Span::prefix(format!("k{n}")));
 
-    // Changes that precede many subscriptions, or a single one.
+    // A change from before a subscription was added must be reported too, whether it was added with
+    // many others or alone.
     cluster.write("k10", "").await;
     subscribe(&cluster, (10..90).map(numbered).collect()).await;
     assert_eq!(poll(&cluster, after).await, [10]);
@@ -332,6 +345,8 @@ async fn poll_reports_only_the_subscriptions_that_may_have_changes() {
     assert_eq!(poll(&cluster, after).await, [30]);
 
     let (_, target) = cluster.target(&key("a")).unwrap();
+
+    // A transaction has locked `k40` to read it and `k50` to write it. Only the latter may change.
     cluster.lock(target, &["k40"], &["k50"]).await;
     assert_eq!(poll(&cluster, after).await, [50]);
     cluster.stop_all().await;

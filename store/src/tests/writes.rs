@@ -133,6 +133,9 @@ async fn deleting_absent_key_succeeds() {
     cluster.stop_all().await;
 }
 
+/// A replica normally purges its Raft log only once it can drop 256 entries or 128 KiB.
+/// `checkpoint_and_purge` must drop even a single small entry, on followers too. The log stays
+/// shorter than 256 entries, so that the periodic purge cannot explain the result.
 #[tokio::test]
 async fn early_purge_ignores_the_minimum_size_on_every_replica() {
     let cluster = Cluster::with_first_range(3).await;
@@ -144,7 +147,8 @@ async fn early_purge_ignores_the_minimum_size_on_every_replica() {
     for (_, store) in cluster.running() {
         let replica = store.host.replica(FIRST).unwrap();
         eventually("the entry is purged", || async {
-            // Followers learn from an append which entries the leader has released.
+            // A follower keeps the entries that its leader still keeps for lagging replicas. It
+            // learns from the next append that the leader has released them, so write again.
             leader.checkpoint_and_purge().await;
             cluster.write("b", "").await;
             replica.checkpoint_and_purge().await;

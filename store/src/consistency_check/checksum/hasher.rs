@@ -1,10 +1,11 @@
 //! Checksum of a range in an engine snapshot. It covers all replicated state and nothing that is
 //! specific to one replica.
 //!
-//! The rows and their order are those of a Raft snapshot: the range row, records, outcomes,
-//! idempotency keys, locks, decisions and leases. The replica ID is the only field of the range row
-//! that differs between replicas, so it is hashed as zero. Expired records are included, because
-//! only log entries delete them.
+//! The rows and their order are those of a Raft snapshot. The *range row*, with the descriptor and
+//! the apply state, comes first. The records follow, then the outcomes and idempotency keys that
+//! deduplicate writes, the locks and commit decisions of transactions, and the leases. The replica
+//! ID is the only field of the range row that differs between replicas, so it is hashed as zero.
+//! Expired records are included, because only log entries delete them.
 //!
 //! The history follows as *undo rows*, each of which holds the record that a change replaced
 //! (`docs/internals/history.md`). Each store drops old history on its own schedule, so only the
@@ -112,6 +113,8 @@ impl RangeHasher {
             let rows = self.view.rows(&interval);
             for row in rows {
                 let (key, value) = row?;
+                // Only an undo row has a revision in its key. `DISCARDED` replaces its record once
+                // this store has dropped that, while other replicas may still have it.
                 match format::revision_of(&key) {
                     Some(revision) if revision < self.history_from => {}
                     Some(_) if value == DISCARDED => return Err(ChecksumError::HistoryDropped),

@@ -1,5 +1,9 @@
 //! The replica's side of a [consistency check](crate::consistency_check): takes an engine
 //! snapshot at the check entry and hashes it.
+//!
+//! The *check entry* is the Raft log entry that starts a check, so all replicas hash the same
+//! state. It carries the check's ID (`check`), and the oldest revision whose MVCC history is
+//! included (`history_from`).
 
 mod hasher;
 
@@ -95,8 +99,9 @@ pub(crate) async fn start_checksum(
 }
 
 impl ConsistencyChecker {
-    /// Waits for the hash slot, then hashes the snapshot under the rate limit. Cancellation is
-    /// checked only between chunks, so no blocking thread holds the snapshot once this returns.
+    /// Waits until the store is hashing no other snapshot, then hashes this one under the rate
+    /// limit. `_permit` counts it toward the limit on held snapshots. Cancellation is checked only
+    /// between chunks, so no blocking thread holds the snapshot once this returns.
     async fn compute_checksum(
         &self,
         range: RangeId,

@@ -1,5 +1,8 @@
 //! Store-wide state of [consistency checks](crate::consistency_check): concurrency limits,
 //! recent checksums and known divergences.
+//!
+//! In a check, a range's replicas each hash an engine snapshot of their rows, and the leader
+//! compares the checksums. A range in which they differ has *diverged*.
 
 mod divergence;
 mod results;
@@ -38,6 +41,7 @@ pub(crate) struct ConsistencyChecker {
     pub snapshot_slots: Arc<Semaphore>,
     /// Allows one engine snapshot to be hashed at a time.
     pub hash_slot: Semaphore,
+    /// Limits the number of checks that this store coordinates as leader.
     pub check_slots: Semaphore,
     pub results: Mutex<ChecksumResults>,
     pub divergences: Mutex<Divergences>,

@@ -4,6 +4,11 @@
 //! one *window* until they complete. The window is small, so a backlog forms here, where it is
 //! served fairly, and not in the queues of Raft and the engine, which serve in arrival order.
 //!
+//! There is *room* while the window is not full and the flow controller's rate limit allows another
+//! write. The *capacity* is the rate at which the store admits cost. Snapshot chunks are
+//! *background work*. Lease expiry and the release of locks are *system writes*, whose senders
+//! bound them.
+//!
 //! ```text
 //! write                                    admitted
 //! lease expiry, release of locks           at once
@@ -101,8 +106,9 @@ impl AdmissionQueue {
         }
     }
 
-    /// Returns true for a write that is not part of any backlog. `origin` is `None` for background
-    /// work, here and below.
+    /// Returns true for a *light* write, which is not part of any backlog: a system write, or a
+    /// small one whose connection has none waiting. `origin` is `None` for background work, here
+    /// and below.
     pub(super) fn is_light(&self, origin: Option<Origin>, cost: usize) -> bool {
         match origin {
             None => false,
@@ -135,7 +141,9 @@ impl AdmissionQueue {
             None => (None, 0),
         };
 
-        // Writes wait only while there is no room, so one that finds room passes none of them.
+        // Admit the waiting writes first. If room remains, none is left waiting, so this write
+        // cannot overtake one. A light write skips the queue and the rate limit while there is
+        // credit.
         self.dispatch(now);
         let has_room = self.has_room(now);
         let must_wait = !has_room || self.next_slot > now;
@@ -153,7 +161,8 @@ impl AdmissionQueue {
         Err(receiver)
     }
 
-    /// Returns a write's part of the window, unless it has been returned before.
+    /// Frees a write's part of the window. A second call frees nothing, and neither does a ticket
+    /// whose generation no longer counts.
     pub(super) fn release(&mut self, ticket: &mut Ticket, now: Instant) {
         let age = (self.generation - ticket.generation) as usize;
         if let Some(in_flight) = self.in_flight.get_mut(age) {
@@ -198,13 +207,16 @@ impl AdmissionQueue {
                     let waiter = waiters.find(|(_, sender)| !sender.is_closed())?;
                     Some((waiter.0, waiter))
                 })?;
-                // The share of background work does not shrink with the number of users, because
-                // it includes the repair of ranges.
+                // The round robin gives all its members the same total charge. Background work
+                // includes the repair of ranges, so its share must not shrink with the number of
+                // users. This charge gives it one part for every `CLIENT_WEIGHT` parts that all
+                // users get together.
                 let charge = user.map_or(cost * CLIENT_WEIGHT / others, |_| cost);
                 Some((charge, (cost, sender)))
             });
 
-            // If the write has just left, its ticket expires with the generation.
+            // If the write has just been canceled, the send fails and its ticket is never released.
+            // Its cost then leaves the window when its generation no longer counts.
             if let Some((cost, sender)) = next {
                 let _ = sender.send(self.admit_in_turn(cost, now));
             }
@@ -231,7 +243,8 @@ impl AdmissionQueue {
             self.next_slot = (self.next_slot.max(earliest) + time.min(MAX_WRITE_TIME)).min(latest);
         }
 
-        // Two writes of any size fit, so that one is applied while the next is replicated.
+        // Count at most half of the window, so that two writes of any size fit. One can then be
+        // applied while the next is replicated.
         let cost = cost.min(self.window / 2);
         self.in_flight[0] += cost;
         Ticket {

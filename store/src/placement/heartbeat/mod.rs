@@ -53,7 +53,8 @@ const INITIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Heartbeat interval of a store that was removed from the cluster.
 const REMOVED_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Maximum pause after failed heartbeats. Each of them is followed by a full heartbeat.
+/// Maximum pause after failed heartbeats. The pause doubles with each failure, because the next
+/// attempt must be a full heartbeat, which lists all replicas.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Timeout of one call to the placement driver. Failed heartbeats double it, at most twice.
@@ -71,6 +72,8 @@ pub(crate) struct Heartbeater {
     placement: PlacementClient,
     /// The request with which this store registers.
     registration: RegisterRequest,
+    /// The highest IDs and the authentication setting that this store has seen. Each heartbeat
+    /// carries them, so that a placement driver whose disk was rolled back detects the loss.
     retained: RetainedState,
     delta: DeltaEncoder,
     reporter: Reporter,
@@ -86,11 +89,14 @@ pub(crate) struct Heartbeater {
     is_unknown_store: bool,
     /// Number of consecutive failed heartbeats.
     failures: u32,
-    /// The diverged ranges last reported to the placement driver, and the time of that report.
+    /// The diverged ranges last reported to the placement driver, and the time of that report. A
+    /// range has *diverged* if a consistency check found that its replicas differ.
     last_divergence_report: (Vec<CheckReport>, Instant),
-    /// True if the placement driver may have a report of indexed keys that lists a range.
+    /// True if the last report of *indexed keys* (keys with a TTL or a lease) may have listed a
+    /// range. An empty report must then follow to clear it.
     has_reported_indexed_keys: bool,
-    /// The active version, if no replica is outdated at it.
+    /// The active cluster version, if no replica is *outdated*: none has a row or a log entry of an
+    /// earlier version.
     upgraded_to: Option<ClusterVersion>,
 }
 
@@ -200,7 +206,8 @@ impl Heartbeater {
         self.delta.next_partial(capacity, reports)
     }
 
-    /// Updates `upgraded_to`. Once no replica is outdated, only one that has `changed` can be.
+    /// Updates `upgraded_to`. It checks `all` replicas until none is outdated. After that, only one
+    /// that has `changed` can be outdated, so it checks only those.
     fn check_upgrade(&mut self, changed: &[Arc<Replica>], all: &[Arc<Replica>]) {
         let active = self.host.ctx.versions.active();
         let suspects = if self.upgraded_to == Some(active) {
@@ -212,8 +219,9 @@ impl Heartbeater {
         self.upgraded_to = is_done.then_some(active);
     }
 
-    /// Returns the store's versions. While a replica is outdated, the report has the previous
-    /// version as active, so that finalizing does not end.
+    /// Returns the store's versions. The placement driver finishes an upgrade once all stores
+    /// report the new version as active. That must wait for outdated replicas, so while there is
+    /// one, this reports the previous version.
     fn version_report(&self) -> VersionReport {
         let mut report = self.host.ctx.versions.report();
         if let Some(synced) = &mut report.synced

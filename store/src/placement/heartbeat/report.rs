@@ -1,4 +1,9 @@
 //! Builds the per-replica reports in a heartbeat.
+//!
+//! A range's *load* is the cost of its requests per second, in the *units* of `types::load`. The
+//! leader of a *hot* range also *samples* the keys of its requests, to find a hot key or a key at
+//! which to split the load. The placement driver sets the load from which a range is hot
+//! (`docs/internals/load-balancing.md`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -44,7 +49,8 @@ struct ReplicaLoadState {
     bounds: u64,
     /// How long the range has been hot enough to be sampled.
     hot_for: Option<Duration>,
-    /// The range's load as a multiple of a store's fair share.
+    /// The range's load as a multiple of a store's fair share of the cluster's load. That many
+    /// parts would spread it evenly.
     shares: usize,
 }
 
@@ -64,6 +70,8 @@ impl ReplicaLoadState {
     fn update_sampling(&mut self, replica: &Replica, sample_above: u64, elapsed: Duration) {
         let load = self.rates.load().leader_units();
         let threshold = sample_above as f64;
+        // The placement driver derives the threshold as `SAMPLING_RATIO` times a store's fair
+        // share.
         self.shares = (load * SAMPLING_RATIO / threshold).round() as usize;
         let is_busy = match self.hot_for {
             None => load >= threshold,

@@ -12,7 +12,7 @@ use holdfast_common::proto::rollback::{
 use holdfast_common::types::ids::StoreId;
 use holdfast_raft::log::LogEngine;
 
-/// Keys of the local records in the Raft log engine.
+/// Keys under which the state is saved in the Raft log engine, outside any Raft group.
 const IDS_KEY: &[u8] = b"placement/ids";
 const AUTH_KEY: &[u8] = b"placement/auth";
 
@@ -21,6 +21,8 @@ pub(super) struct RetainedState {
     log: LogEngine,
     ids: IdWatermarks,
     auth_required: Option<bool>,
+    /// Hash of this store's addresses and labels. It shows whether the placement driver's record of
+    /// the store is outdated.
     registration: u64,
 }
 
@@ -35,8 +37,9 @@ impl RetainedState {
         }
     }
 
-    /// Returns the summary for a heartbeat with these reports. They can hold IDs that no heartbeat
-    /// response has covered, because operator steps also arrive directly.
+    /// Returns the summary for a heartbeat with these reports, and first records the IDs in them.
+    /// The placement driver also sends operator steps directly, so a replica can have an ID above
+    /// the counters in the last heartbeat response.
     pub(super) fn summary(&mut self, reports: &[ReplicaReport]) -> SeenState {
         let ids = reports.iter().flat_map(|report| {
             let members = report.descriptor.replicas.iter().map(|member| member.id.0);
@@ -67,7 +70,8 @@ impl RetainedState {
         }
     }
 
-    /// Retains whether authentication is on, so that an adoption or a rollback cannot turn it off.
+    /// Retains whether authentication is on. A placement driver that is rolled back, or rebuilt
+    /// from the stores after a total loss (an *adoption*), would otherwise start with it off.
     pub(super) fn record_auth(&mut self, required: Option<bool>) {
         if let Some(required) = required
             && self.auth_required.replace(required) != Some(required)

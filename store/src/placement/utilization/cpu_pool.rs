@@ -1,5 +1,8 @@
-//! The CPU pool of this process: the cgroup with the lowest quota, or else the CPUs that it may run
-//! on. Other processes may use the same pool.
+//! Reads the size and the usage of this process's *CPU pool*, for the utilization that the store
+//! reports in its heartbeats.
+//!
+//! The pool is the CPU capacity that the process may use: the cgroup with the lowest quota, or the
+//! CPUs that it may run on if those are fewer. Other processes may use the same pool.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::MetadataExt;
@@ -21,6 +24,7 @@ pub(super) struct CpuPool {
 impl CpuPool {
     /// Reads the pool from `proc` and `sys` under `root`. Returns `None` if `proc` is unavailable.
     pub(super) fn read(root: &Path) -> Option<Self> {
+        // The boot ID is part of the pool's ID, so that pools on different machines differ.
         let boot_id = read(root, "proc/sys/kernel/random/boot_id");
         let status = read(root, "proc/self/status")?;
         let allowed = field(&status, "Cpus_allowed_list:")?;
@@ -43,12 +47,14 @@ impl CpuPool {
             })
         });
 
-        // The outermost of equal pools wins, because it includes the usage of the others.
+        // Choose the smallest pool. Among equals, `min_by` returns the first, so list them from the
+        // outermost inward. An outer pool includes the usage of the inner ones.
         let pools = cpus.into_iter().chain(quotas.rev());
         pools.min_by(|a, b| a.cores.total_cmp(&b.cores))
     }
 }
 
+/// Returns the quota of a cgroup (v1 or v2) in cores, or `None` if it has none.
 fn quota_cores(dir: &Path) -> Option<f64> {
     let v1 = || Some(read(dir, "cpu.cfs_quota_us")? + &read(dir, "cpu.cfs_period_us")?);
     let text = read(dir, "cpu.max").or_else(v1)?;

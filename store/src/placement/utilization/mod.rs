@@ -48,7 +48,9 @@ const WRITERS: [&str; 2] = ["raft-log", "holdfast-data"];
 /// Moving averages of the store's resource use.
 #[derive(Default)]
 pub(crate) struct UtilizationMeter {
-    /// See [`Config::modeled_capacity`](crate::Config::modeled_capacity).
+    /// If not 0, the CPU use is computed from the served load instead of measured, so that tests do
+    /// not depend on the machine. See
+    /// [`Config::modeled_capacity`](crate::Config::modeled_capacity).
     modeled_capacity: u64,
     last: Option<(Instant, Reading)>,
     cpu: f64,

@@ -1,8 +1,14 @@
+//! Tests of the CPU utilization that a store reports, with fake `/proc` and cgroup files.
+//!
+//! A store's *pool* is the CPU capacity that it may use, and may share with other processes: the
+//! cgroup with the lowest quota, or else the CPUs that it may run on.
+
 use holdfast_common::env::clock;
 
 use super::*;
 
-/// Returns the size and usage of the pool of a process that may run on two of three CPUs.
+/// Returns the cores and the used CPU seconds of the pool of a process that may run on two of three
+/// CPUs. Each CPU has been busy for 1.5 s (150 ticks). `cgroup` is the text of `/proc/self/cgroup`.
 fn pool(cgroup: &str, cgroup_files: &[(&str, &str)]) -> (f64, Option<f64>) {
     let root = tempfile::tempdir().unwrap();
     let write = |path: &str, text: &str| {
@@ -23,10 +29,12 @@ fn pool(cgroup: &str, cgroup_files: &[(&str, &str)]) -> (f64, Option<f64>) {
 
 #[test]
 fn pool_is_the_lowest_of_affinity_and_all_quotas() {
+    // Without a valid quota below two cores, the pool is the two CPUs.
     for quota in ["max 100000", "400000 100000", "0 0", ""] {
         assert_eq!(pool("0::/", &[("cpu.max", quota)]), (2.0, Some(3.0)));
     }
 
+    // In cgroup v2, the parent's quota of half a core is lower than the process's own.
     let v2 = [
         ("a/b/cpu.max", "150000 100000"),
         ("a/cpu.max", "50000 100000"),
@@ -34,6 +42,7 @@ fn pool_is_the_lowest_of_affinity_and_all_quotas() {
     ];
     assert_eq!(pool("0::/a/b", &v2), (0.5, Some(7.0)));
 
+    // In cgroup v1, -1 means no quota, and the usage is in nanoseconds.
     let v1 = [
         ("cpu/cpu.cfs_quota_us", "-1"),
         ("cpu/cpu.cfs_period_us", "100000"),
@@ -48,7 +57,10 @@ fn pool_is_the_lowest_of_affinity_and_all_quotas() {
 
 #[test]
 fn cpu_is_relative_to_the_allowance_and_the_worker_threads() {
-    // The arguments are in cores.
+    // Returns `cpu_percent` and `pool_percent` under a steady load. The arguments are in cores: the
+    // size of the pool, and the use by this process, by its average worker thread, by all processes
+    // in the pool, and by this process's router. With more than eight cores, the thread that writes
+    // the data is also busy a quarter of the time.
     let percents = |cores, process: f64, worker: f64, all: f64, router: f64| {
         let mut meter = UtilizationMeter::default();
         let start = clock::now();

@@ -123,6 +123,8 @@ impl StoreService {
         }
     }
 
+    /// Serves a request for the space used under each key prefix. `KV_DU` is the older method,
+    /// which has no argument for the separator between the parts of a key.
     fn du(&self, request: &Request, reply: Reply) {
         let decoded = if request.method == method::KV_DU {
             let decoded = decode::<DuRequest>(request, reply);
@@ -179,6 +181,7 @@ impl StoreService {
         }
     }
 
+    /// Queues a write on its replica, and remembers the replica so that `flush` proposes it.
     fn batch_write(
         &self,
         request: &Request,
@@ -199,12 +202,14 @@ impl StoreService {
         }
     }
 
+    /// Serves a request to the sequencer.
     fn sequence(&self, request: &Request, reply: Reply) {
         let Some((call, reply)) = decode::<proto::sequencer::Request>(request, reply) else {
             return;
         };
-        // Authorization checks only the method number, so the body must match it. Otherwise a
-        // router could allocate revisions.
+        // Sequencer requests share one type, but routers may send only some of them. The RPC server
+        // authorizes only the method number, so the body must match it. Otherwise a router could
+        // allocate revisions.
         if call.method() != request.method {
             return reply.fail(ErrorCode::BadRequest, "wrong method for this request");
         }
@@ -238,6 +243,7 @@ impl StoreService {
         Some((message, reply))
     }
 
+    /// Reports the state of this store's replicas for an unsafe recovery.
     fn survey(&self, request: &Request, reply: Reply) {
         let Some((RecoveryStatusRequest { ranges }, reply)) = self.decode_addressed(request, reply)
         else {
@@ -267,6 +273,8 @@ impl StoreService {
         }
     }
 
+    /// Renews this store's *support* for the caller: its promise not to vote against the caller's
+    /// hibernated leaders, which lets them keep their leases (`docs/internals/hibernation.md`).
     fn support(&self, request: &Request, reply: Reply) {
         if let Some((query, reply)) = decode::<SupportRequest>(request, reply) {
             match self.host.handle_support(&query, clock::now()) {
@@ -360,6 +368,8 @@ impl StoreService {
                 self.host.record_check_report(&report)
             }),
 
+            // A router checks that it can reach this store. The response lists the locks that keep
+            // keys from expiring, so that the router resolves them.
             method::STORE_PROBE => {
                 if let Some(((), reply)) = self.decode_addressed(request, reply) {
                     let locks = std::mem::take(&mut *self.host.ctx.locks_blocking_expiry.lock());
@@ -382,10 +392,13 @@ async fn probe_range(host: Arc<Host>, probe: RangeProbe) -> Result<(), Error> {
     }
 }
 
+/// Returns the log index that a follower at `applied` must reach to be up to date, or `None` unless
+/// this store's replica can confirm its leadership.
 async fn read_index(host: Arc<Host>, (range, applied): (RangeId, u64)) -> Option<u64> {
     host.replica(range)?.read_index_for_follower(applied).await
 }
 
+/// Like `read_index`, but for a follower that needs the range's changes up to `revision`.
 async fn resolve(
     host: Arc<Host>,
     (target, revision, applied): (TargetRange, Revision, u64),

@@ -16,7 +16,11 @@ use crate::storage::keys;
 /// so that they can share a lease check.
 pub(super) type PendingGet = (Arc<Replica>, GetRequest, Reply);
 
-/// Serves a batch of point reads. Reads that need no disk access are served immediately.
+/// Serves a batch of point reads.
+///
+/// A lookup that waits for the disk would block this thread and all its other requests. So while
+/// recent lookups are slow, only the reads whose records are in memory are served immediately. The
+/// other records are first loaded into the block cache.
 pub(super) fn serve_gets(reads: Vec<PendingGet>) {
     let arrived = clock::now();
     let engine = reads.first().map(|(replica, ..)| &replica.ctx.engine);
@@ -40,7 +44,8 @@ pub(super) fn serve_gets(reads: Vec<PendingGet>) {
     }
 }
 
-/// Serves a batch of point reads. The linearizable reads of a range share one lease check.
+/// Serves the linearizable reads inline if their replica holds the leader lease, and spawns a task
+/// for every other read. Consecutive reads of a range share one lease check.
 fn serve_batch(reads: Vec<PendingGet>, arrived: Instant) {
     let mut last_check: Option<(Arc<Replica>, LeaseState)> = None;
     let mut any_lease_read = false;

@@ -1,4 +1,9 @@
 //! Write admission: validates a write, applies backpressure and queues it on its range's leader.
+//!
+//! A write passes two limits. Flow control (`context::flow`) gives it a *permit*, which reserves
+//! memory and a part of the *window* of admitted writes. The *disk budget* (`storage::disk_budget`)
+//! charges it against the free space, with a limit for each `WriteKind`. A write that gets no
+//! memory is rejected. If the window or the budget has no room, it waits in a task of its own.
 
 use std::sync::Arc;
 
@@ -30,6 +35,8 @@ const KEY_DISK_BYTES: usize = 256;
 
 /// Admits and queues a write. Returns the replica on which the caller must call
 /// [`propose`](Replica::propose), or `None` if the write was rejected or delayed.
+///
+/// `listing` is set only for a span delete, and describes the listing that found its keys.
 pub(super) fn enqueue(
     host: &Arc<Host>,
     request: &Request,
@@ -79,6 +86,8 @@ pub(super) fn enqueue(
         let give_up_at = arrived + timeout / 4 * 3;
         let mut is_admitted = permit.wait(give_up_at).await;
         if is_admitted && !has_space {
+            // Free the window while waiting for disk space. The write could otherwise keep out the
+            // deletes that would free that space.
             permit.leave_window();
             let budget = host.ctx.engine.disk_budget();
             let waited = clock::timeout_at(give_up_at, async {
@@ -122,6 +131,8 @@ pub(super) async fn delete_span(
         let replica = find_proposer(&host, target, &write, WriteKind::Delete)?;
         let first = &write.key;
         match (delete.span, delete.lease) {
+            // Without a span, the router only wants to settle an earlier attempt. A transaction
+            // that does nothing gets the outcome of that attempt, or keeps it from being applied.
             (None, _) => Ok(Some(plan_nothing(first))),
             (Some(span), _) if !span.contains(first.as_ref()) => Err(Error::Invalid(
                 "a span delete must be addressed to a key of its span".to_owned(),
@@ -142,6 +153,7 @@ pub(super) async fn delete_span(
                 replica.propose();
             }
         }
+        // The lease has no keys in the span.
         Ok(None) => {
             let outcome = WriteOutcome::WasAbsent;
             let response = DeleteSpanResponse { outcome, keys: 0 };
@@ -188,6 +200,8 @@ fn admit(
         available.map_err(|error| Error::NotReady(error.to_string()))?;
     }
 
+    // Other requests wait for a write that releases locks. So it counts as a system write, which
+    // bypasses backpressure.
     let origin = if validation::releases_locks(write) {
         Origin::System
     } else {
@@ -217,6 +231,7 @@ fn find_proposer(
     }
     validation::check(write).map_err(Error::Invalid)?;
     if kind == WriteKind::Put && replica.is_disk_full() {
+        // If the leadership is moving to a store with space, the router should retry.
         return Err(if replica.expects_fitter_leader() {
             Error::NotReady("the leader's disk is low".to_owned())
         } else {
