@@ -17,6 +17,8 @@ async fn audit_log_names_objects_and_no_secrets() -> anyhow::Result<()> {
     for key in ["private/1", "private/2"] {
         ensure!(client.put(key, "value").await?.status == 201);
     }
+
+    // The log must not contain keys. It identifies a key or a prefix by its tag instead.
     client
         .send(client.request(Method::DELETE, "/v1/kv?prefix=private/"))
         .await?;
@@ -24,6 +26,8 @@ async fn audit_log_names_objects_and_no_secrets() -> anyhow::Result<()> {
     await_line(&cluster, "server-1", &["delete_range", "anyone", &tag]).await?;
     await_line(&cluster, "server-1", &["range delete ended", "deleted=2"]).await?;
 
+    // Send admin actions to a placement follower, which forwards them to the leader. Both must log
+    // each action with its object.
     let state = cluster.admin().cluster().await?;
     let leader = state["leader"].as_str().context("no leader")?;
     let members = cluster.with_role(MemberRole::Placement);
@@ -49,6 +53,8 @@ async fn audit_log_names_objects_and_no_secrets() -> anyhow::Result<()> {
         }
     }
 
+    // The last action created a token. Try to revoke it with the secret in place of its ID, as an
+    // admin might by mistake, and then with the ID. No audit line may contain the secret.
     let token = response["token"].as_str().context("no token")?;
     for id in [token, &response["id"].to_string()] {
         let revoke = api.request(Method::DELETE, &format!("/v1/tokens/{id}"));

@@ -1,4 +1,15 @@
 //! Tests `holdfast backup create` across compactions and rollbacks, and the endpoints that it uses.
+//!
+//! * A *full* backup scans all keys, and saves them in files called *chunks*. Its *checkpoint*
+//!   lists the chunks so far, so that it can resume.
+//! * An *incremental* backup (an *increment*) saves the changes since the last backup. A
+//!   *continuous* backup (`--follow`) keeps saving increments.
+//! * A *differential* backup compares all keys with the last backup. It replaces an increment if
+//!   the history was compacted, or if the disks were *rolled back* to older copies.
+//! * A *hold* keeps the cluster from compacting history that a backup still needs.
+//! * A *mark* is a position in the sequencer's log. A backup saves one to detect a rollback.
+//!
+//! The exit code 3 means "not found", and 4 "precondition failed".
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -77,6 +88,8 @@ async fn backup_continues_across_compactions() -> Result<()> {
             .starts_with("full backup")
     );
 
+    // After a compaction, the next backup is differential. It has the three changed keys, but
+    // cannot restore a revision between the two backups.
     client.put("k/changed", "2").await?;
     let skipped = client.revision().await?.current;
     client.delete("k/deleted").await?;
@@ -94,6 +107,8 @@ async fn backup_continues_across_compactions() -> Result<()> {
     )
     .await?;
 
+    // A continuous backup excludes a second one. Its hold outlives its process, so the next backup
+    // can still be incremental.
     let mut killed = follow(cluster).await?;
     backup(cluster, "create", 4).await?;
     killed.kill().await?;
@@ -117,12 +132,14 @@ async fn backup_continues_across_compactions() -> Result<()> {
             .starts_with("incremental")
     );
 
+    // A continuous backup that is stopped cleanly saves the last changes.
     let stopped = follow(cluster).await?;
     client.put("k/last", "4").await?;
     stop(stopped).await?;
     ensure!(status(cluster).await?["continuous"] == false);
     restore_undoes_deletes(cluster, client).await?;
 
+    // Pruning removes everything before the new full backup.
     backup(cluster, "create --full", 0).await?;
     backup(cluster, "prune --keep 1", 0).await?;
     let text = backup(cluster, "verify", 0).await?;
@@ -318,6 +335,8 @@ async fn partial_backup_does_not_need_a_lost_range() -> Result<()> {
     let client = &Client::new(cluster.client().url())?;
     lose_middle_range(cluster, client).await?;
 
+    // Each kind of backup works if it excludes the lost range, from `m` to `n` (`\x6e`). A partial
+    // backup does not count as the cluster's backup in its status.
     for kind in ["full", "differential", "incremental"] {
         for prefix in ["b", "z"] {
             client.put(format!("{prefix}/{kind}"), "1").await?;
@@ -329,6 +348,7 @@ async fn partial_backup_does_not_need_a_lost_range() -> Result<()> {
     backup(cluster, "create --include a", 4).await?;
     ensure!(status(cluster).await?.is_null());
 
+    // The placement driver rejects a restore into a cluster that has keys.
     let has_keys =
         async || Ok(admin.get("/v1/ranges").await?["items"][1]["keys"].as_u64() > Some(0));
     admin
@@ -394,7 +414,8 @@ async fn stop(mut follower: tokio::process::Child) -> Result<()> {
     Ok(())
 }
 
-/// Starts a continuous backup whose next increment is its last.
+/// Starts a continuous backup with so long an interval that it saves its next increment only when
+/// it is stopped.
 async fn follow(cluster: &Cluster) -> Result<tokio::process::Child> {
     let child = command(cluster, "create --follow --interval 1h")?.spawn()?;
     let is_following = async || Ok(status(cluster).await?["continuous"] == true);
@@ -408,6 +429,7 @@ async fn follow(cluster: &Cluster) -> Result<tokio::process::Child> {
     Ok(child)
 }
 
+/// Checks that the newest backup matches the cluster: deletes all keys, and restores them from it.
 async fn restore_undoes_deletes(cluster: &Cluster, client: &Client) -> Result<()> {
     let rows = || {
         let rows = client

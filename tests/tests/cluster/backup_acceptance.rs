@@ -36,6 +36,7 @@ async fn restores_equal_scans_despite_splits_and_crashes() -> Result<()> {
         url: format!("file://{}/backup", cluster.dir().display()),
         cluster,
     };
+    // Take a full backup, which is killed once and resumed.
     for number in 0..LARGE_VALUES {
         let value = format!("{number:08}").repeat(8 << 10);
         source.client.put(format!("large/{number}"), value).await?;
@@ -44,6 +45,7 @@ async fn restores_equal_scans_despite_splits_and_crashes() -> Result<()> {
     // Delete the large values, because the bank's audits read every key.
     source.run("kv delete --prefix large/").await?;
 
+    // Back up continuously during the transfers. `follower` is that backup process, not a replica.
     let follow = "create --follow --interval 1s";
     let mut follower = source.backup(&source.cluster, follow)?;
     let bank = Bank::open(vec![router], 2, 1).await?;
@@ -56,6 +58,7 @@ async fn restores_equal_scans_despite_splits_and_crashes() -> Result<()> {
         }
         Ok(())
     };
+    // Split ranges, crash servers, and kill and restart the backup process.
     for prefix in &KEY_PREFIXES[1..] {
         source.cluster.admin().split(prefix).await?;
         make_progress().await?;
@@ -82,6 +85,7 @@ async fn restores_equal_scans_despite_splits_and_crashes() -> Result<()> {
         .expect_exit(0)
         .await?;
 
+    // Restore into empty clusters, and compare each with a scan of the source at that revision.
     source.resume_killed_restore(full).await?;
     let random = (0..env_or("HOLDFAST_RESTORES", 1)?)
         .map(|_| revisions[rand::random_range(..revisions.len())]);

@@ -32,6 +32,8 @@ async fn total_is_constant_across_crashes_splits_merges_and_moves() -> anyhow::R
         admin.split(&key).await?;
     }
     admin.wait_settled(3, MINUTE).await?;
+
+    // Start the transfers, with clients on all routers.
     let routers = cluster.with_role(MemberRole::Router);
     let addresses = routers.iter().map(|router| router.http.clone()).collect();
     let bank = Bank::with_accounts(addresses, CLIENTS, 1, ACCOUNTS_PER_PREFIX).await?;
@@ -44,6 +46,8 @@ async fn total_is_constant_across_crashes_splits_merges_and_moves() -> anyhow::R
         cluster.start_member(&router.name).await?;
     }
     admin.wait_settled(3, MINUTE).await?;
+
+    // Kill the sequencer's leader, and then the store that led the most ranges.
     let sequencer = admin.system_range().await?.leader_store;
     for store in [
         sequencer.context("no sequencer leader")?,
@@ -56,12 +60,15 @@ async fn total_is_constant_across_crashes_splits_merges_and_moves() -> anyhow::R
         liveness::wait_replicated(&admin).await?;
     }
 
+    // Each split is followed by a merge, so there are still 20 ranges afterwards.
     for prefix in KEY_PREFIXES {
         admin.split(&account_key(prefix, 1)).await?;
         bank.wait_for_progress(10, MINUTE).await?;
         merge_first(&admin).await?;
         bank.wait_for_progress(10, MINUTE).await?;
     }
+
+    // Move the leader's replica of two user ranges and of the system range to the fourth store.
     let stores = admin.store_names().await?;
     let ranges = admin.wait_settled(3, MINUTE).await?;
     ensure!(ranges.len() == 20, "{ranges:?}");

@@ -35,10 +35,12 @@ fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
             .env("SECRET", secret)
             .output()?)
     };
+    // The first runs find no secret in Kubernetes, and create the CA and all certificates.
     let kubernetes = "helm/make-secrets pki";
     let compose = "image/make-certificates pki nodes operators s1";
     ensure!(run(kubernetes, "")?.status.success() && run(compose, "")?.status.success());
     let ca = fs::read(dir.join("pki/ca.pem"))?;
+    // From now on the secret exists. A rerun must replace each deleted file, with the same CA.
     let secret = "secret/holdfast-tls";
     for (line, file) in [
         (kubernetes, "pki/holdfast-0.pem"),
@@ -56,9 +58,12 @@ fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
         );
     }
     ensure!(fs::read(dir.join("pki/ca.pem"))? == ca);
+    // Both scripts distribute a revocation list, once there is one.
     fs::write(dir.join("pki/crl.pem"), "revocations")?;
     ensure!(String::from_utf8(run(kubernetes, secret)?.stderr)?.contains("=pki/crl.pem"));
     ensure!(run(compose, "")?.status.success() && dir.join("nodes/s1/crl.pem").exists());
+    // The secret exists but this directory has no CA. The running cluster could not use the
+    // certificates of a new CA, so the script must refuse.
     let wrong_directory = run("helm/make-secrets other", secret)?;
     ensure!(
         wrong_directory.status.code() == Some(2),

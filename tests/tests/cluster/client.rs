@@ -34,6 +34,7 @@ async fn admin_client_splits_and_moves_a_range() -> anyhow::Result<()> {
         .await?;
     let admin = AdminClient::new(&cluster.member("placement-1")?.http, &Default::default())?;
     let client = Client::new(cluster.client().url())?;
+    // The key is not UTF-8, so the admin API reports it in base64, as `bf8=`.
     let key = b"m\xff";
     client.put(key, "1").await?;
 
@@ -83,6 +84,7 @@ fn http2_client(router: &str) -> Result<Client, holdfast_client::Error> {
     Client::with_options(router, options)
 }
 
+/// Uses each kind of request once. The cluster is shared, so all keys are under `prefix`.
 async fn reads_writes_and_scans(
     cluster: &Cluster,
     client: Client,
@@ -108,6 +110,7 @@ async fn reads_writes_and_scans(
         )
         .await?;
 
+    // Conditional writes and idempotency keys.
     let second = client
         .write(key("k"), "2")
         .only_if(Condition::Revision(first.revision))
@@ -140,6 +143,7 @@ async fn reads_writes_and_scans(
     client.delete_if_revision(key("k"), second.revision).await?;
     client.delete(key("k")).await?;
 
+    // Batches and scans, on 1,000 rows in two ranges.
     cluster.admin().presplit(&[key("row/0500")]).await?;
     for chunk in 0..2 {
         let puts: Vec<_> = (0..500)
@@ -176,6 +180,7 @@ async fn reads_writes_and_scans(
         "{reversed:?}"
     );
 
+    // A transaction over both ranges. It changes the value that it tests, so a second run fails.
     let txn = Txn::new()
         .when(key("row/0000"), Condition::Value(vec![0xff; 10].into()))
         .then(Operation::put(key("row/0000"), "taken"))
@@ -201,6 +206,8 @@ async fn reads_writes_and_scans(
     };
     ensure!(!second_result.succeeded && record.value == "taken");
 
+    // A range delete reports the number of keys deleted so far. The first one deletes 200 rows, and
+    // the transaction has deleted one, which leaves 799.
     let middle = Scan::between(key("row/0400"), key("row/0600"));
     let progress: Vec<_> = client.delete_range(middle).try_collect().await?;
     ensure!(
@@ -217,6 +224,8 @@ async fn reads_writes_and_scans(
     Ok(())
 }
 
+/// Eight tasks each increment a counter 25 times by compare-and-swap, while its leader is killed.
+/// An increment that is lost or applied twice would change the total of 200.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn increments_apply_once_across_a_leader_crash() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;

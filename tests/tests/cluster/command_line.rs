@@ -1,4 +1,7 @@
 //! Tests how the CLI handles mistakes, truncated files and data with control characters.
+//!
+//! The expected exit codes are 0 for success, 1 for a general error, 2 for invalid usage or input,
+//! 3 for "not found" and 4 for a failed precondition.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -110,6 +113,7 @@ async fn truncated_export_is_rejected() -> Result<()> {
     run(&cluster, "kv export whole.tsv", 0)?;
     run(&cluster, "kv delete --all", 0)?;
     let whole = fs::read_to_string(cluster.dir().join("whole.tsv"))?;
+    // Cut the file in the middle of the value `second`.
     let (truncated, _) = whole
         .split_once("cond")
         .expect("the second row was exported");
@@ -122,6 +126,7 @@ async fn truncated_export_is_rejected() -> Result<()> {
     );
     ensure!(run(&cluster, "kv scan", 0)?.is_empty());
 
+    // Standard input is not checked in advance, so the complete row before the cut is imported.
     let stdin = File::open(cluster.dir().join("cut.tsv"))?;
     let piped = command(&cluster, "kv import --format tsv -")?
         .stdin(stdin)
@@ -162,6 +167,7 @@ async fn wrong_port_is_not_reported_as_not_found() -> Result<()> {
         &format!("{bench} {}", cluster.member("store-1")?.http),
         1,
     )?;
+    // The failed export must leave no file, not even a temporary one.
     for entry in fs::read_dir(cluster.dir())? {
         let name = entry?.file_name();
         ensure!(
@@ -243,7 +249,7 @@ async fn commands_read_a_revision_until_it_is_compacted() -> Result<()> {
     cluster.assert_no_errors()
 }
 
-/// The `zones` overlay produces this variable in a pod that has no zone label.
+/// With `zones.enabled`, the Helm chart produces this variable in a pod that has no zone label.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_starts_without_a_zone() -> Result<()> {
     let cluster = one_server(&[("HOLDFAST_SERVER_LABELS", "zone=,node=n1")]).await?;
@@ -266,6 +272,8 @@ async fn suggested_remedies_work() -> Result<()> {
     ] {
         run(&cluster, line, 0)?;
     }
+    // Each command prints a hint. The remedy follows that hint, and must succeed without printing
+    // it.
     for (line, code, hint, remedy) in [
         ("kv scan --limit 1", 0, "raise --limit", "kv scan --limit 9"),
         (
@@ -321,7 +329,8 @@ async fn heat_map_counts_an_import_before_a_split() -> Result<()> {
     run(&cluster, "kv import rows.tsv", 0)?;
     run(&cluster, "range split --at k2", 0)?;
 
-    // A cell is a mean rate over at most the cluster's lifetime.
+    // A cell is a mean rate over at most the cluster's lifetime. So the sum of the cells times that
+    // lifetime is at least the number of writes counted. Require 90% of the 500.
     let admin = cluster.admin();
     let created = fs::metadata(cluster.dir())?.created()?;
     let has_all_writes = async || {

@@ -1,4 +1,7 @@
 //! Tests manual compaction through the CLI and the admin API.
+//!
+//! `holdfast store compact` compacts a store's SSTs. It frees a deleted value only after the MVCC
+//! history has been compacted past its delete.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -33,7 +36,8 @@ async fn manual_compaction_frees_the_space_of_deleted_keys() -> anyhow::Result<(
     let full = compact()?;
     ensure!(run(&["kv", "delete", "large"])?.status.success());
     ensure!(compact()? > full / 2, "retained history was dropped");
-    // A watch can start at the compact revision, so the newest change is always retained.
+    // The newest change is always retained, because a watch can start at the compact revision. Make
+    // another change, so that the delete can be dropped.
     ensure!(run(&["kv", "put", "later", ""])?.status.success());
     let admin = cluster.admin();
     admin
@@ -43,6 +47,7 @@ async fn manual_compaction_frees_the_space_of_deleted_keys() -> anyhow::Result<(
     admin
         .wait_until("the history is dropped", Duration::from_secs(60), is_freed)
         .await?;
+    // There is no store 9, and exit code 3 means "not found".
     ensure!(run(&["store", "compact", "9"])?.status.code() == Some(3));
     Ok(())
 }
@@ -83,6 +88,7 @@ async fn manual_compaction_erases_deleted_values_from_every_file() -> anyhow::Re
     for (key, value) in secrets.iter().chain([&("kept", kept.clone())]) {
         run(&["kv", "put", key, value])?;
     }
+    // Take a *hold*, as a backup does, which keeps the current revision readable.
     let (http, held) = (reqwest::Client::new(), run(&["kv", "revision"])?);
     let hold = format!("{router}/v1/holds/7?revision={}&ttl=600", held.trim());
     http.put(hold).send().await?.error_for_status()?;

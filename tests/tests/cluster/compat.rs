@@ -1,5 +1,6 @@
-//! Tests the compatibility routes with the exact command lines documented by Holdfast's predecessor
-//! systems, apart from host and port.
+//! Tests the compatibility routes, which serve clients that were written for three other key-value
+//! stores: Axon, ConsensusKV and kvstore. The command lines are exactly those in their
+//! documentation, apart from host and port.
 
 use std::process::Command;
 
@@ -72,6 +73,7 @@ async fn documented_curl_commands_run_unchanged() -> anyhow::Result<()> {
     // kvstore: without a content type
     json(r#"curl -X POST "http://HOST/set" -d '{"key": "foo", "value": "bar"}'"#)?;
     ensure!(run(r#"curl "http://HOST/get?key=foo""#, &url)?.trim_end() == "bar");
+    // A store can leave only once the other two suffice for the replication factor.
     let body = json!({"node_id": cluster.store(3)?.name});
     let leave = &format!("curl -X POST http://HOST/leave -d '{body}'");
     ensure!(json(leave)?["code"] == "precondition_failed");

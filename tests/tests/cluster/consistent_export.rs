@@ -52,6 +52,8 @@ async fn export_resumes_at_its_revision_after_a_server_crash() -> anyhow::Result
     for key in &keys {
         client.put(key, value.clone()).await?;
     }
+    // Read one row, change keys that the export has yet to return, and crash the server. The export
+    // must show none of those changes.
     let mut export = client.export(Scan::prefix("k")).await?;
     let mut rows = Vec::from_iter(export.rows.try_next().await?);
     client.put("k40", "changed").await?;
@@ -62,6 +64,7 @@ async fn export_resumes_at_its_revision_after_a_server_crash() -> anyhow::Result
     rows.extend(export.rows.try_collect::<Vec<_>>().await?);
     ensure!(rows.iter().map(|row| &row.key).eq(&keys));
     ensure!(rows.iter().all(|row| row.value == value));
+    // The restarted router counts from zero, so this one scan is the resumed export.
     let resumed = r#"holdfast_router_requests_total{op="scan",code="200"} 1"#;
     cluster.await_metric("router-1", resumed).await?;
     cluster.assert_no_errors()
@@ -94,6 +97,8 @@ async fn total_balance(client: &Client) -> anyhow::Result<u64> {
     accounts.iter().map(amount).sum()
 }
 
+/// Checks that an export at a revision is the same after all keys are deleted, and that importing
+/// it brings back as many rows.
 async fn check_export_file_round_trip(cluster: &Cluster, client: &Client) -> anyhow::Result<()> {
     client.write("lock", "mine").ttl(3_000).send().await?;
     let export = |name: &str, flags: &[&str]| -> anyhow::Result<Vec<u8>> {

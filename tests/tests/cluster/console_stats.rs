@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::start_cluster;
 
-/// The samples of `/v1/stats/recent`.
+/// The samples of `/v1/stats/recent`. Each has the cluster's rates and latencies for one interval.
 struct Samples {
     admin: Admin,
     newest_ms: u64,
@@ -54,6 +54,7 @@ impl Samples {
             .sum()
     }
 
+    /// Returns how often a stage of the write path, such as `fsync` or `apply`, was timed.
     fn stage(&self, name: &str) -> usize {
         self.total(&format!("/stages/{name}/count"))
     }
@@ -209,6 +210,7 @@ async fn console_statistics_match_a_known_load() -> anyhow::Result<()> {
     }
     ensure!(admin.get("/v1/stats?from=0").await?["items"].is_array());
 
+    // The load leaves `c0` to `c19`, `d` and `g` before the split key, and `x` and `y` after it.
     let has_key_counts = async || {
         let ranges = &admin.get("/v1/ranges").await?["items"];
         Ok(ranges[0]["keys"] == 22 && ranges[1]["keys"] == 2)

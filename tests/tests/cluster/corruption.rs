@@ -1,5 +1,9 @@
 //! Tests on-disk corruption: the store detects it, quarantines its data, and is rebuilt from the
 //! other replicas under a new ID.
+//!
+//! A store that finds corruption writes the marker file `QUARANTINE`. If the placement driver
+//! agrees to mark it as lost, it moves its data into a `quarantine-*` directory and registers as a
+//! new store.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -72,7 +76,8 @@ fn delete_manifest(dir: &Path) -> anyhow::Result<()> {
     Ok(fs::remove_file(dir.join("data/keyspaces/1/current"))?)
 }
 
-/// Requires a store that was rebuilt before, because that puts its rows in SSTs.
+/// Requires a store that was rebuilt before. These tests write too little for a flush, but a
+/// rebuilt store has received its rows as Raft snapshots, which it ingests as SSTs.
 fn truncate_ssts(dir: &Path) -> anyhow::Result<()> {
     let ssts = files(&dir.join("data/keyspaces/1/tables"))?;
     ensure!(!ssts.is_empty(), "store has no SSTs");
@@ -209,7 +214,7 @@ async fn store_corrupt_at_startup_is_rebuilt_under_load() -> anyhow::Result<()> 
     verify_on_every_replica(&cluster, &history).await
 }
 
-/// Waits until the process has exited because of corruption.
+/// Waits until the process has exited with code 7, which stands for corruption.
 pub(crate) async fn wait_for_corruption_exit(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     let status = cluster.wait_for_exit(name).await?;
     ensure!(status.code() == Some(7), "{name} ended with {status}");

@@ -59,6 +59,7 @@ impl RouterLogin {
 /// Writes a key and reads it back until `stop` is set. Fails on any error other than 401.
 async fn write_and_read(login: RouterLogin, stop: Arc<AtomicBool>) -> anyhow::Result<RequestLog> {
     let router = login.router;
+    // Each task needs its own key. Use a part of the token after its `hf_` prefix.
     let key = format!("{router}/{}", &login.token[3..11]);
     let mut log = RequestLog::default();
     let mut number = 0usize;
@@ -131,6 +132,8 @@ async fn tokens_are_revoked_and_certificates_rotated_under_load() -> anyhow::Res
         start("router-2", &to_revoke)?,
     ];
 
+    // Replace all certificates before and after the revocation. The argument is their validity in
+    // days.
     cluster.rotate_certificates(30).await?;
     let requested_at = Instant::now();
     cluster.revoke_token(to_revoke_id).await?;
@@ -149,6 +152,8 @@ async fn tokens_are_revoked_and_certificates_rotated_under_load() -> anyhow::Res
             "the valid token was not used after the revocation"
         );
     }
+    // The log has start times, and a request that starts just before the revocation may be
+    // rejected. The first check allows one second for that.
     for to_revoke in revoked_tasks {
         let log = to_revoke.await??;
         ensure!(
@@ -198,6 +203,8 @@ async fn revoked_certificate_loses_its_connections_and_streams() -> anyhow::Resu
             responses.push((client.clone(), url, response));
         }
     }
+
+    // Each open response must end, and the same client must then be unable to send requests.
     cluster.cert_command(&["revoke", "stolen.pem"])?;
     for (client, url, mut response) in responses {
         let rejected = async {
@@ -213,6 +220,7 @@ async fn revoked_certificate_loses_its_connections_and_streams() -> anyhow::Resu
     cli_rejects_a_revoked_server(&cluster)
 }
 
+/// Checks that the CLI refuses a server whose certificate is in the `crl.pem` next to its CA file.
 fn cli_rejects_a_revoked_server(cluster: &TlsCluster) -> anyhow::Result<()> {
     // Only the CLI gets this list, so the router keeps serving, as an impostor would.
     let dir = cluster.pki().join("cli");

@@ -1,5 +1,8 @@
 //! Tests each kind of file in a data directory: damage to it either has no effect or leads to
 //! quarantine, and no other data is lost.
+//!
+//! A store or a placement member *quarantines* a corrupt directory: it writes a `QUARANTINE` file
+//! and serves none of that data. It is rebuilt from the other servers, if there are any.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -92,6 +95,7 @@ impl Damage {
         match self {
             Delete => return Ok(()),
             Directory => return Ok(fs::create_dir(path)?),
+            // Address 0 is not mapped, so a read at the start of this file fails with `EIO`.
             BadSector => return Ok(std::os::unix::fs::symlink("/proc/self/mem", path)?),
             Empty => bytes.clear(),
             Halve => bytes.truncate(bytes.len() / 2),
@@ -102,6 +106,7 @@ impl Damage {
                 bytes[offset] ^= 1;
             }
             TableLength => {
+                // The number follows this magic text, as a little-endian `u32`.
                 let offset = end_of("TOC!")? + 3;
                 bytes[offset] ^= 0x80;
             }
@@ -115,6 +120,8 @@ fn resolve(dir: &Path, pattern: &str) -> Result<PathBuf> {
         return Ok(dir.join(pattern));
     };
     let files = files(&dir.join(parent))?.into_iter();
+
+    // The names are numbers, sorted as text, so the last of the longest is the highest.
     let newest = files.max_by_key(|path| path.as_os_str().len());
     newest.with_context(|| format!("{parent} is empty"))
 }
@@ -144,6 +151,8 @@ async fn damage_is_harmless_or_leads_to_quarantine() -> Result<()> {
 
         let (role, _) = pattern.split_once('/').context("no role")?;
         let marker = dir.join(role).join("QUARANTINE");
+
+        // Exit code 7 means corrupt data.
         let is_quarantined = output.status.code() == Some(7) && marker.exists();
         ensure!(is_quarantined, "{pattern}, {damage:?}: {output:?}");
 

@@ -27,9 +27,10 @@ use tonic::{Request, Response, Status};
 use crate::start_cluster;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// ID of the client's span, which each request names as its parent.
 const CLIENT_SPAN: u64 = 7;
 
-/// Occurs in the keys, the values and the collector's credential.
+/// Occurs in the keys, the values and the collector's credential. No span or bundle may contain it.
 const PRIVATE: &str = "confidential";
 
 /// An OTLP receiver.
@@ -86,6 +87,8 @@ impl Collector {
     }
 }
 
+/// Returns the names of the spans that lead to `span`, as in `get > rpc get`. Checks that each lies
+/// within the time of its parent.
 fn path(span: &Span, spans: &[Span]) -> anyhow::Result<String> {
     if span.parent_span_id == CLIENT_SPAN.to_be_bytes() {
         return Ok(span.name.clone());
@@ -123,6 +126,8 @@ async fn requests_are_traced_logged_and_bundled() -> anyhow::Result<()> {
     .await?;
     cluster.admin().split("m").await?;
     check_traces(&cluster, &collector).await?;
+
+    // Stop the collector. The export of the slow request's trace must then count as failed.
     serving.abort();
     let _ = serving.await;
     check_slow_request(&cluster).await?;
@@ -143,7 +148,9 @@ async fn check_traces(cluster: &Cluster, collector: &Collector) -> anyhow::Resul
         |path| client.request(Method::GET, path),
         |path, body: Value| client.request(Method::POST, path).json(&body),
     );
-    // The router rejects this call before authentication, with a status other than 401.
+    // A client that is not authenticated must not be able to create traces. The router rejects this
+    // call for its invalid timeout, before authentication and with a status other than 401. Its
+    // trace must not be exported.
     let rejected = post("/v3/kv/put", json!({}))
         .header("grpc-timeout", "never")
         .header(
@@ -152,6 +159,9 @@ async fn check_traces(cluster: &Cluster, collector: &Collector) -> anyhow::Resul
         );
     ensure!(!rejected.send().await?.status().is_success());
     let puts = ["a", "z"].map(|key| json!({"put": {"key": key, "value": PRIVATE}}));
+
+    // Each case is a request, a path of spans, and the minimum number of spans with that path. The
+    // scan and the transaction involve both ranges.
     let cases = [
         (
             client.request(Method::PUT, &key).body(PRIVATE),
@@ -230,8 +240,12 @@ async fn check_slow_request(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 async fn check_bundles(cluster: &Cluster) -> anyhow::Result<()> {
+    // Put a token into a log, from which the bundle must remove it.
     let token = format!("hf_{}", PRIVATE.repeat(4));
     std::fs::write(cluster.dir().join("logs/client.log"), token)?;
+
+    // The bundle has the metrics of three roles, and the ranges of one store, for each of the two
+    // running servers.
     cluster.kill("server-3")?;
     cluster.admin().wait_settled(3, TIMEOUT).await?;
     let files = bundle(cluster, "first.tar.gz")?;
@@ -246,14 +260,20 @@ async fn check_bundles(cluster: &Cluster) -> anyhow::Result<()> {
     for (name, text) in &files {
         ensure!(!text.contains(PRIVATE), "{name} contains private data");
     }
+
+    // The manifest lists the files of the killed server as missing: `metrics.txt` and `ready.json`
+    // for each role, and `ranges.json` for its store.
     let manifest: Value = serde_json::from_str(&files["manifest.json"])?;
     let mut missing = manifest["errors"].as_object().context("no errors")?.keys();
     ensure!(
         missing.len() == 7 && missing.all(|name| name.contains(&cluster.host(3))),
         "{manifest}"
     );
+
+    // The command does not overwrite a file.
     ensure!(bundle(cluster, "first.tar.gz").is_err());
 
+    // Without the placement driver, the bundle still has the store that `--process` names.
     cluster.kill("server-1")?;
     let files = bundle(cluster, "second.tar.gz")?;
     ensure!(files.keys().any(|name| name.ends_with("/ranges.json")));

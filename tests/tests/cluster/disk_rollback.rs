@@ -1,4 +1,11 @@
 //! Tests processes that restart from an older snapshot of their disk.
+//!
+//! Such a *rollback* loses votes and acknowledged writes. The process detects it through a peer
+//! that has seen the newer state, moves its data aside (*quarantines* it), and rejoins under a new
+//! ID. A sole placement member instead repairs its state from the stores' reports. See
+//! `docs/internals/disk-rollback.md`.
+//!
+//! `ClusterOptions::separate` takes the numbers of placement members, stores and routers.
 
 use std::time::Duration;
 
@@ -46,7 +53,8 @@ pub(crate) async fn wait_until_healthy(admin: &Admin) -> anyhow::Result<()> {
         .await
 }
 
-/// Rolls back store 3 after a write, and waits until store 4 has taken its place.
+/// Rolls back store 3 after a write, and waits until it has rejoined as store 4 and has its
+/// replicas again.
 async fn roll_back_third_store(cluster: &Cluster) -> anyhow::Result<()> {
     let admin = cluster.admin();
     let name = cluster.store(3)?.name;
@@ -122,6 +130,8 @@ async fn sole_placement_member_relearns_ids_ranges_and_stores() -> anyhow::Resul
     admin.disable_schedulers().await?;
     let settings = admin.get("/v1/config").await?;
     let old = snapshot(&cluster, "placement-1").await?;
+
+    // The snapshot lacks a setting, a range and a store.
     admin
         .configure(json!({"history_retention_seconds": 700}))
         .await?;
@@ -132,6 +142,8 @@ async fn sole_placement_member_relearns_ids_ranges_and_stores() -> anyhow::Resul
 
     roll_back(&cluster, "placement-1", old).await?;
     wait_until_healthy(&admin).await?;
+    // The setting is lost. The range and the store are learned again, and a new range must not
+    // reuse an ID.
     ensure!(admin.get("/v1/config").await? == settings);
     admin.split("c").await?;
     let ranges = admin.wait_settled(3, MINUTE).await?;
@@ -159,7 +171,7 @@ async fn sole_placement_member_keeps_authentication_on() -> anyhow::Result<()> {
     ensure!(admin.post_json("/v1/tokens", &root).await?.0 == 201);
     cluster.start_member("store-1").await?;
 
-    // A router that kept running would remember the switch itself.
+    // A router that kept running would itself remember that authentication is on.
     cluster.kill("router-1")?;
     roll_back(&cluster, "placement-1", old).await?;
     let is_detected = async || {
@@ -176,6 +188,9 @@ async fn sole_placement_member_keeps_authentication_on() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The snapshot is from the middle of a restore (`PUT /v1/restore`), which has ended since.
+/// Resuming it could bring back deleted keys, so the member must accept only the `DELETE` that ends
+/// it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sole_placement_member_does_not_resume_a_finished_restore() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::separate(1, 1, 1)).await?;
@@ -201,7 +216,8 @@ async fn sole_placement_member_does_not_resume_a_finished_restore() -> anyhow::R
     Ok(())
 }
 
-/// The lagging store and the rolled-back one would form a quorum that lacks the write.
+/// Only stores 1 and 3 have a write. Store 3 is then rolled back while store 1 is down. Stores 2
+/// and 3 must not form a quorum, which would lack the write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_survives_while_its_only_other_copy_is_down() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::separate(1, 3, 1)).await?;
@@ -234,6 +250,9 @@ async fn write_survives_while_its_only_other_copy_is_down() -> anyhow::Result<()
     Ok(())
 }
 
+/// The only server is rolled back, so only a separate router has seen the newer state. It must
+/// accept the older routes and access rules, keep authentication on, and have the history
+/// discarded, because the cluster would otherwise reuse the lost revisions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn surviving_router_follows_a_rollback_of_all_disks() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::servers(1)).await?;
@@ -289,7 +308,9 @@ async fn surviving_router_follows_a_rollback_of_all_disks() -> anyhow::Result<()
     Ok(())
 }
 
-/// The rollback is usually too short for the sequencer's marks to reveal it.
+/// A router normally detects a rollback by a *mark*, a position in the sequencer's log that the
+/// cluster no longer has. This rollback is usually too short to lose one, so the router must notice
+/// that the range has lost a change that the watch has delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_that_saw_a_lost_write_ends_with_a_compaction_error() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::servers(1)).await?;

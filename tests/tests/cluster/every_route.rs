@@ -1,6 +1,9 @@
 //! Sends anonymous, denied and stalled requests to every route of the client port and the admin
 //! port. The routes come from the OpenAPI documents and the gRPC descriptors, so a new route is
 //! covered without a change here, and counts as protected unless it is listed below.
+//!
+//! A *denied* request comes from the *tenant*, a token that may only read under `own/`. A *stalled*
+//! request never sends its body or never reads its response.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -96,6 +99,8 @@ fn grpc_routes() -> Result<Vec<Route>> {
     let mut routes = Vec::new();
     for service in DescriptorPool::decode(holdfast_grpc::DESCRIPTORS)?.services() {
         for method in service.methods() {
+            // A gRPC frame: a compression flag, a 4-byte length and the message. The message sets
+            // field 1 to `k`, or is empty.
             let body: &[u8] = match method.input().get_field(1).map(|it| it.kind()) {
                 Some(Kind::Bytes | Kind::String) => b"\0\0\0\0\x03\x0a\x01k",
                 _ => b"\0\0\0\0\0",
@@ -120,6 +125,7 @@ fn status(response: &Response) -> u16 {
         .map(|it| it.as_bytes())
     {
         None | Some(b"0") => response.status().as_u16(),
+        // These are `PERMISSION_DENIED`, `UNIMPLEMENTED` and `UNAUTHENTICATED`.
         Some(b"7") => 403,
         Some(b"12") => 501,
         Some(b"16") => 401,
@@ -188,7 +194,8 @@ impl Target {
         lines.any(|line| parts.iter().all(|part| line.contains(part)))
     }
 
-    /// Repeats the requests until each has an audit line, because those have a rate limit.
+    /// Repeats the requests until each has an audit line. The server limits the rate of such lines,
+    /// so it may not have logged the first attempt.
     async fn await_audit_lines(&self, routes: &[&Route], token: Option<&str>) -> Result<()> {
         let client = self.client(1 << 20)?;
         let principal = token.map_or("unknown", |_| "token:tenant");
@@ -265,6 +272,7 @@ async fn every_route_withstands_anonymous_denied_and_stalled_requests() -> Resul
         include_str!("../../../docs/reference/api/placement.json"),
         true,
     )?);
+    // Add the console's script, which no API document lists. Its name is in the console's page.
     let page = client
         .get(cluster.url("placement-1")?)
         .send()
@@ -321,6 +329,8 @@ async fn every_route_withstands_anonymous_denied_and_stalled_requests() -> Resul
     let mut connections = 0;
     for token in [None, tenant] {
         for is_admin in [true, false] {
+            // Send many copies of the costly requests: an asset is a large response, and a proxied
+            // request takes a connection to the router.
             let copies = |route: &Route| {
                 if route.is_in(&["/assets/", "/router/"]) {
                     400
@@ -348,8 +358,9 @@ async fn every_route_withstands_anonymous_denied_and_stalled_requests() -> Resul
         }
     }
 
-    // The admin port has 16 MiB for anonymous requests and 32 MiB for one tenant's. That is 192
-    // proxied connections, and this process has both of their ends.
+    // The admin port has 16 MiB for anonymous requests and 32 MiB for one tenant's. At 256 KiB
+    // each, that is 192 connections from the console's proxy to the router. Both run in the same
+    // server, so each connection takes two of its file descriptors.
     let after = target.usage()?;
     let [memory, descriptors, log] = [0, 1, 2].map(|i| after[i].saturating_sub(before[i]));
     ensure!(memory < 128 << 20, "{memory} bytes of memory");
@@ -357,6 +368,7 @@ async fn every_route_withstands_anonymous_denied_and_stalled_requests() -> Resul
         descriptors < connections + 2 * 192 + 64,
         "{descriptors} descriptors"
     );
+    // There are three kinds of audit lines for rejections, each limited to 100 per second.
     let lines = 300 * (started.elapsed().as_secs() as usize + 2);
     ensure!(log < lines * 512, "{log} bytes of log");
     cluster.admin().cluster().await?;
@@ -380,7 +392,8 @@ async fn limits_and_audit_lines_follow_the_client_through_any_member() -> Result
         anyhow::Ok(request.bearer_auth(token).json(&body).send().await?)
     };
 
-    // The process that decides logs the client, and ignores the address that the client claims.
+    // A follower forwards these requests to the leader or to a router. The process that authorizes
+    // a request must log the client's real address, not the one in `x-holdfast-client`.
     let user = json!({"name": "app", "password": "secret"});
     send(Method::POST, "/v1/users", &root, user.clone())
         .await?
@@ -438,6 +451,8 @@ async fn limits_and_audit_lines_follow_the_client_through_any_member() -> Result
     Ok(())
 }
 
+/// The name of a placement rule can reveal a tenant. It may appear in metrics and in the status for
+/// an admin or for the metrics certificate, but not for anonymous clients or other tenants.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_trusted_clients_see_the_names_of_rules() -> Result<()> {
     let target = Target::start(1).await?;

@@ -1,4 +1,6 @@
 //! Checks that one tenant cannot use the leases of another, or make it pay for them.
+//!
+//! A *tenant* is a user without admin rights. Here, each may write only under its own prefix.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -77,6 +79,8 @@ impl User {
     }
 }
 
+/// The owner keeps attaching and deleting the only key of its lease. The other tenant's puts race
+/// with that, and all of them must be rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_tenant_cannot_attach_a_key_while_the_owner_attaches_the_first() -> Result<()> {
     let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::servers(1)).await?;
@@ -123,7 +127,9 @@ async fn listing_is_not_charged_for_the_leases_of_an_unrelated_tenant() -> Resul
     let attach = "PUT /v1/kv/a/shared/k?lease=9002";
     sharer.expect(attach, json!(1), 201).await?;
 
-    // Checking all leases would count as 62 requests.
+    // A listing is charged one request for every 32 leases that it checks. All leases would count
+    // as 62 requests, so the limit of 10 per second would reject the second listing. The lister
+    // sees its own lease, and the one that has a key under its prefix.
     for _ in 0..2 {
         let page = lister.expect("GET /v1/leases", Value::Null, 200).await?;
         let items = page["items"].as_array().context("no items")?;

@@ -2,6 +2,10 @@
 //!
 //! `just compat format_fixture` writes the archives in `tests/fixtures`. Those of supported
 //! versions must open in place, older ones must be refused, and every backup must restore.
+//!
+//! An archive has the data directories of one release's cluster, a backup of it, and that cluster's
+//! responses in `expected.json`. A restore must reproduce those under `backed_up`. Only the
+//! directories preserve those under `not_backed_up`, such as the history and the range IDs.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,7 +25,8 @@ use crate::{PROGRAM, command_line, start_cluster};
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures");
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The export in the documentation of 0.1.0. The archives have none.
+/// A file as `holdfast kv export` wrote it in 0.1.0, copied from that release's documentation. The
+/// archives contain no export.
 const EXPORT: &str = r#"{"holdfast_export":"begin","revision":"41237"}
 {"key":"greeting","value":"hello"}
 {"holdfast_export":"end","rows":1,"crc32":"04fbb459"}
@@ -66,7 +71,8 @@ async fn check_in_place(version: &str) -> Result<()> {
         check_retries(&client, &expected["retries"]).await?;
         check_responses(&cluster, 1, &expected["backed_up"]).await?;
         check_responses(&cluster, 1, &expected["not_backed_up"]).await?;
-        // A rebuild from the other stores would hide unreadable data.
+        // A store that cannot read its data may set it aside (quarantine) and be rebuilt from the
+        // others. The reads above would then pass, so check that this has not happened.
         ensure!(!was_quarantined(&cluster.data_dir(&name)), "{name}");
     }
 
@@ -136,6 +142,7 @@ async fn check_refusal(version: &str) -> Result<()> {
             .current_dir(&dir)
             .kill_on_drop(true);
         let output = tokio::time::timeout(MINUTE, command.output()).await??;
+        // The error must say how to upgrade: by restoring a backup, or by finalizing each release.
         let remedy = match version {
             "0.1.0" | "0.2.0" => "restore",
             // A store's directory is not a server's, whatever its version.

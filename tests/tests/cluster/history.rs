@@ -159,7 +159,9 @@ async fn history_survives_a_split_a_merge_a_move_and_a_crash() -> Result<()> {
     cluster.assert_no_errors()
 }
 
-/// No request conflicts with the lock, because it does not block scans.
+/// A router takes a read lock on `z` for a condition, and crashes before the commit. The lock keeps
+/// `z` from expiring. An abandoned lock is usually resolved by a request that it blocks, but this
+/// one does not block scans. The cluster must resolve it without such a request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn key_expires_under_an_abandoned_read_lock() -> Result<()> {
     let cluster = start_cluster(ClusterOptions {

@@ -33,6 +33,7 @@ impl Readers {
             let keys = keys.clone();
             let hot_key = hot_key.map(str::to_owned);
             tokio::spawn(async move {
+                // Each reader starts at another key, and stays on a key for three rounds.
                 for round in reader * 7.. {
                     if stop.load(Ordering::Relaxed) {
                         break;
@@ -63,7 +64,9 @@ impl Readers {
     }
 }
 
-/// Starts a cluster whose stores are busy at a low load. Only load causes moves.
+/// Starts a cluster whose stores report full CPU utilization at a load of only 30 units per second,
+/// however fast the machine is. Only two schedulers run: `split_by_load`, which splits busy ranges,
+/// and `hot`, which spreads the load over the stores.
 async fn load_sensitive_cluster() -> anyhow::Result<Cluster> {
     let cluster = start_cluster(ClusterOptions {
         environment: &[("HOLDFAST_SERVER_MODELED_CAPACITY", "30")],
@@ -86,7 +89,8 @@ fn keys() -> Vec<String> {
     (0..100).map(|number| format!("key-{number:03}")).collect()
 }
 
-/// Returns the decisions of one scheduler, newest first.
+/// Returns the decisions of one scheduler, newest first. A *decision* is the record of a change
+/// that the scheduler considered, with a verdict such as `taken` or `rejected`.
 async fn decisions(cluster: &Cluster, scheduler: &str) -> anyhow::Result<Vec<Value>> {
     let page = cluster.admin().get("/v1/decisions?limit=500").await?;
     let all = page["items"].as_array().cloned().unwrap_or_default();
@@ -117,6 +121,8 @@ async fn hot_range_is_split_and_spread_over_stores() -> anyhow::Result<()> {
             },
         )
         .await?;
+
+    // The cluster reports `spreading` while a store is busy or recently was.
     ensure!(admin.cluster().await?["spreading"] == true);
     readers.stop().await?;
 

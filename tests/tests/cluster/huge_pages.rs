@@ -1,4 +1,6 @@
 //! Checks which stores may use transparent huge pages (THP) for their heap, as reported by Linux.
+//!
+//! Huge pages cost about 100 MiB, so a store disables them if its memory budget is below 1 GiB.
 
 use anyhow::{Context, ensure};
 use holdfast_tests::ClusterOptions;

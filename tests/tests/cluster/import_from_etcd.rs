@@ -1,4 +1,7 @@
 //! Tests `holdfast kv import --from-etcd`, with a second Holdfast cluster as the source.
+//!
+//! The import copies one revision of the source. With `--follow`, it then applies the source's
+//! changes until the *cutover*: on SIGINT, it catches up, compares both sides and exits.
 
 use anyhow::{Context, Result};
 use futures::TryStreamExt;
@@ -20,7 +23,9 @@ async fn import_copies_follows_and_cuts_over() -> Result<()> {
     let url = etcd.client().url().to_owned();
     let (source, target) = (Client::new(&url)?, Client::new(cluster.client().url())?);
     let command = format!("kv import --from-etcd {url}");
-    // This also puts the source's revision ahead of the target's.
+    // An import from a cluster into itself is a usage error. The import detects that by advancing
+    // the target's revision, so this also puts the source's revision far ahead of the real
+    // target's.
     Process::start(&etcd, &command, &[])?.expect_exit(2).await?;
 
     let rows: Vec<_> = (0..300)
@@ -28,6 +33,8 @@ async fn import_copies_follows_and_cuts_over() -> Result<()> {
         .collect();
     source.batch(&rows).await?;
     source.put(b"app/\xff", vec![0; 100_000]).await?;
+    // Adds a contender for a lock. The IDs are out of key order, so the copy must preserve the
+    // order of creation.
     let enqueue = async |id| {
         source.grant_lease_with_id(id, 600).await?;
         source
@@ -43,6 +50,7 @@ async fn import_copies_follows_and_cuts_over() -> Result<()> {
     for key in ["app/1", "app/lock/7", "other"] {
         target.put(key, "old").await?;
     }
+    // Without `--prune`, the import overwrites two of these keys and keeps "other".
     let mut import = Process::start(&cluster, &command, &[])?;
     import.wait_for("kept 1 keys").await?;
     import.expect_exit(0).await?;
@@ -75,7 +83,8 @@ async fn import_copies_follows_and_cuts_over() -> Result<()> {
     import.wait_for("comparing all keys again").await?;
     import.wait_for("following changes").await?;
 
-    // The cutover starts with a backlog, and its revision has no event under the prefix.
+    // Pause the import, so that the cutover starts with a backlog of changes. The last write is
+    // outside the prefix, so the import gets no event for the revision that it must reach.
     import.signal(Signal::STOP)?;
     source.advance_revision(50_000_000).await?;
     for id in [6, 5] {
@@ -88,8 +97,8 @@ async fn import_copies_follows_and_cuts_over() -> Result<()> {
                 .then(Operation::put("app/z", "1")),
         )
         .await?;
-    // Two revisions that exceed a transaction: a range delete, and the end of a lease that has
-    // another key between its own.
+    // Two revisions have more changes than fit in one transaction on the target. One is a range
+    // delete. The other is the end of a lease, whose keys surround a key that must be kept.
     source.put("app/leased/5/kept", "1").await?;
     for prefix in ["app/range/", "app/leased/"] {
         for numbers in [0..550, 550..1_100] {

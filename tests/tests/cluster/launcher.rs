@@ -218,6 +218,7 @@ async fn only_admins_add_and_delete_the_stores_of_a_tls_cluster() -> Result<()> 
         .add_root_certificate(reqwest::Certificate::from_pem(ca.as_bytes())?)
         .no_proxy()
         .build()?;
+    // The launcher's own control port must reject a client that bypasses the placement member.
     let port = cluster.base_port + 9;
     let stop = anonymous.post(format!("https://127.0.0.1:{port}/api/control/stop/store-1"));
     ensure!(stop.send().await?.status() == 403);
@@ -225,6 +226,8 @@ async fn only_admins_add_and_delete_the_stores_of_a_tls_cluster() -> Result<()> 
     let admin = Admin::with_tls(cluster.url("placement-1")?, &cluster.site.dir().join("pki"))?;
     let issue = "cert create-client --name app --ca pki --out pki";
     ensure!(cluster.command(issue).output()?.status.success());
+    // A new store's certificate and key are named after it, so these names would overwrite other
+    // files in `pki`.
     for name in ["ca", "admin", "app", "store-1-key"] {
         let error = control(&admin, "add", name).await.err().context(name)?;
         ensure!(error.to_string().contains("is reserved"), "{error}");

@@ -32,6 +32,7 @@ async fn keys_live_as_long_as_their_lease() -> Result<()> {
     call(&http, "POST /v1/leases", r#"{"id":"7","ttl":600}"#, 201).await?;
     invalid_requests_change_nothing(&http).await?;
     leased_puts_behave_like_plain_puts(&http).await?;
+    // Make the revisions jump far ahead. The lease and its keys must be unaffected.
     let advanced = call(
         &http,
         "POST /v1/revision",
@@ -130,6 +131,7 @@ async fn revocation_deletes_the_attached_keys(http: &Client) -> Result<()> {
         ensure!(serde_json::from_slice::<Value>(&response.body)?["succeeded"] == true);
     }
 
+    // A put without a lease detaches the key.
     http.put("detached", "").await?;
     let lease = call(http, "GET /v1/leases/7", "", 200).await?;
     ensure!(lease["keys"] == json!([{"key": "a"}, {"key": "n"}, {"key": "z"}]));
@@ -145,6 +147,8 @@ async fn revocation_deletes_the_attached_keys(http: &Client) -> Result<()> {
 
     let before = call(http, "GET /v1/revision", "", 200).await?;
     call(http, "DELETE /v1/leases/7", "", 204).await?;
+    // A retry of the earlier put gets its recorded outcome although the lease is gone, and does not
+    // create the key again. Only `detached` remains.
     ensure!(put_with(http, "idempotency-key", "first").await?.0 == 201);
     ensure!(http.scan_all().await?.len() == 1);
     expect_removal(http, &before, "delete", &["a", "n", "z"]).await
@@ -172,6 +176,8 @@ async fn expect_removal(http: &Client, before: &Value, kind: &str, keys: &[&str]
     }
 }
 
+/// Attaches keys in two ranges to a short lease, and kills the sequencer's leader. The new leader
+/// must expire both at one revision.
 async fn expiry_survives_a_failover(cluster: &Cluster) -> Result<()> {
     let http = &cluster.client();
     let admin = cluster.admin();
@@ -206,6 +212,9 @@ async fn expiry_survives_a_failover(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Using a lease needs rights to all of its keys. There are two special rules for its *owner*, the
+/// user who granted it. Only the owner may attach the first key, and the owner may renew the lease
+/// with write access to just one of its keys (`docs/internals/leases.md`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
     let cluster = TlsCluster::start(PROGRAM).await?;
@@ -232,6 +241,7 @@ async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
         let response = request.send().await?;
         anyhow::Ok((response.status(), response.text().await?))
     };
+    // The rows run in order, on lease 7. Each has the expected status and a part of the body.
     for (token, request, status, text) in [
         (other, "POST /v1/revision", 403, "forbidden"),
         (other, "PUT /v1/holds/1?revision=1&ttl=1", 403, "forbidden"),
@@ -250,11 +260,13 @@ async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
         (other, "POST /v1/txn", 403, "another user"),
         (other, "POST /v1/leases/7/keepalive", 403, "another user"),
         (owner, "PUT /v1/kv/a/1?lease=7", 201, ""),
+        // Now the lease has a key, and `other` may write it.
         (other, "PUT /v1/kv/a/2?lease=7", 201, ""),
         (other, "DELETE /v1/kv/a/2", 204, ""),
         (owner, "PUT /v1/kv/b/1?lease=7", 403, "forbidden"),
         (other, "POST /v1/leases/7/keepalive", 200, ""),
         (reader, "POST /v1/leases/7/keepalive", 403, "forbidden"),
+        // Attach a foreign key, which neither `owner` nor `other` may access.
         (admin, "PUT /v1/kv/b/1?lease=7", 201, ""),
         (owner, "GET /v1/leases/7", 200, r#"[{"key":"a/1"}]"#),
         (other, "GET /v1/leases", 200, "[]"),
@@ -266,7 +278,8 @@ async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
         // A foreign key does not stop the owner's renewals.
         (owner, "POST /v1/leases/7/keepalive", 200, ""),
         (owner, "DELETE /v1/leases/7", 403, "forbidden"),
-        // Rights in a span are not enough once the owner's last key there is gone.
+        // The lease still records the span that had `a/1`. But a renewal needs a key that is
+        // attached now.
         (admin, "DELETE /v1/kv/a/1", 204, ""),
         (owner, "POST /v1/leases/7/keepalive", 403, "forbidden"),
         (admin, "GET /v1/leases", 200, r#""id":"7""#),

@@ -65,6 +65,8 @@ async fn blob_files_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Re
     .await?;
     let admin = cluster.admin();
     let client = cluster.client();
+    // Write more than the caches hold, and wait until server 2 has at least half of it in blob
+    // files. Then read all rows, so that the files are open and some values are cached.
     fill(&client).await?;
     let dir = cluster
         .member("server-2")?
@@ -82,6 +84,7 @@ async fn blob_files_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Re
         .await?;
     ensure!(scan_and_verify(&client).await?, "full scan failed");
 
+    // Make server 2 the leader of all ranges, so that scans read its files.
     let id = store_id(&admin, "server-2")
         .await?
         .context("store ID is unknown")?;
@@ -92,6 +95,8 @@ async fn blob_files_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Re
             .post_json(&path, &serde_json::json!({ "to_store": id }))
             .await?;
     }
+
+    // Flip one bit in each page of each blob file.
     for file in files(&blob_dir)? {
         let pages = (0..file.metadata().map_or(0, |file| file.len())).step_by(PAGE as usize);
         for offset in pages {
@@ -102,6 +107,8 @@ async fn blob_files_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Re
             }
         }
     }
+
+    // Scan until the store reads a corrupted value. A scan may fail, but not return wrong data.
     let has_exited = async || {
         scan_and_verify(&client).await?;
         Ok(cluster.member("server-2")?.pid.is_none())
@@ -118,6 +125,8 @@ async fn blob_files_corrupted_at_runtime_never_return_wrong_data() -> anyhow::Re
     admin
         .wait_until("the other replicas serve all rows", MINUTE, is_readable)
         .await?;
+
+    // After a restart, the server replaces the corrupt store with a new one.
     cluster.start_member("server-2").await?;
     wait_until_rebuilt(&cluster, "server-2", id).await?;
     ensure!(scan_and_verify(&client).await?, "full scan failed");

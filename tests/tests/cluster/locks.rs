@@ -95,6 +95,8 @@ async fn leases_and_fencing() -> Result<()> {
     cluster.assert_no_errors()
 }
 
+/// Runs the lease commands. The exit codes are 2 for invalid input, 3 if the lease or the key does
+/// not exist, and 4 for a failed precondition.
 async fn lease_commands(cluster: &Cluster, client: &Client) -> Result<()> {
     let run = async |line: &str, code| Process::start(cluster, line, &[])?.expect_exit(code).await;
     assert_eq!(run("lease grant 10m --id 0x10", 0).await?, "16");
@@ -112,6 +114,7 @@ async fn lease_commands(cluster: &Cluster, client: &Client) -> Result<()> {
     );
     assert!(run("lease show 16", 0).await?.ends_with("key        c"));
     assert!(run("lease ls", 0).await?.contains("600s"));
+    // Nothing listens at the first address, so the command must fail over.
     let routers = format!("127.0.0.1:1,{}", cluster.client().url());
     run(&format!("lease keep-alive 16 --once --router {routers}"), 0).await?;
     run("lease revoke 16", 0).await?;
@@ -129,6 +132,8 @@ async fn lease_commands(cluster: &Cluster, client: &Client) -> Result<()> {
         .map(drop)
 }
 
+/// Takes a lock twice. The create revision of the lock's key is the fencing token, and must
+/// increase. A write that is conditional on that key must fail once the lock is lost.
 async fn lock_fences_writes(cluster: &Cluster, client: &Client) -> Result<()> {
     let channel = Channel::from_shared(cluster.client().url().to_owned())?;
     let mut locks = LockClient::new(channel.connect().await?);

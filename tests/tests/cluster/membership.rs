@@ -84,14 +84,15 @@ async fn stores_are_added_and_removed_under_load() -> anyhow::Result<()> {
         "decommission must be rejected, two stores cannot hold three replicas: {reason}"
     );
 
-    // The server of a removed store stops serving.
+    // Store 1 is removed below, and its server then stops serving. So connect to the others.
     let leaving = cluster.store(1)?.name;
     let admin = cluster.admin_avoiding(&leaving);
     let client = cluster.client_avoiding(&leaving);
     let writers = Writers::start(&client, &["a", "g", "m", "s", "y"], 8, 4);
     cluster.add_server("node4").await?;
     cluster.add_server("node5").await?;
-    // 36 replicas over five stores. So few leaders spread only if a store is busy.
+    // The 12 ranges have 36 replicas, so each of the five stores should get about 7. The leaders
+    // are not checked, because with so few ranges they are spread only if a store is busy.
     let minute = Duration::from_secs(60);
     let is_balanced = async || {
         let counts = count_per_store(&admin).await?;
@@ -101,7 +102,8 @@ async fn stores_are_added_and_removed_under_load() -> anyhow::Result<()> {
         .wait_until("ranges are balanced over five stores", minute, is_balanced)
         .await?;
 
-    // A server that is drained or removed gives up the placement leadership.
+    // A server that is drained or removed gives up the placement leadership, so let the admin
+    // client retry during the election.
     cluster.expect_elections();
     let (status, store) = admin.post("/v1/stores/2/drain?wait=true").await?;
     ensure!(

@@ -49,6 +49,9 @@ async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()>
     let cluster = start_cluster(options).await?;
     cluster.admin().disable_schedulers().await?;
     let client = cluster.client();
+
+    // Put two keys under the idempotency key `name`, and overwrite them. From then on, each retry
+    // must return the recorded status and revision.
     let mut first = Vec::new();
     for key in ["a", "z"] {
         first.push(put(&client, key, "1", "name").await?);
@@ -58,6 +61,8 @@ async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()>
         );
         client.put(key, "2").await?;
     }
+
+    // Both halves of a split know the outcome, and reject a different request with the same key.
     cluster.admin().split("m").await?;
     for (key, expected) in ["a", "z"].iter().zip(&first) {
         ensure!(
@@ -67,6 +72,7 @@ async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()>
         ensure!(put(&client, key, "other", "name").await?.0 == 422, "{key}");
     }
 
+    // So does a leader that has received the range as a Raft snapshot.
     let range = cluster.admin().range_of("a").await?;
     let voters = range.voters();
     let new_store = (1..=4)
@@ -87,6 +93,7 @@ async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()>
         "on a replica created from a snapshot"
     );
 
+    // Run a transaction within one range and another across both, to retry them after the restart.
     let transfer = json!({
         "if": [{"key": "a", "value_equals": "2"}, {"key": "b", "exists": false}],
         "then": [{"put": {"key": "a", "value": "1"}}, {"put": {"key": "b", "value": "1"}}],
@@ -120,6 +127,7 @@ async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()>
         );
     }
 
+    // All outcomes survive a crash of the whole cluster.
     cluster.kill_all()?;
     cluster.up().await?;
     let client = cluster.client();
@@ -146,6 +154,8 @@ async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()>
         revision.as_deref() == cross_range_result["results"][1]["revision"].as_str(),
         "{revision:?}: {cross_range_result}"
     );
+
+    // Without its idempotency key, the first transaction runs again, and its condition now fails.
     let (_, else_result) = post(&client, "/v1/txn", None, &transfer).await?;
     ensure!(
         else_result["succeeded"] == false && else_result["results"][0]["value"] == "1",

@@ -1,4 +1,8 @@
 //! Tests a placement driver that loses its data directory, either temporarily or permanently.
+//!
+//! After a permanent loss, a new placement driver is started with `--adopt` and the old cluster ID.
+//! This *adoption* rebuilds the range map from the stores' reports. The settings are lost, so all
+//! schedulers stay off until an administrator sets them again.
 
 use std::time::Duration;
 
@@ -36,8 +40,8 @@ async fn wait_until_healthy(admin: &Admin, ranges: usize) -> anyhow::Result<()> 
         .await
 }
 
-/// Stores must not conclude that they were removed and stop serving, and routers must keep their
-/// ranges and tokens.
+/// The placement driver restarts without its data and bootstraps a new cluster. Stores must not
+/// conclude that they were removed and stop serving, and routers must keep their ranges and tokens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result<()> {
     let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::separate(1, 3, 2)).await?;
@@ -125,6 +129,7 @@ async fn new_placement_driver_adopts_the_surviving_stores() -> anyhow::Result<()
     cluster.start_member(PLACEMENT).await?;
     wait_until_healthy(&admin, 2).await?;
 
+    // The new placement driver must be able to split a range, register a store and move a replica.
     admin.split("t").await?;
     cluster.add_store("store-4").await?;
     let new_store = cluster
@@ -147,7 +152,8 @@ async fn new_placement_driver_adopts_the_surviving_stores() -> anyhow::Result<()
         .map(|name| (name.to_owned(), json!(true)))
         .into_iter()
         .collect();
-    // A backup must not save the blank settings of an adoption.
+    // A backup must not save the defaults in place of the lost settings, so it gets no
+    // configuration until an administrator has set one.
     ensure!(admin.get("/v1/backup/config").await.is_err());
     admin.configure(json!({"schedulers": schedulers})).await?;
     admin.get("/v1/backup/config").await?;

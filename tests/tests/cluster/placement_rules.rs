@@ -45,7 +45,8 @@ async fn zones(admin: &Admin, stores: impl IntoIterator<Item = u64>) -> anyhow::
     Ok(zones.concat())
 }
 
-/// Waits until the rule is satisfied, and its range is in these zones with its leader in zone b.
+/// Waits until the rule is satisfied and its range has its leader in zone b. `expected` has the
+/// zone of each voter, such as `aabb`.
 async fn await_placement(admin: &Admin, expected: &str) -> anyhow::Result<()> {
     let is_placed = async || {
         let rule = admin.get("/v1/rules/eu").await?;
@@ -77,6 +78,8 @@ async fn rule_is_rejected_or_converges_under_load() -> anyhow::Result<()> {
     admin
         .configure(json!({"schedulers.split_by_load": false}))
         .await?;
+    // Zones a and b have four stores in total, so a rule for five replicas is rejected. The exit
+    // codes are 2 for a usage error, 3 for not found, and 4 for a failed precondition.
     let reason = "needs 5 stores, one per replica, but allows only 4";
     for command in ["rule set", "rule set --dry-run"] {
         run(
@@ -111,7 +114,8 @@ async fn rule_is_rejected_or_converges_under_load() -> anyhow::Result<()> {
     )?;
     run(&cluster, "rule set other --prefix eu/", 4, "already has")?;
 
-    // The seventh store is in zone a.
+    // `--force` accepts the rule for five replicas. It is satisfied once a seventh store joins,
+    // which is in zone a.
     run(
         &cluster,
         &format!("rule set {TWO_ZONES} --replicas 5 --force"),
@@ -122,6 +126,7 @@ async fn rule_is_rejected_or_converges_under_load() -> anyhow::Result<()> {
     ensure!(status["reasons"].to_string().contains(reason), "{status}");
     cluster.add_server("server-7").await?;
     await_placement(&admin, "aaabb").await?;
+    // Once the rule is satisfied, the schedulers must leave the range alone.
     let before = epoch(&admin).await?;
     writers.wait_for_progress(300, MINUTE).await?;
     ensure!(epoch(&admin).await? == before, "the range changed again");

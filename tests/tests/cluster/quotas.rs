@@ -1,4 +1,10 @@
 //! Checks storage quotas and the rate limits of users, on one server.
+//!
+//! A quota is enforced only once the stores have reported their sizes, so the put that exceeds it
+//! succeeds. Later puts get status 507.
+//!
+//! A rate limit also charges a request after admitting it. The user then gets status 429 until the
+//! rate has paid for that request, or until the limit is changed.
 
 use std::time::Duration;
 
@@ -62,7 +68,8 @@ async fn quota_rejects_only_puts_under_its_prefix() -> Result<()> {
     let warnings = cluster.admin().get("/v1/cluster").await?["warnings"].to_string();
     ensure!(warnings.contains("rule tenant"), "{warnings}");
 
-    // A retry gets its outcome. A new write is rejected every time, so nothing was recorded.
+    // Shrinking the value is allowed. A retry of the first put still gets its recorded outcome. A
+    // new put of the larger value is rejected every time, so the rejection was not recorded.
     ensure!(client.put("t/large", vec![1; 15_000]).await?.status == 204);
     let retry = fill("first").await?;
     ensure!((retry.status, retry.revision) == (201, first.revision));
@@ -72,7 +79,8 @@ async fn quota_rejects_only_puts_under_its_prefix() -> Result<()> {
         ensure!(String::from_utf8(rejected.body)?.contains("rule tenant"));
     }
 
-    // In base64, `dC9r` is `t/k`.
+    // Every API rejects a put, but a transaction succeeds if its branch has none. In base64, `dC9r`
+    // is `t/k`.
     let put = json!({"put": {"key": "t/k", "value": "v"}});
     let txn = |exists| json!({"if": [{"key": "t/large", "exists": exists}], "then": [put]});
     let etcd_txn = |result| {
@@ -122,7 +130,8 @@ async fn quota_rejects_only_puts_under_its_prefix() -> Result<()> {
     ensure!(winners.len() == 1, "{renamed:?}");
     ensure!(rename(winners[0].0, "t/large").await?.0 == 200);
 
-    // In base64, `dC9sYXJnZQ==` is `t/large`.
+    // The same renames work through the etcd API. In base64, `dC9sYXJnZQ==` is `t/large`, and the
+    // values decode to 15,000 and 12,000 bytes.
     for (from, to) in [("dC9sYXJnZQ==", "dC9r"), ("dC9r", "dC9sYXJnZQ==")] {
         let value = "A".repeat(if to == "dC9r" { 20_000 } else { 16_000 });
         let put = json!({"requestPut": {"key": to, "value": value}});
@@ -141,6 +150,7 @@ async fn quota_rejects_only_puts_under_its_prefix() -> Result<()> {
     let admin = cluster.admin();
     admin.wait_until("it serves", TIMEOUT, is_rejected).await?;
 
+    // A delete frees the quota, and the put that was rejected fills it again.
     ensure!(client.delete("t/large").await?.status == 204);
     await_put(&cluster, &[201, 204]).await?;
     ensure!(fill("second").await?.status == 201);
@@ -192,6 +202,7 @@ async fn limits_of_a_user_apply_to_tokens_and_logins() -> Result<()> {
         await_status(&token, status).await?;
     }
 
+    // Setting one limit keeps the other, a backup saves them, and they also apply after a login.
     cli(&cluster, "user limit root --bytes-per-second 1").await?;
     cli(&cluster, "user limit root --concurrent-requests 99").await?;
     ensure!(cli(&cluster, "user limit root").await.is_err());
@@ -224,7 +235,8 @@ async fn small_requests_are_charged_for_their_work() -> Result<()> {
         anyhow::Ok(client.send(request.json(body)).await?.status)
     };
 
-    // Each exceeds the limit for minutes. In base64, `dS8=` is `u/` and `dTA=` is `u0`.
+    // Each request is small, but copies 1 MiB, compares 1 MiB or deletes 1,000 keys. That exceeds
+    // its limit for minutes. In base64, `dC9r` is `t/k`, `dS8=` is `u/` and `dTA=` is `u0`.
     let copy = json!({"key": "dC9r", "ignore_value": true});
     let compare = json!({"compare": [{"key": "dC9r", "target": "VALUE", "value": ""}]});
     let delete = json!({"key": "dS8=", "range_end": "dTA="});
@@ -297,7 +309,8 @@ async fn reads_with_small_responses_are_charged_for_what_they_read() -> Result<(
         )
         .await?;
 
-        // The request and its response take less than two minutes of the rate, and the reads more.
+        // The bytes of the request and its response take less than two minutes at this rate. So a
+        // longer `Retry-After` shows that the data read for it was charged too.
         let mut open_responses = Vec::new();
         let is_charged = async || {
             open_responses.push(send(request, &body).await?);
@@ -334,6 +347,7 @@ async fn admin_port_checks_the_limits_again_when_a_body_arrives() -> Result<()> 
     held.read_line(&mut received).await?;
     ensure!(received.starts_with("HTTP/1.1 100"), "{received}");
 
+    // Another request uses up the limit before the body of the first is sent.
     let http = reqwest::Client::builder().no_proxy().build()?;
     let other = http.get(format!("http://{address}/v1/config"));
     other.bearer_auth(&token).send().await?.error_for_status()?;
@@ -352,12 +366,14 @@ async fn overwrites_within_a_quota_are_slowed_by_their_history() -> Result<()> {
         let request = client.request(Method::PUT, &format!("/v1/kv/{key}"));
         anyhow::Ok(client.send(request.body(vec![7; 1 << 20])).await?.status)
     };
+    // The live data stays at 1 MiB, but each overwrite adds as much to the MVCC history.
     let is_slowed = async || Ok(put("t/k").await? == 429);
     let admin = cluster.admin();
     admin
         .wait_until("a put is slowed", TIMEOUT, is_slowed)
         .await?;
 
+    // Other prefixes, small puts and deletes are not affected.
     ensure!(put("u/k").await? == 201);
     ensure!(client.put("t/lock", "v").await?.status == 201);
     ensure!(client.delete("t/k").await?.status == 204);

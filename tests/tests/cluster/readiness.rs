@@ -14,7 +14,8 @@ async fn get(client: &Client, path: &str) -> Result<u16> {
     Ok(client.send(client.request(Method::GET, path)).await?.status)
 }
 
-/// Calls etcd's JSON gateway with a `grpc-timeout`, and returns the status.
+/// Calls etcd's JSON gateway, and returns the status. `timeout` is a `grpc-timeout`, whose units
+/// are `S` for seconds, `m` for milliseconds and `n` for nanoseconds.
 async fn call(client: &Client, route: &str, timeout: &str, body: Value) -> Result<u16> {
     let request = client.request(Method::POST, &format!("/v3/{route}"));
     let request = request.header("grpc-timeout", timeout).json(&body);
@@ -78,6 +79,8 @@ async fn loss_of_two_hosts_is_reported_without_a_placement_leader() -> Result<()
     call(&client, "lock/lock", "20m", json!({"name": "bA=="})).await?;
     await_count(&cluster, "lock", 504, 1).await?;
 
+    // `holdfast status` asks each process itself. `ready` is null for the four that were killed.
+    // The exit code 8 means that health is critical, and 5 that the cluster is unavailable.
     let (code, report) = status(&cluster, "placement-1")?;
     ensure!(
         code == Some(8) && report["health"] == "critical",
@@ -113,6 +116,8 @@ async fn clients_cause_no_server_errors() -> Result<()> {
     let client = cluster.client();
     let name = || json!({"name": "bA=="});
 
+    // The client causes both failures: its deadline is too short, and the election has no leader.
+    // They are counted as 499 (the client gave up) and 400, although the responses are 5xx.
     ensure!(call(&client, "kv/range", "1n", json!({"key": "aw=="})).await? == 503);
     await_count(&cluster, "get", 499, 1).await?;
     ensure!(call(&client, "election/leader", "30S", name()).await? == 500);

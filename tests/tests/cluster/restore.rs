@@ -1,4 +1,7 @@
 //! Tests what a restore does with metadata, leases, tokens and existing keys.
+//!
+//! The tests expect these exit codes from `holdfast backup`: 3 (not found), 4 (precondition failed)
+//! and 7 (corrupt).
 
 use std::time::Duration;
 
@@ -98,6 +101,9 @@ async fn scan(client: &Client) -> Result<Vec<ScanItem>> {
     Ok(client.scan(Scan::all()).try_collect().await?)
 }
 
+/// Takes two backups of a cluster with users, tokens and leases. Then resumes an interrupted
+/// restore in a second cluster, with the keys of the first backup and the access rules of the
+/// second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     let options = ClusterOptions::servers(1);
@@ -121,6 +127,7 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
         )
         .await?;
     let tenant = User(&source, &app).connect().await?;
+    // The endpoints for backups and restores need an admin.
     ensure!(tenant.ingest(&[], &[]).await.is_err() && tenant.discard_history(9).await.is_err());
     ensure!(User(&source, &app).get("/v1/backup/config").await?["status"] == 403);
 
@@ -138,6 +145,7 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     admin.backup(&format!("create {url}"), 0).await?;
     let revision = admin.backup(&format!("ls {url} -o json"), 0).await?["revision"].take();
     let rows = scan(&tenant).await?;
+    // Before the second backup, add a key, change a password and delete the token `leaked`.
     let later = tenant.put("p/later", "x").await?.revision;
     admin
         .admin(
@@ -151,6 +159,7 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
         .admin(Method::DELETE, "/v1/tokens/3", json!({}))
         .await?;
     admin.backup(&format!("create {url}"), 0).await?;
+    // A cluster that has keys rejects a restore.
     let restore = format!("restore {url} -o json");
     admin.backup(&restore, 4).await?;
 
@@ -166,6 +175,7 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     anonymous
         .admin(Method::PUT, "/v1/restore", record.clone())
         .await?;
+    // It has loaded one of the four keys. Discarding the history, as a restore does, ends a watch.
     let early = anonymous.client()?;
     early.discard_history(later).await?;
     ensure!(early.ingest(&rows[2..3], &[]).await? == 0);
@@ -175,6 +185,8 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     early.discard_history(written).await?;
     early.delete("x").await?;
     ensure!(next_changes(&mut watch).await.is_err());
+    // While the restore is unfinished, the cluster reports it and rejects backups. It also rejects
+    // a restore with another revision, other access rules or a prefix.
     let problems = target.admin().cluster().await?["problems"].to_string();
     ensure!(problems.contains("restore_unfinished"));
     ensure!(anonymous.get("/v1/backup/config").await?["status"] == 409);
@@ -187,6 +199,8 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
         .backup(&format!("{restore} --prefix big"), 4)
         .await?;
 
+    // The matching command finishes the restore, and turns authentication on. A delayed request of
+    // the interrupted attempt is then rejected.
     let summary = anonymous
         .backup(&format!("{restore} --access newest"), 0)
         .await?;
@@ -209,6 +223,8 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
         "late start"
     );
 
+    // The configuration is the source's, except for its creation time and for the user that the
+    // restore has created for its own token. Passwords are restored, but logins are not.
     let mut config = operator.get("/v1/backup/config").await?;
     config["users"].as_array_mut().context("no users")?.pop();
     let mut original = admin.get("/v1/backup/config").await?;
@@ -222,6 +238,7 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     }
     let earlier = User(&target, logged_in["token"].as_str().context("no login")?);
     ensure!(earlier.get("/v1/auth").await?["status"] == 401);
+    // Keys and leases are intact, and new revisions are far above any that the source has used.
     let restored = User(&target, &app).connect().await?;
     ensure!(scan(&restored).await? == rows);
     ensure!(restored.revision().await?.compact > later + 1_000_000_000);
@@ -250,6 +267,8 @@ async fn snapshot_is_a_full_backup_at_one_revision() -> Result<()> {
     tenant.write("leased", "l").lease(lease).send().await?;
     tenant.write("ttl", "").ttl(600).send().await?;
     let rows = scan(&tenant).await?;
+    // Start two snapshots. Compaction must keep the history that they need, so the first succeeds.
+    // The second fails, because its history is discarded before the client reads on.
     let stream = admin.snapshot().await??;
     let doomed = admin.snapshot().await??;
     let later = tenant.put("ttl", "later").await?.revision;
@@ -280,6 +299,7 @@ async fn snapshot_is_a_full_backup_at_one_revision() -> Result<()> {
     admin.snapshot().await??.try_collect::<Vec<_>>().await?;
     ensure!(admin.get("/v1/cluster").await?["backup"] == stalled);
 
+    // A truncated file is rejected before the restore begins. The complete one is restored.
     let target = source.start_another(options).await?;
     let file = source.dir().join("snapshot.db");
     let anonymous = User(&target, "");
@@ -312,6 +332,8 @@ async fn snapshot_is_a_full_backup_at_one_revision() -> Result<()> {
     source.assert_no_errors()
 }
 
+/// Restores the prefix `p/` into the live cluster. The newest backup has `p/later`, `p/leased`,
+/// `p/plain` and `p/ttl`. The cluster lacks `p/later`, and has revoked the lease of `p/leased`.
 async fn check_prefix_restore(user: User<'_>, restore: &str) -> Result<()> {
     let client = user.client()?;
     user.backup(&format!("{restore} --prefix q/"), 3).await?;
@@ -321,9 +343,11 @@ async fn check_prefix_restore(user: User<'_>, restore: &str) -> Result<()> {
     client.put("p/plain", "changed").await?;
     client.put("p/new", "kept").await?;
     let before = scan(&client).await?;
+    // By default, the changed `p/plain` is a conflict, and nothing is written.
     user.backup(&restore, 4).await?;
     ensure!(scan(&client).await? == before);
 
+    // `--if-absent` restores `p/later` and `p/ttl`, and `--overwrite` then restores `p/plain`.
     let summary = user.backup(&format!("{restore} --if-absent"), 0).await?;
     ensure!(
         summary["restored"] == 2 && summary["conflicts"] == 1,

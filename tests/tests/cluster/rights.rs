@@ -102,7 +102,8 @@ impl<'a> Caller<'a> {
     }
 }
 
-/// Checks the four kinds of withdrawn access on one server.
+/// Checks that one server rejects four kinds of withdrawn access: a revoked token, a token whose
+/// user has lost its role, an old password and a revoked certificate.
 async fn check_withdrawn(caller: Caller<'_>, [revoked, demoted]: &[String; 2]) -> Result<()> {
     let read = async |caller: Caller<'_>| caller.get("router", "/v1/kv/secret").await;
     let serves = async || Ok(read(caller.certificate("admin")).await? == 200);
@@ -133,6 +134,9 @@ async fn check_withdrawn(caller: Caller<'_>, [revoked, demoted]: &[String; 2]) -
     Ok(())
 }
 
+/// Withdraws access, and then checks it after each event that could bring back older state: a
+/// restart, a lost disk, a new server, an unsafe recovery, a restore, and the loss of the placement
+/// driver.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn withdrawn_access_never_returns() -> Result<()> {
     let cluster = &*TlsCluster::start_with(PROGRAM, ClusterOptions::default().heavy()).await?;
@@ -157,6 +161,8 @@ async fn withdrawn_access_never_returns() -> Result<()> {
         admin.cli("token create --name demoted --user app").await?,
     ];
     on(1).certificate("stolen").cli("kv put secret v").await?;
+
+    // This backup is from before the access is withdrawn.
     let backup = format!("file://{}/backup", cluster.dir().display());
     let saved: Value = serde_json::from_str(
         &admin
@@ -165,7 +171,9 @@ async fn withdrawn_access_never_returns() -> Result<()> {
     )?;
     let revision = saved["revision"].as_str().context("no revision")?;
 
-    // No server can read the CA's list, and one misses the revocations.
+    // Revoke the certificate with a copy of the CA, so that the revocation list is written where no
+    // server reads it. The servers must learn of it through the cluster. Server 2 is down
+    // meanwhile. Token 3 is the one named `revoked`.
     fs::create_dir(cluster.dir().join("ca"))?;
     for file in ["ca.pem", "ca-key.pem"] {
         fs::copy(
@@ -205,7 +213,7 @@ async fn withdrawn_access_never_returns() -> Result<()> {
         .await
         .context("replaced host")?;
 
-    // The survivor must keep all its ranges.
+    // Server 1 is later recovered alone, so its replicas must not move to the new server.
     cluster
         .admin()
         .configure(json!({"schedulers": {"balance": false}}))
@@ -218,6 +226,8 @@ async fn withdrawn_access_never_returns() -> Result<()> {
     cluster.spawn("server-1")?;
     check_withdrawn(on(1), &tokens).await.context("recovery")?;
 
+    // Found a new cluster, which admits the stolen certificate. Then restore the keys as of the
+    // first backup. That must not restore the access of that time.
     cluster.kill_all()?;
     let founders = ["server-1", "server-2", "server-3"];
     for name in founders {
@@ -236,7 +246,9 @@ async fn withdrawn_access_never_returns() -> Result<()> {
         .await?;
     check_withdrawn(on(2), &tokens).await.context("restore")?;
 
-    // An adoption loses the tokens and users. Only the stores keep the revoked certificates.
+    // Erase all placement data, and start a new placement driver for the stores (`--adopt`). That
+    // loses the tokens and users. Only the stores keep the revoked certificates, so first wait
+    // until each has saved them. The stolen one must not be admitted at any time during the start.
     let status = admin
         .send("placement", "GET /v1/cluster", Value::Null)
         .await?;
@@ -290,6 +302,8 @@ async fn withdrawn_access_never_returns() -> Result<()> {
     Ok(())
 }
 
+/// The CLI refuses to revoke a server's own certificate without `--yes`, and health reports a
+/// damaged revocation list.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operator_learns_of_a_harmful_revocation_and_of_an_unusable_list() -> Result<()> {
     let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::servers(1)).await?;
@@ -334,8 +348,9 @@ async fn both_apis_follow_one_table_of_rights() -> Result<()> {
         tokens.push(anyone.cli(&format!("token create --name {rights}")).await?);
     }
 
-    // An HTTP request, its etcd form, a text that proves success, and how many of the users above
-    // may send it. Lease 700001 has the key "abc", and lease 700002 has none.
+    // Each row has an HTTP request, its etcd route and body, a text that a successful response of
+    // each API contains, and a number N. The first N users above may send the request, and the
+    // others may not. Lease 700001 has the key "abc" (`YWJj` in base64), and lease 700002 has none.
     let key = json!({"key": "YWJj"});
     let lease = json!({"ID": 700_001, "keys": true});
     let table = [
@@ -391,6 +406,7 @@ async fn both_apis_follow_one_table_of_rights() -> Result<()> {
         let etcd = format!("POST /v3/{etcd}");
         for (line, body, proof) in [(http, &Value::Null, proofs[0]), (&etcd, body, proofs[1])] {
             for (user, token) in tokens.iter().enumerate() {
+                // The previous request may have removed the key or a lease.
                 for id in [700_001, 700_002] {
                     owner
                         .send(
@@ -438,6 +454,8 @@ async fn client_ca_requires_a_certificate() -> Result<()> {
     let caller = Caller::anonymous(&cluster, 1).token(&token);
     let flag = format!("--client-ca={}/ca.pem", cluster.pki().display());
 
+    // The caller has a token, but no certificate. 404 means that it was admitted, because the key
+    // does not exist. The admin port forwards `/router/` to the router, under the same rule.
     for (flags, status) in [
         (&[&*flag][..], 401),
         (&[&flag, "--client-cert-optional"], 404),

@@ -1,4 +1,9 @@
 //! Tests how servers found, join and rejoin a cluster. Each refusal is followed by its remedy.
+//!
+//! `hosts.start(2, "b", &[1])` starts the server "b" on host 2, and joins it to host 1. Dropping a
+//! process kills it. A placement member that rejoins gets its previous ID plus 100, such as 101.
+//! The exit codes of commands are 3 for "not found", 4 for a failed precondition and 7 for
+//! corruption.
 
 use std::fs;
 use std::path::PathBuf;
@@ -147,6 +152,7 @@ async fn replaced_server_is_ready_only_once_another_may_fail() -> anyhow::Result
     let _third = hosts.start(3, "c", &[2]).await?;
 
     drop(first);
+    // `a` loses its disk and rejoins. Once it is ready, the cluster must survive the loss of `b`.
     fs::rename(hosts.dir(1), hosts.dir(4))?;
     let _first = hosts.start(1, "a", &[2]).await?;
     drop(second);
@@ -226,7 +232,8 @@ async fn dead_server_and_leader_are_removed_by_name() -> anyhow::Result<()> {
     fs::rename(hosts.dir(3).join("store"), hosts.dir(8))?;
     let third = hosts.start(3, "c", &[]).await?;
 
-    // A dead server is one problem, and commands use the other addresses.
+    // A dead server is reported as one problem, not one for each role. Commands that are given its
+    // address use the other ones.
     drop(third);
     hosts
         .wait_for(1, |it| {
@@ -247,6 +254,7 @@ async fn dead_server_and_leader_are_removed_by_name() -> anyhow::Result<()> {
         0,
         "",
     )?;
+    // The replicas of `c` need another store before it can be removed.
     hosts.cli(all, "server remove c", 4, "add a store first")?;
     let _fourth = hosts.spawn(4, "d", &[1])?;
     let _fifth = hosts.spawn(5, "e", &[1])?;
@@ -255,6 +263,7 @@ async fn dead_server_and_leader_are_removed_by_name() -> anyhow::Result<()> {
     hosts.cli(all, "server remove c", 0, "c: removed")?;
 
     hosts.wait_for(1, |it| it["health"] == "ok").await?;
+    // Remove the placement leader through its own address. Repeating the command succeeds too.
     hosts.cli(all, "placement transfer-leader --to a", 0, "")?;
     hosts.wait_for(1, |it| it["leader"] == "a").await?;
     hosts.cli(&[1], "server remove a", 0, "a: removed")?;
@@ -392,7 +401,8 @@ async fn wiped_founder_stops_and_old_founder_waits_for_its_peers() -> anyhow::Re
     hosts.wait_for(1, |it| it["health"] == "ok").await?;
     ensure!(hosts.client(1).put("k", "new").await?.status == 204);
 
-    // The first server returns before the others, from the time when it was alone.
+    // The first server restarts before the others, from a copy of its disk from when it was alone.
+    // It must not serve the old value.
     drop((first, others));
     snapshot.restore()?;
     let first = hosts.spawn(1, "a", &[1, 2, 3])?;
@@ -403,7 +413,8 @@ async fn wiped_founder_stops_and_old_founder_waits_for_its_peers() -> anyhow::Re
     let others = [hosts.spawn(2, "b", &[1])?, hosts.spawn(3, "c", &[1])?];
     hosts.wait_for(2, |it| member(it, "a")["id"] == 101).await?;
 
-    // Next it returns empty, which on loopback founds a cluster.
+    // Next it restarts with an empty disk. On a loopback address, it then founds a new cluster. It
+    // must stop once the members of the old cluster contact it.
     drop((first, others));
     fs::remove_dir_all(hosts.dir(1))?;
     let first = hosts.start(1, "a", &[]).await?;
@@ -421,7 +432,8 @@ async fn wiped_founder_stops_and_old_founder_waits_for_its_peers() -> anyhow::Re
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_beyond_loopback_founds_a_cluster_only_on_request() -> anyhow::Result<()> {
     let hosts = Hosts::new().await?;
-    // The C library resolves this form of the address, but it does not count as loopback.
+    // Advertise the address as one decimal number. The C library resolves that form, but the server
+    // does not recognize it as loopback, and so waits for `server init`.
     let number = u32::from(hosts.0.host(1).parse::<std::net::Ipv4Addr>()?);
     let flags = ["--insecure", "--advertise", &number.to_string()];
     let _server = Process::spawn(hosts.command(1, "a", &[]).args(flags), &hosts.log(1))?;
@@ -518,6 +530,7 @@ async fn several_survivors_continue_from_the_newest_placement_state() -> anyhow:
 
     // The recovery begins on the wrong survivor, which `c` notices.
     let command = |host| format!("server recover --data-dir {host} --survivors c,d,e");
+    // Returns the command with which `host` joins the recovery that began on host `from`.
     let follow = |host, from: usize| -> anyhow::Result<String> {
         let id = fs::read_to_string(hosts.dir(from).join("placement/RECOVERY"))?;
         Ok(format!("{} --recovery-id {id}", command(host)))
@@ -567,7 +580,8 @@ async fn several_survivors_continue_from_the_newest_placement_state() -> anyhow:
     hosts.cli(&[5], "rule ls", 0, "kept")?;
     hosts.expect_refusal(2, "b", &[1], "recovered without it")?;
 
-    // The new log is shorter than the old one, but it is not older.
+    // The command of the abandoned recovery must fail now. The new placement log is shorter than
+    // the old one, but that must not make it count as older.
     drop(survivors);
     hosts.cli(&[], &abandoned, 4, "another recovery").map(drop)
 }

@@ -62,6 +62,8 @@ async fn empty_store_takes_over_a_name_only_once_the_old_store_has_stopped() -> 
     std::fs::remove_dir_all(dir.context("store has no data directory")?)?;
     cluster.start_member("store-3").await?;
     let admin = cluster.admin();
+
+    // The empty store registers under the next ID, which is 4.
     let is_rebuilt = async || Ok(admin.range_of("k").await?.voters().contains(&4));
     admin
         .wait_until("the store is rebuilt", Duration::from_secs(60), is_rebuilt)
@@ -85,6 +87,8 @@ async fn store_verify_checks_a_stopped_store() -> anyhow::Result<()> {
             .arg(&dir)
             .output()
     };
+
+    // Exit code 5 means unavailable, and 7 means corrupt.
     let running = verify()?;
     ensure!(
         running.status.code() == Some(5),
@@ -97,6 +101,8 @@ async fn store_verify_checks_a_stopped_store() -> anyhow::Result<()> {
         healthy.status.success() && report["records"] == 20 && report["corrupt"] == 0,
         "{healthy:?}"
     );
+
+    // Damage the Raft log's database by taking away fjall's version file.
     let marker = dir.join("raft").join("version");
     std::fs::rename(&marker, dir.join("version"))?;
     let corrupt = verify()?;

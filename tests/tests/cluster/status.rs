@@ -49,6 +49,8 @@ async fn health_tracks_routers_and_stopping_stores() -> anyhow::Result<()> {
     await_health(&cluster, "ok", "").await?;
     admin.get("/router/v1/kv").await?;
 
+    // A dead router must be reported even by a placement member that has restarted since, until an
+    // admin removes it.
     let address = cluster.member("router-2")?.http.replace("http://", "");
     cluster.kill("router-2")?;
     cluster.kill("placement-1")?;
@@ -64,6 +66,7 @@ async fn health_tracks_routers_and_stopping_stores() -> anyhow::Result<()> {
     cluster.start_member("store-1").await?;
     await_health(&cluster, "ok", "").await?;
 
+    // A router that shuts down gracefully leaves the list, and it was the last one.
     cluster.stop_member("router-1").await?;
     await_health(&cluster, "critical", "no router").await?;
     ensure!(admin.cluster().await?["routers"] == json!([]));
@@ -78,6 +81,8 @@ async fn full_disk_makes_status_critical_and_names_the_store() -> anyhow::Result
         ..ClusterOptions::default()
     })
     .await?;
+
+    // The only store may use 4 GiB. Before it is full, the only problem is the lack of replicas.
     let degraded = run_admin(&cluster, &["status"], "")?;
     let stdout = text(&degraded.stdout);
     ensure!(
@@ -104,6 +109,8 @@ async fn full_disk_makes_status_critical_and_names_the_store() -> anyhow::Result
         )
         .await?;
     ensure!(cluster.client().put("k", "v").await?.status == 507);
+
+    // Exit code 8 means that health is critical.
     let full = run_admin(&cluster, &["status"], "")?;
     ensure!(
         full.status.code() == Some(8) && full.stderr.is_empty(),

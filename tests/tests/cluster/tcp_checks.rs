@@ -1,4 +1,7 @@
 //! Checks that the TCP checks of a load balancer are not logged.
+//!
+//! Such a health check opens a connection and resets it without sending anything. If that were
+//! logged as a failed TLS handshake, the checks would fill the log.
 
 use std::time::Duration;
 
@@ -20,6 +23,7 @@ async fn connection_that_is_reset_before_the_handshake_is_not_logged() -> Result
     {
         let address = cluster.url(role)?.replace("https://", "");
         for _ in 0..5 {
+            // With a linger time of zero, dropping the socket resets the connection.
             TcpStream::connect(&address).await?.set_zero_linger()?;
         }
 
@@ -36,6 +40,7 @@ async fn connection_that_is_reset_before_the_handshake_is_not_logged() -> Result
             .await?;
 
         let log = cluster.log("server-1")?;
+        // The roles share one log, which must have only that line for each port so far.
         ensure!(log.matches(REJECTION).count() == earlier + 1, "{log}");
     }
     Ok(())

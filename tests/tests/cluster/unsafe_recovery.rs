@@ -59,6 +59,7 @@ async fn choose_victims(cluster: &Cluster) -> anyhow::Result<([u64; 2], u64, u64
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn range_is_recovered_from_one_of_three_replicas() -> anyhow::Result<()> {
+    // One placement member, five stores and one router.
     let cluster = start_cluster(ClusterOptions::separate(1, 5, 1).heavy()).await?;
     let admin = cluster.admin();
     let client = cluster.client();
@@ -116,6 +117,7 @@ async fn range_is_recovered_from_one_of_three_replicas() -> anyhow::Result<()> {
         "recovery must be rejected unless both stores are listed: {reason}"
     );
 
+    // A dry run lists the affected ranges and the survivor, and changes nothing.
     let range_path = format!("/v1/ranges/{range}");
     let before = admin.get(&range_path).await?;
     let (status, plan) = admin.post_json("/v1/recover?dry_run=true", &body).await?;
@@ -138,6 +140,7 @@ async fn range_is_recovered_from_one_of_three_replicas() -> anyhow::Result<()> {
         "a dry run must change nothing: {before}, {after}"
     );
 
+    // Recover all affected ranges. They must return to three replicas, and keep every key.
     let (status, result) = admin.post_json("/v1/recover?wait=true", &body).await?;
     ensure!(
         status == 200 && recovered_ranges(&result) == affected,
@@ -179,6 +182,7 @@ async fn range_is_recovered_from_one_of_three_replicas() -> anyhow::Result<()> {
     admin.wait_settled(3, MINUTE).await?;
     for store in lost {
         let old_replicas_removed = async || {
+            // A recovery raises the membership version of a range to at least 2^40.
             let is_old = |item: &Value| {
                 item["range"]
                     .as_u64()
@@ -232,6 +236,8 @@ fn without_scheme(address: &str) -> &str {
     address.trim_start_matches("http://")
 }
 
+/// Leases are stored in the system range. If that is lost and created again empty, the keys of its
+/// leases must not stay forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_a_lost_lease_expire() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::separate(1, 1, 1)).await?;
@@ -259,6 +265,8 @@ async fn keys_of_a_lost_lease_expire() -> anyhow::Result<()> {
     shorten_store_timeouts(&admin).await?;
     cluster.kill("store-1")?;
     wait_for_state(&admin, 1, "down").await?;
+
+    // The system range always has the ID 3.
     let body = json!({"lost_stores": [1], "create_empty": true});
     let (status, plan) = admin.post_json("/v1/ranges/3/recover", &body).await?;
     ensure!(status == 200 || status == 202, "{plan}");
@@ -279,6 +287,8 @@ async fn separate_members_that_were_given_up_exit_when_they_return() -> anyhow::
     let cli = |line: &str| crate::command_line::run(&cluster, line, 0);
     cluster.kill_all()?;
 
+    // Recover the cluster offline from one member and one store. The first command prints an ID
+    // that the second one needs.
     let recover = |name: &str| {
         let directory = cluster.data_dir(name);
         let survivors = "--survivors placement-3,store-3";
@@ -299,6 +309,7 @@ async fn separate_members_that_were_given_up_exit_when_they_return() -> anyhow::
     }
     cli("kv put k new --timeout 60s")?;
 
+    // The lost processes return with their data.
     for name in ["placement-1", "placement-2", "store-1", "store-2"] {
         cluster.spawn(name)?;
     }

@@ -30,7 +30,8 @@ async fn usage_is_reported_by_user() -> Result<()> {
     let index = index.context("no user")?;
     let id = &users[index]["id"];
 
-    // The first put that the router admits exceeds the limit for minutes.
+    // The put fails until the router has learned of the token. The first one that succeeds uses up
+    // the limit of 100 bytes per second for minutes.
     let put = async || {
         let request = client.put(format!("{url}/v1/kv/k")).bearer_auth(token);
         let response = request.body(vec![0; 50_000]).send().await;
@@ -41,6 +42,7 @@ async fn usage_is_reported_by_user() -> Result<()> {
     let rejected = range.body(r#"{"key":"aw=="}"#).send().await?;
     ensure!(rejected.status() == StatusCode::TOO_MANY_REQUESTS);
 
+    // Without a valid token, the metrics identify users only by ID. An admin also sees their names.
     let scrape = async |token: &str| {
         let request = client.get(format!("{url}/metrics")).bearer_auth(token);
         let response = request.send().await?;
@@ -87,6 +89,7 @@ async fn usage_is_reported_by_user() -> Result<()> {
 async fn expiring_certificate_is_a_warning_until_it_is_renewed() -> Result<()> {
     let cluster = TlsCluster::start_with(PROGRAM, ClusterOptions::servers(3)).await?;
     let admin = cluster.admin();
+    // Certificates that are valid for 5 days cause one warning per server. Renewing them clears it.
     for (days, count) in [(5, 3), (365, 0)] {
         cluster.rotate_certificates(days).await?;
         let is_reported = async || {

@@ -66,6 +66,8 @@ async fn watch_sees_all_writes_across_range_changes_and_a_crash() -> anyhow::Res
     let routers = cluster.with_role(MemberRole::Router).into_iter();
     let routers: Vec<_> = routers.map(|router| router.http).collect();
     admin.split(SPLIT_KEYS[0]).await?;
+    // Two workloads record their operations and watch events for the checkers: one uses leases, and
+    // the other has 8 clients that read and write keys. Both use seed 1 and the keys of round 1.
     let mut coordination = Coordination::open(&routers, 1, 1).await?;
     coordination.start_clients(1);
     let mut load = Workload::start(routers, 8, 1, 1, ClockMode::Synchronized);
@@ -89,7 +91,7 @@ async fn watch_sees_all_writes_across_range_changes_and_a_crash() -> anyhow::Res
     let mut violations = recorded.violations();
     violations.extend(coordination.close().await.violations());
     ensure!(violations.is_empty(), "{violations:#?}");
-    // The history is retained, so no watcher had to start over.
+    // A watch gets 410 if its revision was compacted. The history is retained, so none may have.
     ensure!(!recorded.statuses.contains_key(&410), "{recorded}");
     Ok(())
 }
@@ -152,7 +154,8 @@ async fn watch_resumes_after_a_cluster_crash_and_without_placement() -> anyhow::
 
     client.put("other", "1").await?;
     client.delete("k9").await?;
-    // A feed page omits a value of this size, so the watcher has to read it separately.
+    // A store omits a value of this size when it lists changes, so the router has to read it
+    // separately.
     let large = "x".repeat(100_000);
     let puts = [("k9", "2"), ("k1", &large)];
     let puts = puts.map(|(key, value)| json!({"put": {"key": key, "value": value}}));
@@ -161,6 +164,8 @@ async fn watch_resumes_after_a_cluster_crash_and_without_placement() -> anyhow::
         .json(&json!({"then": puts}));
     txn.send().await?.error_for_status()?;
     client.put("k1", "3").await?;
+    // An event has an ID only if it is the last of its revision, so the transaction's first has
+    // none.
     let mut live = Vec::new();
     for (key, value, previous, has_id) in [
         ("k9", None, Some("1"), true),
@@ -186,6 +191,8 @@ async fn watch_resumes_after_a_cluster_crash_and_without_placement() -> anyhow::
     ensure!(deleted["event"] == "delete", "{deleted}");
 
     cluster.kill("placement-1")?;
+    // Without the placement driver, a watch that resumes after the first event must repeat the same
+    // events, and then deliver a new write.
     let mut resumed = watch(&client, Some(&first)).await?;
     client.put("k2", "4").await?;
     for expected in live {

@@ -9,7 +9,8 @@ use serde_json::json;
 use crate::probe::ForegroundLoad;
 use crate::{MINUTE, prefixes, presplit, start_cluster};
 
-/// Below the limit of leaders on one store, which `just compare zones --failovers` measures.
+/// Few enough that the scheduler may gather all their leaders on one store. `just compare zones
+/// --failovers` measures a failover at that scheduler's limit.
 const RANGES: usize = 64;
 const MANY_RANGES: usize = 3_000;
 const TRIALS: usize = 20;

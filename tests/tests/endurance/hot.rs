@@ -23,7 +23,8 @@ async fn imbalance(admin: &Admin) -> anyhow::Result<(f64, usize)> {
     let mut stores = BTreeMap::<u64, f64>::new();
     for range in &ranges {
         let rate = |name: &str| range[name].as_f64().unwrap_or(0.0);
-        // A write loads every replica; a read loads only the leader.
+        // Count only the leader's load. With three stores, each has a replica of every range, so a
+        // write loads all of them.
         let (reads, writes) = (rate("reads_per_second"), rate("writes_per_second"));
         if let Some(leader) = range["leader_store"].as_u64() {
             *stores.entry(leader).or_default() += reads + writes;
@@ -36,7 +37,8 @@ async fn imbalance(admin: &Admin) -> anyhow::Result<(f64, usize)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_range_is_split_and_spread() -> anyhow::Result<()> {
-    // Stores that share a machine gain nothing from spreading, so model separate ones.
+    // Stores that share a machine gain nothing from spreading. So make each report a saturated CPU
+    // at a load of 500 units per second, as if it had its own machine.
     let cluster = start_cluster_with(ClusterOptions {
         environment: &[("HOLDFAST_SERVER_MODELED_CAPACITY", "500")],
         ..ClusterOptions::default()

@@ -50,6 +50,7 @@ impl CgroupLimit {
 
 impl Drop for CgroupLimit {
     fn drop(&mut self) {
+        // Only an empty cgroup can be removed, so move its processes to the parent first.
         let root = self.0.parent().map(|root| root.join("cgroup.procs"));
         let members = fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
         for (pid, root) in members.lines().zip(std::iter::repeat(root).flatten()) {
@@ -115,6 +116,7 @@ async fn write(
             let mut statuses = StatusCounts::new();
             let mut max_latency = Duration::ZERO;
             while !stop.load(Ordering::Relaxed) {
+                // A prime step visits all 50,000 keys. The prefix selects the range.
                 key_index = (key_index + 7_919) % 50_000;
                 let path = format!("/v1/kv/{:03}-{key_index:05}", key_index % RANGES);
                 let request = client
@@ -178,11 +180,15 @@ async fn overload_is_shed_within_the_memory_limit() -> anyhow::Result<()> {
         monitors.push((member.name.clone(), MemoryMonitor::start(member.pid)?));
     }
     let overload_duration = test_duration(DURATION)?;
+
+    // Warm up, measure the throughput at saturation, and then overload the cluster.
     write(&cluster, SATURATING_CLIENTS, DURATION).await?;
     let saturated = write(&cluster, SATURATING_CLIENTS, DURATION).await?;
     let overloaded = write(&cluster, OVERLOAD_CLIENTS, overload_duration).await?;
     println!("{SATURATING_CLIENTS} clients: {saturated}");
     println!("{OVERLOAD_CLIENTS} clients: {overloaded}");
+
+    // No server may have been killed for exceeding its memory limit.
     let memory: Vec<_> = monitors
         .iter()
         .map(|(name, memory)| {
@@ -201,6 +207,8 @@ async fn overload_is_shed_within_the_memory_limit() -> anyhow::Result<()> {
         pids(&members) == pids(&cluster.with_role(MemberRole::Store)),
         "a process was killed"
     );
+
+    // Excess writes must be rejected, and not time out or have an unknown outcome.
     let unexpected: Vec<_> = overloaded
         .statuses
         .keys()

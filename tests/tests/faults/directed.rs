@@ -24,11 +24,15 @@ pub(crate) enum Scenario {
 
 /// Runs one round of `scenario`. Returns true if it passed.
 pub(crate) async fn run(scenario: Scenario, args: &Args, seed: u64) -> anyhow::Result<bool> {
+    // 0 selects the leader of the range with the first key prefix. The `answer-lost` failpoint
+    // makes the stores drop 5% of their responses.
     let (fault, failpoints) = match scenario {
         Scenario::DeposedLeader => (Fault::Partition(Partition::IsolateLeaderWithRouter(0)), ""),
         Scenario::LostResponses => (Fault::Pause(Victim::Leader(0)), "answer-lost=5%return"),
         Scenario::StaleRoutes => (Fault::Partition(Partition::PlacementFromRouters), ""),
     };
+
+    // Inject the fault twice, with two seconds for recovery in between.
     let faults = [1_000, 8_000].map(|at_ms| ScheduledFault {
         at_ms,
         duration_ms: 5_000,

@@ -116,6 +116,8 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
     let started = Instant::now();
     let mut total = FaultReport::default();
     let mut number = 0;
+    // Each round also gets the next two link faults. The seed selects the first pair, so that short
+    // runs cover different ones.
     let link_faults = LinkFault::all();
     let first = seed as usize % link_faults.len();
     let mut link_faults = link_faults.chunks(2).cycle().skip(first);
@@ -142,6 +144,8 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
             break;
         }
     }
+    // A run of four or more rounds must also have exercised space reclamation, which rewrites the
+    // stores' files without their dead values.
     if number >= 4 && total.reclaim_steps == 0 {
         total
             .failures
@@ -160,6 +164,7 @@ fn after_disk_loss(mut faults: Vec<ScheduledFault>, turn: u64, args: &Args) -> V
         2 => Fault::DiskRollback(Victim::Leader(turn as usize)),
         _ => Fault::Wipe(Victim::Sequencer),
     };
+    // The disk loss takes the first 3 s, and the other faults start 3 s after it at the earliest.
     faults.iter_mut().for_each(|fault| fault.at_ms += 6_000);
     faults.insert(
         0,
@@ -174,6 +179,7 @@ fn after_disk_loss(mut faults: Vec<ScheduledFault>, turn: u64, args: &Args) -> V
 
 /// Runs one round with a fixed sequence of faults.
 async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
+    // Each fault, and its duration in milliseconds.
     let mut kinds = vec![
         (Fault::Partition(Partition::IsolateLeader(0)), 4_000),
         (Fault::Partition(Partition::DropFromLeader(1)), 4_000),
@@ -191,7 +197,8 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
         (Fault::Partition(Partition::IsolatePlacement), 4_000),
     ];
     if args.separate_roles {
-        // On servers, the faults above include these.
+        // A server runs all roles, so there a fault of its store also hits its placement member and
+        // its router. Separate roles need these additional faults for that.
         kinds.insert(0, (Fault::DiskRollback(Victim::PlacementLeader), 2_000));
         kinds.push((
             Fault::Partition(Partition::IsolateLeaderWithRouter(0)),

@@ -37,7 +37,8 @@ pub(crate) struct Round<'a> {
     pub(crate) clocks: ClockMode,
     /// The pause of each client between two operations.
     pub(crate) think_time: Duration,
-    /// If true, watchers observe the clients' writes, and the coordination workload runs.
+    /// If true, watchers observe the clients' writes, and the *coordination workload* runs too. It
+    /// uses leases, a lock, range deletes and range comparisons.
     pub(crate) with_watchers: bool,
 }
 
@@ -46,17 +47,23 @@ pub(crate) struct Round<'a> {
 pub(crate) struct FaultReport {
     rounds: usize,
     faults: usize,
+    /// Number of faults that were repeated after the schedule, because the first attempt failed or
+    /// had no effect.
     postponed: usize,
     operations: usize,
+    /// Number of writes with an unknown outcome.
     unknown: usize,
     snapshots: usize,
     /// Number of events that watchers received.
     watch_events: usize,
     /// The most steps of space reclamation that the stores reported after one round.
     pub(crate) reclaim_steps: u64,
+    /// Number of responses by HTTP status.
     statuses: BTreeMap<u16, usize>,
     admin_ops: AdminOpCounts,
+    /// The longest time that the cluster took to become writable after the last fault of a round.
     writable_after: Duration,
+    /// The longest wait for full replication after that.
     replicated_after: Duration,
     /// All failures, including the violations that the history checkers found.
     pub(crate) failures: Vec<String>,
@@ -89,6 +96,8 @@ impl Round<'_> {
             "history_retention_bytes": 0,
         });
         cluster.admin().configure(settings).await?;
+
+        // Start the clients, and wait until they make progress.
         let mut workload = Workload::start(
             cluster.router_urls(),
             CLIENTS,
@@ -108,6 +117,9 @@ impl Round<'_> {
         workload
             .wait_for_progress(100, Duration::from_secs(30))
             .await?;
+
+        // Inject the faults. Meanwhile an observer compares the readiness and health reports with
+        // the results of its own requests.
         let observed = cluster.router_urls().into_iter().take(OBSERVED_ROUTERS);
         let readiness = ReadinessObserver::start(observed.collect(), &cluster.admins());
         self.break_links(cluster, report).await;
@@ -119,11 +131,15 @@ impl Round<'_> {
             .run(self.faults, |description| println!("{description}"))
             .await;
         stop.store(true, Ordering::Relaxed);
+
+        // Wait for recovery. Failures are reported only after the history has been checked.
         let writable = liveness::wait_writable(&cluster.router_urls()).await;
         report.admin_ops = admin_ops_task.await?;
         let replicated = liveness::wait_replicated(&cluster.admin()).await;
         let replicated = cluster.wait_for_placement().await.and(replicated);
         report.failures.extend(readiness.finish(&onsets).await?);
+
+        // Stop the clients, and read the final state from every replica.
         coordination.iter().for_each(Coordination::stop_clients);
         let mut stopped = workload.stop().await?;
         let compared = replica_check::verify_each_replica(&cluster.admin(), &mut stopped).await;
@@ -135,6 +151,7 @@ impl Round<'_> {
             let name = format!("coordination-{}.txt", self.number);
             std::fs::write(cluster.dir().join(name), format!("{history:#?}"))?;
         }
+
         // Check the history even if something else failed.
         self.check(cluster, stopped.into_recording(), report)?;
         let mut recovery_time = |result: anyhow::Result<Duration>| {
@@ -170,6 +187,8 @@ impl Round<'_> {
             lease_ttl: Duration::from_secs(4),
         };
         for (index, fault) in self.link_faults.iter().enumerate() {
+            // The placement driver avoids a store for a minute after it has needed relays. After
+            // earlier faults, the leaders that this one displaces might thus have nowhere to go.
             let follows_faults = self.number > 1 || index > 0;
             let run = async {
                 if follows_faults {

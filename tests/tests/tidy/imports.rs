@@ -59,6 +59,7 @@ impl Scanner<'_> {
     fn resolve(&self, name: &str) -> Vec<&str> {
         let is_module = |name: &&String| self.origins.get(*name) == Some(*name);
         match (name, self.origins.get(name)) {
+            // A glob import of the root gives access to every module.
             ("*", _) => self
                 .origins
                 .keys()
@@ -66,8 +67,11 @@ impl Scanner<'_> {
                 .map(String::as_str)
                 .collect(),
             (_, Some(origin)) if is_module(&origin) => vec![origin],
+            // The name is re-exported from something that the root itself imports.
             (_, Some(origin)) if self.origins.contains_key(origin) => self.resolve(origin),
+            // The name comes from another crate.
             (_, Some(_)) => Vec::new(),
+            // Any other name counts as an item that the root defines.
             (_, None) => vec![CRATE_ROOT],
         }
     }
@@ -128,6 +132,7 @@ impl Scanner<'_> {
                     }
                 }
                 _ => {
+                    // A `#[cfg(test)]` on another kind of item must not apply to the next module.
                     is_test &= !matches!(*token, ";" | "{" | ",");
                     // The root needs no prefix to name a module or an import.
                     if module.is_empty() && *token != "*" {
@@ -217,6 +222,8 @@ fn tokenize(mut text: &str) -> Vec<&str> {
 /// Returns the length of the first token, or `None` if it extends to the end of `text`.
 fn token_length(text: &str) -> Option<usize> {
     let through = |from: usize, end: &str| Some(from + text[from..].find(end)? + end.len());
+
+    // A raw string ends at a quote that is followed by as many `#` as it started with.
     let word = text.find(|c: char| !c.is_alphanumeric() && c != '_')?;
     let quote = word + text[word..].find(|c| c != '#')?;
     if matches!(&text[..word], "r" | "br") && text[quote..].starts_with('"') {
@@ -228,6 +235,7 @@ fn token_length(text: &str) -> Option<usize> {
         ('/', '/', _) => through(2, "\n"),
         ('/', '*', _) => through(2, "*/"),
         (':', ':', _) => Some(2),
+        // Character literals, with and without an escape. A lifetime matches neither.
         ('\'', '\\', _) => through(3, "'"),
         ('\'', _, Some('\'')) => through(1, "'"),
         ('"', ..) => {

@@ -27,7 +27,9 @@ const LEASE_TTL_SECONDS: u64 = 15;
 pub(crate) struct Load {
     /// A client that fails over between the routers.
     pub(crate) client: Client,
+    /// Clients that read, write and watch, and record a history for the consistency checks.
     workload: Workload,
+    /// The same for leases, a lock and range deletes.
     coordination: Coordination,
     /// The tasks of [`count`], for which no request may fail.
     counters: JoinSet<Result<()>>,
@@ -36,11 +38,13 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Starts the clients, and a continuous backup by the cluster's first binary.
+    /// Starts the clients, and a continuous backup that runs the binary with which the cluster was
+    /// started.
     pub(crate) async fn start(cluster: &Cluster, seed: u64) -> Result<Self> {
         let routers = urls(cluster, MemberRole::Router);
         let new_client = || Client::with_routers(&routers, ClientOptions::default());
 
+        // Six clients. Both workloads use the keys of round 1.
         let mut workload = Workload::start(routers.clone(), 6, seed, 1, ClockMode::Synchronized);
         workload.recorder().set_think_time(THINK_TIME);
         workload.start_watchers(seed);
@@ -91,6 +95,8 @@ impl Load {
         let violations = [recording.violations(), coordination.violations()].concat();
         ensure!(violations.is_empty(), "{violations:#?}");
 
+        // Stop the backup, and restore it into a new cluster. The result must equal a scan of the
+        // upgraded cluster at the same revision.
         let revision = self.client.revision().await?.current;
         let expected = permanent_rows(&self.client, Scan::all().at(revision)).await?;
         self.backup.signal(Signal::INT)?;
@@ -142,6 +148,7 @@ async fn count(client: Client, key: String, stop: CancellationToken) -> Result<(
                 "wrote {value} to {key} at {revision}, but read {record:?}"
             );
 
+            // Skip the responses that only report progress. None may reach the write's revision.
             let mut changes = Vec::new();
             while changes.is_empty() {
                 let response = timeout(TIMEOUT, watch.try_next()).await??;

@@ -1,5 +1,9 @@
 //! Upgrades three servers under checked load, rolls them back, upgrades them again and finalizes:
 //! `just upgrade-test`. `run.py` builds the two binaries. A failed run keeps the servers' logs.
+//!
+//! Upgraded servers keep using the old *cluster version*, so they can be rolled back. To *finalize*
+//! is to raise that version, after which the old binary is refused. A *blocker* is a process that
+//! prevents finalizing, because it is old or down (`docs/internals/upgrades.md`).
 
 mod load;
 
@@ -180,6 +184,7 @@ impl UpgradeTest<'_> {
     /// Waits until a server has installed a snapshot of each range since it started.
     async fn wait_for_snapshots(&self, name: &str) -> Result<()> {
         let admin = self.cluster.admin();
+        // The list omits the system range.
         let ranges = admin.ranges().await?.len() + 1;
         let client = holdfast_tests::Client::new(self.cluster.member(name)?.http);
         let has_snapshots = async || {
@@ -222,19 +227,21 @@ impl UpgradeTest<'_> {
             set_boundary(&admin, key, false).await?;
         }
 
-        // A later snapshot would hide a replica that has diverged.
+        // Compare the replicas now. A later step may replace one from a snapshot, which would hide
+        // that it had diverged.
         replica_check::check_all_ranges(&admin).await?;
         self.check_quota().await
     }
 
-    /// Checks that every router enforces the quota. It stays exceeded, which must not block the
-    /// final restore.
+    /// Checks that every router enforces the quota of 1 KiB. The quota is left exceeded, so that
+    /// the restore of the backup at the end of the test also has to work in that state.
     async fn check_quota(&self) -> Result<()> {
         let admin = self.cluster.admin();
         for url in urls(self.cluster, MemberRole::Router) {
             let client = holdfast_tests::Client::new(url);
             let is_rejected = async || {
-                // An overwrite of the same size is admitted, so the second put adds a key.
+                // The first put exceeds the quota. Repeating it would be admitted, because it adds
+                // no bytes, so the put that must be rejected creates a key.
                 client.put("quota/k", vec![0; 2_048]).await?;
                 client.delete("quota/new").await?;
                 let response = client.put("quota/new", "v").await?;
@@ -297,7 +304,8 @@ impl UpgradeTest<'_> {
         client_command(self.cluster, &self.new.path, "upgrade finalize")
     }
 
-    /// Starts finalizing, and kills the placement leader. Its successor must finish unasked.
+    /// Starts finalizing, and kills the placement leader. Its successor must finish without another
+    /// request.
     async fn finalize(&mut self) -> Result<()> {
         self.wait_for_status("ready", self.old).await?;
         let admin = self.cluster.admin();

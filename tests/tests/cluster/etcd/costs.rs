@@ -1,5 +1,5 @@
-//! The number of Raft entries per operation, which does not depend on the machine's speed, and
-//! requests that take many entries.
+//! Tests of the cost of etcd requests, measured in Raft entries, which does not depend on the
+//! machine's speed. Also tests requests that are too large for one entry.
 
 use std::time::Duration;
 
@@ -96,7 +96,8 @@ impl Fixture {
             .sum()
     }
 
-    /// Checks that an operation takes at most `limit` entries, and at least one unless that is 0.
+    /// Runs an operation `REPEATS` times, and passes it the number of the run. Checks that it takes
+    /// at most `limit` entries on average, and at least one unless `limit` is 0.
     async fn expect<T>(
         &self,
         name: &str,
@@ -153,6 +154,9 @@ async fn operations_take_few_raft_entries() -> Result<()> {
 
     let delete_prefix = async |n| {
         let mut request = delete("c/", "", false);
+
+        // `0` is the byte after `/`, so this deletes the three keys under `c/{n}/`. Earlier runs
+        // have deleted those before them.
         request.range_end = format!("c/{n}0").into();
         ensure!(db.kv().delete_range(request).await?.get_ref().deleted == 3);
         Ok(())
@@ -165,9 +169,12 @@ async fn operations_take_few_raft_entries() -> Result<()> {
     .await?;
     db.expect("revoke", 4, async |n| db.revoke(n + 1).await)
         .await?;
+
+    // Only `d` had no lease.
     ensure!(db.count(0).await? == 1);
 
-    // The first write in the other range needs a key lock, and the second a span lock.
+    // `swap` compares and puts `e` in the first range, and makes one of these writes in the second.
+    // The put needs a key lock there, and the range delete needs a span lock.
     let remote_writes = [
         RequestPut(put("x", "v")),
         RequestDeleteRange(delete("x", "y", false)),
@@ -181,7 +188,8 @@ async fn operations_take_few_raft_entries() -> Result<()> {
         anyhow::Ok(db.kv().txn(request).await?.get_ref().succeeded)
     };
 
-    // The router checks the conditions before it locks only once some have failed.
+    // After recent transactions have failed, the router evaluates the conditions with a read before
+    // it locks. A failing one then takes no entry. So let two fail first: no key has version -1.
     for _ in 0..2 {
         swap(-1, remote_writes[0].clone()).await?;
     }
@@ -192,6 +200,9 @@ async fn operations_take_few_raft_entries() -> Result<()> {
         })
         .await?;
     }
+
+    // Twelve clients race for each version of `e`, which starts at `first`. Exactly one wins, and
+    // most of the others must fail without an entry.
     for (first, remote) in [0, REPEATS].into_iter().zip(remote_writes) {
         let contend = async |n| {
             let results = try_join_all((0..12).map(|_| swap(first + n, remote.clone()))).await?;
@@ -211,7 +222,9 @@ async fn deletes_and_leases_can_exceed_one_entry() -> Result<()> {
     ensure!(format!("{:?}", rejection.metadata()).contains("limits.max_txn_ops"));
     assert_status::<()>(Err(rejection), Code::InvalidArgument, "too many operations");
 
-    // The keys without a lease lie between the others. Together they exceed a commit's 8 MiB.
+    // In each range, 1,100 long keys without a lease lie between the 5,100 leased keys, and the
+    // revocation must skip them. The 2,200 long keys have 4,000 bytes each, so the range delete
+    // below cannot list them within the 8 MiB of one commit.
     db.grant(1).await?;
     for range in ["b", "x"] {
         db.load(range, 5_100, 1).await?;

@@ -72,7 +72,10 @@ fn rows(kvs: &[KeyValue]) -> String {
     Vec::from_iter(kvs.iter().map(row)).join(" ")
 }
 
-/// Describes each response by its header's distance from `commit`, its count and its rows.
+/// Describes each response as `@REVISION COUNT [ROWS]`. The revision is that of its header,
+/// relative to `commit`. If the transaction changes keys, it is `@-1` before the first change and
+/// `@0` from then on. A nested transaction is described by whether it succeeded, followed by its
+/// responses.
 fn describe(response: &TxnResponse, commit: i64) -> Vec<String> {
     let ops = response.responses.iter().flat_map(|op| &op.response);
     Vec::from_iter(ops.map(|op| {
@@ -192,6 +195,7 @@ async fn transactions(kv: &mut Kv) -> Result<()> {
     Ok(())
 }
 
+/// Checks `ignore_lease`, `ignore_value` and `prev_kv`, and the response to a delete.
 async fn single_writes(kv: &mut Kv, cluster: &Cluster) -> Result<()> {
     let http = cluster.client();
     http.send(http.request(Method::PUT, "/v1/kv/k?ttl=600").body("1"))
@@ -224,6 +228,8 @@ async fn single_writes(kv: &mut Kv, cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Checks which error a request with several problems gets, and that a problem in the branch that
+/// is not taken is no error.
 async fn rejections(kv: &mut Kv) -> Result<()> {
     let write = || RequestPut(put("rejected", ""));
     let no_key = PutRequest {
@@ -277,6 +283,7 @@ async fn rejections(kv: &mut Kv) -> Result<()> {
     Ok(())
 }
 
+/// Eight transactions each create a different key if `slot/` is empty. Only one may succeed.
 async fn range_comparison_excludes_inserts(kv: &Kv) -> Result<()> {
     let claims = (0..8).map(|number| async move {
         let claim = vec![RequestPut(put(format!("slot/{number}"), ""))];
@@ -295,6 +302,8 @@ async fn range_comparison_excludes_inserts(kv: &Kv) -> Result<()> {
     Ok(())
 }
 
+/// Lists keys at a fixed revision, as kube-apiserver does. Each page must have the number of
+/// remaining keys, even after a delete and a split.
 async fn paged_list(kv: &mut Kv, cluster: &Cluster) -> Result<()> {
     let puts = (0..100).map(|number| RequestPut(put(format!("page/{number:03}"), "v")));
     let written = revision(kv.txn(always(puts)).await?.get_ref().header);
@@ -303,7 +312,7 @@ async fn paged_list(kv: &mut Kv, cluster: &Cluster) -> Result<()> {
         revision: written,
         ..range("page/", "page0")
     };
-    // The router has one scan slot.
+    // The router runs only one scan at a time, so these must wait instead of failing.
     let burst = (0..100).map(|_| async { kv.clone().range(request.clone()).await });
     try_join_all(burst).await?;
     let deleted = kv
@@ -322,7 +331,8 @@ async fn paged_list(kv: &mut Kv, cluster: &Cluster) -> Result<()> {
         request.key = [&page.kvs[9].key[..], &[0]].concat().into();
     }
 
-    // With several routers, each gets only some of the pages.
+    // The router caches the remaining count from page to page. With several routers, each gets only
+    // some of the pages, so the count must also be right if pages are skipped.
     for first in [0, 30, 60, 90] {
         request.key = format!("page/{first:03}").into();
         assert_eq!(
@@ -348,6 +358,9 @@ async fn large_ranges(kv: &mut Kv) -> Result<()> {
     );
     let with_values = kv.delete_range(delete("large/", "large0", true)).await;
     assert_status(with_values, Code::ResourceExhausted, "memory");
+
+    // A transaction's range reads run after its commit. If one fails, the put is already applied,
+    // so the error must be the one for an unknown outcome.
     let read_after_commit = always([RequestPut(put("k", "")), RequestRange(all())]);
     assert_status(
         kv.txn(read_after_commit).await,
@@ -361,6 +374,8 @@ async fn large_ranges(kv: &mut Kv) -> Result<()> {
         ..all()
     };
     assert_eq!(kv.range(newest).await?.get_ref().kvs[0].key, "large/29");
+
+    // Count at the current revision (0) and at earlier ones, before and after deleting five keys.
     for current in [20, 15] {
         for (revision, count) in [(0, current), (0, current), (written, 20), (written - 1, 19)] {
             let response = kv

@@ -1,4 +1,7 @@
 //! Tests of etcd's Lease, Lock and Election services.
+//!
+//! A contender for a lock or an election puts the key `NAME/LEASE`, with its lease ID in
+//! hexadecimal. So lease 11 waits for `lock` under the key `lock/b`, and lease -14 under `lock/-e`.
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -35,7 +38,7 @@ async fn leases_locks_and_elections_follow_etcd() -> Result<()> {
     elections(&channel).await?;
     locks(&channel).await?;
 
-    // A router that stops removes its waiters.
+    // Lease -14 still holds the lock. A router that stops removes the keys of its waiters.
     let waiter = lock(&channel, 11);
     wait_for_version(&channel, "lock/b", 1).await?;
     cluster.stop_member("server-1").await?;
@@ -74,6 +77,7 @@ async fn leases(channel: &Channel) -> Result<()> {
     );
     let listed = leases.lease_leases(LeaseLeasesRequest {}).await?;
     assert!(listed.get_ref().leases.iter().map(|it| it.id).eq([id]));
+    // A TTL below the minimum is raised to 2 seconds, and ID 0 lets the server choose one.
     let shortest = leases.lease_grant(grant(-1, 0)).await?.into_inner();
     assert!(shortest.ttl == 2 && shortest.id > 0);
 
@@ -87,6 +91,7 @@ async fn leases(channel: &Channel) -> Result<()> {
     assert!((1..=600).contains(&found.ttl));
     assert_eq!((found.granted_ttl, found.keys), (600, vec!["a".into()]));
 
+    // One stream gets 10,000 responses in request order. Unknown leases (0 and 77) have TTL 0.
     let expected = [(id, 600), (0, 0), (id, 600), (77, 0)].repeat(2_500);
     let requests = expected
         .clone()
@@ -117,6 +122,8 @@ fn lock(channel: &Channel, lease: i64) -> JoinHandle<Result<Bytes, Status>> {
 async fn locks(channel: &Channel) -> Result<()> {
     let mut leases = LeaseClient::new(channel.clone());
     assert_status(lock(channel, 77).await?, Code::NotFound, "lease not found");
+
+    // A call without a lease takes the lock, and four contenders queue behind it.
     let key = lock(channel, 0).await??;
     let enqueue = async |lease, key, version| {
         let waiter = lock(channel, lease);
@@ -128,6 +135,9 @@ async fn locks(channel: &Channel) -> Result<()> {
     let revoked = enqueue(12, "lock/c", 1).await?;
     let replaced = enqueue(13, "lock/d", 1).await?;
     let last = enqueue(-14, "lock/-e", 1).await?;
+
+    // Lease 13 calls again, which rewrites its key. Canceling its first call must not remove that
+    // key, but canceling the only call of lease 11 removes `lock/b`.
     let retry = enqueue(13, "lock/d", 2).await?;
     replaced.abort();
     disconnected.abort();
@@ -135,6 +145,7 @@ async fn locks(channel: &Channel) -> Result<()> {
     leases.lease_revoke(LeaseRevokeRequest { id: 12 }).await?;
     assert!(!retry.is_finished());
 
+    // Lease 12 was revoked while it waited, so the lock goes to lease 13 and then to -14.
     LockClient::new(channel.clone())
         .unlock(UnlockRequest { key })
         .await?;

@@ -21,6 +21,7 @@ use crate::PROGRAM;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Returns a request for `message` with one metadata header.
 pub(super) fn with<T>(name: &'static str, value: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request
@@ -45,6 +46,8 @@ async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<(
         .check(HealthCheckRequest::default())
         .await?;
 
+    // A token is accepted as the password of any user name. An invalid token in the metadata of the
+    // login itself is ignored.
     let login = async |password: &str| {
         let name = "any".to_owned();
         let password = password.to_owned();
@@ -62,6 +65,7 @@ async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<(
     );
     let token = login(&token).await?.into_inner().token;
 
+    // A request needs a valid token, in any of three forms.
     let mut kv = KvClient::new(channel.clone());
     assert_status(
         kv.put(put("a/1", "v")).await,
@@ -78,6 +82,9 @@ async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<(
     ] {
         kv.put(with(name, value, put("a/1", "v"))).await?;
     }
+
+    // The token has rights only under `a/`, and may not administer the cluster. The admin token
+    // may, so its request fails only because the store does not exist.
     super::kv::check_rights(&mut kv, &token).await?;
     let mut stores = ClusterClient::new(channel.clone());
     let leave = || LeaveClusterRequest {
@@ -114,11 +121,13 @@ async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<(
         "absent",
     );
 
+    // The admin certificate needs no token. It reads all keys, of which there is one.
     let pem = |name| fs::read(cluster.pki().join(name));
     let tls = tls.identity(Identity::from_pem(pem("admin.pem")?, pem("admin-key.pem")?));
     let mut operator = KvClient::new(endpoint.tls_config(tls)?.connect().await?);
     assert_eq!(operator.range(range("\0", "\0")).await?.get_ref().count, 1);
 
+    // The router accepts TLS 1.2, but the placement driver does not.
     let old_client = reqwest::Client::builder()
         .add_root_certificate(reqwest::Certificate::from_pem(&cluster.ca()?)?)
         .max_tls_version(reqwest::tls::Version::TLS_1_2)
@@ -141,6 +150,8 @@ async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<(
             .is_err()
     );
 
+    // The audit log has the denied put, with a hash in place of its key, and the range delete of
+    // `check_rights`. No log may contain the token.
     let tag = key_tag(b"b/1");
     let is_audited = async || {
         let logs = cluster.logs()?;

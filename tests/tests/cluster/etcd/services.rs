@@ -1,4 +1,6 @@
 //! Tests of the JSON gateway and of the services that describe the cluster.
+//!
+//! The gateway encodes keys in base64: `aw==` is "k", and `Ymln` is "big".
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,6 +31,7 @@ async fn gateway_and_cluster_services() -> Result<()> {
     large_messages_and_bursts(&cluster).await?;
     maintenance(&cluster).await?;
     stores_and_reflection(&cluster).await?;
+    // The two successful puts are those of "k" through the gateway and of "big" through gRPC.
     let line = r#"holdfast_router_grpc_calls_total{method="/etcdserverpb.KV/Put",code="OK"} 2"#;
     cluster.await_metric("router-1", line).await
 }
@@ -52,6 +55,7 @@ async fn gateway(client: &Client) -> Result<()> {
     };
     assert_eq!(next().await?["result"]["created"], true);
     post(client, "lease/grant", json!({"ID": 7, "TTL": "600"})).await?;
+    // Like etcd, the gateway accepts line breaks in base64 and ignores unknown fields.
     let put = json!({"key": "aw\r\n==\n", "lease": 7, "unknown": "\\n"});
     let (_, written) = post(client, "kv/put", put).await?;
     let revision = written["header"]["revision"]
@@ -73,6 +77,7 @@ async fn gateway(client: &Client) -> Result<()> {
         failed["responses"][0]["response_range"]["kvs"],
         json!([record])
     );
+    // Transactions can be nested up to 32 levels deep.
     for (levels, status) in [(31, 200), (60, 400)] {
         let txn = (0..levels).fold(
             json!({}),
@@ -81,6 +86,7 @@ async fn gateway(client: &Client) -> Result<()> {
         assert_eq!(post(client, "kv/txn", txn).await?.0, status);
     }
 
+    // One body can hold several requests of a stream. Lease 8 does not exist, so it has no TTL.
     let keep_alive = client.request(Method::POST, "/v3/lease/keepalive");
     let lines = keep_alive
         .body(r#"{"ID":7} {"ID":8}"#)
@@ -105,6 +111,7 @@ async fn gateway(client: &Client) -> Result<()> {
     for (route, status) in [("kv/put", 400), ("maintenance/hash", 501), ("other", 404)] {
         assert_eq!(post(client, route, json!({"key": "!"})).await?.0, status);
     }
+    // A web page of another site must not reach the gateway through a browser.
     for (name, value) in [("host", "example.com"), ("origin", "http://example.com")] {
         let request = client
             .request(Method::POST, "/v3/kv/range")
@@ -131,6 +138,7 @@ async fn large_messages_and_bursts(cluster: &Cluster) -> Result<()> {
     let encoded = read["kvs"][0]["value"].as_str().context("no value")?;
     assert_eq!(encoded.len(), value.len().div_ceil(3) * 4);
 
+    // A burst of tiny messages on one stream must be served. `gateway` has granted lease 7.
     let requests = stream::iter(vec![LeaseKeepAliveRequest { id: 7 }; 3_000]);
     let responses = LeaseClient::new(channel).lease_keep_alive(requests).await?;
     assert_eq!(
@@ -140,7 +148,8 @@ async fn large_messages_and_bursts(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Expects one value of the maximum size, and little else.
+/// Checks the maintenance calls. The cluster must hold one value of the maximum size and little
+/// else, so that the reported size is known.
 async fn maintenance(cluster: &Cluster) -> Result<()> {
     let client = cluster.client();
     let admin = cluster.admin();

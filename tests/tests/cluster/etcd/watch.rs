@@ -1,4 +1,8 @@
 //! Tests of etcd's Watch service.
+//!
+//! As in etcd, a client can request a *progress* response, which means that it has all events up to
+//! that response's revision. Such a response has the watch ID -1, and so has the rejection of a new
+//! watch.
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -70,7 +74,8 @@ impl Watches {
         self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}))
     }
 
-    /// Returns the responses up to the current revision, sorted by watch. Nothing else may write.
+    /// Requests progress, and returns the responses that precede the progress response, sorted by
+    /// watch ID. Nothing may write meanwhile.
     async fn drain(&mut self) -> Result<Vec<WatchResponse>> {
         self.request_progress()?;
         let responses = self
@@ -146,6 +151,8 @@ async fn watches_follow_etcd() -> Result<()> {
     cluster.admin().disable_schedulers().await?;
     cluster.admin().split("m").await?;
     let channel = channel(&cluster).await?;
+
+    // This watch sees no event, so it must get a periodic progress notification.
     let mut idle = Watches::open(&channel, false).await?;
     idle.create(WatchCreateRequest {
         progress_notify: true,
@@ -169,7 +176,9 @@ async fn watches_follow_etcd() -> Result<()> {
         }
     );
 
-    // A separate router outlives the only server.
+    // Stop the only server, while a separate router keeps running. A stream that requires a leader
+    // then fails by itself. Any other fails when it needs a revision from the sequencer. The stream
+    // to the stopped server ends with an error too.
     let router = cluster.add_router("router").await?;
     let channel = Channel::from_shared(router.url().to_owned())?
         .connect()
@@ -198,6 +207,8 @@ async fn watches_follow_etcd() -> Result<()> {
 
 async fn ids_filters_and_order(channel: &Channel) -> Result<()> {
     let mut watches = Watches::open(channel, true).await?;
+
+    // A request for ID 0 gets the next free ID. A request for an ID that is in use is rejected.
     for (watch_id, filter, assigned) in [
         (1, Some(FilterType::Noput), 1),
         (0, None, 0),
@@ -227,10 +238,13 @@ async fn ids_filters_and_order(channel: &Channel) -> Result<()> {
         summary(&live).join(","),
         "0 Put z,0 Put b,0 Put y,0 Put a,0 Delete a,1 Delete a,2 Put z,2 Put b,2 Put y,2 Put a"
     );
+
+    // This is the delete that watch 1 has received.
     let event = &live[live.len() - 2].events[0];
     let revisions = [&event.prev_kv, &event.kv].map(|kv| kv.as_ref().map(|it| it.mod_revision));
     assert_eq!(revisions, [Some(written), Some(deleted)]);
 
+    // A watch from a past revision gets the same five events as watch 0, in the same order.
     let mut late = Watches::open(channel, false).await?;
     late.create(watch("a", "\0", written)).await?;
     assert_eq!(summary(&late.drain().await?), summary(&live)[..5]);
@@ -241,12 +255,14 @@ async fn ids_filters_and_order(channel: &Channel) -> Result<()> {
     Ok(())
 }
 
+/// A watch that starts at a future revision skips the earlier writes. It keeps running after the
+/// client has closed its side of the stream.
 async fn future_start_and_half_close(channel: &Channel) -> Result<()> {
     let mut watches = Watches::open(channel, false).await?;
     let mut last = write(channel, &["f"], 1).await?;
     let start = last + 50;
     watches.create(watch("f", "", start)).await?;
-    // This request gets no response.
+    // As in etcd, a watch gets no progress below its start revision, so this has no response.
     watches.request_progress()?;
     watches.create(watch("other", "", 0)).await?;
     watches.requests.close_channel();
@@ -258,6 +274,8 @@ async fn future_start_and_half_close(channel: &Channel) -> Result<()> {
     Ok(())
 }
 
+/// While two ranges are written, a progress response must not be below an earlier event, and every
+/// later event must be above it.
 async fn progress_is_exact_under_writes(channel: &Channel) -> Result<()> {
     let mut watches = Watches::open(channel, false).await?;
     for key in ["a", "z", "unchanged"] {
@@ -292,6 +310,8 @@ async fn progress_is_exact_under_writes(channel: &Channel) -> Result<()> {
     }
 }
 
+/// A compaction cancels a new watch that starts below it, but not one that is already running. A
+/// watch that starts at the compact revision still gets the previous value.
 async fn compaction_spares_running_watches(channel: &Channel) -> Result<()> {
     let mut watches = Watches::open(channel, false).await?;
     watches.create(watch("unchanged", "", 0)).await?;
@@ -320,6 +340,8 @@ async fn compaction_spares_running_watches(channel: &Channel) -> Result<()> {
     Ok(())
 }
 
+/// Deletes about 2 MB in two ranges at one revision. A watch gets all those events with their
+/// previous values, and gets them in smaller responses if it has asked for fragments.
 async fn large_revision_is_whole_or_fragmented(channel: &Channel) -> Result<()> {
     let count = env_or("WATCHED_DELETES", 2_000)?;
     let mut keys: Vec<_> = (0..count)

@@ -1,4 +1,8 @@
 //! A cluster on simulated machines, and its routers.
+//!
+//! One placement member and the stores run in a deterministic simulation, each behind a `Proxy`.
+//! A *router under test* has its RPCs recorded and changed by those proxies. The test prepares and
+//! checks data through a second router, whose traffic they pass through.
 
 use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -84,6 +88,8 @@ pub(super) fn simulate_stores(stores: usize, test: impl AsyncFnOnce(&TestCluster
     client.start(&world, 0, main).expect("start the test");
     machines.push(client);
 
+    // Run all machines in ticks of one simulated millisecond, until a process exits. That must be
+    // the test.
     let exit = (1..TIMEOUT_MS).find_map(|now| {
         world.network().advance(now);
         for store in kills.take() {
@@ -341,7 +347,8 @@ impl TestCluster {
         revision_of(&response.json()["header"])
     }
 
-    /// Returns all records in key order, without the markers of [`Self::flush`].
+    /// Returns all records in key order. Omits the keys from `~` on, which [`Self::flush`] writes
+    /// as markers.
     pub(super) async fn records(&self) -> Vec<Value> {
         let page = self.client().await.get("/v1/kv?end=~").await.json();
         page["items"].as_array().expect("the scan succeeds").clone()

@@ -1,5 +1,12 @@
 //! Tests of cross-range transactions. Regardless of what happens to their requests, they apply
 //! atomically and once, and leave no locks behind.
+//!
+//! Most tests have two ranges, split at "m", and write "a" and "z". The router then sends these
+//! requests in order: it locks "z", commits in the range of the anchor "a", and writes and unlocks
+//! "z". `fail_after(n, faults)` lets `n` requests pass, so 0 hits the lock and 1 the commit.
+//!
+//! `abandon_locks` leaves the locks of a transaction whose router has crashed. `commit_abandoned`
+//! commits that transaction with the value "theirs", but does not write the locked keys.
 
 use holdfast_common::env::tcp::TcpStream;
 use holdfast_common::proto::txn::{LockInfo, TxnId, TxnStep, TxnTimestamp};
@@ -23,6 +30,7 @@ pub(super) async fn start_split_at(
     }
     let router = cluster.router(limits).await;
     let mut client = router.client().await;
+    // Let the router learn the leaders, so that retries do not shift the requests that tests count.
     for path in ["/v1/kv/a", "/v1/kv/m", "/v1/kv/z"] {
         assert_eq!(client.get(path).await.status, 404);
     }
@@ -271,8 +279,9 @@ fn write_waiting_for_lock_does_not_hold_session_floor() {
         let sequences = writes
             .iter()
             .map(|write| (write.sequence, write.finished_below));
-        // A rejected attempt does not hold back the floor, so the range can drop the outcomes of
-        // later writes.
+        // The session's floor is `finished_below`: the range keeps the outcomes of all writes from
+        // there on. A lock wait can be long, so each retry after `Locked` takes a new sequence
+        // number and raises the floor. The retry after `Busy` keeps its number.
         let expected = [(1, 1), (2, 2), (3, 3), (4, 4), (4, 4)];
         assert_eq!(sequences.collect::<Vec<_>>(), expected);
     });
@@ -301,7 +310,8 @@ fn aborted_txn_restarts_with_later_timestamp() {
         let (_router, mut client) = start_split(cluster).await;
         let far_ahead = TxnTimestamp(1_000 * (clock::wall_ms() + 3_600_000));
 
-        // Aborting a transaction raises the abort floor of its anchor range.
+        // Aborting a transaction raises the abort floor of its anchor range: no transaction that
+        // started at or before it can commit there. Raise it to an hour from now.
         let aborted = TxnId {
             started_at: far_ahead,
             ..FOREIGN_TXN
@@ -325,7 +335,8 @@ fn abandoned_committed_txn_is_finished() {
         cluster.abandon_locks(&["z"]).await;
         let etag = format!("\"{}\"", cluster.commit_abandoned(&["z"]).await);
 
-        // The marker also has a later revision, which "z" must not get.
+        // `flush` writes a marker key to wait for the disks. That write also has a later revision
+        // than the commit, which "z" must not get.
         cluster.flush().await;
         assert_eq!(
             [&[keys::LOCK], &[keys::DECISION]].map(|tag| cluster.count_rows(tag)),
@@ -512,7 +523,8 @@ fn duplicate_repeats_its_reads_at_the_original_revision() {
             let duplicate = post(&mut client, "/v1/txn", &headers, &body).await;
             assert_eq!(duplicate.json(), first);
 
-            // A store keeps its history for a minute after a compaction.
+            // A store keeps its history for a minute after a compaction. So fake the error that it
+            // returns later for a read at the original revision.
             let compact = Revision(later);
             cluster.traffic().rewrite = Some(Box::new(move |request, _| {
                 let is_get = request.header.method == method::KV_GET;
@@ -537,7 +549,8 @@ fn locked_keys_are_exported_with_their_committed_values() {
         let (_router, mut client) = start_split(cluster).await;
         let line = |key: &str, value: &str| format!("{}\n", json!({"key": key, "value": value}));
         cluster.write("n", "old").await;
-        // The abort raises the floor above the transaction, so the commit must come first.
+        // Both rounds use the same transaction ID. It cannot commit once it has been aborted, so
+        // the round that commits must come first.
         for has_committed in [true, false] {
             cluster.abandon_locks(&["n", "o"]).await;
             let mut expected = line("n", "old");
@@ -546,7 +559,8 @@ fn locked_keys_are_exported_with_their_committed_values() {
                 expected = line("n", "theirs") + &line("o", "theirs");
             }
 
-            // A snapshot at the revision of a lock would not wait for it.
+            // An export at the revision of the locks would not wait for them, so advance the
+            // revision.
             cluster.write("later", "").await;
             assert_eq!(
                 client.get("/v1/export?start=n&end=p").await.text(),

@@ -1,4 +1,7 @@
 //! Tests of etcd watch streams: progress, idle watches and stalled clients.
+//!
+//! A stream numbers its watches from 0, and a response to a progress request has the watch ID -1. A
+//! *feed* reads the changes of one span for all its watchers.
 
 use bytes::{Buf, Bytes, BytesMut};
 use h2::{RecvStream, SendStream};
@@ -73,6 +76,7 @@ impl Watches {
     }
 
     async fn next(&mut self) -> WatchResponse {
+        // A gRPC frame starts with a compression flag, which is 0 here, and four bytes of length.
         self.receive(5).await;
         let len = self.buffer.get_uint(5) as usize;
         self.receive(len).await;
@@ -105,7 +109,7 @@ fn notifying(key: &str, start_revision: i64) -> WatchCreateRequest {
     }
 }
 
-/// Starts a router with little memory and frequent progress notifications.
+/// Starts a router with frequent progress notifications and little memory. Watches get 8 MiB of it.
 async fn start_small(cluster: &TestCluster) -> TestRouter {
     let limits = Limits {
         watch_progress_interval_ms: 100,
@@ -125,7 +129,8 @@ fn idle_watches_need_no_reads_and_survive_compaction() {
         }
         while watches.next().await.watch_id < 299 {}
 
-        // A compaction normally leaves the history to running watches for another minute.
+        // A compaction normally leaves the history to running watches for another minute. Rewrite
+        // the sequencer's responses to remove that delay.
         cluster.traffic().rewrite = Some(Box::new(|request, response| {
             if request.header.method != method::SEQUENCER {
                 return None;
@@ -135,6 +140,9 @@ fn idle_watches_need_no_reads_and_survive_compaction() {
             bounds.retained = bounds.compact;
             Some(proto::encode(&response))
         }));
+
+        // Move the leader, split the range and move the leader again. Each time, write a key that
+        // has no watch and compact up to it. The watches must advance without reading.
         for step in 0..3 {
             match step {
                 1 => cluster.split("2", 2).await,
@@ -148,6 +156,8 @@ fn idle_watches_need_no_reads_and_survive_compaction() {
                 .sequencer(Request::CompactNow(Revision(revision)))
                 .await;
         }
+
+        // Watch 77 still works, and its event takes the only read of changes in the whole test.
         let (_, revision) = cluster.write("77", "").await;
         assert_eq!(watches.next_header().await, (77, revision));
         let traffic = cluster.traffic();
@@ -158,6 +168,7 @@ fn idle_watches_need_no_reads_and_survive_compaction() {
     });
 }
 
+/// The router starts at most 64 reads at once, and one delete has an event for 200 feeds.
 #[test]
 fn one_revision_wakes_more_feeds_than_there_are_read_slots() {
     simulate_stores(1, async |cluster| {
@@ -188,8 +199,9 @@ fn progress_never_goes_back_and_ignores_other_ranges() {
         let mut other = Watches::open(&router).await;
         other.create(notifying("a", 0)).await;
 
-        // Watch 0 cannot catch up, so the progress request stays pending while the revision
-        // advances.
+        // The range of `z` is unavailable, so watch 0 cannot catch up. The progress request
+        // therefore stays pending while the revision advances. The other stream still gets its
+        // notifications.
         watches.create(notifying("z", 1)).await;
         watches.create(notifying("a", 0)).await;
         watches.request_progress();
@@ -209,7 +221,8 @@ fn progress_never_goes_back_and_ignores_other_ranges() {
     });
 }
 
-/// The stalled clients wait for more bytes than the router can keep.
+/// Four clients stop reading in the middle of a 6 MiB value, which is more than the router can
+/// keep. It must drop values, and read them from the store again when the clients continue.
 #[test]
 fn stalled_clients_lose_their_values_and_later_get_them_again() {
     simulate_stores(1, async |cluster| {
@@ -231,6 +244,8 @@ fn stalled_clients_lose_their_values_and_later_get_them_again() {
     });
 }
 
+/// One delete has 9 MB of previous values. Each watcher must get all its events in one response,
+/// which the router can only do by reading them again as it sends them.
 #[test]
 fn revision_larger_than_the_memory_is_one_response_for_each_watcher() {
     simulate_stores(1, async |cluster| {

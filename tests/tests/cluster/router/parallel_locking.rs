@@ -1,6 +1,11 @@
-//! Tests of parallel locking in transactions over three ranges. Two ranges lock their keys
-//! concurrently, and a waiting transaction holds no lock that could deadlock with the one it waits
-//! for.
+//! Tests of parallel locking in transactions over three ranges (`docs/internals/transactions.md`).
+//!
+//! Each transaction writes "a", "m" and "z". "a" is its anchor, so the router locks only the other
+//! two, and tries both at once. To rule out deadlocks, a transaction may wait for a key only while
+//! all keys that it holds are larger. Otherwise it releases them and starts again under a new ID.
+//!
+//! The tests observe the router's traffic: `lockers` has the transaction ID of each lock request
+//! that was granted, and `finishes()` counts the requests that release locks.
 
 use futures::future::join_all;
 
@@ -35,6 +40,8 @@ async fn write_repeatedly(router: &TestRouter) {
 fn ranges_lock_their_keys_concurrently() {
     simulate_stores(1, async |cluster| {
         let (_router, mut client) = start_three_ranges(cluster).await;
+        // Hold back the stores' responses. Both ranges then grant a lock only if the router has
+        // sent the second request without waiting for the first.
         let release = cluster.traffic().close_gate();
         let release_responses = async {
             wait_until(|| cluster.traffic().lockers.len() == 2).await;
@@ -56,6 +63,7 @@ fn smaller_keys_are_unlocked_before_waiting() {
             cluster.unlock("z").await;
         };
         tokio::join!(write_all(&mut client), unlock);
+        // The first attempt locked only "m". The second, with a newer ID, locked both keys.
         let lockers = cluster.traffic().lockers.clone();
         let [aborted, second, third] = lockers[..] else {
             panic!("{lockers:?}");

@@ -132,6 +132,8 @@ impl Traffic {
         }
         self.requests += usize::from(is_read_or_write(method));
 
+        // Faults apply only to reads, writes and polls. Reads of changes and polls do not use up
+        // the queued faults.
         let fault = if !is_read_or_write(method) && method != method::KV_FEED_POLL {
             None
         } else if self.unavailable.contains(&store) {
@@ -170,6 +172,8 @@ fn is_read_or_write(method: u16) -> bool {
         method,
         method::KV_SUBSCRIBE | method::KV_SUBSCRIPTION_UPDATE | method::KV_FEED_POLL
     );
+
+    // The high byte of a method identifies its service.
     method >> 8 == method::KV_GET >> 8 && !is_for_subscriber
 }
 
@@ -181,7 +185,7 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> T {
 /// A proxy for one store, or for the placement member.
 #[derive(Clone)]
 pub(super) struct Proxy {
-    /// The store's number, or 0.
+    /// The store's number, or 0 for the placement member.
     pub store: usize,
     /// The address of the real server.
     pub upstream: String,
@@ -278,7 +282,8 @@ impl Connection {
         };
         let mut traffic = self.proxy.traffic.lock();
 
-        // A router keeps waiting for a store that confirms its leadership.
+        // A router keeps waiting for a slow response while the store confirms its leadership. So a
+        // store that is meant to hang must fail that check too.
         if method == method::STORE_READ_INDEX && traffic.hung.contains(&self.proxy.store) {
             return respond(FrameKind::Response, proto::encode(&None::<u64>));
         }

@@ -46,14 +46,16 @@ impl TestCluster {
         wait_until(|| self.count_rows(&[keys::LOCK]) == 0).await;
     }
 
-    /// Waits until no replica has a lock or a commit decision.
+    /// Waits until no replica has a lock or a *decision*: the row in the anchor's range that holds
+    /// the remaining writes of a committed transaction.
     pub(super) async fn wait_for_cleanup(&self) {
         self.wait_for_unlock().await;
         wait_until(|| self.count_rows(&[keys::DECISION]) == 0).await;
     }
 
-    /// Waits until the disks have everything that the leaders have applied. A store commits its
-    /// rows late but in order, so it is enough to wait for a new marker.
+    /// Waits until the disks have everything that the leaders have applied. A store writes applied
+    /// rows to its disk with a delay, but in order. So it is enough to write a new key and wait
+    /// until every disk has it.
     pub(super) async fn flush(&self) {
         let marker = format!("~{}", clock::random_id());
         self.write(&marker, "").await;
@@ -180,6 +182,7 @@ impl TestCluster {
         let leader = map.stores.iter().find(|it| Some(it.id) == range.leader);
         let address = &leader.expect("the range has a leader").rpc_address;
 
+        // As in the router, a 2PC step has no session, because it is safe to repeat.
         let (session, sequence) = match mutation {
             Mutation::Step(_) => (SessionId::NONE, 0),
             _ => (SessionId(clock::random_id()), 1),

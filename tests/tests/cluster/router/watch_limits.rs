@@ -1,4 +1,9 @@
 //! Tests of watches at scale: many ranges, many watchers, large values and slow clients.
+//!
+//! In a router, a *feed* reads the new changes of a span once for all its watchers, in *pages*. It
+//! has one *subscription* on each store, through which it learns of changes. A watcher that falls
+//! behind its feed reads the missing pages itself, without a subscription. A `Budget` limits the
+//! memory for buffered events. See `docs/internals/watches.md`.
 
 use futures::StreamExt;
 use holdfast_common::budget::Budget;
@@ -61,6 +66,7 @@ fn catch_up_over_many_ranges_is_paged_and_ordered() {
         assert_eq!(cluster.settle().await.len(), RANGES);
         let router = cluster.router(Limits::default()).await;
 
+        // Spread the writes over the ranges. The watch starts after 500 of them, and must catch up.
         let keys = Vec::from_iter((0..510).map(|n| key(n * 79)));
         let value = "x".repeat(1_000);
         let mut written = cluster.write_all(&keys[..500], &value).await;
@@ -88,6 +94,7 @@ fn watchers_of_one_span_share_subscriptions_and_reads() {
         for watcher in &mut watchers {
             assert_eq!(watcher.changes(1).await, written);
         }
+        // All watchers share one feed, which subscribes to each of the three stores.
         wait_for_subscriptions(cluster, 3).await;
         assert_eq!(cluster.traffic().feed_reads.len(), 1);
     });
@@ -99,6 +106,7 @@ fn principals_do_not_share_a_feed() {
         let budget = Budget::new(64 << 20);
         let shares = [1, 2].map(|id| budget.share(PrincipalId::Tenant(id)));
         let _watches = start_watches(cluster, shares.each_ref()).await;
+        // Each user has its own feed, which subscribes to each of the three stores.
         wait_for_subscriptions(cluster, 6).await;
     });
 }
@@ -171,7 +179,8 @@ fn slow_client_catches_up_and_delays_no_other() {
 }
 
 /// Writes 3,000 keys from "0000" on, starts two watches, and deletes the keys at one revision.
-/// It revokes their lease, because a range delete of this size gives each key its own position.
+/// It revokes their lease, because a range delete of this size gives each key its own *position*,
+/// the number that orders the changes within a revision.
 async fn watch_large_delete(cluster: &TestCluster, budget: &Budget) -> (Vec<String>, [Watch; 2]) {
     let keys = Vec::from_iter((0..3_000).map(|n| format!("{n:04}")));
     let mut client = cluster.client().await;
@@ -183,7 +192,8 @@ async fn watch_large_delete(cluster: &TestCluster, budget: &Budget) -> (Vec<Stri
         .await;
     let watches = start_watches(cluster, [budget; 2]).await;
 
-    // The watches must not see the earlier revisions of the delete's locks.
+    // The delete takes its locks at earlier revisions, which the watches must not see. So the
+    // stores reject the requests of the watches until it has finished.
     cluster.traffic().unavailable.extend(1..=3);
     let revoked = post(&mut client, "/v3/lease/revoke", &[], &json!({"ID": "1"})).await;
     assert_eq!(revoked.status, 200, "{}", revoked.text());
@@ -196,7 +206,8 @@ async fn watch_large_delete(cluster: &TestCluster, budget: &Budget) -> (Vec<Stri
 fn large_revision_continues_across_range_changes() {
     simulate(async |cluster| {
         let budget = Budget::new(1 << 20);
-        // The page with the last change ends at this bound, which is still inside the revision.
+        // All deleted keys sort before "4". The page with the last change thus ends at this range
+        // bound, which is still inside the revision.
         cluster.split("4", 2).await;
         let (keys, watches) = watch_large_delete(cluster, &budget).await;
 

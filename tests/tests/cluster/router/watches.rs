@@ -1,5 +1,11 @@
 //! Tests of `GET /v1/watch` as seen by clients, over ranges that split, merge, move and compact
 //! their history.
+//!
+//! A proxy between the router and the stores injects faults, which the tests set through
+//! `cluster.traffic()`. A `Rewrite` replaces the stores' responses.
+//!
+//! For each watched span, the router has a *subscription* on the stores, which send a *notice* when
+//! the span changes. The router also *polls* them periodically (`docs/internals/watches.md`).
 
 use bytes::Bytes;
 use h2::client::SendRequest;
@@ -348,7 +354,9 @@ fn keepalives_hold_http2_connection_open() {
     });
 }
 
-/// After an unsafe recovery, only the sequencer knows that the history is incomplete.
+/// The watch falls behind while its range is unavailable, and the history that it needs is lost in
+/// one of two ways. Either the store has discarded it, or an unsafe recovery has invalidated it. In
+/// that case only the sequencer knows that the history is incomplete.
 #[test]
 fn compacted_history_ends_watch_with_410() {
     simulate_stores(1, async |cluster| {
@@ -443,14 +451,16 @@ fn idle_watch_progresses_without_notices() {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Loss {
     Nothing,
-    /// The sequencer's last command.
+    /// The sequencer's last command. The router remembers a *mark* that identifies it, and checks
+    /// that the sequencer's log still has that mark.
     Mark,
     /// The last change that the router has read.
     Change,
 }
 
-/// Makes the responses look like those of a new `process`. A real restart would take so long that
-/// the router also checked for a rollback for other reasons.
+/// Makes the responses look like those of stores that have restarted as incarnation `process`, and
+/// have lost `loss`. A real restart would take so long that the router also checked for a rollback
+/// for other reasons.
 fn restarted(process: u64, loss: Loss) -> Rewrite {
     Box::new(move |request, response| match request.header.method {
         method::KV_FEED => {
@@ -459,7 +469,8 @@ fn restarted(process: u64, loss: Loss) -> Rewrite {
                 process,
                 ..decode(response)
             };
-            // Only the read that confirms a change omits the values.
+            // After a restart, the router reads its last change again to confirm that it still
+            // exists. Only that read omits the values.
             if loss == Loss::Change && request.projection.keys_only {
                 response.page.changes.clear();
             }
@@ -485,7 +496,10 @@ fn restarted(process: u64, loss: Loss) -> Rewrite {
     })
 }
 
-/// The test router runs no periodic check.
+/// A *rollback* restarts the stores from older copies of their disks. The watch must end before it
+/// sends anything from the new history, whether the next write is to a watched key (`a`) or not
+/// (`b`). The test router does not check for rollbacks periodically, so the watch itself must
+/// notice.
 #[test]
 fn rollback_ends_watch_before_any_event_or_progress() {
     simulate_stores(1, async |cluster| {
@@ -554,6 +568,7 @@ fn watch_ends_when_credential_is_revoked() {
         let reader = json!({"name": "reader", "role": "read-only", "prefixes": ["a/"]});
         let (id, credential) = create(&[&root], reader).await;
         let credential = credential.as_str();
+        // Wait until the router requires authentication, and then until it knows the new token.
         while client.get("/v1/kv/a").await.status != 401 {}
         while client
             .send("GET", "/v1/kv/a/0", &[credential], b"")

@@ -1,4 +1,8 @@
 //! Measures heartbeats, scheduler passes, the map stream and failover on three placement members.
+//!
+//! The placement members are real processes. The test simulates the stores, which report a fixed
+//! set of replicas, and the routers, which subscribe to the *map stream*: the range map followed by
+//! its changes.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -128,6 +132,7 @@ async fn read_map(
     let mut led = HashSet::<RangeId>::new();
     let mut bytes = 0;
     let deadline = tokio::time::Instant::now() + TIMEOUT;
+    // `ranges` does not count the system range.
     while led.len() <= ranges {
         let Ok(Some(event)) = tokio::time::timeout_at(deadline, events.next()).await else {
             bail!("only {} of {ranges} ranges arrived", led.len());
@@ -188,6 +193,9 @@ async fn placement_driver_serves_all_stores_and_fails_over() -> anyhow::Result<(
     admin
         .configure(json!({"schedulers": schedulers(false)}))
         .await?;
+
+    // The real store and router were only needed to create the cluster. The simulated stores
+    // advertise that store's address, and the first takes over its identity.
     let address = cluster.member("store-1")?.rpc.context("no RPC address")?;
     cluster.stop_member("router-1").await?;
     cluster.kill("store-1")?;
@@ -246,6 +254,7 @@ async fn placement_driver_serves_all_stores_and_fails_over() -> anyhow::Result<(
     tokio::try_join!(reports, read_maps(&mut routers, size.ranges))?;
     end_phase(&cluster, &phase)?;
 
+    // Only the failover may have caused an election.
     let count = elections(&cluster)? - initial_elections;
     println!("unplanned elections: {}", count.saturating_sub(1));
     ensure!(count == 1, "{count} elections instead of one");

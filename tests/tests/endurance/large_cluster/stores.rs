@@ -34,7 +34,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const VOTERS: usize = 3;
 const SEQUENCER_VOTERS: usize = 5;
-/// Supersedes the ranges that the real store created.
+/// The epoch of all simulated ranges. It is high, so that their reports replace the ranges that the
+/// real store created.
 const EPOCH: Epoch = Epoch {
     bounds: 1_000,
     membership: 1_000,
@@ -43,6 +44,7 @@ const EPOCH: Epoch = Epoch {
 /// The load that the stores report in one phase of the test, and the results of their heartbeats.
 #[derive(Default)]
 pub(super) struct Phase {
+    /// Share of each store's leaders whose stats change, and are sent, in every heartbeat.
     pub(super) active_percent: usize,
     pub(super) latencies: Vec<Duration>,
     pub(super) bytes: usize,
@@ -82,7 +84,9 @@ pub(super) async fn start(
         clients.push(client);
     }
 
-    // The map accepts only allocated IDs, which include all that a store has seen.
+    // The placement driver ignores ranges with IDs that it has not allocated. So claim that a store
+    // has seen these IDs, as it would after a rollback of the placement driver's disk. The
+    // placement driver then raises its counters above them.
     let count = (size.ranges * (1 + VOTERS) + SEQUENCER_VOTERS) as u64;
     let mut ids = Vec::from_iter(FIRST_ID..FIRST_ID + count);
     let request = RestoreStateRequest {
@@ -194,6 +198,7 @@ async fn send_heartbeats(
     mut reports: Vec<ReplicaReport>,
     phase: Arc<Mutex<Phase>>,
 ) {
+    // Put the leaders first, so that an incremental heartbeat is a prefix of the reports.
     reports.sort_by_key(|report| report.leader_stats.is_none());
     let leaders = reports.partition_point(|report| report.leader_stats.is_some());
     let incarnation = clock::random_id();
