@@ -1,4 +1,8 @@
 //! The simulated cluster: the machines of a [`Layout`], and one for the clients.
+//!
+//! A machine is named after its role and number. Its IP address is `127.0.0.x`, where `x` starts at
+//! 11 for placement members (`p1`), 21 for stores and servers (`s1`), 31 for routers (`r1`) and 41
+//! for the clients (`c1`).
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -35,7 +39,8 @@ pub(crate) struct SimCluster {
     pub(crate) now: u64,
     /// Processes that exited unexpectedly, with the reason.
     pub(crate) unexpected_exits: Vec<String>,
-    /// The machines whose old binary has exited because of its version, if that is expected.
+    /// Once an upgrade is being finalized, an old binary must refuse to start. A test that expects
+    /// this sets the field to `Some`, and it collects the machines that have refused.
     pub(crate) refused: Option<Vec<usize>>,
     /// Crashes injected at crash points: time, machine name and crash point.
     pub(crate) injected_crashes: Vec<(u64, String, CrashPoint)>,
@@ -89,14 +94,15 @@ impl SimCluster {
             injected_crashes: Vec::new(),
             restarts: Vec::new(),
             modeled_capacity: crate::load::capacity(seed),
-            // In most seeds, writes must also find expired leases.
+            // The leader of a recently written range keeps renewing its lease while it hibernates.
+            // Three seeds in four turn that off, so that writes also find expired leader leases.
             recent_leases: if seed % 4 == 1 {
                 holdfast_store::Config::default().hibernate_recent_leases
             } else {
                 0
             },
-            // The simulation never has hundreds of replicas, so every third seed lowers the limit
-            // to exercise overload mode.
+            // Above this number of active replicas, a store hibernates ranges as early as possible.
+            // The simulation never has that many, so every third seed lowers the limit.
             max_active_replicas: if seed % 3 == 2 {
                 1
             } else {
@@ -174,10 +180,13 @@ impl SimCluster {
             self.boot(machine)?;
         }
         self.record_outages();
+
+        // Run each machine. The first one rotates, so that no machine always runs before another.
         let count = self.machines.len();
         for offset in 0..count {
             let machine = &mut self.machines[(offset + now as usize) % count];
             let exit = machine.step(&self.world, now);
+            // The process has reached a point in its code at which a crash was injected.
             if let Some(step) = machine.crashed_at(&self.world) {
                 machine.crash(&self.world, now, CrashKind::Process);
                 let downtime_ms = self.world.random().random_range(20..1_500);
@@ -187,6 +196,9 @@ impl SimCluster {
                     .push((now, machine.name.clone(), step));
                 continue;
             }
+            // The process has exited by itself. That is expected only if it has detected a rollback
+            // of its disk, if its binary is too old, or if it is the clients and they have
+            // finished.
             if let Some(exit) = exit {
                 let name = machine.name.clone();
                 machine.crash(&self.world, now, CrashKind::Process);
@@ -209,6 +221,7 @@ impl SimCluster {
         Ok(())
     }
 
+    /// Tells the health monitor which machines are stopped, paused or out of disk space.
     fn record_outages(&self) {
         let disks = self.world.disks();
         for machine in &self.machines {
@@ -298,7 +311,8 @@ impl SimCluster {
                     rpc: machine.address(STORE_RPC),
                     placement,
                     hibernate_after_ms: 1_500,
-                    // The other leaders need store support, and renew their leases on demand.
+                    // Only the most recently written range always renews its leader lease while it
+                    // hibernates, so that the others exercise renewal on demand.
                     hibernate_renewed_leases: 1,
                     hibernate_recent_leases: self.recent_leases,
                     hibernate_max_active_replicas: self.max_active_replicas,
@@ -330,9 +344,10 @@ fn router(machine: &Machine, placement: &[String], process: Process) -> ProcessF
         "placement": placement,
         "name": machine.name,
         "limits": {
-            // Shorter than most clock skews, which must not end the window.
+            // The window is shorter than most injected clock skews. That checks that a skewed clock
+            // does not end it early.
             "idempotency_window_ms": 120_000,
-            // Frequent polls meet more locks and elections.
+            // Watches poll often, so that their polls coincide with more locks and elections.
             "watch_progress_interval_ms": 250,
         },
     });
@@ -344,8 +359,10 @@ fn router(machine: &Machine, placement: &[String], process: Process) -> ProcessF
     })
 }
 
-/// Runs all roles, as `holdfast server` does. The first three servers found the cluster.
-/// After a wipe, the first has no seeds and must rejoin by invitation.
+/// Runs all roles, as `holdfast server` does. The first three servers are the initial cluster.
+///
+/// If the first server has lost its disk, it starts without the addresses of any others. It must
+/// then wait until the running cluster contacts it and invites it to rejoin.
 fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) -> ProcessFuture {
     let (seeds, founding) = if is_wiped && machine.name == "s1" {
         (Vec::new(), Founding::OnRequest)

@@ -1,4 +1,8 @@
-//! Low disks, slow disks and slow links on simulated machines.
+//! Makes simulated machines run low on disk space, or slows down their disks or links, for the
+//! checks in `holdfast_tests::degraded`.
+//!
+//! Those checks run on a simulated machine of their own, the *client machine*, which cannot crash
+//! or start others. So it queues each action, and the simulation loop executes it.
 
 use std::net::IpAddr;
 
@@ -44,6 +48,7 @@ pub(crate) fn execute(cluster: &mut SimCluster, requests: &Requests) -> anyhow::
             Action::SlowLink => world.network().limit_bandwidth(ip, Some(SLOW_MEGABITS)),
             Action::Repair => repair(&world, ip),
             Action::Crash | Action::Stop => {
+                // With this downtime, the machine stays down until `Action::Start`.
                 cluster.crash(machine, CrashKind::Process, u32::MAX.into())
             }
             Action::Start => cluster.start_all()?,

@@ -1,8 +1,16 @@
 //! Directed schedules: interleavings that random faults rarely produce.
 //!
-//! Most schedules hold back the sequencer's responses to one store, so that a sealed batch has its
-//! revisions but is not proposed while other operations run. The schedules record their operations,
-//! and the usual invariants are checked afterwards.
+//! A leader *seals* a batch of writes (closes it to further ones), gets its revisions from the
+//! sequencer, and then proposes it. Most schedules hold back the sequencer's responses to one
+//! store, so that a sealed batch has its revisions but is not proposed while other operations run.
+//! The schedules record their operations, and the usual invariants are checked afterwards.
+//!
+//! A write to both ranges is a transaction. It locks its keys in the right range, and commits in
+//! the left one. Its *finish step* then writes the locked keys.
+//!
+//! In the calls below, `recorder.clone().fork()` is a client of the second router. The lease
+//! schedules name a key by a prefix and a number, and the lease ID 0 means no lease. The first
+//! prefix of `LEASED` and of `SET` is in the left range, and the second is in the right one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -205,7 +213,8 @@ impl Schedules<'_> {
         self.release().await;
     }
 
-    /// Another leader serves reads that do not wait for the batch, so it must not be applied.
+    /// The leadership moves away and back while a batch is held. The other leader has served reads
+    /// that did not wait for the batch, so it must not be applied.
     async fn lose_and_regain_leadership(&mut self) -> anyhow::Result<()> {
         let range = self.admin.range_of(RIGHT).await?;
         self.hold_put(self.right, &[RIGHT]).await;
@@ -216,7 +225,8 @@ impl Schedules<'_> {
         Ok(())
     }
 
-    /// Another range serves reads that do not wait for the batch, so it must not be applied.
+    /// The range splits and merges again while a batch is held. The new range has served reads that
+    /// did not wait for the batch, so it must not be applied.
     async fn split_and_merge_back(&mut self) -> anyhow::Result<()> {
         self.hold_put(self.right, &[RIGHT]).await;
         self.admin.split(SPLIT_KEY).await?;
@@ -255,7 +265,8 @@ impl Schedules<'_> {
         self.merge(BOUNDARY).await
     }
 
-    /// The source of a merge must apply no write after its freeze, or only some replicas keep it.
+    /// Clients write while their range is merged into its left neighbor. It must apply no write
+    /// after the entry that freezes it for the merge, or only some replicas would keep that write.
     async fn write_during_merge(&mut self) -> anyhow::Result<()> {
         self.admin.split(SPLIT_KEY).await?;
         make_leader(self.admin, &self.admin.range_of(RIGHT).await?, self.left.id).await?;
@@ -277,7 +288,8 @@ impl Schedules<'_> {
     }
 
     /// The router resends a write whose response was lost. It must not be applied again.
-    /// With small tables, the second router's write evicts its session first.
+    /// In runs that shrink the stores' bounded tables, the second router's write first evicts the
+    /// session that identifies the duplicate.
     async fn retry_applied_write(&mut self) {
         let router = SimCluster::router_ip(0);
         self.warm_up().await;
@@ -409,8 +421,9 @@ impl Schedules<'_> {
         Ok(())
     }
 
-    /// The same for a put that commits in another range, so that only its lock shows it. A put that
-    /// `detaches` the key waits for that lock too, and runs between the listing and the delete.
+    /// A revocation must also wait for a put whose transaction commits in another range, so that
+    /// only its lock shows it. A put that `detaches` the key waits for that lock too, and runs
+    /// between the listing of the lease's keys and their deletion.
     async fn revoke_during_transaction(
         &mut self,
         detaches: bool,
@@ -433,6 +446,8 @@ impl Schedules<'_> {
     /// A router's listing is delayed until another has removed the lease and its ID is reused.
     /// It must not delete the new lease's key.
     async fn clean_up_late(&mut self, number: u64, is_spread: bool) -> anyhow::Result<()> {
+        // Use a range whose leader does not also lead the system range, so that the partition
+        // delays the listing but not the revocation itself.
         let (store, prefix) = match self.admin.system_range().await?.leader_store {
             Some(leader) if leader == self.left.id => (self.right, LEASED[1]),
             _ => (self.left, LEASED[0]),
@@ -537,7 +552,7 @@ impl Schedules<'_> {
             .await
     }
 
-    /// Gives both leaders a lease, and the first router their addresses.
+    /// Gives both leaders a leader lease, and the first router their addresses.
     async fn warm_up(&mut self) {
         self.recorder.put(&[&key(LEFT), &key(RIGHT)]).await;
         self.recorder.get(&key(RIGHT)).await;

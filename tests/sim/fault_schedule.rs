@@ -1,4 +1,9 @@
-//! The seeded fault schedule, which drives the safety phase of a simulation run.
+//! The seeded schedule of random faults for the *fault phase* of a simulation run, after which all
+//! faults end. It runs once per simulated millisecond.
+//!
+//! A *crash point* (here also called a step) is a named place in the code. Once it is *armed*, it
+//! crashes the process that makes a chosen hit, such as the third. A *rollback* restarts a machine
+//! from an earlier snapshot of its disks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -59,7 +64,8 @@ const BOOTSTRAP_STEPS: [CrashPoint; 4] = [
 pub(crate) struct FaultOptions {
     /// Crash processes at this crash point, and afterwards at others too.
     pub(crate) crash_at: Option<CrashPoint>,
-    /// Run the directed schedules instead of random clients and faults.
+    /// Run the *directed* schedules instead of random clients and faults. They force interleavings
+    /// that random faults rarely produce.
     pub(crate) directed: bool,
     /// Select the directed schedules for leases and span locks.
     pub(crate) leases: bool,
@@ -103,7 +109,8 @@ pub(crate) struct FaultSchedule {
     secondary_step: Option<CrashPoint>,
     rng: StdRng,
     snapshot: Option<MachineSnapshot>,
-    /// True if the snapshot is of the first server, from the time when it was alone.
+    /// True if the snapshot is of the server that founded the cluster, from before the others
+    /// joined. That disk names no peer that could reveal the rollback.
     is_old_founder: bool,
     /// The machine with a low disk, a slow disk or a slow link, and the end time of that fault.
     degraded_machine: Option<(IpAddr, u64)>,
@@ -199,6 +206,7 @@ impl FaultSchedule {
         if self.rng.random_ratio(1, 500)
             && let Some(store) = cluster.with_role(MachineRole::Store).choose(&mut self.rng)
         {
+            // Each response needs a permit, so none arrives for the next 4 to 256 ms.
             permits.insert(cluster.machines[*store].ip, 0);
             self.delayed_until = cluster.now + (4 << self.rng.random_range(0..7));
         }
@@ -217,11 +225,13 @@ impl FaultSchedule {
             self.snapshot = Some(MachineSnapshot::take(cluster, machine)?);
         } else if elapsed == ROLLBACK_WINDOW_MS.start {
             self.heal(cluster)?;
+            // `heal` has disarmed the crash points. This arms them again after the window.
             self.crashes_seen = None;
         } else if let Some(snapshot) = self.snapshot.take_if(|_| elapsed == ROLLBACK_AT_MS) {
             let name = snapshot.restore(cluster)?;
             if self.is_old_founder {
-                // It returns before the others, and must not serve without them.
+                // Keep the others down for a while. The founder then starts alone, and must not
+                // serve its old data as a cluster of its own.
                 for other in cluster.with_role(MachineRole::Store) {
                     cluster.crash(other, CrashKind::Process, 3_000);
                 }
@@ -249,6 +259,7 @@ impl FaultSchedule {
                 injector.arm(secondary_step, None);
             }
             let mut steps = CrashPoint::ALL.to_vec();
+            // Only the upgrade scenario reaches these crash points.
             steps.retain(|step| !crate::upgrade::STEPS.contains(step));
             let secondary_step = steps.choose(&mut self.rng).copied().unwrap_or(step);
             injector.arm(
@@ -305,6 +316,7 @@ impl FaultSchedule {
         }
     }
 
+    /// Chooses the target of a fault, with a bias toward stores and the sequencer's leader.
     fn random_machine(&mut self, cluster: &SimCluster) -> usize {
         if let Some(sequencer) = self.sequencer.filter(|_| self.rng.random_bool(0.15)) {
             return sequencer;
@@ -369,6 +381,8 @@ impl FaultSchedule {
             (machine.name.clone(), machine.ip)
         };
         let mut network = cluster.world.network();
+        // 0 isolates the victim, 1 drops its outgoing packets and 2 its incoming ones. 3 divides
+        // all machines into two random groups.
         let kind = self.rng.random_range(0..4);
         let mut one_side = Vec::new();
         for (other, other_ip) in &servers {

@@ -1,5 +1,13 @@
 //! A client that loads records during the faults, as `holdfast backup restore` does. Its keys lie
 //! between those of the other clients, which ignore them.
+//!
+//! A restore *ingests* records: it writes them with the revisions that they have in the backup. The
+//! sequencer allows that only between the begin and the end of a restore, and a restored lease must
+//! not expire before that end.
+//!
+//! The client also checks *marks*, with which a backup detects a rollback of the whole cluster. A
+//! mark is a position in the sequencer's log, and no fault of the simulation may remove it from
+//! there.
 
 use std::time::Duration;
 
@@ -29,7 +37,7 @@ const INTERVAL: Duration = Duration::from_millis(1_500);
 const TTL_SECONDS: u64 = 1;
 
 fn item(prefix: &str, batch: u64) -> Value {
-    // Only revision 1 is at or below the compact revision in every run.
+    // A restored revision must not exceed the compact revision. Only 1 satisfies that in every run.
     let mut item = json!({
         "key": format!("{prefix}-ingest-{batch}"),
         "value": "restored",
@@ -37,6 +45,8 @@ fn item(prefix: &str, batch: u64) -> Value {
         "create_revision": "1",
         "version": batch + 1,
     });
+
+    // The keys of the odd batches have no lease, and an expiry time that is never reached.
     match batch % 2 {
         0 => item["lease"] = LEASE.into(),
         _ => item["expires_ms"] = (1_u64 << 50).into(),
@@ -44,8 +54,9 @@ fn item(prefix: &str, batch: u64) -> Value {
     item
 }
 
-/// Allows ingest writes, and returns a mark for [`verify`]. `PUT /v1/restore` would also stop
-/// merges, and discard the history that the other clients check.
+/// Allows ingest writes, and returns a mark for [`verify`]. It calls the sequencer directly,
+/// because `PUT /v1/restore` would also stop merges, and discard the history that the other clients
+/// check.
 pub(crate) async fn begin(layout: Layout, admin: &Admin) -> anyhow::Result<Value> {
     let sequencer = sequencer_client(admin).await?;
     let deadline = clock::now() + Duration::from_secs(60);
@@ -135,7 +146,7 @@ async fn scan(layout: Layout, prefix: &str) -> anyhow::Result<Value> {
 async fn sequencer_client(admin: &Admin) -> anyhow::Result<SequencerClient> {
     let mut cluster = Value::Null;
     let mut stores = Value::Null;
-    // A crash point can make a request fail.
+    // The simulation may crash the placement member during a request.
     for _ in 0..200 {
         if let (Ok(summary), Ok(list)) = (admin.cluster().await, admin.get("/v1/stores").await) {
             (cluster, stores) = (summary, list);

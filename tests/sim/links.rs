@@ -12,7 +12,7 @@ use holdfast_tests::machine::MachineRole;
 use crate::cluster::SimCluster;
 use crate::layout::Layout;
 
-/// Injects the link fault that `seed` selects.
+/// Injects the link fault that `seed` selects. Returns the longest delay of requests during it.
 pub(crate) async fn run(
     layout: Layout,
     admins: &[Admin],
@@ -27,10 +27,12 @@ pub(crate) async fn run(
         // The shortest TTL of the etcd API.
         lease_ttl: Duration::from_secs(2),
     };
-    // The stride gives consecutive seeds different kinds of faults, and still reaches all.
+    // The list is ordered by kind. A stride of 7 gives consecutive seeds different kinds, and still
+    // reaches all faults because it does not divide their number.
     let fault = faults[seed as usize % faults.len() * 7 % faults.len()];
 
-    // With three voters, four faults hit one of them twice. It must give up the leadership again.
+    // A placement leader that accepts no connections must give up its leadership, even if it has
+    // had to before. With three voters, four such faults in a row hit one of them twice.
     let is_repeated = fault == LinkFault::NoInbound(End::PlacementLeader) && admins.len() > 1;
     let mut longest = Duration::ZERO;
     for _ in 0..if is_repeated { 4 } else { 1 } {

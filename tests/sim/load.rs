@@ -1,4 +1,5 @@
-//! Makes the schedulers spread or gather leaders under the workload.
+//! Checks that the schedulers *spread* leaders over the stores if the workload saturates one, and
+//! otherwise *gather* them on the store that leads the sequencer. The seed selects the case.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,11 +7,13 @@ use std::time::Duration;
 use holdfast_tests::Admin;
 use serde_json::json;
 
-/// Longer than a scheduler's backoff after a crash point has made its operator fail.
+/// Time to wait for the schedulers. An injected crash can make an operator fail, so this is longer
+/// than the time for which the scheduler then backs off.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Returns the stores' `modeled_capacity`. Real CPU readings would not be deterministic. The
-/// workload saturates a store of the lower capacity.
+/// Returns the stores' `modeled_capacity`: the load at which they report full CPU utilization. Real
+/// CPU readings would not be deterministic. The workload saturates a store of the lower capacity,
+/// and never one of the higher.
 pub(crate) fn capacity(seed: u64) -> u64 {
     if seed % 7 < 3 { 200 } else { 1_000_000 }
 }
@@ -19,7 +22,8 @@ pub(crate) fn capacity(seed: u64) -> u64 {
 /// the leaders in place for long enough.
 pub(crate) async fn run(admin: &Admin, seed: u64) -> anyhow::Result<()> {
     let sequencer = async || admin.system_range().await.ok()?.leader_store;
-    // The wait is expensive, so it avoids the first seeds, which most mutants run.
+    // The wait is expensive, so it avoids the first seeds, which most mutation tests run. Remainder
+    // 8 implies the lower `capacity`, and 11 the higher.
     match seed % 21 {
         8 => {
             let is_spread = async || {
@@ -30,7 +34,8 @@ pub(crate) async fn run(admin: &Admin, seed: u64) -> anyhow::Result<()> {
             admin.wait_until("leaders spread", TIMEOUT, is_spread).await
         }
         11 => {
-            // A crash point can make these requests fail.
+            // Move the sequencer's leader, so that the other leaders have to follow. An injected
+            // crash can make these requests fail.
             if let Ok(range) = admin.system_range().await {
                 let to = range
                     .voters()

@@ -5,6 +5,10 @@
 //! (`random.c`), so a failing seed fails again when replayed. By default the test checks the
 //! budgets of round trips, runs a few seeds under a light load and repeats one to check
 //! determinism; `just sim --seeds N` runs more.
+//!
+//! A *directed schedule* is a fixed interleaving that random faults rarely produce. A *crash point*
+//! is a marked step in the code at which a process can be crashed. The *fingerprint* is a hash of a
+//! run, which must be the same whenever its seed is repeated.
 
 mod cluster;
 mod degraded;
@@ -44,7 +48,8 @@ use crate::layout::Layout;
 /// before each of four broken links. They take about 400 simulated seconds.
 const DEFAULT_TIMEOUT_SECONDS: u64 = 480;
 
-/// The think time under `cargo test`. The cost of a run grows with the number of requests.
+/// The pause of each client between two operations under `cargo test`. The cost of a run grows with
+/// the number of requests.
 const LIGHT_LOAD_THINK_MS: u64 = 80;
 
 /// Simulates a cluster in a single thread, injects faults and checks invariants.
@@ -157,7 +162,8 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
     let _failpoints = fail::FailScenario::setup();
     let root_dir = scratch_dir(seed)?;
 
-    // The directed schedules break the links between single roles.
+    // The directed schedules break the links between single roles, so each role needs its own
+    // process.
     let layout = match args.directed {
         true => Layout::SeparateRoles,
         false if args.zones => Layout::ThreeServers,
@@ -165,6 +171,8 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
         false => args.layout.unwrap_or(Layout::for_seed(seed)),
     };
     let is_upgrade_step = |step| upgrade::STEPS.contains(&step);
+    // The seed also selects variants: every fourth runs history GC, and every seventh wipes a store
+    // if the layout has servers.
     let options = FaultOptions {
         upgrade: args.upgrade || args.crash_at.is_some_and(is_upgrade_step),
         crash_at: args.crash_at,
@@ -204,7 +212,7 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates an empty scratch directory named after the seed. Paths are an input to the run.
+/// Creates an empty scratch directory for this seed and process, in memory if possible.
 fn scratch_dir(seed: u64) -> anyhow::Result<PathBuf> {
     let shm = Path::new("/dev/shm");
     let root = if shm.is_dir() {

@@ -1,4 +1,8 @@
 //! Disk rollbacks: one process restarts from a snapshot that was taken earlier in the run.
+//!
+//! Such a process has lost votes and acknowledged entries. It must detect that with the help of its
+//! peers, *quarantine* its data (set it aside) and be rebuilt. See
+//! `docs/internals/disk-rollback.md`.
 
 use holdfast_common::testing::simulation::volume::CrashKind;
 use holdfast_tests::disk_snapshot::{DiskSnapshot, was_quarantined};
@@ -27,6 +31,8 @@ impl MachineSnapshot {
         let files = DiskSnapshot::take(dir)?;
         let mut volumes = cluster.world.volumes();
         volumes.copy(dir, files.path());
+
+        // The copy is what a kill of the process would leave on disk.
         volumes.crash(
             files.path(),
             CrashKind::Process,
@@ -35,7 +41,9 @@ impl MachineSnapshot {
         Ok(Self { machine, files })
     }
 
-    /// Lets the first server of a new cluster run alone for a while, and takes its snapshot.
+    /// Pauses all other machines for 3 s after the first server has founded the cluster, and takes
+    /// that server's snapshot. This is the hardest rollback to detect, because its log names no
+    /// peer yet.
     pub(crate) fn of_founder(cluster: &mut SimCluster) -> anyhow::Result<Self> {
         while !cluster.machines[0].dir().join("placement/raft").exists() {
             anyhow::ensure!(cluster.now < 30_000, "no cluster was founded");

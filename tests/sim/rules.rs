@@ -27,7 +27,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
     while !stop.load(Ordering::Relaxed) {
-        // The empty prefix also moves the sequencer.
+        // Half of the indexes are out of bounds, and select the empty prefix. A rule for that also
+        // applies to the system range, so it moves the sequencer.
         let prefix = KEY_PREFIXES.get(rng.random_range(0..2 * KEY_PREFIXES.len()));
         let prefix = prefix.copied().unwrap_or_default();
         let labels = [format!("host=s{}", rng.random_range(1..=4))];
@@ -89,7 +90,8 @@ async fn converge(admin: &Admin) -> anyhow::Result<()> {
         .await
 }
 
-/// Returns a body that also removes the fields that `rule` lacks.
+/// A PUT keeps the fields that it omits. Returns a body that instead resets those that `rule`
+/// lacks.
 fn whole(rule: Value) -> Value {
     let mut body =
         json!({"replicas": null, "forbid": [], "leader_preference": [], "max_bytes": null});

@@ -1,4 +1,8 @@
 //! One simulation run: bootstraps a cluster, injects faults and checks the invariants.
+//!
+//! The simulated clients (`Scenario`) and the fault schedule advance the run through its phases:
+//! bootstrap, faults, healed and finished. A *crash point* is a named place in the code at which
+//! the simulation can crash a process.
 
 use std::panic;
 use std::path::Path;
@@ -47,6 +51,8 @@ pub(crate) fn run_seed(
     let mut cluster = SimCluster::start(seed, world, root_dir, options.layout, clients, health)?;
     options.arm_bootstrap_crash(&cluster);
 
+    // Some runs that roll back a disk use a very old copy: that of the server that founded the
+    // cluster, from before the others joined. That copy must be taken now.
     let has_old_founder = seed % 7 == 4
         && options.layout.has_servers()
         && options.rollback.is_some()
@@ -55,6 +61,8 @@ pub(crate) fn run_seed(
     let mut old_founder = has_old_founder
         .then(|| rollback::MachineSnapshot::of_founder(&mut cluster))
         .transpose()?;
+    // Advance the simulation one tick at a time. The fault phase runs either a rolling upgrade or a
+    // random schedule of faults.
     let mut schedule = None;
     let (mut restarts, mut upgraded) = (Vec::new(), Ok(()));
     while scenario.phase() != SimPhase::Finished {
@@ -93,6 +101,8 @@ pub(crate) fn run_seed(
     }
 
     let results = scenario.results.lock();
+    // Check the invariants. The bank is a second workload, which transfers money across ranges, and
+    // the coordination clients use leases.
     let [workload, bank] = [&results.workload, &results.bank]
         .map(|client| client.as_ref().map(Recorder::recording).unwrap_or_default());
     let coordination = results
@@ -134,6 +144,7 @@ pub(crate) fn run_seed(
     }
     report("panic", panics.lock().clone());
 
+    // Summarize the run.
     let history = serde_json::to_vec(&workload.history)?;
     let delivered = cluster.world.network().delivered();
     let (mut faults, counts) = schedule

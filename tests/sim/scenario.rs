@@ -1,5 +1,17 @@
 //! The client side of a simulation run: the workload, random admin operations, and the recovery
 //! checks after the faults end.
+//!
+//! This code runs on a simulated machine of its own, the *client machine*. The *simulation loop*
+//! outside it injects the faults, and the two coordinate through `SimPhase`. The clients are:
+//!
+//! * The *workload*, which reads, writes and watches keys.
+//! * The *bank*, which transfers money across ranges in transactions.
+//! * The *coordination* clients, which use leases and a lock.
+//!
+//! Instead of random faults, the options can select a rolling upgrade, the tests of three zones,
+//! the *degraded* checks (low or slow disks, slow links), or *directed* schedules, which force
+//! particular interleavings. A *crash point* is a place in the code at which a run crashes a
+//! process. It can fire from the start, even while the cluster is being set up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +48,8 @@ const BANK_CLIENTS: usize = 4;
 /// Interval and timeout of the lookups of the sequencer's leader.
 const SEQUENCER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time after which a wiped store can no longer pass for a healthy one.
+/// Time to wait after a store's disks were erased, before checking that all ranges are replicated.
+/// An earlier check could still count the erased replicas as healthy.
 const LOAD_AFTER_WIPE: Duration = Duration::from_secs(10);
 
 /// The phase of a simulation run.
@@ -61,6 +74,7 @@ pub(crate) struct Scenario {
     pub(crate) sequencer_leader: Mutex<Option<String>>,
     pub(crate) clock_skews: directed::ClockSkews,
     pub(crate) machine_actions: Requests,
+    /// The state of the simulated administrator who finalizes an upgrade.
     pub(crate) operator: Mutex<upgrade::Operator>,
     pub(crate) health: Arc<HealthMonitor>,
     pub(crate) results: Mutex<ClientResults>,
@@ -134,6 +148,7 @@ impl Scenario {
             .wait_settled(3, Duration::from_secs(30))
             .await
             .context("the cluster did not bootstrap")?;
+        // These two modes run their own checks instead of the clients below.
         if self.options.zones {
             liveness::wait_writable(&layout.router_urls()).await?;
             zones::run(admin, self.world.clone()).await?;
@@ -149,13 +164,16 @@ impl Scenario {
             return self.record_final_state(admin).await;
         }
 
-        // The default is longer than the time between two faults. A crash point can make this fail.
+        // Shorten the delay of load-based splits, whose default is longer than the time between two
+        // faults. Ignore a failure, because a crash point can cause one.
         let _ = admin.configure(json!({"split_load_after_ms": 1_000})).await;
         if self.options.collects_history {
             admin
                 .configure(json!({"history_retention_seconds": 10, "history_retention_bytes": 0}))
                 .await?;
         }
+        // Start the clients. Directed schedules send their own requests, and only use the
+        // recorders.
         let mut coordination = Coordination::open(&layout.router_urls(), seed, 1).await?;
         let coordination_client = coordination.client();
         self.results.lock().coordination = Some(coordination_client.clone());
@@ -185,6 +203,8 @@ impl Scenario {
             false if self.options.upgrade => self.run_upgrade(&admins, seed).await,
             false => self.run_faults(&admins, &workload, seed).await,
         };
+        // Stop the clients and compare the replicas even if the run has failed, so that the
+        // histories are complete.
         coordination.stop_clients();
         let mut stopped = workload.stop().await?;
         let compared = replica_check::verify_each_replica(admin, &mut stopped).await;
@@ -198,11 +218,13 @@ impl Scenario {
         if self.options.upgrade {
             return self.record_final_state(admin).await;
         }
-        // Only some runs end the restore, because that leaves less history to compare on the disks.
+        // `run_faults` began a restore, so that a client could ingest records. Ending it discards
+        // the history and leaves less to compare on the disks, so only some runs do.
         if !self.options.directed && self.options.collects_history {
             ingest::end(layout, admin).await?;
         }
-        // These checks take turns, because each leaves stores unfit to lead for a while.
+        // The degraded checks and the link faults each make the placement driver avoid some stores
+        // as leaders for a while, which would disturb the other. So the seed selects one of them.
         if !self.options.directed && layout.has_servers() && seed % 11 >= 6 {
             self.run_degraded(&admins, seed).await?;
         } else if !self.options.directed && !self.options.wipe_store {
@@ -256,6 +278,8 @@ impl Scenario {
         seed: u64,
     ) -> anyhow::Result<()> {
         let layout = self.options.layout;
+        // Begin a restore, so that records can be ingested as from a backup. `mark` is a position
+        // in the sequencer's log, which no fault may lose.
         let mark = ingest::begin(layout, &admins[0]).await?;
         let bank = Bank::open(layout.router_urls(), BANK_CLIENTS, seed).await?;
         self.results.lock().bank = Some(bank.recorder());
@@ -264,13 +288,14 @@ impl Scenario {
         workload
             .wait_for_progress(50, Duration::from_secs(30))
             .await?;
+        // Check that the schedulers place the leaders according to the load.
         if self.options.think_time.is_zero() {
             load::run(&admins[0], seed).await?;
         }
         let stop = Arc::new(AtomicBool::new(false));
         let changes_task =
             tokio::task::spawn_local(admin_ops::run(admins.to_vec(), seed, stop.clone()));
-        // The rules need a fourth store.
+        // Some runs also change a placement rule, which needs a fourth store to move replicas to.
         let has_spare_store = layout != Layout::ThreeServers && !self.options.wipe_store;
         let rules_task = (seed % 5 == 3 && has_spare_store)
             .then(|| tokio::task::spawn_local(rules::run(admins.to_vec(), seed, stop.clone())));
@@ -285,6 +310,7 @@ impl Scenario {
             () = self.track_sequencer(admins) => {}
         }
         stop.store(true, Ordering::Relaxed);
+        // The faults have ended. Wait for the recovery and for all tasks before returning an error.
         let writable = liveness::wait_writable(&layout.router_urls()).await;
         let changes = changes_task.await?;
         if let Some(task) = rules_task

@@ -1,4 +1,5 @@
-//! Saves snapshots during the faults. The history checker compares those that succeed.
+//! Saves snapshots of the whole key space through etcd's `Snapshot` call, while the simulation
+//! injects faults. The history checker verifies the contents of those that succeed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,6 +3,11 @@
 //! Both binaries are this build, with different [`SupportedVersions`]. The simulation loop runs
 //! [`run`], which restarts the machines and inspects their disks. The client machine runs
 //! [`operate`], which calls the admin API on its behalf.
+//!
+//! *Finalizing* switches the cluster to the new version in two phases
+//! (`docs/internals/upgrades.md`). The *required* version rises first, which excludes the old
+//! binary. A member or store is *fenced* once it has synced that to its `IDENTITY` file. Only when
+//! all are fenced may the *active* version rise, which selects the formats in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -53,7 +58,7 @@ const INSPECTION_INTERVAL_MS: u64 = 100;
 /// Maximum duration of each wait, in milliseconds.
 const TIMEOUT_MS: u64 = 90_000;
 
-/// The state that [`run`] and [`operate`] share.
+/// The state of the simulated administrator, which [`run`] and [`operate`] share.
 #[derive(Default)]
 pub(crate) struct Operator {
     /// True while the client must request finalizing.
@@ -83,7 +88,8 @@ pub(crate) async fn operate(admins: &[Admin], operator: &Mutex<Operator>) {
             operator.lock().observe(status);
         }
 
-        // The placement leader must finish without further requests.
+        // Send no request once finalizing has begun, because the placement leader must finish by
+        // itself.
         if !operator.lock().is_requesting || operator.lock().has_begun {
             continue;
         }
@@ -123,7 +129,8 @@ struct Upgrade<'a> {
     log: &'a mut Vec<String>,
     /// The state in the `IDENTITY` of each member and store, by directory.
     synced: BTreeMap<PathBuf, VersionState>,
-    /// The highest applied index that any replica had at the old version, by the key of its row.
+    /// The highest applied index that any replica had at the old version. The key is that of the
+    /// *range row*, in which a replica stores its applied index and its version.
     last_old_index: BTreeMap<Vec<u8>, u64>,
     /// The lowest applied index that any replica had at the new version.
     first_new_index: BTreeMap<Vec<u8>, u64>,
@@ -172,6 +179,8 @@ impl Upgrade<'_> {
         let deadline = self.cluster.now + TIMEOUT_MS;
         let mut crashes = self.cluster.injected_crashes.len();
         let mut is_fenced = false;
+
+        // The machines that run the old binary again, and the time at which each gets the new one.
         let mut upgrade_at = BTreeMap::new();
         while !self.is_finished() {
             let now = self.cluster.now;
@@ -182,6 +191,7 @@ impl Upgrade<'_> {
             );
             self.tick()?;
 
+            // Roll back half of the machines that have crashed since the last tick.
             while let Some((_, name, step)) = self.cluster.injected_crashes.get(crashes).cloned() {
                 crashes += 1;
                 let machine = self.cluster.find(&name).context("unknown machine")?;
@@ -190,7 +200,8 @@ impl Upgrade<'_> {
                     upgrade_at.insert(machine, now + 4_000);
                 }
 
-                // This store has passed the check, but has probably not learned the result.
+                // The leader has just required the new version, after checking that all stores
+                // support it. Roll back one store, which has probably not learned of that yet.
                 if step == CrashPoint::UpgradeRequired {
                     let (store, downtime_ms) = (
                         self.choose(MachineRole::Store),
@@ -208,12 +219,14 @@ impl Upgrade<'_> {
                 self.restart(machine, NEW, 1);
             }
 
+            // The second phase begins, so crash once more while the active version is synced.
             if !is_fenced && self.unfenced().is_none() {
                 is_fenced = true;
                 SYNC_STEPS.into_iter().for_each(|step| self.arm(step));
             }
         }
 
+        // Stop the crashes, and check that every disk has the new version.
         for step in STEPS {
             self.cluster.world.crash_injector().arm(step, None);
         }
@@ -267,6 +280,8 @@ impl Upgrade<'_> {
             && processes.all(|it| it["release"].is_string())
     }
 
+    /// Makes a machine crash at `step`. Every member and store passes the sync steps, so for those
+    /// one of the next four passes is chosen at random.
     fn arm(&mut self, step: CrashPoint) {
         let hits = if SYNC_STEPS.contains(&step) { 4 } else { 1 };
         let nth = self.rng.random_range(1..=hits);

@@ -1,5 +1,8 @@
-//! Checks access control. The other clients have no credentials, so this runs after them, with its
-//! own faults.
+//! Checks in the simulation that a user loses access on every router once its password is changed
+//! or its role revoked, even if a placement member is partitioned during that change.
+//!
+//! The simulation's other clients have no credentials, so this runs after them, with its own
+//! faults.
 
 use std::time::Duration;
 
@@ -17,14 +20,15 @@ use tokio::time::sleep;
 use crate::cluster::SimCluster;
 use crate::layout::Layout;
 
-/// The key to which the users have rights, and another one, in base64.
+/// The key to which the users have rights (`uuu`), and one to which they have none (`vvv`), in
+/// base64.
 const OWN_KEY: &str = "dXV1";
 const FOREIGN_KEY: &str = "dnZ2";
 
 /// Long enough for an election, and for the routers to find the new leader.
 const ISOLATION: Duration = Duration::from_secs(6);
 
-/// A router, and a login or an empty string.
+/// A router's client, and the token of a login. The token is empty for anonymous requests.
 #[derive(Clone, Copy)]
 struct Session<'a>(&'a Client, &'a str);
 
@@ -112,6 +116,8 @@ pub(crate) async fn run(layout: Layout, world: &SimWorld, seed: u64) -> Result<(
     let root = &anonymous.log_in("root").await?;
 
     for (round, member) in (seed as usize..).zip(&layout.admin_urls()) {
+        // Rounds alternate between the two ways to withdraw access, and each pair of rounds uses
+        // the next router. The seed selects the first round.
         let router = &routers[round / 2 % routers.len()];
         let name = &round.to_string();
         Session(&routers[0], root).add_user(name, "app").await?;
@@ -125,6 +131,8 @@ pub(crate) async fn run(layout: Layout, world: &SimWorld, seed: u64) -> Result<(
             anyhow::Ok(())
         };
         expect_everywhere(200).await?;
+
+        // As in etcd, an empty range end selects one key, and "\0" also selects all later keys.
         let session = Session(router, user);
         ensure!(
             session.may_watch("").await?,
@@ -136,6 +144,7 @@ pub(crate) async fn run(layout: Layout, world: &SimWorld, seed: u64) -> Result<(
         );
         race_revocations(Session(router, root), session).await?;
 
+        // A new password ends the login (401). A revoked role leaves it without rights (403).
         let (path, body, denied) = match round % 2 {
             0 => (
                 "auth/user/changepw",
@@ -178,7 +187,8 @@ async fn isolate(url: &str, world: &SimWorld, delay_ms: u64) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `user` cannot revoke a lease to which `root` attaches a foreign key meanwhile.
+/// Revoking a lease deletes its keys, so `user` must not revoke one that has a foreign key. Races
+/// the revocation against a put by `root` that attaches such a key. At most one may succeed.
 async fn race_revocations(root: Session<'_>, user: Session<'_>) -> Result<()> {
     for delay_ms in (0..40).step_by(4) {
         let (_, granted) = root

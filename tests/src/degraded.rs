@@ -1,5 +1,5 @@
-//! Checks that a cluster makes progress while disks are low or slow, or links are slow. The
-//! simulation and the fault tests share these checks.
+//! Checks that a cluster makes progress while disks are *low* (almost full) or slow, or links are
+//! slow. The simulation and the fault tests share these checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -92,7 +92,8 @@ impl<M: Machines> DegradedTest<'_, M> {
     pub async fn run(mut self, scenario: Scenario) -> anyhow::Result<()> {
         let admin = &self.admins[0];
         admin.wait_settled(3, SLOW_TIMEOUT).await?;
-        // A replacement has the name of its predecessor, and a higher ID.
+        // Find the server that leads the sequencer, which is the `victim`. A store that has
+        // replaced another has the same name and a higher ID, so the map keeps that one.
         let stores = admin
             .store_names()
             .await?
@@ -121,6 +122,7 @@ impl<M: Machines> DegradedTest<'_, M> {
         victim: usize,
         id: u64,
     ) -> anyhow::Result<()> {
+        // Degrade the victim. Writes through another server must go on.
         let healthy = (victim + 1) % names.len();
         self.machines.apply(&names[victim], action)?;
         let started = Instant::now();
@@ -129,7 +131,8 @@ impl<M: Machines> DegradedTest<'_, M> {
             sleep(POLL_INTERVAL).await;
         }
 
-        // The degraded server goes last. While another is down, the quorum may need it.
+        // Restart the servers in turn, the degraded one last. While another is down, the quorum may
+        // need it. Writes may then be slow, and with a low disk none is expected to succeed.
         for step in 1..=names.len() {
             if action == Action::LowDisk {
                 self.check_leads_nothing(healthy, id).await?;
@@ -205,6 +208,7 @@ impl<M: Machines> DegradedTest<'_, M> {
                 String::from_utf8_lossy(&response.body)
             );
         }
+        // Two copies are 16 MiB. Much more means that the leader has sent entries again.
         sleep(2 * SLOW_SYNC).await;
         let bytes = sent()? - before;
         ensure!(

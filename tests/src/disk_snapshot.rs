@@ -25,8 +25,9 @@ impl DiskSnapshot {
         &self.copy
     }
 
-    /// Rolls the directory back. As with a volume snapshot, `IDENTITY` keeps its inode, so the
-    /// process cannot recognize the directory as a copy.
+    /// Rolls the directory back. A process recognizes a copied directory because its `IDENTITY`
+    /// file records its own inode. A volume snapshot preserves inodes, so this overwrites that file
+    /// in place.
     pub fn restore(self) -> anyhow::Result<()> {
         remove_all_but_identity(&self.dir)?;
         copy_contents(&self.copy, &self.dir)?;
@@ -34,7 +35,8 @@ impl DiskSnapshot {
     }
 }
 
-/// Returns true if the process that owns `dir` has quarantined its data at some time.
+/// Returns true if the process that owns `dir` has ever *quarantined* its data: marked it as
+/// unusable or moved it aside, because it was corrupt or rolled back.
 pub fn was_quarantined(dir: &Path) -> bool {
     let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.any(|entry| {

@@ -1,5 +1,9 @@
 //! Checks that a cluster makes progress while one link is broken, or while one process accepts no
 //! connections. The simulation and the fault tests share these checks.
+//!
+//! The cluster must send the traffic of a broken link through a third process, a *relay*
+//! (`docs/internals/relays.md`). It must also name the link in its health, and move the leaders off
+//! a store that accepts no connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -90,7 +94,8 @@ impl LinkFault {
 
 /// A network in which links can break.
 pub trait Network {
-    /// Returns the two processes to separate for a fault between the roles with these names.
+    /// Returns the two processes to separate for a fault between the roles with these names. If one
+    /// server has both roles, an implementation substitutes another server for one end.
     fn link(&self, ends: [String; 2]) -> [String; 2] {
         ends
     }
@@ -124,6 +129,8 @@ impl LinkTest<'_> {
         network: &mut impl Network,
     ) -> anyhow::Result<Duration> {
         self.wait_until_repaired().await?;
+
+        // Resolve the roles to the processes that have them now.
         let [one, other] = fault.ends();
         let one_name = self.name(*one).await?;
         let named = if let LinkFault::NoInbound(_) = fault {
@@ -162,7 +169,9 @@ impl LinkTest<'_> {
         Ok(longest.into_iter().max().unwrap_or_default())
     }
 
-    /// Waits until earlier faults cannot leave the leaders that `fault` displaces without a target.
+    /// Waits until the leaders that `fault` displaces have stores to move to. The placement driver
+    /// avoids a store for a minute after it has needed relays, so earlier faults could exclude all
+    /// of them.
     ///
     /// # Errors
     /// Fails if health keeps reporting a broken link.
@@ -243,8 +252,10 @@ impl LinkTest<'_> {
             };
             operators.retain(|operator| ended.iter().all(|old| old["id"] != operator["id"]));
 
-            // A leader may change twice, or once by an election and once for each operator. The
-            // schedulers stay on because they could cause flapping, which `terms` detects.
+            // `seen` is the sequence of stores that have led the range. Its leader may change
+            // twice, or once by an election and once for each operator. The schedulers stay on
+            // because they could cause flapping, so also check that no store becomes leader a third
+            // time (`terms`).
             for (range, leader) in &leaders {
                 let seen = history.entry(*range).or_default();
                 seen.push(leader.clone());
@@ -313,6 +324,8 @@ async fn use_keys(client: &Client, longest: &mut Duration) -> anyhow::Result<()>
                 put = client.put(&*key, "alive").await?;
             }
             ensure!(put.status < 300, "PUT {key}: {:?}", put.code());
+
+            // Wait for the event of this put.
             while watch.next_event().await?.id.and_then(|id| id.parse().ok()) < put.revision {}
             let scan = client.request(Method::GET, &format!("/v1/kv?prefix={key}"));
             let scan = client.send(scan).await?;

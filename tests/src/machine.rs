@@ -198,7 +198,8 @@ impl Machine {
         })
     }
 
-    /// Returns the crash point at which the process crashed, if any.
+    /// Returns the crash point at which the process crashed, if any. A *crash point* is a named
+    /// place in the code at which the simulation can kill the process.
     pub fn crashed_at(&self, world: &SimWorld) -> Option<CrashPoint> {
         self.process.as_ref()?;
         world.crash_injector().crashed_at(self.ip)
@@ -230,8 +231,9 @@ impl Machine {
         }
         self.paused_until = 0;
         if crash == CrashKind::PowerLoss {
-            // These files are never synced, so they may be arbitrarily stale after a power loss.
-            // Simulate the worst case.
+            // Each database records the number of its last durable WAL batch in the file
+            // `acknowledged`. That write is not synced, so it may be arbitrarily stale after a
+            // power loss. Simulate the worst case.
             for database in ["raft", "data", "placement/raft", "store/raft", "store/data"] {
                 // Keep the file, or the directory of an in-memory database would look erased.
                 let path = self.dir.join(database).join("acknowledged");

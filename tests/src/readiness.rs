@@ -15,7 +15,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::workload::{KEY_PREFIXES, probe_key};
 use crate::{Admin, Client, HttpResponse};
 
-/// A server that is still catching up is not ready, although its router serves requests.
+/// A server that is still catching up is not ready, although its router serves requests. So this
+/// path excludes that check, `non_learner`.
 const READINESS_PATH: &str = "/readyz?exclude=non_learner";
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,8 +30,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of samples that span the 5 s within which readiness must change.
 const READINESS_SAMPLES: usize = 11;
 
-/// Number of samples that span more than [`REQUEST_TIMEOUT`]. A router that restarts between two
-/// samples is not ready, but the requests that wait for it succeed.
+/// Number of samples for which a restarting router must be unready before that counts as wrong.
+/// They span more than [`REQUEST_TIMEOUT`], because a router that restarts between two samples is
+/// not ready, but the requests that wait for it succeed.
 const RESTART_SAMPLES: usize = 6;
 
 /// Parts of the reasons that a router gives only while it stops or starts.
@@ -203,8 +205,10 @@ fn check_last(samples: &[Sample], onsets: &[Range<Duration>]) -> Option<&'static
         return Some("the router is not ready, but requests have succeeded for 5 s");
     }
 
-    // Health may have reported one fault and its end, and needs 5 s to detect the next. The
-    // requests of the last sample can still fail because of a fault that begins after it.
+    // Two faults in a row can make requests fail throughout, although health is rightly `ok` for a
+    // while: it has reported the first fault and its end, and needs 5 s to detect the second. So
+    // ignore an `ok` if health reported a problem in this period and a fault began in it. The
+    // period includes the time for which the requests of the last sample run.
     let first = samples.get(samples.len().checked_sub(HEALTH_SAMPLES)?)?;
     let has_new_fault = onsets
         .iter()

@@ -60,7 +60,8 @@ impl Transport {
     }
 
     async fn send_simulated(&self, request: reqwest::Request) -> anyhow::Result<RawResponse> {
-        // Like a real machine, a simulated one does not close its connections when it loses power.
+        // A simulated machine that loses power does not close its connections. Without a timeout, a
+        // request to it could wait forever.
         let timeout = request.timeout().copied().unwrap_or(DEFAULT_TIMEOUT);
         let exchange = self.exchange(request);
         clock::timeout(timeout, exchange)

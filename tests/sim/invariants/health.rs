@@ -1,8 +1,9 @@
 //! Health: while it is `ok`, every range and the placement driver keep a quorum without any one
 //! machine, and without any one zone.
 //!
-//! The client machine samples health throughout a run. It takes only the voters from the placement
-//! driver. The zones and the machines' condition come from the simulation.
+//! The client machine samples the cluster's reported health throughout a run. For each `ok`, it
+//! checks that claim. It takes only the lists of voters from the placement driver. The zones, and
+//! which machines are down, come from the simulation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,7 +26,8 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// was in flight and [`SAMPLE_TIMEOUT`].
 const DETECTION_MS: u64 = 6_500;
 
-/// A scheduler backs off for a minute after a fault has failed its operator.
+/// Time allowed for a repair. A scheduler backs off for a minute after a fault has failed its
+/// operator.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The machines' condition, and the findings.
@@ -90,7 +92,8 @@ impl HealthMonitor {
         let names = admin.store_names().await?;
         let zone = |store: &u64| layout.zone_of(names.get(store)?);
 
-        // A store that has replaced another has the same name and a higher ID.
+        // Choose a machine without a voter. A store that has replaced another has the same name and
+        // a higher ID, so search from the end. Then move a voter there from another zone.
         let is_unused = |name| voters.iter().all(|voter| names.get(voter) != Some(name));
         let to = names
             .iter()
@@ -131,6 +134,8 @@ impl HealthMonitor {
     fn check(&self, group: &Group, layout: Layout) -> Option<String> {
         let Group { name, voters, .. } = group;
         let outages = self.outages.lock();
+
+        // A voter that failed only recently still counts, because health cannot know of it yet.
         let is_usable = |machine: &&String| {
             let outage_ms = SimCluster::ip_of(machine).and_then(|ip| outages.get(&ip));
             outage_ms.is_some_and(|ms| *ms <= DETECTION_MS)
@@ -155,7 +160,7 @@ async fn sample(admin: &Admin) -> anyhow::Result<Option<Vec<Group>>> {
     const RANGES: &str = "/v1/ranges?system=true&limit=1000";
     let before = admin.get(RANGES).await?;
     let cluster = admin.cluster().await?;
-    // A directed schedule gives up redundancy on purpose.
+    // A scenario in `directed.rs` lowers the replication factor to 1 on purpose.
     if cluster["health"] != "ok" || cluster["replication_factor"] == 1 {
         return Ok(None);
     }

@@ -1,7 +1,13 @@
-//! Replica consistency: all replicas of a range have the same records and the same history, except
-//! for history that one of their stores may have collected. The clients have stopped, and the rows
-//! on disk are compared one by one. Each value row must have one owner, and old ones must be
-//! deleted.
+//! Replica consistency: all replicas of a range have the same records and the same history. The
+//! clients have stopped, and the rows on disk are compared one by one.
+//!
+//! The history consists of *undo rows*, each with the record that one change replaced. Each store
+//! deletes those below its own *GC revision*, so only the history from the highest GC revision on
+//! is compared.
+//!
+//! A large value is in a separate *value row*. Each value row must have exactly one *owner*, a
+//! record or an undo row, and must be gone once its owner is below the store's GC revision. See
+//! `docs/internals/history.md`.
 
 use std::collections::BTreeMap;
 
@@ -59,6 +65,8 @@ fn compare(cluster: &SimCluster, results: &ClientResults, range: &Range) -> anyh
         let own_gc_revision = Revision(stored.transpose()?.map_or(0, u64::from_le_bytes));
         gc_revision = gc_revision.max(own_gc_revision.0);
 
+        // Collect the range's rows. Each owner takes its value row out of `values`, so any that
+        // remain have no owner.
         let within = |interval: keys::Interval| disk.range(interval.start..interval.end);
         let keys::Interval { start, end } = keys::value_rows(&span);
         let mut values = BTreeMap::from_iter(values.range(start..end));

@@ -2,6 +2,9 @@
 //!
 //! Either the links between the zones or the disks are slow, and nothing else takes time. The
 //! duration of a request, in units of that delay, is then its exact count.
+//!
+//! There are two ranges, split at `m`, so the keys `a/1` and `x` are in different ones. The server
+//! in the first zone leads both, and the sequencer.
 
 use std::time::Duration;
 
@@ -30,6 +33,7 @@ const WATCH_START: Duration = Duration::from_millis(750);
 enum Operation {
     Get,
     Scan,
+    /// A stale or `serializable` read, which the nearest replica serves. So is `LocalScan`.
     LocalGet,
     LocalScan,
     Put,
@@ -121,6 +125,8 @@ async fn count(client: &Client, operation: Operation) -> anyhow::Result<Vec<(Api
             let duration = duration.with_context(|| format!("{operation:?}, {api:?}"))?;
             counts.push(duration.div_duration_f64(UNIT) as u32);
         }
+
+        // Drop the first measurement, which is a warm-up.
         results.push((api, counts.split_off(1)));
     }
     Ok(results)
@@ -138,7 +144,8 @@ async fn measure(
     let mut lease = Value::Null;
     match operation {
         Operation::LockAndUnlock => {
-            // A session's lease has been used in the range before.
+            // A client usually takes many locks with one lease. So lock once beforehand, and
+            // measure a lease that the range has already seen.
             lease = etcd(client, "lease/grant", json!({"TTL": 600})).await?["ID"].take();
             run_etcd(client, operation, &lease).await?;
         }

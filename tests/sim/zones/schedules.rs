@@ -1,7 +1,14 @@
-//! Directed schedules for reads on the local replica, and for deletes in one entry.
+//! Fixed interleavings for the requests that save round trips: *local reads*, which are
+//! `serializable` reads on the router's nearest replica, and deletes that take one log entry
+//! instead of locks.
 //!
-//! The first server leads the sequencer and the left range, and the third the right range. Clients
-//! use the second, whose replicas learn of each commit late.
+//! The first server leads the sequencer and the left range, which has the key `a`. The third leads
+//! the right range, which has `x` and `y/`. Clients mostly use the second, whose replicas learn of
+//! each commit late. A `UNIT` is one round trip between zones.
+//!
+//! A leader *seals* a batch of writes (closes it to further ones), gets its revisions from the
+//! sequencer, and then proposes it. A test *holds* a write by delaying the sequencer's response, so
+//! that the write has a revision but is not in the log.
 
 use std::time::Duration;
 
@@ -13,7 +20,8 @@ use tokio::time::sleep;
 
 use super::{BOUNDARY, UNIT, Zones, encode, etcd, key, prefix, put, serializable};
 
-/// Time after which a leader no longer sends its commit index at once to a follower that was read.
+/// A leader sends each new commit index at once to a follower that has recently served a read.
+/// After this time it no longer does, so the follower lags again.
 const READS_FORGOTTEN: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(zones: &Zones<'_>) -> anyhow::Result<()> {
@@ -69,6 +77,9 @@ async fn read_idle_range(zones: &Zones<'_>) -> anyhow::Result<()> {
 }
 
 /// A local read must not claim a revision while the leader has yet to propose an earlier write.
+///
+/// The put of `x` is held, and a put in the other range then gets a higher revision. The read's
+/// header must be at least that revision, so the read must wait for `x`.
 async fn read_behind_sealed_write(zones: &Zones<'_>) -> anyhow::Result<()> {
     let (writer, reader) = (zones.servers[2].client(), zones.servers[1].client());
     warm_up(&reader).await?;
@@ -146,7 +157,8 @@ async fn warm_up(client: &Client) -> anyhow::Result<()> {
     read(client, "x").await.map(drop)
 }
 
-/// Lets the right range's leader process this many allocation responses, and holds the next one.
+/// Lets the right range's leader process this many responses from the sequencer, and holds the next
+/// one.
 fn permit(zones: &Zones<'_>, responses: usize) {
     let leader = zones.servers[2].ip;
     zones.world.allocation_permits().insert(leader, responses);

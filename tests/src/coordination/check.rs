@@ -3,6 +3,16 @@
 //! It derives from the watcher's events the revisions at which each version of a key existed. If
 //! the watcher skips compacted revisions, later versions are still known to exist, but the checks
 //! that depend on a key's absence stop.
+//!
+//! The workload has four groups of keys. Each value describes the request that wrote it:
+//!
+//! * A key under `LEASED` holds the ID of its lease, or 0. Only the end of that lease may remove
+//!   it.
+//! * The keys under `LOCK` are the contenders for a lock. Each holder writes `LOCK_KEY LEASE_ID` to
+//!   the key under `GUARDED`.
+//! * The keys under `SET` are removed only by a range delete of all of them.
+//! * A *range comparison* is a transaction that deletes the set if all its keys were written before
+//!   a revision, the operand. It writes `RESULT OPERAND` to the key under `COMPARISON`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -79,12 +89,14 @@ impl<'a> Versions<'a> {
         let mut position = 0;
         let mut first_gap = None;
         for watch in watches {
+            // This connection did not resume from a revision, so changes may be missing before it.
             if watch.after.is_none() {
                 first_gap.get_or_insert(position);
                 latest.clear();
             }
             for events in watch.events.split_inclusive(|event| event.id.is_some()) {
-                // The next connection repeats an incomplete revision.
+                // Only the last event of a revision has an ID. If the connection broke before that
+                // event, the next connection repeats the whole revision.
                 let Some(id) = events.last().and_then(|event| event.id) else {
                     break;
                 };
@@ -181,6 +193,8 @@ impl CoordinationHistory {
                 violations.push(format!("lease ended early: {grant:?}"));
             }
         }
+        // An ID can be granted several times. Assign each version to the first grant of its ID that
+        // had not ended when it was written.
         let mut attached = vec![Vec::new(); self.grants.len()];
         for &(version, id) in leased {
             let index = self.grants.iter().position(|grant| {
@@ -196,6 +210,7 @@ impl CoordinationHistory {
                 None => violations.push(format!("key without a lease was removed: {version:?}")),
             }
         }
+        // All keys of a grant must be removed at one revision, and only once it may have ended.
         for (grant, versions) in self.grants.iter().zip(attached) {
             let removals = versions.iter().filter_map(|version| version.removed_at());
             let end = removals.chain(grant.end_revision).min();
@@ -220,6 +235,7 @@ impl CoordinationHistory {
     fn check_set(&self, versions: &Versions<'_>, violations: &mut Vec<String>) {
         let set = versions.under(&SET);
         let live_at = |revision| set.iter().filter(move |key| key.live.contains(&revision));
+        // Collect the revisions at which a range delete ran. The set must be empty at each.
         let mut empty_at: Vec<u64> = set.iter().filter_map(|key| key.removed_at()).collect();
         for &(revision, deleted) in &self.range_deletes {
             let removed = set.iter().filter(|key| key.removed_at() == Some(revision));
@@ -235,6 +251,7 @@ impl CoordinationHistory {
             let (result, operand) = comparison.fields();
             let holds = live_at(revision - 1).all(|key| key.live.start < operand);
             let held = result == "true";
+            // After a gap, an unknown key may explain a result of "false", but never one of "true".
             if held != holds && (held || revision <= versions.complete_through) {
                 violations.push(format!("wrong range comparison: {comparison:?}"));
             }

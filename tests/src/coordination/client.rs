@@ -1,4 +1,10 @@
-//! The requests of the coordination workload.
+//! The requests of the coordination workload, which tests leases, a lock and range deletes under
+//! faults. Each request is recorded in a history, which is checked afterwards.
+//!
+//! Each run of the workload is a *round*, with its own keys and lease IDs. The *set* is a span of
+//! keys that only range deletes remove. The *guarded key* is one that only the lock's holder
+//! writes. A value describes the request that wrote it, so that the checker can also verify
+//! requests whose response was lost.
 
 use std::sync::Arc;
 
@@ -72,6 +78,7 @@ impl CoordinationClient {
         Some(response)
     }
 
+    /// Sends a request to etcd's JSON gateway.
     async fn gateway(&mut self, path: &str, body: Value) -> Option<Value> {
         parse::json(&self.send(Method::POST, path, body).await?)
     }
@@ -122,7 +129,9 @@ impl CoordinationClient {
         Some(revision)
     }
 
-    /// Grants a lease and returns its ID. `id` reuses an ID whose only revocation has succeeded.
+    /// Grants a lease and returns its ID. By default, the ID is new: it consists of the round and
+    /// the time. To reuse an ID, pass it as `id`. Its previous lease must have been revoked with a
+    /// single request that succeeded.
     pub async fn grant(&mut self, id: Option<u64>, ttl_seconds: u64) -> Option<u64> {
         let now = self.recorder.shared.now();
         let id = id.unwrap_or((self.round << 40) + now);
@@ -165,6 +174,8 @@ impl CoordinationClient {
         self.record_end().await
     }
 
+    /// Records that a response has reported the lease as ended, and the current revision after
+    /// that.
     async fn record_end(&mut self) -> Option<()> {
         let now = self.recorder.shared.now();
         self.update(|grant| grant.ended = grant.ended.or(Some(now)));
@@ -188,6 +199,9 @@ impl CoordinationClient {
             return Some(false);
         }
         let records = self.recorder.scan(all_keys(), false, None).await?;
+
+        // A put stores its lease ID as the value, or 0. The results of comparisons and the guarded
+        // key have no lease either, and their values contain a space.
         let has_no_lease = |value: &str| value == "0" || value.contains(' ');
         Some(records.iter().all(|record| has_no_lease(&record.value)))
     }
@@ -214,7 +228,8 @@ impl CoordinationClient {
         Some(())
     }
 
-    /// Deletes all keys of the set if all were written before `revision`.
+    /// Deletes all keys of the set if all were written before `revision`. The same transaction
+    /// stores the result of that comparison in a key, for the checker.
     pub async fn delete_set_if_older(&mut self, revision: u64) -> Option<()> {
         let mut compare = set_span();
         compare["target"] = json!("MOD");

@@ -3,6 +3,10 @@
 //!
 //! A watcher records every change to the workload's keys. Each value describes the request that
 //! wrote it, so the checker also covers requests with an unknown outcome.
+//!
+//! All keys start with "m", and the constants below divide them by use. The *set* is a span of keys
+//! that clients insert one by one and delete all at once. A *range comparison* is an etcd
+//! transaction that deletes the set only if all its keys are older than a given revision.
 
 mod check;
 mod client;
@@ -30,13 +34,15 @@ pub const LEASED: [&str; 2] = ["m1", "m9"];
 pub const SET: [&str; 2] = ["m4", "m5"];
 const SET_END: &str = "m6";
 
-/// Keys at which to split. The first divides both [`LEASED`] and [`SET`].
+/// Keys at which to split. The first lies between the two prefixes of both [`LEASED`] and [`SET`],
+/// so that leases and range deletes span ranges.
 pub const SPLIT_KEYS: [&str; 3] = ["m5", "m4-2", "m7"];
 
 /// The ID of a lease that may outlive the clients, because an unfinished restore has loaded it.
 pub const RESTORED_LEASE: &str = "4611686018427387904";
 
-/// Prefix of the key that a range comparison sets to `RESULT OPERAND`.
+/// Prefix of the key that a range comparison sets to its result and the revision that it compared
+/// with, such as `true 42`.
 const COMPARISON: &str = "m8";
 
 /// Prefix of the lock's keys.
@@ -126,7 +132,8 @@ impl Coordination {
         let client = &mut self.client;
         let ended = async || client.have_leases_ended().await == Some(true);
         retry_until("abandoned leases end", TIMEOUT, ended).await?;
-        // The next round needs an empty set.
+        // Delete the set, because the next round needs an empty one. Then write one last key, and
+        // wait until the watcher has seen it.
         let mut last = None;
         let is_drained = async || {
             if last.is_none() && client.delete_set().await.is_some() {
@@ -184,6 +191,7 @@ async fn use_lease(client: &mut CoordinationClient, rng: &mut StdRng) -> Option<
     if rng.random_bool(0.3) {
         return None;
     }
+    // Race the revocation with a put that either detaches a key (lease 0) or attaches another.
     let mut other = client.fork();
     let delay = rng.random_range(0..60);
     let prefix = LEASED[rng.random_range(0..2)];

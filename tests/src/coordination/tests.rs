@@ -1,4 +1,8 @@
 //! Valid and invalid histories for the checker. An event of revision N arrives after N seconds.
+//!
+//! The value of each put describes its request (see `check.rs`). For example, "1" under `LEASED` is
+//! a lease ID, "m7/a 1" under `GUARDED` is the key and the lease of the lock's holder, and "true 3"
+//! under `COMPARISON` claims that all keys of `SET` were written before revision 3.
 
 use super::check::{CoordinationHistory, Grant};
 use super::{COMPARISON, GUARDED, LEASED, SET, all_keys};
@@ -30,6 +34,8 @@ impl CoordinationHistory {
         self
     }
 
+    /// Starts a new connection of the watcher after revision `after`. With `None`, it skips an
+    /// unknown number of revisions.
     fn connect(mut self, after: Option<u64>) -> Self {
         self.recording.history.watches.push(Watch {
             start: 0,
@@ -85,6 +91,7 @@ impl CoordinationHistory {
     }
 }
 
+/// Returns a history in which two keys are attached to lease 1.
 fn attached() -> CoordinationHistory {
     base().put(1, LEASED[0], "1").put(2, LEASED[1], "1")
 }
@@ -107,6 +114,7 @@ fn no_key_outlives_its_grant() {
     ended().expire(26, &LEASED).fails("outlived");
     let late = |revision| ended().expire(20, &LEASED).put(revision, LEASED[0], "1");
     late(26).fails("ended lease");
+    // If the ID is granted again, a put after revision 25 belongs to the second grant.
     let again = |history: &mut CoordinationHistory| history.grants[1].id = 1;
     late(26).with(again).passes();
     late(24).with(again).fails("outlived");

@@ -3,7 +3,8 @@
 
 use super::{Micros, ReadsAfterWrite};
 
-/// A router that finds no quorum for this long serves any revision that a replica has.
+/// A router that finds no quorum for this long serves any revision that a replica has. A write and
+/// its reads that together took this long may have met that case, and are not checked.
 const QUORUM_WAIT: Micros = 1_000_000;
 
 pub(super) fn check(reads: &ReadsAfterWrite, violations: &mut Vec<String>) {

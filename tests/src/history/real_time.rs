@@ -4,6 +4,9 @@
 //! that ended before it started. Writes and snapshots state their position. A plain GET or a failed
 //! condition only states what it found, and gets the earliest position that explains the result.
 //! That choice constrains later operations the least, so no other choice can succeed if it fails.
+//!
+//! A *snapshot* is a read of several keys at one revision. The `Timeline` has the known changes of
+//! each key, in revision order.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +29,7 @@ impl RealTime {
         // The start time and the revision of each read that must be up to date.
         let mut current = Vec::new();
         let mut point_reads = Vec::new();
+        // Record the operations that state their position, and collect the others in `point_reads`.
         for read in &history.reads {
             let state = read.record.as_ref().map(|record| record.revision);
             point_reads.push((&read.time, &*read.key, state));
@@ -54,10 +58,13 @@ impl RealTime {
             for event in &watch.events {
                 order.complete(event.at, event.id.unwrap_or(0));
             }
+            // A watch without a start revision must begin at the current one.
             if let (None, Some((after, _))) = (watch.after, watch.promised()) {
                 current.push(("watch", watch.start, after));
             }
         }
+        // Place the remaining operations. Then check that no current read is before, and no write
+        // is at or before, a position that was reached when it started.
         order.place_reads(point_reads, timeline, violations);
         for (kind, start, revision) in current {
             let (end, reached) = order.reached(start);
@@ -80,6 +87,9 @@ impl RealTime {
         order
     }
 
+    /// Gives each point read the earliest position at which its key had the state that it found.
+    /// Reads are placed in the order of their start, because each can constrain those that start
+    /// after its end.
     fn place_reads(
         &mut self,
         mut reads: Vec<(&Interval, &str, KeyState)>,
@@ -107,6 +117,8 @@ impl RealTime {
 
     /// Records that an operation at `position` ended at `time`.
     fn complete(&mut self, time: Micros, position: u64) {
+        // Keep the positions increasing with time: skip this one if it was already reached, and
+        // remove the later entries that do not exceed it.
         if self.has_passed(position, time + 1) {
             return;
         }

@@ -1,5 +1,7 @@
-//! Checks that a read at a revision returns exactly the changes up to that revision. All reads are
-//! compared with the same timeline, so a snapshot that changes later is a violation too.
+//! Checks that a read at a revision returns exactly the changes up to that revision.
+//!
+//! The *timeline* holds every change that any client has observed. All reads are compared with it,
+//! so a snapshot that changes later is a violation too.
 
 use super::Snapshot;
 use super::timeline::Timeline;
@@ -14,6 +16,9 @@ pub(super) fn check(snapshot: &Snapshot, timeline: &Timeline<'_>, violations: &m
             "rows out of order or outside the span: {snapshot:?}"
         ));
     }
+
+    // Visit every known key of the span, to also find those that the read has omitted. The state of
+    // a key is the revision of its record, or `None` if it is absent.
     let mut rows = rows.iter().peekable();
     let keys = timeline.keys.range(&*span.from..).map(|(key, _)| *key);
     for key in keys.take_while(|key| span.contains(key)) {

@@ -1,4 +1,9 @@
 //! Each test starts from a valid history and shows which changes to it the checkers reject.
+//!
+//! An operation's first argument is the interval from its request to its response, in microseconds.
+//! For example, `put(2..3, "b", 20, Applied(20))` writes the value 20 and is acknowledged at
+//! revision 20. `only_if` and `and` turn the last write into a transaction. A condition names the
+//! key's revision, or `None` for an absent key.
 
 use Outcome::{Applied, ConditionFailed, ElseBranch, Rejected, Unknown, WasAbsent};
 
@@ -25,6 +30,7 @@ fn second_record(revision: u64) -> Record {
     }
 }
 
+/// A progress event. Its ID promises that every change up to that revision has been sent.
 fn progress(id: u64) -> WatchEvent {
     WatchEvent {
         at: 9 * SECOND,
@@ -104,6 +110,8 @@ impl History {
         self
     }
 
+    /// Adds a scan of the keys from `a` to `n` at the current `revision`. Each row is a key and the
+    /// revision of its put.
     fn scan(mut self, time: Interval, revision: u64, rows: &[(&str, u64)]) -> Self {
         let rows = rows
             .iter()
@@ -120,6 +128,8 @@ impl History {
         self
     }
 
+    /// Adds a watch of all keys that starts at time 2, after the given revision or else the current
+    /// one.
     fn watch(mut self, after: impl Into<Option<u64>>, events: &[WatchEvent]) -> Self {
         let span = KeySpan::default();
         let events = events.to_vec();
@@ -251,6 +261,8 @@ fn unknown_delete_takes_effect_at_most_once() {
 
 #[test]
 fn unseen_writes_explain_results_only_where_no_watch_ran() {
+    // No watch has delivered the delete. It can have happened only if the watches leave a gap, here
+    // at revision 20.
     let deleted = base().delete(2..3, "a", Unknown).scan(4..5, 30, &[]);
     deleted
         .clone()
@@ -362,6 +374,7 @@ fn versions_count_puts_since_the_key_was_absent() {
 
 #[test]
 fn key_expires_once_and_on_time() {
+    // The put has a TTL of one second.
     let mutation = Mutation::Put("10".to_owned(), Some(1));
     let put = || History::default().write(0..1, "a", mutation.clone(), Applied(10));
     let expired = || put().watch(10, &[event("a", 20, ChangeKind::Expire)]);

@@ -1,9 +1,11 @@
 //! The known changes to every key, in revision order.
 //!
-//! The timeline is complete for the revisions that a watch of the whole key space has delivered.
-//! Elsewhere, for example after a watcher's position was compacted, it can lack expiries and writes
-//! with an unknown outcome. The queries allow for such changes only there, and only on the keys
-//! that can have them.
+//! A revision is *watched* if a watch of the whole key space has delivered all its changes. Other
+//! revisions, such as those that were compacted before the watcher reached them, can hold *unknown
+//! changes*: expiries, and writes with an unknown outcome. The queries allow for such changes only
+//! at those revisions, and only on the keys that can have them.
+//!
+//! A key's *state* is the revision of the put that wrote its record, or `None` if it is absent.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -31,7 +33,9 @@ pub(super) struct KeyTimeline<'a> {
     pub(super) records: BTreeMap<u64, &'a Record>,
     /// The earliest and the latest possible deadline of each put with a TTL.
     pub(super) deadlines: BTreeMap<u64, (Micros, Micros)>,
+    /// True if a put has an unknown outcome and no client has seen its value.
     may_lack_puts: bool,
+    /// True if the key may have expired or been deleted without an entry in `changes`.
     may_lack_removals: bool,
 }
 
@@ -49,6 +53,9 @@ impl<'a> Timeline<'a> {
     pub(super) fn new(history: &'a History, violations: &mut Vec<String>) -> Self {
         let mut timeline = Self::default();
         timeline.add_observations(history, violations);
+
+        // Written values are unique. So if a client has seen the value of a write with an unknown
+        // outcome, the write was applied at the revision of that record.
         let mut observed_at = HashMap::new();
         for (key, known) in &timeline.keys {
             for record in known.records.values().copied() {
@@ -71,6 +78,7 @@ impl<'a> Timeline<'a> {
         timeline
     }
 
+    /// Adds the changes that reads, scans and watches have revealed.
     fn add_observations(&mut self, history: &'a History, violations: &mut Vec<String>) {
         for read in &history.reads {
             if let Some(record) = &read.record {
@@ -88,6 +96,7 @@ impl<'a> Timeline<'a> {
                     ChangeKind::Put(record) => self.add_record(key, record, violations),
                     ChangeKind::Delete => self.add(key, revision, Effect::Delete, violations),
                     ChangeKind::Expire => self.add(key, revision, Effect::Expire, violations),
+                    // etcd's events do not state the cause, so the effect is unknown.
                     ChangeKind::DeleteOrExpire => {}
                 }
                 if let Some(Some(record)) = &change.previous {
@@ -121,6 +130,8 @@ impl<'a> Timeline<'a> {
             known.may_lack_removals |= matches!(mutation, Mutation::Put(_, Some(_)));
             match (mutation, revision) {
                 (Mutation::Put(value, ttl), Some(revision)) => {
+                    // The TTL starts at some time during the request, or at any later time if the
+                    // outcome is unknown. Clock errors can shift it by the tolerance.
                     if let Some(ttl) = ttl.map(|seconds| seconds * 1_000_000) {
                         let earliest = (write.time.start + ttl).saturating_sub(ttl_tolerance);
                         let latest = match write.outcome {
@@ -201,6 +212,9 @@ impl<'a> Timeline<'a> {
         };
         let known = self.keys.get(key)?;
         let revision = from.max(put);
+
+        // If the last known change is at or after `put`, it must be that put. Otherwise the put is
+        // an unknown change, which is possible only at an unwatched revision.
         let is_possible = match self.last_change(key, revision) {
             Some((last, effect)) if last >= put => last == put && effect.is_put(),
             _ => known.may_lack_puts && self.first_unwatched(put.saturating_sub(1)) == put,
@@ -208,6 +222,8 @@ impl<'a> Timeline<'a> {
         is_possible.then_some(revision)
     }
 
+    /// Returns the first revision, starting at `from`, at which `key` may be absent. If it exists
+    /// at `from`, that is its next known removal or the first revision that can hide one.
     fn earliest_absence(&self, key: &str, from: u64) -> Option<u64> {
         let Some((put, Effect::Put(_))) = self.last_change(key, from) else {
             return Some(from);

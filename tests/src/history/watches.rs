@@ -2,8 +2,12 @@
 //! transactions in the order of their actions, with correct previous records, and with no event ID
 //! ahead of the changes.
 //!
+//! An *event ID* is a revision. It promises that all changes up to that revision have been sent, so
+//! only the last event of a revision has one. The *timeline* lists the known changes to every key.
+//!
 //! Delivered changes are part of the timeline, so [`super::writes`] reports those that no write
-//! explains. A removal without a stated cause is instead compared with the timeline here.
+//! explains. But etcd's events do not state whether a key was deleted or has expired. Such a
+//! removal is instead compared with the timeline here.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +29,8 @@ pub(super) fn check(watches: &[Watch], timeline: &Timeline<'_>, violations: &mut
             ));
         };
         check_order(watch, &mut report);
+
+        // The changes of one revision must arrive in the order of their transaction.
         let positions = watch.changes().filter_map(|change| {
             let mut mutations = timeline.applied.get(&change.revision)?.mutations.iter();
             let position = mutations.position(|(key, _)| *key == change.key)?;
@@ -35,6 +41,8 @@ pub(super) fn check(watches: &[Watch], timeline: &Timeline<'_>, violations: &mut
                 report(format!("revisions and positions out of order: {pair:?}"));
             }
         }
+
+        // Each change must be in the span, arrive once, and agree with the timeline.
         let mut delivered = BTreeSet::new();
         for Change {
             key,
@@ -60,6 +68,8 @@ pub(super) fn check(watches: &[Watch], timeline: &Timeline<'_>, violations: &mut
                 report(format!("wrong previous record: {reason}"));
             }
         }
+
+        // Every known change in the revisions that the event IDs cover must have arrived.
         let (after, through) = watch.promised().unwrap_or_default();
         for &(revision, key) in changes.range((after + 1, "")..(through + 1, "")) {
             if span.contains(key) && !delivered.contains(&(revision, key)) {
@@ -69,6 +79,8 @@ pub(super) fn check(watches: &[Watch], timeline: &Timeline<'_>, violations: &mut
     }
 }
 
+/// Checks that each change is after the last event ID, that a revision ends with its ID before the
+/// next begins, and that IDs never decrease.
 fn check_order(watch: &Watch, report: &mut impl FnMut(String)) {
     let mut position = watch.after;
     // The revision whose last event, which carries the ID, has not arrived.

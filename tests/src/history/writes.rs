@@ -1,4 +1,8 @@
 //! Checks that each write did what its outcome states, and that each change has exactly one cause.
+//!
+//! The *timeline* holds every change that any client has observed. A key's *state* is the revision
+//! of its record, or `None` if it is absent. The state is not *certain* where an unobserved change,
+//! such as an expiry or a write with an unknown outcome, may have replaced it.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +19,8 @@ pub(super) fn check(
     for (revision, write) in &timeline.applied {
         check_applied(write, *revision, timeline, violations);
     }
+
+    // A write may fail its conditions only if at least one of them may have been false.
     for write in &history.writes {
         let held = |(key, expected): &(String, KeyState)| match write.outcome {
             Outcome::ElseBranch(revision) => {
@@ -36,6 +42,8 @@ pub(super) fn check(
     }
 }
 
+/// Checks that the conditions of a write held just before `revision`, and that its deletes took
+/// effect.
 fn check_applied(
     write: &Write,
     revision: u64,
@@ -78,15 +86,22 @@ fn check_causes(
         history.writes.iter().filter(is_unknown_delete).collect();
     // A conditional delete can explain only one change, so it is used before an unconditional one.
     unknown_deletes.sort_by_key(|write| write.conditions.is_empty());
+
+    // Find the cause of each change. `before` is `Some(None)` if the key was certainly absent.
     let mut removals = BTreeSet::new();
     for (&key, known) in &timeline.keys {
         for (&revision, &effect) in &known.changes {
             let before = timeline.certain_state(key, revision - 1);
             let has_cause = match (timeline.applied.get(&revision), effect) {
+                // An absent key cannot be removed.
                 (_, Effect::Delete | Effect::Expire) if before == Some(None) => false,
+                // A write is known to have this revision, so it must have asked for the change.
                 (Some(write), _) => requests(write, key, effect),
+                // Values are unique, so the write of any observed put would be known.
                 (None, Effect::Put(_)) => false,
+                // The remaining causes remove one key, so no two removals can share a revision.
                 (None, _) if !removals.insert(revision) => false,
+                // Use up a delete with an unknown outcome that may have been sent in time.
                 (None, Effect::Delete) => {
                     let may_hold = |(key, state): &(String, KeyState)| {
                         timeline.contradiction(key, *state, revision - 1).is_none()
@@ -98,6 +113,8 @@ fn check_causes(
                     });
                     cause.map(|index| unknown_deletes.remove(index)).is_some()
                 }
+                // The record needs a TTL, and must not have expired before its earliest deadline.
+                // If the record is not certain, the expiry is accepted.
                 (None, Effect::Expire) => before.flatten().is_none_or(|put| {
                     let deadline = known.deadlines.get(&put);
                     deadline.is_some_and(|(earliest, _)| !real_time.has_passed(revision, *earliest))
@@ -132,6 +149,8 @@ fn check_versions(key: &str, timeline: &Timeline<'_>, violations: &mut Vec<Strin
     let known = &timeline.keys[key];
     let mut previous = None;
     for (&revision, _) in known.changes.iter().filter(|(_, effect)| effect.is_put()) {
+        // A put of an absent key creates version 1, and any other continues the previous put. If
+        // the earlier state is not certain, nothing is expected.
         let expected = match timeline.certain_state(key, revision - 1) {
             Some(None) => Some((revision, 1)),
             Some(Some(_)) => previous.map(|(created, version)| (created, version + 1)),

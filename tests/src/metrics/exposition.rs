@@ -140,7 +140,9 @@ impl Exposition {
     }
 }
 
-/// Returns true if all labels have fixed values, so that every series exists from startup.
+/// Returns true if every series of the metric exists from startup. That needs labels with fixed
+/// values. The role label counts as one, because the roles of a process never change. The series of
+/// a scoped gauge come and go whatever its labels.
 fn has_fixed_labels(metric: &Metric) -> bool {
     let is_fixed =
         |label: &Label| matches!(label.values, LabelValues::OneOf(_)) || *label == Label::ROLE;

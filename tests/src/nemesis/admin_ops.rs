@@ -66,15 +66,18 @@ async fn run_one(admin: &Admin, rng: &mut StdRng) -> anyhow::Result<Option<(&'st
     Ok(Some((kind, matches!(done, Ok(Ok(true))))))
 }
 
+/// The kind of an operation, and the path and the body of its request.
 type AdminOp = (&'static str, String, Value);
 
+/// Picks a split (30%), a merge (25%), a move (20%), a leader transfer (22%) or a drain (3%). A
+/// split with too many ranges becomes a merge, and a merge of the last range becomes a move.
 async fn choose(
     ranges: &[Range],
     admin: &Admin,
     rng: &mut StdRng,
 ) -> anyhow::Result<Option<AdminOp>> {
     let choice = rng.random_range(0..100);
-    // The choices from 55 on are neither splits nor merges.
+    // The system range cannot be split or merged, so only the choices from 55 on may pick it.
     let range = if choice >= 55 && rng.random_bool(0.3) {
         tokio::time::timeout(Duration::from_secs(2), admin.system_range()).await??
     } else {
@@ -85,7 +88,8 @@ async fn choose(
     Ok(match choice {
         0..30 if ranges.len() < MAX_RANGES => {
             let prefix = KEY_PREFIXES.choose(rng).context("no key prefixes")?;
-            // Split between two kinds of keys, or within one kind.
+            // Under each prefix, every workload has its own kind of keys. Split between two kinds,
+            // or within one. Some splits instead use `SPLIT_KEYS`, from the coordination workload.
             let suffix = [
                 "",
                 "-bank-1",

@@ -14,7 +14,7 @@ use crate::netns_cluster::{
 };
 use crate::workload::KEY_PREFIXES;
 
-/// Free space left on a full disk. Less than the stores' reserve.
+/// Free space left on a full disk. It is below the reserve at which a store starts to reject puts.
 const FULL_DISK_FREE_BYTES: u64 = 64 << 20;
 
 /// How long to wait for a leader to become known while no fault is active.
@@ -71,7 +71,9 @@ pub struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    /// Creates a nemesis for `cluster`. It adds the period in which each fault began to `onsets`.
+    /// Creates a nemesis for `cluster`. For each fault, it adds the start and end time of the
+    /// injection to `onsets`. The readiness check needs them, because health takes some time to
+    /// report a new fault.
     pub fn new(cluster: &'a mut NetnsCluster, onsets: &'a mut Vec<Range<Instant>>) -> Self {
         Self {
             cluster,
@@ -173,6 +175,8 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
+    /// Clears `wiped` once that member has rejoined. Its disk was erased, so it registers as a new
+    /// store with a higher ID.
     async fn check_rejoined(&mut self) {
         if let Some((member, old)) = self.wiped
             && self.store_id(member).await.is_ok_and(|id| id > old)
@@ -254,6 +258,8 @@ impl<'a> Nemesis<'a> {
             }
             UndoAction::RestartAfterFailedSync(injector, member) => {
                 let has_exited = self.cluster.exited().contains(&member);
+
+                // If no fsync failed during the fault, it had no effect and is repeated later.
                 if injector.has_injected_error() {
                     self.summary.survived_failed_syncs += usize::from(!has_exited);
                 } else {
@@ -267,7 +273,8 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Kills a member in order to end a fault, which is a new fault.
+    /// Kills a member in order to end a fault. Clients see the kill as a new fault, so it is added
+    /// to `onsets`.
     fn kill_to_undo(&mut self, member: MemberIndex) -> anyhow::Result<()> {
         let started = Instant::now();
         self.cluster.kill(member)?;
@@ -275,6 +282,8 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
+    /// Starts a fault. Returns the action that ends it, and the name of its victim if it has a
+    /// single one.
     async fn inject(&mut self, fault: Fault) -> anyhow::Result<(UndoAction, String)> {
         let victim = match fault {
             Fault::Kill(victim)
@@ -356,6 +365,8 @@ impl<'a> Nemesis<'a> {
                 stores.remove(number % stores.len());
                 self.kill(stores)?
             }
+
+            // Only `Fault::KillAll` remains.
             (_, _) => self.kill(self.cluster.members())?,
         };
         Ok((undo, name))
@@ -476,6 +487,9 @@ impl<'a> Nemesis<'a> {
         let [servers, stores, routers] =
             [MemberRole::Server, MemberRole::Store, MemberRole::Router]
                 .map(|role| self.cluster.with_role(role));
+
+        // In a cluster of servers, every member has all roles. The placement leader's server then
+        // stands for the placement driver, and a store is already together with its own router.
         let placements = async || match servers[..] {
             [] => anyhow::Ok(self.cluster.with_role(MemberRole::Placement)),
             _ => Ok(vec![self.resolve_victim(Victim::PlacementLeader).await?]),

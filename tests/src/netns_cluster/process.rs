@@ -1,4 +1,8 @@
 //! The member processes of a cluster in network namespaces.
+//!
+//! Each member runs in a namespace of its own. A store keeps its data on a small tmpfs. All members
+//! except routers run under libfaketime, so that a test can shift their wall clocks. Their
+//! monotonic clocks are not affected.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -31,6 +35,7 @@ pub(super) struct MemberProcess {
     program: PathBuf,
     member: MemberIndex,
     failpoints: String,
+    /// The file from which libfaketime reads the offset of the wall clock, once per second.
     clock_file: PathBuf,
     child: Option<Process>,
     /// True after SIGTERM was sent.
@@ -106,6 +111,8 @@ impl MemberProcess {
         Ok(())
     }
 
+    /// Starts the process unless it is running. If it is shutting down, first waits for its exit,
+    /// and resumes it in case it is paused.
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
         if let Some(child) = &self.child
             && self.stopping
@@ -178,6 +185,8 @@ impl MemberProcess {
         self.child.iter().try_for_each(|child| child.signal(signal))
     }
 
+    /// Shifts the wall clock. The file is replaced atomically, because the process may be reading
+    /// it.
     pub(super) fn set_clock_offset(&self, seconds: i64) -> anyhow::Result<()> {
         let temp_path = self.clock_file.with_extension("next");
         std::fs::write(&temp_path, format!("{seconds:+}\n"))?;

@@ -27,8 +27,9 @@ use super::watcher::{CONNECTED_MS, DISCONNECTED_MS};
 use crate::history::{Change, ChangeKind, KeySpan, Micros, Record, Watch, WatchEvent};
 use crate::transport::connect_grpc;
 
-/// The spans of the watches, by watch ID. The first contains the workload's last write. The last
-/// contains no keys, so it gets progress notifications under any load.
+/// The spans of the watches, by watch ID. The workload ends with a write under `k`, and waits until
+/// the first watch has reached it. The workload writes no key in the last span, so that watch is
+/// always idle and gets progress notifications under any load.
 const SPANS: [(&str, &str); 3] = [("f", "t"), ("p", "p-m"), ("q", "r")];
 
 /// The watch ID in the response to a progress request, which applies to all watches.
@@ -37,7 +38,8 @@ const ALL_WATCHES: i64 = -1;
 /// Interval between progress requests, in milliseconds.
 const PROGRESS_REQUEST_MS: Range<u64> = 100..1_000;
 
-/// Lifetime of a connection until the first progress notification, which by default takes 5 s.
+/// The history must include a progress notification, which by default takes 5 s. So until the first
+/// one arrives, a connection stays open for this long instead of for a random time.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Counts of what the watcher has received.
@@ -193,6 +195,8 @@ impl EtcdWatcher {
         let id = usize::try_from(response.watch_id)?;
         let watch = self.watches.get_mut(id).context("unknown watch ID")?;
         let after = *watch.position.borrow();
+        // Compaction is the only valid reason to cancel a watch. The next connection then creates
+        // it again at the current revision.
         if response.canceled {
             ensure!(response.compact_revision > 0, "the watch was canceled");
             watch.index = None;
@@ -231,7 +235,9 @@ impl EtcdWatcher {
         changes.retain(|change| shared.includes(&change.key));
         self.counts.send_modify(|it| it.changes += changes.len());
 
-        // As in the HTTP API, the last event of each revision gets an ID.
+        // The history has the form of the HTTP API's watches, in which an event's ID promises that
+        // every change up to that revision has been sent. So only the last event of each revision
+        // gets one.
         let at = shared.now();
         let index = watch.index.context("the watch does not exist")?;
         let recorded = &mut shared.lock().history.watches[index].events;

@@ -1,4 +1,7 @@
 //! The keys of the workloads.
+//!
+//! A workload runs in *rounds*. Each round uses its own keys, so that its *history*, the recorded
+//! operations on those keys, can be checked by itself.
 
 /// The key prefixes. Ranges are split both between and within them.
 pub const KEY_PREFIXES: [&str; 5] = ["b", "f", "k", "p", "t"];
@@ -16,7 +19,7 @@ pub fn round_key(prefix: &str, name: &str, round: u64, number: u64) -> String {
     format!("{prefix}-{name}{}{number}", round_marker(round))
 }
 
-/// Returns a key under `prefix` that belongs to no history.
+/// Returns a key under `prefix` for checks that the cluster is available. It belongs to no history.
 pub fn probe_key(prefix: &str) -> String {
     format!("{prefix}-probe")
 }

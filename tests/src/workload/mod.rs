@@ -36,11 +36,15 @@ use worker::Worker;
 
 use crate::history::{KeySpan, Outcome};
 
-/// The start key, the end key and the rewind probability of each watcher. The first makes the
-/// checkers' timeline complete. The second covers a few ranges and often replays old revisions.
-/// The others share routers and keys with them. The narrow ones are often idle, and then advance
-/// only by the routers' polls. Their number is even, because clients alternate between two routers
-/// and the directed schedules must start on the first.
+/// The start key, the end key and the rewind probability of each watcher. A watcher *rewinds* when
+/// it reconnects at an earlier revision than the last one that it has received.
+///
+/// The first watcher covers all keys, so that the checkers know every change. The second covers a
+/// few ranges and often rewinds. The others share routers and keys with them. The narrow ones often
+/// get no events, and then advance only when their router polls the stores.
+///
+/// Each new client or watcher takes the next of two routers. The number of watchers must be even,
+/// because the scripted scenarios in `tests/sim/directed.rs` must start on the first router.
 const WATCHERS: [(&str, &str, f64); 6] = [
     ("", "", 0.0),
     ("f", "t", 0.4),
@@ -59,7 +63,7 @@ pub struct Workload {
     round: u64,
     stop: CancellationToken,
     clients: Vec<JoinHandle<()>>,
-    /// The position and the task of each watcher.
+    /// The revision that each watcher has reached, and its task.
     watchers: Vec<(watch::Receiver<Option<u64>>, AbortOnDropHandle<()>)>,
     etcd_counts: Option<watch::Receiver<EtcdWatchCounts>>,
 }
@@ -128,7 +132,8 @@ impl Workload {
         self.recorder.clone()
     }
 
-    /// Waits until `operations` more requests have completed with a status below 429.
+    /// Waits until `operations` more requests have completed with a status below 429, which
+    /// excludes those that failed for overload or unavailability.
     ///
     /// # Errors
     /// Fails on timeout.

@@ -23,7 +23,7 @@ pub(super) fn record(item: &Value) -> Option<Record> {
     })
 }
 
-/// Parses the response to a GET of one key.
+/// Parses the response to a GET of one key. The inner `None` means that the key is absent.
 pub(super) fn get(response: &HttpResponse) -> Option<Option<Record>> {
     match response.status {
         404 => Some(None),
@@ -37,7 +37,8 @@ pub(super) fn get(response: &HttpResponse) -> Option<Option<Record>> {
     }
 }
 
-/// Parses a watch event or an item of a key's history.
+/// Parses a watch event or an item of a key's history. `with_previous` is true if the client asked
+/// for the previous record, so that a missing one means that the key was absent.
 pub(super) fn change(kind: &str, item: &Value, with_previous: bool) -> Option<Change> {
     Some(Change {
         key: item["key"].as_str()?.to_owned(),
@@ -94,6 +95,7 @@ pub(super) struct TxnResponse {
 pub(super) fn txn(response: &HttpResponse, gets: usize) -> Option<TxnResponse> {
     let body = json(response)?;
     let (reads, writes) = body["results"].as_array()?.split_at_checked(gets)?;
+    // All puts of a transaction must have its revision.
     let mut puts = writes.iter().filter(|result| result["status"] == 200);
     if puts.any(|put| put["revision"] != body["revision"]) {
         return None;

@@ -1,4 +1,8 @@
 //! A client that sends operations over HTTP and records them in a history.
+//!
+//! The history holds each operation with its start time, end time and result, for the consistency
+//! checkers. Several histories can share a cluster. Each has its own keys, so a scan records only
+//! the rows whose keys belong to this one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,7 +133,8 @@ impl Recorder {
 
     /// Returns a string that is unique within the history.
     pub(crate) fn unique_value(&self) -> String {
-        // Some values are large enough for a blob file. The simulation lowers that limit instead.
+        // Every reading of the history's clock is unique. One value in seven is padded, so that it
+        // is large enough for a blob file. The simulation lowers the size for blob files instead.
         let number = self.shared.now();
         let is_large = number.is_multiple_of(7) && !simulation::is_active();
         format!("{number}{}", ".".repeat(if is_large { 1_024 } else { 0 }))
@@ -257,8 +262,9 @@ impl Recorder {
         keys: &[&str],
         other: &str,
     ) -> Option<()> {
-        // The reads have a connection of their own. It is older than the write, because a new one
-        // would start at the router's highest revision whatever was written.
+        // The reads must see the write although they use another connection. Open that connection
+        // with a first read before the write. A connection that is opened afterwards would start at
+        // the router's highest revision in any case, and so prove nothing.
         let mut reader = self.clone();
         reader.routers = vec![Client::new(self.routers[self.router].url().to_owned())];
         reader.router = 0;
@@ -353,7 +359,8 @@ impl Recorder {
         Some(())
     }
 
-    /// Like [`scan`](Self::scan), and also returns the number of rows of all histories.
+    /// Like [`scan`](Self::scan), and also returns the number of rows, including those whose keys
+    /// belong to other histories.
     async fn scan_and_count(
         &mut self,
         mut span: KeySpan,
@@ -424,6 +431,9 @@ impl Recorder {
             return;
         };
         let at = self.shared.now();
+
+        // The equivalent watch starts just before the oldest change, and ends with a progress event
+        // at the revision of the response.
         let after = changes.first().map(|oldest| oldest.revision - 1);
         let changes = changes
             .into_iter()
@@ -456,12 +466,16 @@ impl Recorder {
 
     /// Performs a write.
     pub async fn write(&mut self, write: WriteRequest) -> Outcome {
+        // The start time is unique, and also serves as the number in the idempotency key. Take it
+        // under the lock, or another write could declare this number done before it is listed.
         let start = {
             let mut open_writes = self.shared.open_writes.lock();
             let start = self.shared.now();
             open_writes.insert(start);
             start
         };
+
+        // Record the write before it is sent, because a concurrent read may already see it.
         let index = {
             let writes = &mut self.shared.lock().history.writes;
             writes.push(Write {
@@ -498,7 +512,8 @@ impl Recorder {
     async fn attempt(&mut self, write: &WriteRequest, start: Micros) -> Outcome {
         let mut request = self.write_request(write);
         if write.is_idempotent && start.is_multiple_of(2) {
-            // A numbered key, as the Rust client sends.
+            // Half of the writes use a numbered key, as the Rust client does. `done` promises that
+            // no write with a lower number will be retried.
             let done = *self.shared.open_writes.lock().first().unwrap_or(&start);
             request = request
                 .header(

@@ -1,4 +1,5 @@
-//! Records the file of `etcdctl snapshot save` as a scan of all keys.
+//! Downloads the file of `etcdctl snapshot save`, which is a Holdfast backup, and adds its rows to
+//! the test's history as a scan of all keys. The checkers then verify it like any other scan.
 
 use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};

@@ -1,6 +1,7 @@
-//! A client that watches the other clients' writes and records every event. It drops its connection
-//! at random times and resumes from the last event ID on the next router. If its position has been
-//! compacted, it starts again at the current revision.
+//! A client that watches the other clients' writes, and records every event in the history for the
+//! checkers. Its *position* is the last event ID, the revision up to which it has received all
+//! changes. It drops its connection at random times and resumes from its position on the next
+//! router. If that has been compacted, it starts again at the current revision.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -60,6 +61,8 @@ impl Watcher {
         let KeySpan { from, to } = &self.span;
         let mut query =
             format!("start={from}&end={to}&prev={with_previous}&timeout_ms={ROUTER_TIMEOUT_MS}");
+
+        // Use both ways to resume: the `Last-Event-ID` header and the `from_revision` parameter.
         let mut last_event_id = None;
         if self.rng.random_bool(0.5) {
             last_event_id = after.map(|after| after.to_string());
@@ -131,6 +134,8 @@ impl Watcher {
             kind => Some(parse::change(kind, &data, with_previous)?),
         };
         let shared = &self.recorder.shared;
+        // Ignore keys that this history does not cover, such as those of an earlier round of the
+        // test.
         let change = change.filter(|change| shared.includes(&change.key));
         Some(WatchEvent {
             at: shared.now(),
@@ -139,6 +144,8 @@ impl Watcher {
         })
     }
 
+    /// Handles the error that rejected or ended a watch. Overload and unavailability are expected
+    /// during faults. A 410 is correct only if the position has really been compacted.
     async fn handle_problem(&mut self, problem: &str) {
         let document: Value = serde_json::from_str(problem).unwrap_or_default();
         let position = *self.position.borrow();

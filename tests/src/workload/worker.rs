@@ -1,4 +1,9 @@
-//! The seeded mix of operations that each client runs.
+//! The seeded mix of operations that each client of a fault test or simulation runs. A `Recorder`
+//! sends them, and adds them to the *history* that the checkers verify afterwards.
+//!
+//! Each key prefix has two kinds of keys. A *register* is one of a few keys that the clients
+//! contend for. The *set* has more keys, each of which is written less often. A test can have
+//! several *rounds*, each with its own keys and history.
 
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -40,6 +45,7 @@ impl Worker {
                 0..20 => drop(self.recorder.get(&key).await),
                 20..23 => drop(self.recorder.scan_serializable(KeySpan::of_key(&key)).await),
                 23..25 => {
+                    // Scan the keys that start with the first half of `key`.
                     let to = format!("{}~", &key[..key.len() / 2]);
                     let span = KeySpan::new(&key[..key.len() / 2], &to);
                     self.recorder.scan_serializable(span).await;
@@ -77,6 +83,8 @@ impl Worker {
     fn choose_key(&mut self) -> (String, bool) {
         let number = self.rng.random_range(0..REGISTER_COUNT);
         match self.rng.random_range(0..4) {
+            // A quarter each for any register and for a key of a set, and half for the hot
+            // register.
             0 => self.register(number),
             1 => {
                 let prefix = KEY_PREFIXES[number % KEY_PREFIXES.len()];
