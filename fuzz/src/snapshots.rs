@@ -27,6 +27,15 @@ pub(crate) fn target(data: &[u8]) {
     });
 }
 
+/// Panics unless `file` is a valid snapshot.
+pub(crate) fn assert_valid(file: &[u8]) {
+    with_temp_dir(|dir| {
+        let path = dir.join("snapshot");
+        fs::write(&path, file).expect("temp file I/O");
+        snapshot::verify(&path).expect("a valid snapshot");
+    });
+}
+
 fn check_round_trip(path: &Path, copy_path: &Path) {
     let Ok((header, totals)) = snapshot::verify(path) else {
         return;

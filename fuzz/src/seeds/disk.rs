@@ -401,7 +401,8 @@ fn ranges() -> Vec<Seed> {
 }
 
 fn snapshot_files() -> Vec<Seed> {
-    let header = [&5u64.to_le_bytes()[..], &range_row().encode()].concat();
+    let (range, gc_revision) = (5u64.to_le_bytes(), 0u64.to_le_bytes());
+    let header = [&range[..], &gc_revision, &range_row().encode()].concat();
     let mut rows = BytesMut::new();
     let mut count = 0u64;
     let mut bytes = 0;
@@ -425,6 +426,8 @@ fn snapshot_files() -> Vec<Seed> {
         .section(&end)
         .rest(b"");
     let raw = snapshots::build_file(&blocks[1..]);
+    // The target ignores invalid files, so an outdated seed would go unnoticed.
+    snapshots::assert_valid(&raw);
     vec![
         Seed::new(
             "snapshots",

@@ -184,7 +184,7 @@ fn admin_bodies() -> Vec<Seed> {
     let seeds = seeds.map(|(((name, _), kind), (expected_name, text))| {
         assert_eq!(
             *name, expected_name,
-            "seed bodies must be in the same order as BODIES"
+            "seed bodies must be in the same order as BODY_PARSERS"
         );
         admin(name, kind, text)
     });
