@@ -234,7 +234,9 @@ async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Sta
         let credential = principal.credential().map(|it| it.id);
         let token = ready(Ok(password.trim().to_owned()));
         let limited = limiter.limit_login(principal.usage_id(), credential, token);
-        return limited.await.map_err(exceeded)?;
+        let token = limited.await.map_err(exceeded)?;
+        call.audit_auth_call(&principal.to_string(), "login");
+        return token;
     }
 
     // Otherwise, check the password within the user's limits. If the deadline passes first, report
