@@ -398,13 +398,15 @@ fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) 
     };
     Box::pin(async {
         tokio::select! {
-                    biased;
-                    exit = member => exit.map_err(|error| if error.can_rejoin() {
-        MUST_REJOIN.to_owned()
-        } else {
-        error.to_string()
-        }),
-                    exit = other_roles => exit,
+            biased;
+            exit = member => exit.map_err(|error| {
+                if error.can_rejoin() {
+                    MUST_REJOIN.to_owned()
+                } else {
+                    error.to_string()
                 }
+            }),
+            exit = other_roles => exit,
+        }
     })
 }

@@ -448,7 +448,7 @@ fn removed_leader_does_not_transfer_to_an_unfit_store() {
 }
 
 #[test]
-fn removed_leader_transfers_to_least_lagging_voter() {
+fn removed_leader_transfers_to_a_live_voter() {
     let mut cluster = replicated_cluster();
     let leader = cluster.stores.ranges[&RangeId(1)].leader.unwrap();
     // Store 2 stops responding, which leaves the voter on store 3.

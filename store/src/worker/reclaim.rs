@@ -166,15 +166,16 @@ async fn run_rounds(host: &Host) {
 
         // If another request arrives meanwhile, the state is `Queued` again and must stay so.
         if advance_manual(CompactionState::Queued, CompactionState::Running) {
-            let state = tokio::select! {
-                            biased;
-                            is_erased = erase(host) => if is_erased {
-            CompactionState::Succeeded
+            let is_erased = tokio::select! {
+                biased;
+                is_erased = erase(host) => is_erased,
+                () = wait_for_lasting_delay(&host.ctx.disk) => false,
+            };
+            let state = if is_erased {
+                CompactionState::Succeeded
             } else {
-            CompactionState::Failed
-            },
-                            () = wait_for_lasting_delay(&host.ctx.disk) => CompactionState::Failed,
-                        };
+                CompactionState::Failed
+            };
             advance_manual(CompactionState::Running, state);
             continue;
         }
