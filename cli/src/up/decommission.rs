@@ -95,12 +95,15 @@ async fn request_decommission(
         return Ok(StoreState::Removed);
     };
     let admin = probe.client(placement)?.with_timeout(DECOMMISSION_TIMEOUT);
-    Ok(admin.decommission(*id, true).await?.state)
+    let wait_until_removed = true;
+    Ok(admin.decommission(*id, wait_until_removed).await?.state)
 }
 
 fn parse_status(result: Result<StoreState, Error>) -> DecommissionStatus {
     match result {
         Ok(StoreState::Removed) => DecommissionStatus::Removed,
+        // The wait has ended because someone activated or drained the store. In both cases, it
+        // keeps its replicas.
         Ok(StoreState::Up | StoreState::Unknown | StoreState::Suspect | StoreState::Draining) => {
             DecommissionStatus::Rejected(
                 "decommissioning was cancelled: the store was returned to service".to_owned(),

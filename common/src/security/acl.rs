@@ -13,6 +13,19 @@
 //! *Authentication* is turned on in the access rules, for the whole cluster. A process can also
 //! *require* a credential while authentication is off, for example because it listens on a public
 //! address.
+//!
+//! `holdfast token create` adds a *credential* to the rules: a token, or a *grant* for the
+//! certificates with one name. A token that belongs to no existing user gets a user of its own,
+//! named `token:NAME`, which only holds its rights. The principal of a client is then:
+//!
+//! | It presents | Principal |
+//! |---|---|
+//! | Nothing | Anonymous, with all rights. Rejected if a credential is required |
+//! | A token, or a certificate with a grant | The credential's user |
+//! | A login | The user who logged in. Ignored if no credential is required |
+//! | An admin certificate | Has all rights |
+//! | An external certificate while authentication is off | Has all rights, even with a grant |
+//! | Another certificate | The user of that name. Has all rights if no credential is required |
 
 use std::collections::HashMap;
 use std::fmt;
@@ -481,6 +494,11 @@ impl AccessTable {
         may_read_all.then_some(reader)
     }
 
+    /// Checks the signature and the expiry of a login token.
+    ///
+    /// A token names its user by the *generation* of the password, a number that each new password
+    /// gets. So changing the password ends the login. The token also records how often
+    /// authentication had been turned on, so that turning it off and on again ends all logins.
     fn verify_login(&self, token: &str, now_ms: u64) -> Result<Proof, AccessDenied> {
         let find = |password| {
             self.rules
@@ -539,8 +557,8 @@ impl AccessTable {
                     }
                     // A certificate without a common name identifies no user.
                     None if name.is_empty() => return Err(AccessDenied::Missing),
-                    // Such a user exists only for its own credential. A certificate must not get
-                    // its rights by having its name.
+                    // A `token:` user holds the rights of one credential. A certificate must not
+                    // get them by having that name.
                     None if name.starts_with(TOKEN_NAME_PREFIX) => {
                         return Err(AccessDenied::NoGrant);
                     }

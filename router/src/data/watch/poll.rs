@@ -56,6 +56,7 @@ type Channel = (StoreId, bool);
 /// Polls the watched ranges until no feed is left.
 pub(super) async fn run(feeds: Arc<Feeds>) {
     let due = Notify::new();
+    // Only the poller returns. `serve_queue` starts the reads of the feeds that have been woken.
     tokio::select! {
         biased;
         () = feeds.serve_queue() => {}
@@ -127,6 +128,8 @@ impl Poller {
         let sender = &feeds.source.sender;
         let table = &mut *feeds.table.lock();
         let spans = sender.routing.range_spans();
+        // Only the ranges that are retried below stay in `self.failed`. That forgets those that
+        // have since changed their bounds, caught up or lost their feeds.
         let mut failed = mem::take(&mut self.failed);
         let mut stores = BTreeSet::new();
         let mut first = Vec::new();
@@ -162,7 +165,9 @@ impl Poller {
         // Group the ranges by store, and send each group as one request.
         let busy = self.busy.clone();
         for (parts, is_retry) in [(first, false), (retries, true)] {
-            // A range that has failed on all its stores starts again with the first.
+            // `route` returns a range that has failed on all its stores, and clears its list of
+            // tried stores. The second call therefore starts again with the first store. A range
+            // that still has no route stays behind the target, so the next round tries it again.
             let (mut groups, exhausted) = route(sender, parts);
             groups.extend(route(sender, exhausted).0);
             for group in groups {
@@ -184,6 +189,9 @@ impl Poller {
 /// Polls ranges on one store. Returns each range, and whether it failed.
 async fn poll(feeds: &Arc<Feeds>, group: Group) -> Vec<(Part, bool)> {
     let sender = &feeds.source.sender;
+
+    // The first retry is immediate, because it usually goes to a new leader. A group backs off only
+    // as long as its range with the fewest failures must.
     let failures = group.iter().map(|(part, _)| part.failures).min();
     if let Some(failures @ 2..) = failures {
         clock::sleep(clock::jittered(restart_backoff(failures))).await;
@@ -233,6 +241,7 @@ async fn call(feeds: &Arc<Feeds>, group: &Group) -> Result<PollResponse, Attempt
             .ok_or(AttemptFailure::Unreachable)?,
         ranges: ranges.collect(),
         through,
+        // A group has either only first attempts or only retries, so its first range stands for all.
         wait_ms: if part.failures == 0 {
             FIRST_WAIT_MS
         } else {
