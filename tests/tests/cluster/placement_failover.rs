@@ -46,7 +46,8 @@ pub(crate) async fn wait_for_voters(admin: &Admin, count: usize) -> anyhow::Resu
         .await
 }
 
-/// Returns a running member other than `excluded`, with an admin client for it.
+/// Returns the name of a running member other than `excluded`, and an admin client that does not
+/// depend on `excluded` either. With an empty name, no member is excluded.
 fn other_member(cluster: &Cluster, excluded: &str) -> anyhow::Result<(String, Admin)> {
     let mut members = cluster.with_role(MemberRole::Placement).into_iter();
     let member = members
@@ -161,6 +162,7 @@ async fn new_leader_moves_nothing_before_store_heartbeats() -> anyhow::Result<()
     });
     admin.configure(timeouts).await?;
     admin.wait_settled(3, MINUTE).await?;
+    // This leaves only repair on, so any new operator is the mistake described above.
     admin.disable_schedulers().await?;
     let before = newest_operator_id(&admin).await?;
     let mut current_admin = admin.clone();

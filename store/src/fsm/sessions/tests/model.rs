@@ -30,14 +30,14 @@ impl Model {
     fn admit(&mut self, write: WriteId, index: u64, now_ms: u64) -> SessionAdmission {
         if !self.sessions.contains_key(&write.session) {
             self.evict_for_new_session(now_ms);
-            let floor = SessionMeta {
+            let meta = SessionMeta {
                 session: write.session,
                 floor: 0,
                 first_index: index,
                 last_used_ms: now_ms,
                 last_revision: Revision::ZERO,
             };
-            self.sessions.insert(write.session, floor);
+            self.sessions.insert(write.session, meta);
         }
         let session = self.sessions.get_mut(&write.session).unwrap();
         session.last_used_ms = now_ms;
@@ -77,6 +77,7 @@ impl Model {
             }
         }
         while self.sessions.len() > MAX_SESSIONS {
+            // A merge has no time. Seen from the latest possible one, the oldest use is farthest.
             self.evict_lru_session(u64::MAX);
         }
         self.evict_excess_outcomes(index);
@@ -87,8 +88,8 @@ impl Model {
             return;
         }
         let metas = self.sessions.values();
-        let idle = metas.filter(|floor| floor.last_used_ms + SESSION_IDLE_MS <= now_ms);
-        let expired: Vec<_> = idle.map(|floor| floor.session).collect();
+        let idle = metas.filter(|meta| meta.last_used_ms + SESSION_IDLE_MS <= now_ms);
+        let expired: Vec<_> = idle.map(|meta| meta.session).collect();
         if expired.is_empty() {
             self.evict_lru_session(now_ms);
         }
@@ -97,6 +98,8 @@ impl Model {
         }
     }
 
+    /// Evicts the outcomes of the oldest entries. Those of the entry that is being applied stay
+    /// even beyond the limit.
     fn evict_excess_outcomes(&mut self, current_index: u64) {
         while self.outcomes.len() > MAX_OUTCOMES {
             let (&oldest, (_, writes)) = self.entries.first_key_value().unwrap();
@@ -104,6 +107,7 @@ impl Model {
                 return;
             }
             for (id, sequence) in writes.clone() {
+                // Skip a write whose outcome is already evicted, or is now held by a later entry.
                 let cached = self.outcomes.get(&(id, sequence));
                 if cached.is_some_and(|(index, _)| *index == oldest) {
                     self.sessions.get_mut(&id).unwrap().floor = sequence + 1;
@@ -113,10 +117,12 @@ impl Model {
         }
     }
 
+    /// Evicts the session whose last use is farthest from `now_ms`. That can be in the future, if
+    /// an earlier leader's clock was ahead.
     fn evict_lru_session(&mut self, now_ms: u64) {
         let metas = self.sessions.values();
         let lru =
-            metas.min_by_key(|floor| (Reverse(now_ms.abs_diff(floor.last_used_ms)), floor.session));
+            metas.min_by_key(|meta| (Reverse(now_ms.abs_diff(meta.last_used_ms)), meta.session));
         let id = lru.unwrap().session;
         self.evict_session(id);
     }
