@@ -70,13 +70,17 @@ async fn grants_wait_for_the_leader_to_leave_a_full_store() {
     let leader = cluster.store(1).host.replica(SYSTEM).unwrap();
     eventually("a successor", || async { leader.best_successor(&[]) }).await;
 
-    // `grant` panics if a grant is rejected.
+    // A step in progress keeps the leader on its full store.
+    let step = eventually("the step guard", || async { leader.begin_step().ok() }).await;
     cluster.fill_disk(1);
-    let deadline = clock::now() + TIMEOUT;
-    for id in (1..).take_while(|_| leader.is_leader() && clock::now() < deadline) {
-        grant(&cluster, id, 600).await;
-    }
+    eventually("a full disk", || async { leader.fitter_successor() }).await;
 
+    // `grant` panics if it is rejected. It must keep retrying instead.
+    let early = clock::timeout(Duration::from_millis(500), grant(&cluster, 1, 600));
+    assert!(early.await.is_err(), "a full store has granted a lease");
+
+    drop(step);
+    grant(&cluster, 2, 600).await;
     assert!(!leader.is_leader());
     cluster.stop_all().await;
 }
