@@ -13,7 +13,8 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use holdfast_common::env::clock::Instant;
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::store_status::Fitness;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 
 use super::Replica;
@@ -33,9 +34,21 @@ impl Replica {
     }
 
     /// Returns true if a write that found the disk full is worth retrying, because the leadership
-    /// is moving to a store with space or has just moved.
+    /// will move to a store with space or has just moved.
+    ///
+    /// The voter on that store need not be able to take over yet. It may lag, or have just
+    /// restarted. It also gets no heartbeats during a transfer, so this asks whether its store is
+    /// alive.
     pub(crate) fn expects_fitter_leader(&self) -> bool {
-        self.fitter_successor().is_some() || !self.is_serving_leader()
+        let now = clock::now();
+        let has_space = |store: StoreId| {
+            store != self.ctx.store
+                && self.is_store_alive(store, now)
+                && self.ctx.statuses.of(store).fitness() > Fitness::LowDisk
+        };
+        let membership = self.membership();
+        let mut stores = membership.voter_ids().filter_map(|id| self.store_of(id));
+        (self.ctx.statuses.local().is_low && stores.any(has_space)) || !self.is_serving_leader()
     }
 
     /// Returns true if the quorum needs a store that is in a write stall.

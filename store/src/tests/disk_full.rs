@@ -11,7 +11,7 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome, WriteRequest};
 use holdfast_common::proto::placement::Step;
 use holdfast_common::proto::txn::{LockKeys, TxnStep};
-use holdfast_common::types::ids::{ReplicaId, SessionId};
+use holdfast_common::types::ids::{ReplicaId, SessionId, StoreId};
 use holdfast_lsm::ReclaimMode;
 use holdfast_raft::network::RaftGroups;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -234,6 +234,48 @@ async fn leader_leaves_a_full_store_and_is_not_sent_back() {
             .await
             .is_err()
     );
+    cluster.stop_all().await;
+}
+
+/// Kubernetes does not retry `DiskFull`, so one full store of three must not cause it.
+#[tokio::test]
+async fn full_leader_asks_for_a_retry_until_a_follower_can_take_over() {
+    let mut cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
+    cluster.write("a", "1").await;
+    let leader = cluster.store(1).host.replica(FIRST).unwrap();
+    let (address, target) = cluster.target(&key("a")).unwrap();
+
+    // A restarted follower cannot take over for the duration of a lease, which outlasts the test.
+    for follower in [2, 3] {
+        eventually("the leader to know the follower's process", || async {
+            let store = StoreId(follower as u64);
+            leader.is_store_alive(store, clock::now()).then_some(())
+        })
+        .await;
+        cluster.stop(follower).await;
+        cluster.start(follower).await;
+    }
+    eventually("no successor", || async {
+        leader.best_successor(&[]).is_none().then_some(())
+    })
+    .await;
+
+    cluster.fill_disk(1);
+    let put = || async {
+        cluster
+            .try_write(&address, &cluster.put(target, "a", "2"))
+            .await
+    };
+    let rejection = eventually("a rejected put", || async { put().await.err() }).await;
+    assert!(matches!(rejection, Error::NotReady(_)), "{rejection:?}");
+
+    // Without any store that has space, a retry is pointless.
+    cluster.fill_disk(2);
+    cluster.fill_disk(3);
+    eventually("a final rejection", || async {
+        (put().await == Err(Error::DiskFull)).then_some(())
+    })
+    .await;
     cluster.stop_all().await;
 }
 
