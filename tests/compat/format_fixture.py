@@ -141,7 +141,7 @@ def record(router, placement, revision):
             | router.record("/v1/history/deleted/flushed", "items")
             | router.record("/v1/history/deleted/unflushed", "items"),
             "placement": placement.record("/v1/cluster", "id")
-            | placement.record_items("/v1/ranges", "id", "start", "end")
+            | placement.record_items("/v1/ranges", "id", "start", "end", "manual_split")
             | placement.record_items("/v1/stores", "id", "name"),
         },
     }
