@@ -254,11 +254,14 @@ async fn full_leader_asks_for_a_retry_until_a_follower_can_take_over() {
         .await;
         cluster.stop(follower).await;
         cluster.start(follower).await;
+        eventually("the leader to see the new process", || async {
+            let status = leader.ctx.statuses.of(StoreId(follower as u64));
+            let is_restarted = leader.is_recently_restarted(replica(FIRST, follower));
+            (is_restarted && !status.is_stopping).then_some(())
+        })
+        .await;
     }
-    eventually("no successor", || async {
-        leader.best_successor(&[]).is_none().then_some(())
-    })
-    .await;
+    assert_eq!(leader.best_successor(&[]), None);
 
     cluster.fill_disk(1);
     let put = || async {
