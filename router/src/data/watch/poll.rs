@@ -241,7 +241,7 @@ async fn call(feeds: &Arc<Feeds>, group: &Group) -> Result<PollResponse, Attempt
             .ok_or(AttemptFailure::Unreachable)?,
         ranges: ranges.collect(),
         through,
-        // A group has either only first attempts or only retries, so its first range stands for all.
+        // A group has only first attempts or only retries, so its first range decides.
         wait_ms: if part.failures == 0 {
             FIRST_WAIT_MS
         } else {
