@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -622,6 +623,26 @@ async fn timeline_has_each_revision_shortly_after_its_time() -> Result {
     for sample in timeline {
         assert!(sample.time_ms - at(sample.revision).time_ms <= 100);
     }
+    Ok(())
+}
+
+/// The next increment covers the time that this one took. So a continuous backup falls further and
+/// further behind unless it finds a timeline in less time than the timeline covers.
+#[tokio::test(start_paused = true)]
+async fn timeline_of_a_minute_takes_less_than_a_minute_on_a_slow_cluster() -> Result {
+    let position = |time_ms| Position {
+        revision: time_ms,
+        time_ms,
+    };
+    let revision_at = async |time_ms| {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        Ok(time_ms)
+    };
+
+    let started = Instant::now();
+    let timeline = source::bisect(position(0), position(60_000), revision_at).await?;
+    assert!(timeline.len() >= 600);
+    assert!(started.elapsed().as_secs() < 60);
     Ok(())
 }
 

@@ -615,15 +615,23 @@ impl Backup<'_> {
         // `timeline`, in which a restore to a time looks up its revision. A long increment is
         // committed early at one of them, but only if no watch has copied changes beyond it.
         // Otherwise the manifest would have changes after its end.
+        let samples = self.source.timeline(start, end).await?;
         let mut timeline = Vec::new();
-        for sample in self.source.timeline(start, end).await? {
+        let mut started = Instant::now();
+        for sample in samples {
             feed.copy_through(writer, sample.revision).await?;
-            let is_long = writer.chunks.len() >= CHUNKS_PER_INCREMENT;
+
+            // After a change of the sequencer's leader, all uncommitted changes are read again. On
+            // a slow cluster, that can happen each time before enough chunks are full. So a
+            // continuous backup also commits once per interval while it catches up.
+            let is_due = self.options.follow && started.elapsed() >= self.options.interval;
+            let is_long = is_due || writer.chunks.len() >= CHUNKS_PER_INCREMENT;
             if sample == end || (is_long && feed.is_at(sample.revision)) {
                 let mut manifest = writer.manifest(kind, sample, metadata.clone());
                 manifest.timeline = std::mem::take(&mut timeline);
                 self.commit(writer, manifest).await?;
                 self.hold(writer, sample.revision).await?;
+                started = Instant::now();
             } else {
                 timeline.push(sample);
             }

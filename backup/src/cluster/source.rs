@@ -14,7 +14,7 @@ use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_client::admin::backup::BackupStatus;
 use holdfast_client::{Continuity, Lease};
 use holdfast_common::proto::sequencer::skip_revisions;
@@ -31,6 +31,10 @@ use crate::writer::Writer;
 /// Resolution in milliseconds of a manifest's timeline, which maps times to revisions for a restore
 /// to a time. It adds to the inaccuracy of the cluster's own index of times.
 const TIMELINE_STEP_MS: u64 = 100;
+
+/// Maximum number of timeline lookups in flight. Each second with writes needs 10 to 20 of them. If
+/// they were sent one at a time, a continuous backup would never catch up once each took 100 ms.
+const CONCURRENT_LOOKUPS: usize = 32;
 
 /// Average number of leases in a file. A hash of the ID selects the lease that ends a file, so a
 /// grant or a revocation leaves the other files unchanged.
@@ -281,29 +285,35 @@ impl<'a> Source<'a> {
 
 /// Finds the times between `start` and `end` at which `revision_at` increases, and appends `end`.
 ///
-/// It halves each interval in which the revision has advanced, down to `TIMELINE_STEP_MS`.
-/// `pending` has the ends of the remaining intervals, the earliest last.
+/// Each round halves all intervals in which the revision has advanced, down to `TIMELINE_STEP_MS`.
 pub(crate) async fn bisect(
-    mut start: Position,
+    start: Position,
     end: Position,
     revision_at: impl AsyncFn(u64) -> Result<u64>,
 ) -> Result<Vec<Position>> {
-    let mut timeline = Vec::new();
-    let mut pending = vec![end];
-    while let Some(next) = pending.pop() {
-        let has_advanced = next.revision > start.revision;
-        if has_advanced && next.time_ms.saturating_sub(start.time_ms) > TIMELINE_STEP_MS {
-            let time_ms = start.time_ms.midpoint(next.time_ms);
-            let revision = revision_at(time_ms)
-                .await?
-                .clamp(start.revision, next.revision);
-            pending.extend([next, Position { revision, time_ms }]);
-        } else {
-            if has_advanced || pending.is_empty() {
-                timeline.push(next);
-            }
-            start = next;
+    let has_advanced = |pair: &&[Position]| pair[1].revision > pair[0].revision;
+    let is_long =
+        |pair: &&[Position]| pair[1].time_ms.saturating_sub(pair[0].time_ms) > TIMELINE_STEP_MS;
+    let find_middle = async |pair: &[Position]| {
+        let time_ms = pair[0].time_ms.midpoint(pair[1].time_ms);
+        let revision = revision_at(time_ms).await?;
+        let revision = revision.clamp(pair[0].revision, pair[1].revision);
+        Ok::<_, Error>(Position { revision, time_ms })
+    };
+
+    let mut samples = vec![start, end];
+    loop {
+        let intervals = samples.windows(2).filter(has_advanced).filter(is_long);
+        let lookups = stream::iter(intervals.map(&find_middle)).buffered(CONCURRENT_LOOKUPS);
+        let middles: Vec<Position> = lookups.try_collect().await?;
+        if middles.is_empty() {
+            break;
         }
+        samples.extend(middles);
+        samples.sort_by_key(|sample| sample.time_ms);
     }
-    Ok(timeline)
+
+    samples.pop();
+    let increases = samples.windows(2).filter(has_advanced).map(|pair| pair[1]);
+    Ok(increases.chain([end]).collect())
 }
