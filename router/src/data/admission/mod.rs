@@ -198,7 +198,7 @@ where
     P: IntoIterator<Item = (LeaseId, &'k Key)>,
 {
     let check = client.check_attachments(puts, deadline);
-    async move { check.await.map(AuthorizedLeases) }
+    check.map_ok(AuthorizedLeases)
 }
 
 /// A transaction that has passed all checks.
