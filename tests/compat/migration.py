@@ -159,7 +159,8 @@ def check_accounts(guide, cluster):
     guide.run("etcdctl get key/", **router, **login("app"))
     with fails_with("permission denied"):
         guide.run("etcdctl get large", **router, **login("app"))
-    passwords = {user["name"] for user in cluster.cli_json("user", "ls") if user["has_password"]}
+    # The list also has clients that are not users, such as the admin's certificate.
+    passwords = {it["name"] for it in cluster.cli_json("user", "ls") if it.get("has_password")}
     assert_equal(passwords, {"root", "app"})
 
 
