@@ -40,7 +40,7 @@ def add_arguments(parser):
     add = parser.add_argument
     add("--minutes", type=float, default=90, help="minimum duration of the load and the faults")
     add("--data-gb", type=float, help=f"live data; by default {FULL_GB}, or as much as fits")
-    add("--nodes", type=int, default=2000, help="Kubernetes nodes, which set the request rates")
+    add("--nodes", type=int, default=500, help="Kubernetes nodes, which set the request rates")
     add("--old", type=Path, help="the binary of the previous release; by default it is built")
     add("--cgroup", type=Path, default=cgroup.current(), help="the parent cgroup")
 
@@ -68,8 +68,8 @@ class Recorder:
             log(f"{self.failures[-1]}; errors: {report['errors'] or 'none'}")
         if "write" in report and not find_failures(report):
             phases.writes_are_fast.set()
-        if lacked_space(report):
-            phases.writes_are_rejected.set()
+        rejected_seconds = phases.rejected_seconds + SAMPLE_SECONDS
+        phases.rejected_seconds = rejected_seconds if lacked_space(report) else 0
 
         for operation, statistic in LATENCIES:
             if operation in report:

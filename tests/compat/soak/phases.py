@@ -22,21 +22,24 @@ LOW_ON_DISK = "kv4"
 LONG_FAULT_FACTOR = 4
 # The keys that fill the cluster.
 BALLAST = "ballast/"
+# The cluster counts as full once the load's puts have been rejected for this long.
+FULL_SECONDS = 30
 
 
 class Phases:
     """`current` names the running phase, and `is_full` is true while puts may be rejected.
 
-    The reader of the load's reports sets the events: `deleted` when the deletes have ended, and the
-    other two for each sample that shows them.
+    The reader of the load's reports sets `deleted` when the deletes have ended, and
+    `writes_are_fast` for each sample that shows it. It also maintains `rejected_seconds`: the time
+    for which every sample has had a put that was rejected for lack of space.
     """
 
     def __init__(self, cluster, size, load, backup, faults, loops):
         self.cluster, self.size, self.load = cluster, size, load
         self.backup, self.faults, self.loops = backup, faults, loops
         self.current, self.is_full = "", False
-        self.deleted = threading.Event()
-        self.writes_are_fast, self.writes_are_rejected = threading.Event(), threading.Event()
+        self.deleted, self.writes_are_fast = threading.Event(), threading.Event()
+        self.rejected_seconds = 0
 
     def run(self, seconds):
         """Runs all phases, spread over at least `seconds`. Later ones make up for a slow one."""
@@ -151,10 +154,11 @@ class Phases:
         """Imports keys until puts are rejected. Deleting them must be enough to end the outage."""
         cluster = self.cluster
 
-        def rejects_puts():
-            error = cluster.import_until_rejected(BALLAST)
-            assert "almost full" in error, error
-            return self.writes_are_rejected.is_set()
+        def stays_full():
+            if not self.rejected_seconds:
+                error = cluster.import_until_rejected(BALLAST)
+                assert "almost full" in error, error
+            return self.rejected_seconds >= FULL_SECONDS, cluster.available_bytes()
 
         def has_space():
             available = cluster.available_bytes()
@@ -168,8 +172,7 @@ class Phases:
                 fill(DISK_RESERVE_BYTES + self.size.last_free_bytes)
 
             # One rejection ends an import, but the stores can then still reclaim or move data.
-            self.writes_are_rejected.clear()
-            self.wait("the load's puts to be rejected", rejects_puts)
+            self.wait_with_state("the load's puts to stay rejected", stays_full)
             log(f"the cluster is full; available bytes: {cluster.available_bytes()}")
 
             started = time.monotonic()

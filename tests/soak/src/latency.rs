@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 
 pub(crate) static SAMPLE: LazyLock<Mutex<Period>> = LazyLock::new(Mutex::default);
 pub(crate) static STAGE: LazyLock<Mutex<Period>> = LazyLock::new(Mutex::default);
 
-static IS_OUTAGE_EXPECTED: AtomicBool = AtomicBool::new(false);
+static IS_OUTAGE_EXPECTED: LazyLock<watch::Sender<bool>> = LazyLock::new(Default::default);
 
 #[derive(Default)]
 pub(crate) struct Period {
@@ -41,12 +41,21 @@ impl Period {
 
 /// Starts or ends an outage that the test causes on purpose, which only the samples then show.
 pub(crate) fn expect_outage(is_expected: bool) {
-    IS_OUTAGE_EXPECTED.store(is_expected, Ordering::Relaxed);
+    IS_OUTAGE_EXPECTED.send_replace(is_expected);
+}
+
+pub(crate) fn is_outage_expected() -> bool {
+    *IS_OUTAGE_EXPECTED.borrow()
+}
+
+/// Waits until no outage is expected.
+pub(crate) async fn end_of_outage() {
+    let _ = IS_OUTAGE_EXPECTED.subscribe().wait_for(|it| !it).await;
 }
 
 /// Returns the periods that count a request now.
 fn periods() -> impl Iterator<Item = &'static Mutex<Period>> {
-    let stage = (!IS_OUTAGE_EXPECTED.load(Ordering::Relaxed)).then_some(&*STAGE);
+    let stage = (!is_outage_expected()).then_some(&*STAGE);
     [&*SAMPLE].into_iter().chain(stage)
 }
 

@@ -7,6 +7,7 @@
 //! * `servers COUNT` limits the requests to that many of the first URLs.
 //! * `delete COUNT` deletes that many config maps.
 //! * `outage true` leaves the following requests out of the stage's report, until `outage false`.
+//!   A watcher whose history is compacted meanwhile lists again afterwards.
 //!
 //! The end of the input ends the stage. The watchers and the acknowledged writes are then compared
 //! with a scan. The output is one JSON object per line, whose `kind` is `started`, `sample`,

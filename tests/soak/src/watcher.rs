@@ -19,7 +19,10 @@ use crate::latency;
 pub(crate) const END: &str = "end";
 
 /// Applies the changes after a scan, and returns the keys as of the creation of [`END`]. A broken
-/// stream is resumed on the next server. The watcher never lists again, which would hide a gap.
+/// stream is resumed on the next server.
+///
+/// Listing again could hide a gap. So the watcher does that only after an expected outage, in which
+/// a full cluster may discard the history that it needs.
 pub(crate) async fn follow(
     client: Client,
     prefix: &str,
@@ -37,6 +40,14 @@ pub(crate) async fn follow(
             responses = open(&client, prefix, revision + 1).await?;
             continue;
         };
+        if response.compact_revision > 0 && latency::is_outage_expected() {
+            eprintln!("{prefix}: the history after {revision} is discarded; listing again later");
+            latency::end_of_outage().await;
+            (contents, revision) = Contents::scan(&client, prefix, 0).await?;
+            responses = open(&client, prefix, revision + 1).await?;
+            progressed = Instant::now();
+            continue;
+        }
         ensure!(
             !response.canceled,
             "canceled after {revision}: {response:?}"
