@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use holdfast_common::env::clock::Instant;
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::store_status::StoreStatus;
 use holdfast_common::types::ids::StoreId;
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ pub(crate) const STATUS_TTL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct StoreStatuses {
     local: Mutex<StoreStatus>,
+    low_since: Mutex<Option<Instant>>,
     peers: Mutex<BTreeMap<StoreId, (StoreStatus, Instant)>>,
 }
 
@@ -29,7 +30,15 @@ impl StoreStatuses {
 
     /// Changes this store's status. The next tick broadcasts it.
     pub(crate) fn update_local(&self, change: impl FnOnce(&mut StoreStatus)) {
-        change(&mut self.local.lock());
+        let mut local = self.local.lock();
+        change(&mut local);
+        let mut low_since = self.low_since.lock();
+        *low_since = local.is_low.then(|| low_since.unwrap_or_else(clock::now));
+    }
+
+    /// Returns the time since which this store's status reports a low disk, if it does.
+    pub(crate) fn low_since(&self) -> Option<Instant> {
+        *self.low_since.lock()
     }
 
     /// Records the status of a peer.

@@ -23,6 +23,10 @@ use crate::hibernation::state::liveness::LivenessStatus;
 /// Maximum lag, in entries, of a follower that counts toward a quorum without the paused followers.
 const MAX_LAG: u64 = 4_096;
 
+/// Time for which a leader on a low disk expects a successor, in lease durations (12 s by default).
+/// That covers a follower's vote embargo and several attempts at a transfer.
+const SUCCESSOR_WAIT_LEASES: u32 = 10;
+
 impl Replica {
     /// Returns true if writes that consume space must be rejected: the local disk is nearly full,
     /// or the quorum needs a store that is almost full.
@@ -38,9 +42,15 @@ impl Replica {
     ///
     /// The voter on that store need not be able to take over yet. It may lag, or have just
     /// restarted. It also gets no heartbeats during a transfer, so this asks whether its store is
-    /// alive.
+    /// alive. But the voter may never catch up, for example if it has no room for a snapshot. The
+    /// wait is therefore limited, so that clients learn of the full disk instead of timing out.
     pub(crate) fn expects_fitter_leader(&self) -> bool {
         let now = clock::now();
+        let is_waiting = self.ctx.statuses.low_since().is_some_and(|low_since| {
+            let limit = SUCCESSOR_WAIT_LEASES * self.ctx.lease_config.duration;
+            now < low_since.max(self.leader_since()) + limit
+        });
+
         let has_space = |store: StoreId| {
             store != self.ctx.store
                 && self.is_store_alive(store, now)
@@ -48,7 +58,7 @@ impl Replica {
         };
         let membership = self.membership();
         let mut stores = membership.voter_ids().filter_map(|id| self.store_of(id));
-        (self.ctx.statuses.local().is_low && stores.any(has_space)) || !self.is_serving_leader()
+        (is_waiting && stores.any(has_space)) || !self.is_serving_leader()
     }
 
     /// Returns true if the quorum needs a store that is in a write stall.

@@ -282,6 +282,33 @@ async fn full_leader_asks_for_a_retry_until_a_follower_can_take_over() {
     cluster.stop_all().await;
 }
 
+/// Store 3 has space, but its replica never catches up, like one that has no room for a snapshot.
+/// Clients must learn that the disks are full, instead of retrying until their deadlines.
+#[tokio::test]
+async fn full_leader_gives_up_on_a_follower_that_does_not_catch_up() {
+    let cluster = Cluster::with_first_range(3).await;
+    cluster.write("a", "1").await;
+    let (range, replica) = (FIRST, replica(FIRST, 3));
+    cluster
+        .step(3, Step::DestroyReplica { range, replica })
+        .await;
+    cluster.write("a", "2").await;
+
+    cluster.fill_disk(1);
+    cluster.fill_disk(2);
+    eventually("a final rejection", || async {
+        let (address, target) = cluster.target(&key("a"))?;
+        let ctx = &cluster.store(cluster.leader(FIRST)?).host.ctx;
+        let is_low = ctx.statuses.local().is_low;
+        let put = cluster.put(target, "a", "3");
+        let result = cluster.try_write(&address, &put).await;
+        (is_low && result == Err(Error::DiskFull)).then_some(())
+    })
+    .await;
+    cluster.delete_key("a").await;
+    cluster.stop_all().await;
+}
+
 #[tokio::test]
 async fn one_full_store_of_three_does_not_justify_shorter_history() {
     let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
