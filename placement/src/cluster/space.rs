@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use holdfast_common::types::ids::{ReplicaId, StoreId};
-use holdfast_common::types::range::{Descriptor, Replica};
+use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::view::{ClusterView, Millis, StoreHealth};
 
@@ -20,6 +20,10 @@ use super::view::{ClusterView, Millis, StoreHealth};
 /// nearly full store also pauses between batches of deletes while it reclaims space, but for less
 /// time than this.
 const STALL_MS: Millis = 20_000;
+
+/// Time after which a learner on a store with little space is assumed to have no room for its
+/// snapshot. Until then, the installation may fit in the store's reserve, whose size is unknown.
+const LEARNER_WAIT_MS: Millis = 60_000;
 
 /// Bytes that a store can use without any data, for its WAL files and the file that it preallocates
 /// as an emergency reserve.
@@ -35,6 +39,8 @@ pub(crate) struct SpaceTracker {
     /// For each voter that is behind its leader: the index of the last entry that it has
     /// acknowledged, and the time since which that index has not advanced.
     stalls: HashMap<ReplicaId, (u64, Millis)>,
+    /// The time at which each learner was first seen.
+    learners: HashMap<ReplicaId, Millis>,
     stores: BTreeMap<StoreId, StoreData>,
     /// True if an under-replicated range would get a replica if there were no history.
     pub(crate) is_history_in_the_way: bool,
@@ -68,6 +74,11 @@ impl SpaceTracker {
                 let data = tracker.stores.entry(replica.store).or_default();
                 data.live_bytes = data.live_bytes.saturating_add(stats.size_bytes);
                 data.history_bytes = data.history_bytes.saturating_add(stats.history_bytes);
+                if replica.role == Role::Learner {
+                    let since = view.reports.space.learners.get(&replica.id);
+                    let since = since.copied().unwrap_or(view.now);
+                    tracker.learners.insert(replica.id, since);
+                }
             }
 
             // A peer that does not respond is down or partitioned, which is a different fault. A
@@ -146,11 +157,16 @@ impl SpaceTracker {
 
     /// Returns true if `range` lacks a voter and fits on no store, but would without any history.
     fn history_blocks_repair(&self, range: &Descriptor, view: &ClusterView<'_>) -> bool {
+        if range.voters().count() >= view.target_voters(range) || view.leader(range.id).is_none() {
+            return false;
+        }
+        let is_blocked = |replica| self.history_blocks_learner(range, replica, view);
+        if range.replicas.iter().any(is_blocked) {
+            return true;
+        }
+
         // `last_resorts` lists the stores on which the replica fits at all, with its history.
-        if range.voters().count() >= view.target_voters(range)
-            || view.last_resorts(range).next().is_some()
-            || view.leader(range.id).is_none()
-        {
+        if view.last_resorts(range).next().is_some() {
             return false;
         }
 
@@ -165,6 +181,29 @@ impl SpaceTracker {
                 bytes > 0 && bytes.saturating_add(history_bytes) > view.size_bytes(range.id)
             })
         })
+    }
+
+    /// Returns true if `replica` has been a learner for long, and its store has room to receive and
+    /// install a snapshot only without any history.
+    fn history_blocks_learner(
+        &self,
+        range: &Descriptor,
+        replica: &Replica,
+        view: &ClusterView<'_>,
+    ) -> bool {
+        let since = self.learners.get(&replica.id);
+        let is_late = since.is_some_and(|since| view.now >= since + LEARNER_WAIT_MS);
+        let Some(available) = available(view, replica.store).filter(|_| is_late) else {
+            return false;
+        };
+
+        // The store's total includes this range's history, which is not on its disk yet.
+        let live_bytes = view.size_bytes(range.id);
+        let replica_bytes = view.replica_bytes(range.id);
+        let data = self.stores.get(&replica.store).copied().unwrap_or_default();
+        let own_history = replica_bytes.saturating_sub(live_bytes);
+        let freed_bytes = data.history_bytes.saturating_sub(own_history);
+        available / 2 < replica_bytes && available.saturating_add(freed_bytes) / 2 > live_bytes
     }
 }
 

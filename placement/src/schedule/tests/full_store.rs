@@ -114,3 +114,26 @@ fn history_is_dropped_only_if_that_lets_a_replica_be_rebuilt() {
         assert_eq!(cluster.reports.space.is_history_in_the_way, is_in_the_way);
     }
 }
+
+#[test]
+fn history_is_dropped_if_a_new_replica_has_no_room_to_install_its_snapshot() {
+    // The store has room for 800 MiB, so each of these replicas fits. But a snapshot takes twice
+    // its size until it is installed.
+    for (history_mib, size_mib, is_in_the_way) in
+        [(300, 200, true), (50, 200, false), (50, 350, false)]
+    {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2]);
+        cluster.stores.usable_bytes.insert(FULL, 800 * MIB);
+        cluster.stores.history_bytes = history_mib * MIB;
+        let range = cluster.stores.range_mut(RangeId(1));
+        (range.size_bytes, range.lag) = (size_mib * MIB, 100_000);
+        let add = OperatorKind::AddReplica { to: FULL };
+        cluster.start(1, add).unwrap();
+        cluster.run();
+        assert!(!cluster.reports.space.is_history_in_the_way, "too early");
+
+        (0..70).for_each(|_| cluster.heartbeats());
+        assert_eq!(cluster.reports.space.is_history_in_the_way, is_in_the_way);
+    }
+}
