@@ -113,12 +113,9 @@ async fn choose(
         }
         0..75 => {
             let stores = store_ids(admin).await?;
-            let targets: Vec<u64> = stores
-                .into_iter()
-                .filter(|id| !voters.contains(id))
-                .collect();
+            let targets = Vec::from_iter(stores.iter().filter(|id| !voters.contains(id)));
             match (voters.choose(rng), targets.choose(rng)) {
-                (Some(from), Some(to)) => Some((
+                (Some(from), Some(to)) if keeps_two_voters(&voters, *from, &stores) => Some((
                     "move",
                     format!("/v1/ranges/{id}/move"),
                     json!({"from_store": from, "to_store": to}),
@@ -136,6 +133,16 @@ async fn choose(
             Some(("drain", format!("/v1/stores/{store}/drain"), json!({})))
         }
     })
+}
+
+/// Returns true if two `voters` other than `from` are on current `stores`, not on a lost disk.
+///
+/// A store that has lost its disk returns under a new ID, and a fault may erase that disk again. If
+/// a healthy voter had been moved there before the lost one was replaced, the range would then lose
+/// two of its three replicas, which no cluster survives.
+fn keeps_two_voters(voters: &[u64], from: u64, stores: &[u64]) -> bool {
+    let remains = |id: &&u64| **id != from && stores.contains(id);
+    voters.iter().filter(remains).count() >= 2
 }
 
 /// Returns the stores' current IDs. A rebuilt store keeps its name and gets a higher ID.
