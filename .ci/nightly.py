@@ -2,7 +2,7 @@
 
 All parts together take many hours. So each result is recorded with its commit, and the next run
 continues with the parts that are missing or have failed. A result also counts for other commits
-that differ only in documentation and benchmark results.
+that differ only in documentation and published results.
 """
 
 import argparse
@@ -15,10 +15,10 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-RESULTS = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "nightly.tsv"
+DEFAULT_RESULTS = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "nightly.tsv"
 
 # The files that cannot change a result. `just ci` runs the commands in the guides.
-DOCUMENTATION = re.compile(r"\.md$|\tdocs/(benchmarks|images)/|\tbench/charts\.py$")
+DOCUMENTATION = re.compile(r"\.md$|\tdocs/(benchmarks|images|releases)/|\tbench/charts\.py$")
 
 # The recipes with their arguments, by group.
 GROUPS = {
@@ -33,18 +33,19 @@ GROUPS = {
         "deploy-test",
     ],
     "upgrade": ["upgrade-test"],
-    "faults": [
+    "simulation": [
         "sim --seeds 100",
         "sim --from 101 --seeds 100 --delay-ms 3",
         "sim --upgrade --seeds 50",
         "sim-crash-points",
+    ],
+    "faults": [
         "faults --delay-ms 3",
         "faults --separate-roles",
         "faults --servers 5",
         "faults --degraded",
-        "disk-faults 30",
-        "full-disk",
     ],
+    "disks": ["disk-faults 30", "full-disk"],
     "mutants": [f"mutants --part {number}/4" for number in (1, 2, 3, 4)],
     "endurance": ["endurance"],
     "fuzz": ["fuzz"],
@@ -66,23 +67,23 @@ def identify_code():
     return hashlib.sha256(code.encode()).hexdigest()[:16]
 
 
-def read_results(code):
+def read_results(path, code):
     """Returns the commit, the result and the minutes of each part's latest run on `code`."""
-    lines = RESULTS.read_text().splitlines() if RESULTS.exists() else []
+    lines = path.read_text().splitlines() if path.exists() else []
     rows = (line.split("\t") for line in lines)
     return {part: result for tested, part, *result in rows if tested == code}
 
 
-def run(part, code):
-    """Runs a part and records its result."""
+def run(part, path, code):
+    """Runs a part, and appends its result to the file at `path`."""
     commit, started = git("rev-parse", "--short", "HEAD"), time.monotonic()
     status = subprocess.run(["just", "--timestamp", *part.split()], cwd=ROOT).returncode
     if identify_code() != code:
         sys.exit(f"the code changed while `just {part}` ran, so its result does not count")
 
     minutes = f"{(time.monotonic() - started) / 60:.0f}"
-    RESULTS.parent.mkdir(parents=True, exist_ok=True)
-    with RESULTS.open("a") as file:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("a") as file:
         print(code, part, commit, "failed" if status else "passed", minutes, sep="\t", file=file)
 
 
@@ -91,6 +92,13 @@ def main():
     parser.add_argument("groups", nargs="*", metavar="GROUP", help=", ".join(GROUPS))
     parser.add_argument("--status", action="store_true", help="only list the results")
     parser.add_argument("--minutes", type=float, help="start no further part after this time")
+    parser.add_argument(
+        "--results",
+        type=Path,
+        default=DEFAULT_RESULTS,
+        metavar="FILE",
+        help="the file of results; commit one in docs/releases to continue on another machine",
+    )
     options = parser.parse_args()
     if unknown := set(options.groups) - set(GROUPS):
         parser.error(f"unknown group {unknown.pop()}; choose from {', '.join(GROUPS)}")
@@ -101,15 +109,15 @@ def main():
     parts = [part for group in options.groups or GROUPS for part in GROUPS[group]]
 
     # A part that keeps failing must not use up the time of those that have never run.
-    results = read_results(code)
+    results = read_results(options.results, code)
     missing = [part for part in parts if part not in results]
     failed = [part for part in parts if part in results and results[part][1] != "passed"]
     started = time.monotonic()
     for part in [] if options.status else missing + failed:
         if options.minutes is None or time.monotonic() - started < 60 * options.minutes:
-            run(part, code)
+            run(part, options.results, code)
 
-    results = read_results(code)
+    results = read_results(options.results, code)
     rows = [[f"`{part}`", *results.get(part, ["", "not run", ""])] for part in parts]
     for row in [["Part", "Commit", "Result", "Minutes"], ["---"] * 4, *rows]:
         print(f"| {' | '.join(row)} |")

@@ -14,8 +14,9 @@ jobs:
       fail-fast: false
       matrix:
         # The groups of `just nightly`, each on its own machine, and the advisory check.
-        recipe: [nightly release, nightly faults, nightly upgrade, nightly mutants,
-                 nightly endurance, nightly fuzz, nightly static, deny]
+        recipe: [nightly release, nightly simulation, nightly faults, nightly disks,
+                 nightly upgrade, nightly mutants, nightly endurance, nightly fuzz,
+                 nightly static, deny]
     uses: ./.github/workflows/checks.yml
     with:
       recipe: ${{ matrix.recipe }}
