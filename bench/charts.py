@@ -4,12 +4,16 @@ import csv
 import itertools
 import json
 import statistics
+import sys
 from pathlib import Path
 
 import matplotlib.pyplot as plt
 from matplotlib.ticker import NullLocator, StrMethodFormatter
 
-from scorecard import scored
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/compat"))
+
+from cross_zone import LAYOUTS, UNSCORED, speed  # noqa: E402
+from scorecard import scored  # noqa: E402
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 RESULTS = DOCS / "benchmarks"
@@ -19,24 +23,37 @@ NUMBER = StrMethodFormatter("{x:,g}")
 SERVERS = ["kv1", "kv2", "kv3", "kv4", "kv5", "kv6"]
 
 
+def draw_ratios(axes, title, rows):
+    """Draws the median of each row's ratios as a bar, and their range as a line."""
+    for name, ratios in rows.items():
+        median = statistics.median(ratios)
+        spread = [[median - min(ratios)], [max(ratios) - median]]
+        axes.barh(name, median - 1, left=1, xerr=spread, color=COLORS[median < 1], ecolor="0.3")
+        axes.text(1.01, name, f"{median:.2f}", va="center", transform=axes.get_yaxis_transform())
+
+    mean = statistics.geometric_mean(map(statistics.median, rows.values()))
+    axes.set(title=f"{title}: mean {mean:.2f}", xlabel="Speed relative to etcd")
+    axes.set(xscale="log", xticks=[0.25, 0.5, 1, 2, 4], ylim=(len(rows) - 0.4, -0.6))
+    axes.set_xlim(0.2, 6.5)
+    axes.xaxis.set(major_formatter="{x:g}", minor_locator=NullLocator())
+    axes.axvline(1, color="black", linewidth=0.8)
+
+
+def zones():
+    figure, panels = plt.subplots(1, 3, figsize=(9, 5), sharex=True, sharey=True)
+    rows = json.loads((RESULTS / "zones.json").read_text())["rows"]
+    del rows[UNSCORED]
+    for axes, layout in zip(panels, LAYOUTS):
+        ratios = {name: [speed(row[layout]) / speed(row["etcd"])] for name, row in rows.items()}
+        draw_ratios(axes, layout, ratios)
+    return figure
+
+
 def scorecard():
     figure, panels = plt.subplots(1, 2, figsize=(9, 6), sharex=True, sharey=True)
     files = {"Defaults": "scorecard.json", "Eight ranges": "scorecard-pre-split.json"}
     for axes, (title, file) in zip(panels, files.items()):
-        rows = scored(json.loads((RESULTS / file).read_text())["rows"])
-        for name, rounds in rows.items():
-            median = statistics.median(rounds)
-            spread = [[median - min(rounds)], [max(rounds) - median]]
-            axes.barh(name, median - 1, left=1, xerr=spread, color=COLORS[median < 1], ecolor="0.3")
-            beside = axes.get_yaxis_transform()
-            axes.text(1.01, name, f"{median:.2f}", va="center", transform=beside)
-
-        mean = statistics.geometric_mean(map(statistics.median, rows.values()))
-        axes.set(title=f"{title}: geometric mean {mean:.2f}", xlabel="Speed relative to etcd")
-        axes.set(xscale="log", xticks=[0.5, 1, 2, 4], ylim=(len(rows) - 0.4, -0.6))
-        axes.set_xlim(0.4, 5)
-        axes.xaxis.set(major_formatter="{x:g}×", minor_locator=NullLocator())
-        axes.axvline(1, color="black", linewidth=0.8)
+        draw_ratios(axes, title, scored(json.loads((RESULTS / file).read_text())["rows"]))
     return figure
 
 
@@ -46,12 +63,12 @@ def scale_out():
     titles = {"pre-split": "Three ranges per store", "one-range": "Starting from one range"}
     for axes, (layout, title) in zip(panels, titles.items()):
         for stores, samples in results[layout].items():
-            axes.plot(*zip(*samples), label=f"{stores} stores")
+            axes.plot(*zip(*samples), label=f"{stores} stores", color=COLORS[stores == "9"])
         axes.set(title=title, xlabel="Seconds", xlim=0)
 
     panels[0].set(ylabel="Writes per second", ylim=0)
     panels[0].yaxis.set_major_formatter(NUMBER)
-    panels[1].legend(loc="lower right")
+    panels[0].legend(loc="lower left")
     return figure
 
 
@@ -124,7 +141,7 @@ def main():
     plt.rc("axes.spines", top=False, right=False)
     plt.rc("grid", color="0.92")
     plt.rc("legend", frameon=False)
-    for draw in (scorecard, scale_out, growth, soak):
+    for draw in (zones, scorecard, scale_out, growth, soak):
         draw().savefig(DOCS / f"images/{draw.__name__.replace('_', '-')}.png", dpi=130)
 
 
