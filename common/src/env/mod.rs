@@ -1,11 +1,12 @@
 //! Access to the clock, blocking threads, TCP, data directories with their `IDENTITY` files, and
-//! resource limits. The simulation replaces the first three.
+//! resource limits, including the CPU time of scans. The simulation replaces the first three.
 
 pub mod blocking;
 pub mod clock;
 pub mod data_dir;
 pub mod identity;
 pub mod io_thread;
+pub mod pacer;
 pub mod resources;
 pub mod shared_call;
 pub mod tcp;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::env::pacer::Pacer;
 use holdfast_common::proto::placement::PeerProgress;
 use holdfast_common::telemetry::scoped::GaugeGuard;
 use holdfast_common::types::ids::StoreId;
@@ -48,13 +49,20 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     // These gauges are exported only while their guards exist, so keep them until the next update.
     let mut _peer_gauges;
     let mut health = HealthMonitor::default();
+    let mut pacer = Pacer::default();
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
         let now = clock::now();
         update_flow_control(&host, now);
 
         // A hibernated, idle replica has no pending requests and no log to truncate.
         let full_scan = tick.is_multiple_of(FULL_SCAN_TICKS);
-        let active = tick_replicas(&host, full_scan, now);
+        let scan = || tick_replicas(&host, full_scan, now);
+        let active = if full_scan {
+            scan()
+        } else {
+            // With thousands of active replicas, these scans are nearly as slow as a full one.
+            pacer.try_run(scan).unwrap_or_default()
+        };
         health.tick(&host, full_scan, now);
         if full_scan || active.len() <= MAX_LOG_GC_CHECKS_PER_TICK {
             // Leaders retain log entries for lagging followers. If all logs together exceed the

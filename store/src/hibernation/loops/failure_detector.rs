@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::env::pacer::{self, Pacer};
 use holdfast_common::proto::hibernation::PingRequest;
 use holdfast_common::proto::method;
 use holdfast_common::types::ids::StoreId;
@@ -31,8 +32,9 @@ const IDLE_PASS_INTERVAL: Duration = Duration::from_secs(1);
 // Each pass renews the watches. If one expired in between, the failure of that store would go
 // unnoticed by its hibernated followers.
 const _: () = assert!(2 * IDLE_PASS_INTERVAL.as_millis() < WATCH_TTL.as_millis());
+const _: () = assert!(2 * pacer::MAX_PAUSE.as_millis() < WATCH_TTL.as_millis());
 
-/// Time after a change during which a pass runs on every tick.
+/// Time after a change during which a pass runs on every tick that the [`Pacer`] allows.
 const ALERT_PERIOD: Duration = Duration::from_secs(5);
 
 /// Status of each watched store at one tick, without the duration of a suspicion.
@@ -46,7 +48,9 @@ pub(super) async fn run(host: &Arc<Host>) {
     let started = clock::now();
     let mut stall_guard = StallGuard::new(started, hibernation.heartbeat_interval);
     let mut passes = PassSchedule::new(started);
-    let mut campaign_limit = wake_queue::MIN_CAMPAIGNS_PER_PASS;
+    let mut campaign_limit = wake_queue::MIN_CAMPAIGNS_PER_TICK;
+    let mut pacer = Pacer::default();
+    let mut deferred_campaigns = 0;
 
     loop {
         let scheduled = ticks.tick().await;
@@ -86,7 +90,7 @@ pub(super) async fn run(host: &Arc<Host>) {
         }
 
         // Run a pass if one is due. The store is overloaded if too many replicas are awake. It then
-        // starts fewer elections per pass if its ticks are late, because the CPU is saturated.
+        // starts fewer elections per tick if its ticks are late, because the CPU is saturated.
         hibernation.active_replicas.tick(now);
         let is_overloaded = hibernation.active_replicas.is_overloaded();
         if is_overloaded {
@@ -94,8 +98,15 @@ pub(super) async fn run(host: &Arc<Host>) {
         }
         let delay = now.saturating_duration_since(scheduled);
         campaign_limit = wake_queue::next_campaign_limit(campaign_limit, is_overloaded, delay);
-        if passes.is_due(now) && wake_queue::run_pass(host, campaign_limit, now) > 0 {
-            passes.alert(now);
+
+        // Slow passes run less often. The next one also gets the campaigns of the skipped ticks, up
+        // to the limit of a pass. Otherwise a low limit would leave the CPU idle between passes.
+        let campaigns = campaign_limit + std::mem::take(&mut deferred_campaigns);
+        let pass = || passes.is_due(now) && wake_queue::run_pass(host, campaigns, now) > 0;
+        match pacer.try_run(pass) {
+            Some(true) => passes.alert(now),
+            Some(false) => {}
+            None => deferred_campaigns = campaigns,
         }
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_common::env::clock;
+use holdfast_common::env::pacer::Pacer;
 use holdfast_common::proto::hibernation::{
     ExpectedLeader, HibernateRequest, HibernateResponse, MAX_REPLICAS,
 };
@@ -23,7 +24,8 @@ use crate::host::Host;
 use crate::replica::Replica;
 
 /// Interval between rounds, unless `hibernate_after` is shorter. While the store is *overloaded*,
-/// meaning that too many of its replicas are active, a round runs every heartbeat interval.
+/// meaning that too many of its replicas are active, a round runs every heartbeat interval
+/// that the [`Pacer`] allows.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of ranges per round.
@@ -46,14 +48,17 @@ pub(super) async fn run(host: &Arc<Host>, hibernate_after: Duration) {
     let interval = INTERVAL.min(hibernate_after);
     let mut ticks = clock::every(hibernation.heartbeat_interval.min(interval));
     let mut next_round = clock::now();
+    let mut pacer = Pacer::default();
     loop {
         ticks.tick().await;
         let now = clock::now();
         if now < next_round && !hibernation.active_replicas.is_overloaded() {
             continue;
         }
+        let Some(candidates) = pacer.try_run(|| find_candidates(host, hibernate_after)) else {
+            continue;
+        };
         next_round = now + interval;
-        let candidates = find_candidates(host, hibernate_after);
         if !candidates.is_empty() {
             hibernate_batch(host, candidates).await;
         }

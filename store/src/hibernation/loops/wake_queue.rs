@@ -24,17 +24,17 @@ use crate::replica::Replica;
 /// Maximum number of replicas processed per pass.
 const MAX_WAKES_PER_PASS: usize = 128;
 
-/// Maximum number of campaigns per pass. The elections that skip the queue for a client come on top
+/// Maximum number of campaigns per tick. The elections that skip the queue for a client come on top
 /// of these, and need CPU time too.
-const MAX_CAMPAIGNS_PER_PASS: usize = 64;
+const MAX_CAMPAIGNS_PER_TICK: usize = 64;
 
-/// The lowest limit of campaigns per pass, and the step by which it rises.
-pub(super) const MIN_CAMPAIGNS_PER_PASS: usize = 4;
+/// The lowest limit of campaigns per tick, and the step by which it rises.
+pub(super) const MIN_CAMPAIGNS_PER_TICK: usize = 4;
 
 /// A tick that runs later than this shows that the store is short of CPU time.
 const MAX_TICK_DELAY: Duration = Duration::from_millis(40);
 
-/// Returns the next limit of campaigns per pass, by additive increase and multiplicative decrease.
+/// Returns the next limit of campaigns per tick, by additive increase and multiplicative decrease.
 ///
 /// If elections saturate the CPU, messages queue for longer than a lease lasts. No range can then
 /// serve requests until the last election has ended.
@@ -44,11 +44,11 @@ pub(super) fn next_campaign_limit(
     tick_delay: Duration,
 ) -> usize {
     if !is_overloaded {
-        MAX_CAMPAIGNS_PER_PASS
+        MAX_CAMPAIGNS_PER_TICK
     } else if tick_delay > MAX_TICK_DELAY {
-        (limit / 2).max(MIN_CAMPAIGNS_PER_PASS)
+        (limit / 2).max(MIN_CAMPAIGNS_PER_TICK)
     } else {
-        (limit + MIN_CAMPAIGNS_PER_PASS).min(MAX_CAMPAIGNS_PER_PASS)
+        (limit + MIN_CAMPAIGNS_PER_TICK).min(MAX_CAMPAIGNS_PER_TICK)
     }
 }
 

@@ -22,8 +22,9 @@ use crate::replica::Replica;
 use crate::replica::read::lease::{LeaderStatus, VoterStatus};
 
 impl Replica {
-    /// Suppresses or allows heartbeats. Call a few times per lease. A hibernated leader only sends
-    /// heartbeats that requests wait for, and suppresses them only if its log is stalled.
+    /// Suppresses or allows heartbeats. Call a few times per lease: with fewer calls, a follower
+    /// may need several suppressed phases to take over. A hibernated leader only sends heartbeats
+    /// that requests wait for, and suppresses them only if its log is stalled.
     pub(crate) fn update_heartbeat_gate(&self, now: Instant) {
         let log_stall = self.ctx.hibernation.log_stalled_for(now);
         if log_stall.is_none() && self.is_hibernated() {

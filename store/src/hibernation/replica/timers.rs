@@ -91,8 +91,8 @@ impl Replica {
         self.update_timers(|timers| timers.can_campaign = !state.suppressed);
     }
 
-    /// Starts or stops suppressing the election timer. Call periodically, and once per heartbeat
-    /// interval under overload.
+    /// Starts or stops suppressing the election timer. Call periodically. Under overload, leader
+    /// contact is only sampled here, so call much more often than silence is tolerated.
     pub(crate) fn update_campaign_gate(&self, now: Instant) {
         let mut state = self.campaign_gate.state.lock();
         let suppressed = self.should_suppress_campaign(&state);

@@ -1,8 +1,8 @@
 //! Store heartbeats to the placement driver, and execution of the steps in its responses.
 //!
 //! A heartbeat is sent every interval and immediately after a change that the placement driver
-//! should know about, but no more often than [`MIN_INTERVAL`]. Only one is in flight at a time. The
-//! store keeps working while the placement driver is unreachable.
+//! should know about, but no more often than [`MIN_INTERVAL`] and the [`Pacer`] allow. Only one is
+//! in flight at a time. The store keeps working while the placement driver is unreachable.
 //!
 //! A store may have thousands of replicas, so it scans all of them only every
 //! [`FULL_SCAN_INTERVAL`] and after a replica is removed. A periodic heartbeat skips replicas that
@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::env::pacer::Pacer;
 use holdfast_common::placement_client::{Error as CallError, PlacementClient};
 use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
 use holdfast_common::proto::method;
@@ -78,6 +79,9 @@ pub(crate) struct Heartbeater {
     delta: DeltaEncoder,
     reporter: Reporter,
     utilization: UtilizationMeter,
+    /// Delays the heartbeats that changes trigger. Each election triggers one, and each reports all
+    /// active replicas.
+    pacer: Pacer,
     /// Time of the last scan of all replicas.
     last_full_scan: Instant,
     /// Time of the last periodic heartbeat.
@@ -116,6 +120,7 @@ impl Heartbeater {
             registration,
             reporter: Reporter::default(),
             utilization,
+            pacer: Pacer::default(),
             last_full_scan: clock::now(),
             last_periodic: clock::now(),
             interval: INITIAL_INTERVAL,
@@ -134,7 +139,9 @@ impl Heartbeater {
         loop {
             self.heartbeat().await;
             let min_interval = MAX_BACKOFF.min(MIN_INTERVAL * (1 << self.failures.min(8)));
-            let earliest = clock::now() + min_interval;
+            // A longer pause than the interval could make this store look down.
+            let pause = self.pacer.remaining_pause().min(self.interval);
+            let earliest = clock::now() + min_interval.max(pause);
             tokio::select! {
                 () = host.ctx.dirty_ranges.changed() => {}
                 () = clock::sleep_until(self.last_periodic + self.interval) => {}
@@ -157,6 +164,7 @@ impl Heartbeater {
 
         self.utilization.update(&self.host, now);
         let messages = self.collect_reports(is_periodic);
+        self.pacer.record_scan(now);
         let result = self.send(messages).await;
         self.failures = match result {
             Ok(()) => 0,
