@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use holdfast_common::env::pacer::Pacer;
 use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::placement::{Error, Step, StoreHeartbeat, StoreHeartbeatResponse};
 use holdfast_common::proto::sequencer::MIN_RETENTION_SECONDS;
@@ -78,6 +79,8 @@ pub struct LeaderState {
     pub(crate) slow_requests: Mutex<SlowRequests>,
     /// The history under the storage quotas. No other lock is taken with this one.
     pub(crate) quota_history: Mutex<Arc<HistoryTracker>>,
+    /// The total size of the ranges, for routers. No other lock is taken while this one is held.
+    pub(crate) data_size: Mutex<DataSize>,
     /// The access rules for routers, by their version and by whether credentials are required.
     pub(crate) encoded_rules: MessageCache<(u64, bool)>,
     /// The revoked certificates for all processes, by the version of the access rules.
@@ -101,6 +104,28 @@ pub struct SchedulingState {
     pub step_started: HashMap<OperatorId, (usize, Millis)>,
     /// The last step sent for each operator. Removing an entry causes a resend.
     pub sent_steps: HashMap<OperatorId, (StoreId, Step)>,
+}
+
+/// The total size of the ranges.
+///
+/// A router that is not ready asks for it ten times per second. That is during elections, when CPU
+/// time is scarce, so the sum is reused for as long as the [`Pacer`] pauses.
+#[derive(Default)]
+pub(crate) struct DataSize {
+    pacer: Pacer,
+    bytes: u64,
+}
+
+impl DataSize {
+    /// Returns the size in bytes, which counts each range once.
+    pub(crate) fn get(&mut self, view: &ClusterView<'_>) -> u64 {
+        self.pacer.try_run(|| {
+            let ranges = view.state.map.iter();
+            let stats = ranges.filter_map(|range| view.reports.leader_stats(range.id));
+            self.bytes = stats.fold(0, |sum, stats| sum.saturating_add(stats.size_bytes));
+        });
+        self.bytes
+    }
 }
 
 impl LeaderState {

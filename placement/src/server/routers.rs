@@ -71,12 +71,14 @@ pub(super) async fn heartbeat(
         .reports
         .lock()
         .record_router(address.clone(), heartbeat, member.now());
-    Ok(member.with_view(&leader, |view| summarize(address, view)))
+    Ok(member.with_view(&leader, |view| {
+        summarize(address, leader.data_size.lock().get(view), view)
+    }))
 }
 
 /// Returns the response to the heartbeat of the router at `address`. Free disk space is divided by
 /// the replication factor, so that it is comparable to `data_bytes`, which counts each range once.
-fn summarize(address: String, view: &ClusterView<'_>) -> ClusterSummary {
+fn summarize(address: String, data_bytes: u64, view: &ClusterView<'_>) -> ClusterSummary {
     let routers = view
         .routers()
         .filter(|(_, state)| *state != RouterState::Down);
@@ -84,12 +86,10 @@ fn summarize(address: String, view: &ClusterView<'_>) -> ClusterSummary {
     let reports = stores().filter_map(|store| view.reports.store(store));
     let available = reports.map(|report| report.capacity.available);
     let replicas = view.state.target_voters(None).max(1) as u64;
-    let ranges = view.state.map.iter();
-    let sizes = ranges.filter_map(|range| Some(view.reports.leader_stats(range.id)?.size_bytes));
     ClusterSummary {
         address,
         routers: routers.map(|(address, _)| address.to_owned()).collect(),
-        data_bytes: sizes.fold(0, u64::saturating_add),
+        data_bytes,
         available_bytes: available.fold(0, u64::saturating_add) / replicas,
         has_full_store: stores().any(|store| view.is_full(store)),
         version: view.state.version,
