@@ -224,8 +224,9 @@ async fn check_others_are_down(survivor: &Survivor, plan: &RecoveryPlan) -> CliR
     match join_all(probes).await.into_iter().flatten().next() {
         None => Ok(()),
         Some((name, address)) => Err(refusal(format!(
-            "{name} is reachable at {address}, so the cluster may have a quorum: start this server \
-             instead, or stop {name} too if the cluster needs a recovery"
+            "{name} is reachable at {address}, so the cluster may have a quorum: if {name} is \
+             an empty replacement, stop {name} and run this again. Otherwise start this server and \
+             check `holdfast status`. If there is still no quorum, stop both and run this again"
         ))),
     }
 }

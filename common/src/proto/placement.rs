@@ -21,10 +21,12 @@ pub enum Error {
         /// The leader's RPC address.
         leader: Option<String>,
     },
-    /// No member has ever been started with `--bootstrap`.
+    /// The member is not running in a cluster. It is starting, the cluster is new, or the member
+    /// replaces a lost one and the others have no quorum.
     #[error(
-        "the cluster has not been bootstrapped: start one placement member with --bootstrap, or, \
-         for an existing cluster, restore the members' data directories"
+        "the placement member is starting or has not joined a cluster: retry, and read its log if \
+         this lasts. If most servers have lost their data, see `holdfast server recover --help`. \
+         Only a new cluster needs `holdfast server init` or `holdfast placement --bootstrap`"
     )]
     NotBootstrapped,
     /// The sender's data directory belongs to another cluster.
