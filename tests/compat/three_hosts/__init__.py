@@ -87,7 +87,26 @@ class Operator:
             if block == "holdfast status":
                 self.wait_until_healthy()
                 self.check_credentials_are_required()
+                self.check_revoked_certificate_is_rejected()
             self.shell(block)
+            if "create-ca" in block:
+                # As when a lost cluster is rebuilt with its CA: only the file has the revocation.
+                self.shell("holdfast cert create-client --ca pki --out pki --name stolen --admin")
+                self.shell("holdfast cert revoke --ca pki pki/stolen.pem")
+
+        # Most users have no such file, so the other procedures run without it.
+        (self.directory / "pki/crl.pem").unlink()
+
+    def check_revoked_certificate_is_rejected(self):
+        def is_accepted(user, url):
+            curl = f"curl --cacert pki/ca.pem --cert pki/{user}.pem --key pki/{user}-key.pem"
+            curl += " --output /dev/null --write-out '%{http_code}'"
+            return self.shell(f"{curl} {url} || true") in ("200", "404")
+
+        for name in self.servers:
+            for path in ("7400/v1/kv/app/hello", "7410/v1/cluster"):
+                url = f"https://{name}:{path}"
+                assert is_accepted("admin", url) and not is_accepted("stolen", url), url
 
     def check_credentials_are_required(self):
         curl = "curl --cacert pki/ca.pem --output /dev/null --write-out '%{http_code}'"
