@@ -13,7 +13,7 @@
 use std::collections::HashMap;
 
 use holdfast_common::proto::placement::PeerProgress;
-use holdfast_common::types::ids::ReplicaId;
+use holdfast_common::types::ids::{IdHash, ReplicaId};
 
 use super::view::{ClusterView, Millis};
 
@@ -23,7 +23,7 @@ const MIN_TIMEOUT_MS: Millis = 5_000;
 /// The voters that are behind, and the age of any hole in the range map.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LagTracker {
-    voters: HashMap<ReplicaId, CatchUp>,
+    voters: HashMap<ReplicaId, CatchUp, IdHash>,
     holes_since: Option<Millis>,
 }
 
@@ -40,7 +40,7 @@ impl LagTracker {
     /// Returns the tracker in `view`, updated with the latest reports. Call it periodically.
     pub(crate) fn observe(view: &ClusterView<'_>) -> Self {
         let previous = &view.reports.lag;
-        let mut voters = HashMap::new();
+        let mut voters = HashMap::default();
         for range in view.state.map.iter_with_system() {
             let leader = view.leader(range.id).map(|leader| leader.replica);
             for voter in range.voters().filter(|voter| Some(voter.id) != leader) {

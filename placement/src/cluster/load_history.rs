@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::ids::{IdHash, RangeId, StoreId};
 
 use super::view::{ClusterView, Millis, StoreHealth};
 use crate::operator::source;
@@ -64,7 +64,7 @@ pub(crate) struct LoadHistory {
     /// The store that leads the sequencer, and since when.
     sequencer: Option<(StoreId, Millis)>,
     /// The first and last time at which each recently written range reported writes.
-    written: HashMap<RangeId, (Millis, Millis)>,
+    written: HashMap<RangeId, (Millis, Millis), IdHash>,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use holdfast_common::proto::placement::ReplicaReport;
-use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::ids::{IdHash, RangeId};
 use holdfast_common::types::load::Load;
 
 /// Maximum number of right halves of splits tracked until their first report. Beyond that, they
@@ -20,7 +20,7 @@ const MAX_PENDING_SPLITS: usize = 1_024;
 /// Measured or estimated load of each range.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RangeLoads {
-    entries: HashMap<RangeId, LoadEntry>,
+    entries: HashMap<RangeId, LoadEntry, IdHash>,
     /// Estimated load of the right halves of splits, by start key. The left half may be reported
     /// first.
     pending_splits: HashMap<Bytes, Load>,

@@ -14,7 +14,7 @@ use holdfast_common::proto::placement::{
     StoreStopping, Utilization,
 };
 use holdfast_common::proto::router::RouterHeartbeat;
-use holdfast_common::types::ids::{MemberId, RangeId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{IdHash, MemberId, RangeId, ReplicaId, StoreId};
 use holdfast_common::types::load::Load;
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::version::VersionReport;
@@ -40,16 +40,16 @@ pub(super) const LEADERLESS_GRACE_MS: Millis = 2_000;
 #[derive(Debug, Default)]
 pub struct StoreReports {
     stores: BTreeMap<StoreId, StoreReport>,
-    leaders: HashMap<RangeId, RangeLeader>,
+    leaders: HashMap<RangeId, RangeLeader, IdHash>,
     /// Reported ranges without a leader, and the end of the grace period in which that is normal.
-    leaderless_grace: HashMap<RangeId, Millis>,
+    leaderless_grace: HashMap<RangeId, Millis, IdHash>,
     /// Bounds version last reported by each range's leader, and when that version was first seen.
-    bounds: HashMap<RangeId, (u64, Millis)>,
+    bounds: HashMap<RangeId, (u64, Millis), IdHash>,
     /// For each range, the peers that its leader cannot reach, and since when.
-    unreachable_since: HashMap<RangeId, Vec<(ReplicaId, Millis)>>,
+    unreachable_since: HashMap<RangeId, Vec<(ReplicaId, Millis)>, IdHash>,
     loads: RangeLoads,
     /// The requests that each range has served since the heatmap was last updated.
-    pub(crate) served: HashMap<RangeId, Load>,
+    pub(crate) served: HashMap<RangeId, Load, IdHash>,
     /// Ranges with diverged replicas, by reporting store.
     diverged: BTreeMap<StoreId, Vec<CheckReport>>,
     /// The incarnation of each store that last reported a shutdown.

@@ -43,7 +43,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::ids::{IdHash, RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 use serde::{Deserialize, Serialize, Serializer};
@@ -58,7 +58,7 @@ use serde::{Deserialize, Serialize, Serializer};
 pub struct RangeMap {
     /// A hash map, because iterating in key order looks up every range by ID.
     #[serde(serialize_with = "serialize_sorted")]
-    ranges: HashMap<RangeId, Descriptor>,
+    ranges: HashMap<RangeId, Descriptor, IdHash>,
     by_start: BTreeMap<Bytes, RangeId>,
     system: Option<Descriptor>,
     /// Start keys of the few ranges that overlap the next range. Only these can contain a key
@@ -69,7 +69,7 @@ pub struct RangeMap {
 
 /// Serializes the ranges in ID order, so that equal maps have equal encodings.
 fn serialize_sorted<S: Serializer>(
-    ranges: &HashMap<RangeId, Descriptor>,
+    ranges: &HashMap<RangeId, Descriptor, IdHash>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     BTreeMap::from_iter(ranges).serialize(serializer)
