@@ -45,6 +45,7 @@ def run(sandbox, options):
     test = Comparison([Cluster(sandbox, it) for it in (etcd, holdfast)], random.Random(seed))
     test.set_up()
     test.check_overlong_key()
+    test.check_revoked_lease()
     while test.results.total() < (1_500 if options.short else 10_000):
         test.step()
     for (method, result), count in sorted(test.results.items()):
@@ -204,6 +205,23 @@ class Comparison:
             "Watch": rpc.WatchRequest(create_request=span),
         }.items():
             assert "permission denied" in self.send(USERS[0], method, request).text
+
+    def check_revoked_lease(self):
+        """Holdfast removes a revoked lease in the background. No user may notice the delay."""
+        key, lease = b"shared", LOCK_LEASE
+        put = rpc.PutRequest(key=key, lease=lease)
+        self.auth("role/grant", name=ROLES[0], perm={"permType": 2, "key": encode(key)})
+        requests = {
+            "Put": put,
+            "LeaseKeepAlive": rpc.LeaseKeepAliveRequest(ID=lease),
+            "LeaseRevoke": rpc.LeaseRevokeRequest(ID=lease),
+        }
+        for method, request in [*requests.items()] * 5:
+            self.send("root", "LeaseGrant", rpc.LeaseGrantRequest(ID=lease, TTL=100_000))
+            self.send("root", "Put", put)
+            self.send("root", "LeaseRevoke", requests["LeaseRevoke"])
+            self.send(USERS[0], method, request)
+        self.auth("role/revoke", role=ROLES[0], key=encode(key))
 
     def enable(self):
         self.auth("enable")

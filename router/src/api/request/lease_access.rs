@@ -83,6 +83,9 @@ impl Requester {
         if found.lease.owner != PrincipalId::Anonymous
             && !self.takes_part_in(&found, action, deadline).await?
         {
+            if self.has_ended(id, deadline).await? {
+                return Ok(());
+            }
             return self.deny_foreign_lease();
         }
         if self
@@ -143,6 +146,14 @@ impl Requester {
         Ok(key.is_some())
     }
 
+    /// Returns true if the lease has ended, after waiting until its keys are deleted.
+    ///
+    /// A user who shared a lease no longer takes part in it once that deletion has committed. So
+    /// call this before denying a request, and treat an ended lease as one that does not exist.
+    async fn has_ended(&self, id: LeaseId, deadline: Instant) -> Result<bool, RequestError> {
+        Ok(found(self.leases(deadline).get(id).await)?.is_none())
+    }
+
     /// Fails and writes to the audit log, unless the principal is an admin.
     fn deny_foreign_lease(&self) -> Result<(), Problem> {
         let detail = "the lease belongs to another user: grant a lease of your own";
@@ -198,6 +209,9 @@ impl Requester {
         let found = self.lease_spans(id, deadline).await?;
         let found = found.ok_or(RequestError::from(AttemptFailure::LeaseNotFound(id)))?;
         if !self.takes_part_in(&found, action, deadline).await? {
+            if self.has_ended(id, deadline).await? {
+                return Err(RequestError::from(AttemptFailure::LeaseNotFound(id)).into());
+            }
             self.deny_foreign_lease()?;
         }
 
@@ -359,6 +373,9 @@ impl Requester {
             && existing.lease.owner != PrincipalId::Anonymous
             && !self.takes_part_in(&existing, action, deadline).await?
         {
+            if self.has_ended(id, deadline).await? {
+                return Ok(());
+            }
             self.deny_foreign_lease()?;
         }
 
